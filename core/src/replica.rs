@@ -354,6 +354,13 @@ impl Replica {
             Input::HistoryRead { slice, events } => {
                 self.watches.history_read(&self.store, slice, events);
             }
+            Input::HistoryReadFor {
+                slice,
+                keys,
+                events,
+            } => self
+                .watches
+                .history_read_for(&self.store, slice, Some(keys), events),
             Input::SnapshotStarted { to, last } => self.on_snapshot_started(to, last),
             Input::SnapshotSent {
                 to,
@@ -370,7 +377,7 @@ impl Replica {
             Input::Removed => self.on_removal_notice(now),
             Input::SetPolicy(policy) => self.on_policy(policy),
             Input::HistoryEvicted { through } => self.store.history_evicted(through),
-            Input::CheckpointCorrupt => self.schedule.expedite(),
+            Input::CheckpointNow => self.schedule.expedite(),
             Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
             Input::Unreachable { peer } => self.on_unreachable(peer),
             Input::PeersDown(peers) => self.on_peers_down(now, peers),

@@ -80,6 +80,7 @@ pub use mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
 pub use metrics::{CONTENT_TYPE, Metrics, encode as encode_metrics};
 pub use node::backup_log::LogPage;
 pub use node::history::{History, UnknownRevision};
+pub use node::purge::DefragmentError;
 pub use node::v3::{V3Error, V3Response};
 pub use node::watch_stream::{WatchChannel, WatchStream};
 pub use node::{Node, WatchError};

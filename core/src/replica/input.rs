@@ -2,6 +2,7 @@
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
 
 use super::Policy;
 use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, V2Index, WatchId, WriteSeq};
@@ -220,10 +221,9 @@ pub enum Input {
     /// sooner and keeps less log.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DiskPressure(bool),
-    /// The last checkpoint has corrupt rows that have changed in memory since. The member writes
-    /// the next one now, which replaces them.
+    /// Makes the next checkpoint due at once, to replace corrupt rows or to free disk space.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
-    CheckpointCorrupt,
+    CheckpointNow,
     /// The peers that are known not to be running, as opposed to unreachable. A member without a
     /// leader keeps its clients, instead of [sending them elsewhere](super::Impairment), if the
     /// remaining peers cannot form a quorum.
@@ -233,6 +233,17 @@ pub enum Input {
     /// majority's. It then [refuses requests and ends its watches](super::Impairment::Corrupt).
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Corrupt(bool),
+    /// Completes [`Output::ReadHistory`](super::Output::ReadHistory) with only what the
+    /// [watched keys](crate::store::Watches::watched_keys) need.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    HistoryReadFor {
+        /// The slice that was read.
+        slice: SliceId,
+        /// The keys whose events have their values.
+        keys: Arc<[v3::KeyRange]>,
+        /// All its events, or none if it changes none of the keys.
+        events: Result<SliceEvents, HistoryLost>,
+    },
     /// Takes credit from a v3 watch. Updates that are already queued are still delivered.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     ReclaimCredit {

@@ -11,6 +11,8 @@ const GARBAGE_BYTES_MIN: u64 = 64 << 20;
 /// An idle member's checkpoints write smaller files than this, which collections combine.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 const SMALL_FILES_MAX: usize = 256;
+/// An idle member scans at most this many bytes of rows for each byte of garbage.
+const ROWS_PER_GARBAGE_MAX: u64 = 16;
 
 /// The sizes that the policy depends on, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub struct ValueUsage {
     pub known_garbage_bytes: u64,
     /// The values that only outgoing snapshots need, as of the last collection.
     pub pinned_bytes: u64,
+    /// Whether writes are so few that no checkpoint has been needed for a while.
+    pub is_idle: bool,
 }
 
 impl ValueUsage {
@@ -106,6 +110,12 @@ impl ValueFile {
         bytes < SMALL_FILE_BYTES
     }
 
+    /// Whether a collection combines the small files, if there are `count` of them.
+    #[must_use]
+    pub const fn are_combined(count: usize) -> bool {
+        count > SMALL_FILES_MAX / 2
+    }
+
     const fn garbage_bytes(&self) -> u64 {
         self.bytes.saturating_sub(self.live_bytes)
     }
@@ -137,7 +147,7 @@ impl Collection {
     pub fn select(self, mut files: Vec<ValueFile>) -> Vec<ValueFile> {
         let mut stored: u64 = files.iter().map(|file| file.bytes).sum();
         let small = files.iter().filter(|file| ValueFile::is_small(file.bytes));
-        let combines = small.count() > SMALL_FILES_MAX / 2;
+        let combines = ValueFile::are_combined(small.count());
         files.sort_by_key(|file| file.live_bytes.saturating_mul(1024) / file.bytes.max(1));
         files.retain(|file| {
             let garbage = file.garbage_bytes();
@@ -166,6 +176,8 @@ impl Collection {
 pub struct CollectionPolicy {
     /// No checkpoint or eviction has happened since the last thorough collection began.
     is_clean: bool,
+    /// The history that has been dropped since then. Its values may or may not be garbage.
+    dropped_bytes: u64,
 }
 
 impl CollectionPolicy {
@@ -174,15 +186,24 @@ impl CollectionPolicy {
         self.is_clean = false;
     }
 
+    /// Reports that `bytes` of history have been trimmed.
+    pub const fn on_trimmed(&mut self, bytes: u64) {
+        self.dropped_bytes = self.dropped_bytes.saturating_add(bytes);
+    }
+
     /// Returns the collection to start now, if any.
     ///
     /// Garbage may grow as large as the rows, and is then halved. Under uniformly random
     /// overwrites, that copies about a third of the values. It may not exceed half of the free
-    /// space, so it is collected before history has to be evicted.
+    /// space, so it is collected before history has to be evicted. An idle member frees it once
+    /// it may be a quarter of the files.
     pub fn poll(&mut self, usage: ValueUsage) -> Option<Collection> {
-        if usage.is_short {
+        let likely = usage.garbage_bytes_min().max(self.dropped_bytes);
+        let worthwhile = (usage.stored_bytes / 4).max(usage.row_bytes / ROWS_PER_GARBAGE_MAX);
+        let is_spare_time = usage.is_idle && !self.is_clean && likely > worthwhile;
+        if usage.is_short || is_spare_time {
             let is_due = usage.stored_bytes > 0 && !self.is_clean;
-            self.is_clean = true;
+            (self.is_clean, self.dropped_bytes) = (true, 0);
             return is_due.then_some(match usage.shortage_bytes {
                 0 => Collection::Thorough,
                 bytes => Collection::Urgent {
@@ -238,6 +259,9 @@ mod tests {
         assert!(usage.needs_pinned_space(true) && !usage.needs_pinned_space(false));
         usage.pinned_bytes = MIB;
         assert!(!usage.needs_pinned_space(true));
+        assert!(usage.aborts_snapshots());
+        usage.available_bytes = 1000 * MIB;
+        assert!(!usage.aborts_snapshots());
     }
 
     #[test]
@@ -259,6 +283,22 @@ mod tests {
         assert_eq!(policy.poll(short), None);
         policy.on_change();
         assert_eq!(policy.poll(short), Some(Collection::Thorough));
+    }
+
+    #[test]
+    fn an_idle_member_collects_what_a_busy_one_tolerates() {
+        let (mut policy, mut usage) = (CollectionPolicy::default(), usage(900, 100, 900, 9000));
+        for (is_idle, trimmed, expected) in [
+            (true, 200, None),
+            (false, 200, None),
+            (true, 0, Some(Collection::Thorough)),
+            (true, 0, None),
+        ] {
+            usage.is_idle = is_idle;
+            policy.on_change();
+            policy.on_trimmed(trimmed * MIB);
+            assert_eq!(policy.poll(usage), expected);
+        }
     }
 
     #[test]

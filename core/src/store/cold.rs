@@ -3,11 +3,16 @@
 //! Watches share one read per slice. A slice stays cached while a watch reads it, so watches at
 //! different positions cannot evict each other's slices. Other watches wait for a free slot.
 //!
+//! A driver may read only the values that the waiting watches need. If another watch then needs
+//! others, the slice is read once more, in full.
+//!
 //! A *slice* is a run of consecutive history events. It is *cold* when it is only on disk.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::sync::Arc;
 
 use super::history::{SliceEvents, SliceId};
+use super::v3::KeyRange;
 use crate::ids::WatchId;
 
 /// Invariant: a needed slice is either in `queue` or in one of at most `slots_max` slots. Only
@@ -18,14 +23,19 @@ pub(super) struct ColdSlices {
     slots: BTreeMap<SliceId, Slot>,
     readers: BTreeMap<SliceId, BTreeSet<WatchId>>,
     queue: VecDeque<SliceId>,
+    /// The slices that keep their slots, and have yet to be requested in full.
+    reloads: BTreeSet<SliceId>,
     /// A use counter, for evicting the least recently used slot.
     uses: u64,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Slot {
     /// `None` while the disk read is in flight.
     events: Option<SliceEvents>,
+    /// The keys whose events have their values; `None` for all.
+    keys: Option<Arc<[KeyRange]>>,
+    is_reloaded: bool,
     used: u64,
 }
 
@@ -38,18 +48,29 @@ impl ColdSlices {
             slots: BTreeMap::new(),
             readers: BTreeMap::new(),
             queue: VecDeque::new(),
+            reloads: BTreeSet::new(),
             uses: 0,
         }
     }
 
-    /// Registers `watch` as a reader of `slice`. Returns the events, or `None` if they must be
-    /// loaded first.
-    pub(super) fn read(&mut self, slice: SliceId, watch: WatchId) -> Option<SliceEvents> {
+    /// Registers `watch` as a reader of `keys` in `slice`. Returns the events, or `None` if they
+    /// must be loaded first.
+    pub(super) fn read(
+        &mut self,
+        slice: SliceId,
+        watch: WatchId,
+        keys: &KeyRange,
+    ) -> Option<SliceEvents> {
         self.readers.entry(slice).or_default().insert(watch);
         self.uses += 1;
         match self.slots.get_mut(&slice) {
             Some(slot) => {
                 slot.used = self.uses;
+                let is_covered = |read: &[KeyRange]| read.iter().any(|it| it.covers(keys));
+                if slot.keys.take_if(|read| !is_covered(read)).is_some() {
+                    (slot.events, slot.is_reloaded) = (None, true);
+                    self.reloads.insert(slice);
+                }
                 slot.events.clone()
             }
             None => {
@@ -59,6 +80,18 @@ impl ColdSlices {
                 None
             }
         }
+    }
+
+    /// Whether `slice` was read for some keys, and has no event for any of them.
+    pub(super) fn is_skipped(&self, slice: SliceId) -> bool {
+        let slot = self.slots.get(&slice).filter(|slot| slot.keys.is_some());
+        slot.is_some_and(|slot| slot.events.as_ref().is_some_and(|it| it.is_empty()))
+    }
+
+    /// The watches for whose keys `slice` may be read, unless it must be read in full.
+    pub(super) fn selective_readers(&self, slice: SliceId) -> Option<&BTreeSet<WatchId>> {
+        self.slots.get(&slice).filter(|slot| !slot.is_reloaded)?;
+        self.readers.get(&slice)
     }
 
     /// Unregisters `watch` as a reader of `slice`.
@@ -74,6 +107,9 @@ impl ColdSlices {
 
     /// Returns the next slice that the driver should load, if a slot is free or can be evicted.
     pub(super) fn next_to_load(&mut self) -> Option<SliceId> {
+        if let Some(slice) = self.reloads.pop_first() {
+            return Some(slice);
+        }
         let &slice = self.queue.front()?;
         if self.slots.len() >= self.slots_max {
             let held = self.slots.iter().filter(|(_, slot)| slot.events.is_some());
@@ -82,20 +118,26 @@ impl ColdSlices {
             self.slots.remove(&oldest);
         }
         self.queue.pop_front();
-        let (events, used) = (None, self.uses);
-        let old = self.slots.insert(slice, Slot { events, used });
+        let old = self.slots.insert(
+            slice,
+            Slot {
+                used: self.uses,
+                ..Slot::default()
+            },
+        );
         assert!(old.is_none(), "slice {slice} is requested twice");
         Some(slice)
     }
 
-    /// Stores the result of a load, which is `None` on failure. Returns the waiting watches.
+    /// Stores the result of a load for `keys`, which is `None` on failure. Returns the readers.
     pub(super) fn arrived(
         &mut self,
         slice: SliceId,
+        keys: Option<Arc<[KeyRange]>>,
         events: Option<SliceEvents>,
     ) -> BTreeSet<WatchId> {
         match (self.slots.get_mut(&slice), events) {
-            (Some(slot), Some(events)) => slot.events = Some(events),
+            (Some(slot), Some(events)) => (slot.events, slot.keys) = (Some(events), keys),
             (Some(_), None) => {
                 self.slots.remove(&slice);
             }
@@ -118,15 +160,7 @@ impl ColdSlices {
 
     /// Empties the cache. Results of loads in flight will be ignored.
     pub(super) fn clear(&mut self) {
-        let Self {
-            slots,
-            readers,
-            queue,
-            ..
-        } = self;
-        slots.clear();
-        readers.clear();
-        queue.clear();
+        *self = Self::new(self.slots_max);
     }
 }
 
@@ -151,15 +185,15 @@ mod tests {
     #[test]
     fn a_slice_is_read_once_for_all_waiting_watches() {
         let mut cold = ColdSlices::new(SLOTS);
-        assert!(cold.read(slice(1), watch(1)).is_none());
-        assert!(cold.read(slice(1), watch(2)).is_none());
+        assert!(cold.read(slice(1), watch(1), &KeyRange::all()).is_none());
+        assert!(cold.read(slice(1), watch(2), &KeyRange::all()).is_none());
         assert_eq!(cold.next_to_load(), Some(slice(1)));
         assert_eq!(cold.next_to_load(), None);
-        let woken = cold.arrived(slice(1), Some([].into()));
+        let woken = cold.arrived(slice(1), None, Some([].into()));
         assert_eq!(woken, BTreeSet::from([watch(1), watch(2)]));
-        assert!(cold.read(slice(1), watch(1)).is_some());
+        assert!(cold.read(slice(1), watch(1), &KeyRange::all()).is_some());
         assert!(
-            cold.arrived(slice(9), Some([].into())).is_empty(),
+            cold.arrived(slice(9), None, Some([].into())).is_empty(),
             "no watch waits for this slice"
         );
     }
@@ -169,7 +203,7 @@ mod tests {
         let mut cold = ColdSlices::new(SLOTS);
         let last = SLOTS as u64 + 1;
         for id in 1..=last {
-            assert!(cold.read(slice(id), watch(id)).is_none());
+            assert!(cold.read(slice(id), watch(id), &KeyRange::all()).is_none());
         }
         let requested: alloc::vec::Vec<_> = core::iter::from_fn(|| cold.next_to_load()).collect();
         assert_eq!(
@@ -178,22 +212,36 @@ mod tests {
             "the last slice waits for a free slot"
         );
         for &id in &requested {
-            cold.arrived(id, Some([].into()));
+            cold.arrived(id, None, Some([].into()));
         }
         assert_eq!(cold.next_to_load(), None, "every slot is in use by a watch");
         cold.leave(slice(2), watch(2));
         assert_eq!(cold.next_to_load(), Some(slice(last)));
-        assert!(cold.read(slice(1), watch(1)).is_some());
+        assert!(cold.read(slice(1), watch(1), &KeyRange::all()).is_some());
         assert!(
-            cold.read(slice(2), watch(2)).is_none(),
+            cold.read(slice(2), watch(2), &KeyRange::all()).is_none(),
             "the slice that its watch left was evicted"
         );
     }
 
     #[test]
+    fn a_slice_that_was_read_for_other_keys_is_read_again_in_full() {
+        let (mut cold, id) = (ColdSlices::new(SLOTS), slice(1));
+        let (first, second) = (KeyRange::new(b"a", b"c"), KeyRange::new(b"b", b"d"));
+        assert!(cold.read(id, watch(1), &first).is_none());
+        assert_eq!(cold.next_to_load(), Some(id));
+        assert!(cold.selective_readers(id).is_some());
+        cold.arrived(id, Some([first.clone()].into()), Some([].into()));
+        assert!(cold.read(id, watch(1), &first).is_some() && cold.is_skipped(id));
+        assert!(cold.read(id, watch(2), &second).is_none());
+        assert_eq!((cold.next_to_load(), cold.next_to_load()), (Some(id), None));
+        assert!(cold.selective_readers(id).is_none());
+    }
+
+    #[test]
     fn no_slice_is_read_for_a_watch_that_has_left() {
         let mut cold = ColdSlices::new(SLOTS);
-        assert!(cold.read(slice(1), watch(1)).is_none());
+        assert!(cold.read(slice(1), watch(1), &KeyRange::all()).is_none());
         cold.leave(slice(1), watch(1));
         assert_eq!(cold.next_to_load(), None);
     }

@@ -10,6 +10,7 @@
 
 mod cut;
 mod key_filter;
+mod reader;
 mod revisions;
 
 use alloc::collections::{BTreeSet, VecDeque};
@@ -22,6 +23,8 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use cut::Cut;
 pub(super) use key_filter::KeyFilter;
+pub(super) use reader::WholeSlices;
+pub use reader::{Outline, SliceReader};
 pub(super) use revisions::{Segment, SegmentRows};
 
 use super::changes::ClosedSlice;

@@ -35,6 +35,8 @@ pub(super) struct Key {
     /// The ID of its v2 TTL if `has_ttl`, otherwise of its v3 lease.
     lease: i64,
     has_ttl: bool,
+    /// Whether `value` is a [locator](super::Outline), which only a key from history can have.
+    pub(super) has_locator: bool,
 }
 
 // This size determines the resident memory of a large store.
@@ -56,6 +58,7 @@ impl Key {
             version: row.version.cast_signed(),
             lease: row.lease.map_or(0, |id| id.get().cast_signed()),
             has_ttl: row.lease.is_some(),
+            has_locator: false,
         }
     }
 

@@ -59,7 +59,9 @@ use serde::{Deserialize, Serialize};
 pub use auth::{Access, Auth, AuthHead, NodeKinds, Permissions};
 pub use changes::{Changes, ClosedSlice};
 pub use event::{Action, Audience, Event, Lease, NodeState};
-pub use history::{Change, HistoryLost, SliceEvents, SliceId, SliceInfo, SliceSum, changes};
+pub use history::{
+    Change, HistoryLost, Outline, SliceEvents, SliceId, SliceInfo, SliceReader, SliceSum, changes,
+};
 pub use keyspace::{Changed, DirectoryRow, KeyRow};
 pub use lease::LeaseRow;
 pub use listing::{Listed, Listing};

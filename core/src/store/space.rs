@@ -15,6 +15,12 @@ use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, When};
 /// The length of a slash and the name of an in-order key.
 const APPENDED_NAME_BYTES: u64 = 21;
 
+/// A defragmentation keeps compacted history of up to this many full slices.
+const KEPT_SLICES: u64 = 8;
+
+/// The key through which API servers agree on who compacts next.
+const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
+
 /// How many history slices to evict so that `free` bytes grow to `wanted`, given the sizes of the
 /// slices from oldest to newest. All of them if that is not enough.
 pub fn slices_to_evict(sizes: impl IntoIterator<Item = u64>, mut free: u64, wanted: u64) -> usize {
@@ -97,6 +103,24 @@ impl Store {
     /// Notes that this member no longer has the files of the slices through this v2 index.
     pub fn history_evicted(&mut self, through: V2Index) {
         self.history.evicted = self.history.evicted.max(through);
+    }
+
+    /// The last v2 index that a defragmentation evicts: that of the slices which v3 compaction has
+    /// hidden. They include the events of the compacted revision itself, which hold the deleted
+    /// values if an operator compacts right after a delete.
+    ///
+    /// Undo needs that history, so it stays if it is small, or if Kubernetes compacts routinely.
+    #[must_use]
+    pub fn compacted_index(&self) -> V2Index {
+        let last = self.history.last_index_through(self.v3_compacted());
+        let slices = self.slices().take_while(|slice| slice.last_index <= last);
+        let bytes: u64 = slices.map(|slice| slice.bytes).sum();
+        let small = self.settings().slice_bytes.saturating_mul(KEPT_SLICES);
+        let is_routine = self.keyspace.all().get(KUBERNETES_COMPACTION_KEY).is_some();
+        match is_routine || bytes <= small.max(self.live_bytes()) {
+            true => V2Index::ZERO,
+            false => last,
+        }
     }
 
     /// The oldest v2 index from which this member can serve a watch: [`oldest`](Self::oldest),

@@ -23,7 +23,7 @@ use super::Store;
 use super::cold::ColdSlices;
 use super::event::Event;
 use super::history::{Change, HistoryLost, SliceEvents, SliceId};
-use super::v3::{Watch, WatchUpdate};
+use super::v3::{KeyRange, Watch, WatchUpdate};
 use super::watch::{Filter, WatchOutput};
 use crate::ids::{V2Index, WatchId};
 use crate::protocol::{EndReason, Failover, Path};
@@ -31,6 +31,9 @@ use crate::work::Meter;
 use fan_out::FanOut;
 use key_index::KeyIndexes;
 use ranges::{Ranges, position};
+
+/// A slice that more watches wait for is read in full, instead of comparing each row with each.
+const SELECTIVE_READERS_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Api {
@@ -66,6 +69,18 @@ impl Target {
 
     fn matches_v3(&self, row: &Event) -> bool {
         matches!(self, Self::Range { filter, .. } if filter.matches(row))
+    }
+
+    /// Includes the keys of all rows that decide what the watch gets.
+    fn keys(&self) -> KeyRange {
+        match self {
+            Self::Path(Filter { path, recursive }) => {
+                // This byte follows the slash.
+                let end = [if path.is_root() { &[] } else { &path[..] }, b"0"].concat();
+                KeyRange::new(path, if *recursive { &end } else { &[] })
+            }
+            Self::Range { filter, .. } => filter.keys.clone(),
+        }
     }
 
     const fn api(&self) -> Api {
@@ -309,6 +324,7 @@ impl Watches {
     /// history from its cursor.
     pub fn replaced(&mut self, store: &Store) {
         self.cold.clear();
+        self.last_copy = None;
         self.indexes = KeyIndexes::default();
         self.rescan(store);
     }
@@ -342,6 +358,17 @@ impl Watches {
         }
     }
 
+    /// The keys for which a `ReadHistory` output may be completed with
+    /// [`Input::HistoryReadFor`](crate::replica::Input::HistoryReadFor), unless all are needed.
+    #[must_use]
+    pub fn watched_keys(&self, slice: SliceId) -> Option<Arc<[KeyRange]>> {
+        let readers = self.cold.selective_readers(slice)?;
+        let keys = readers
+            .iter()
+            .map(|watch| self.cursors[watch].filter.keys());
+        (readers.len() <= SELECTIVE_READERS_MAX).then(|| keys.collect())
+    }
+
     /// Completes a `ReadHistory` output with the slice's events or an error.
     pub fn history_read(
         &mut self,
@@ -349,12 +376,24 @@ impl Watches {
         slice: SliceId,
         events: Result<SliceEvents, HistoryLost>,
     ) {
+        self.history_read_for(store, slice, None, events);
+    }
+
+    pub(crate) fn history_read_for(
+        &mut self,
+        store: &Store,
+        slice: SliceId,
+        keys: Option<Arc<[KeyRange]>>,
+        events: Result<SliceEvents, HistoryLost>,
+    ) {
+        // The copy may be from an earlier read of this slice, without the values of other keys.
+        self.last_copy = None;
         let events = events.ok();
         let lost = events.is_none();
-        for watch in self.cold.arrived(slice, events) {
+        for watch in self.cold.arrived(slice, keys, events) {
             // If retention dropped the slice meanwhile, its readers end as cleared instead.
             let cursor = &self.cursors[&watch];
-            if lost && cursor.next >= cursor.floor(store) {
+            if lost && cursor.state == State::Waiting && cursor.next >= cursor.floor(store) {
                 self.end(watch, EndReason::HistoryLost);
             } else {
                 self.set_state(watch, State::Lagging);

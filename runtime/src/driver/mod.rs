@@ -453,7 +453,10 @@ impl Driver {
             Output::PurgeTables { index } => self.workers.purge(index),
             Output::SendSnapshot { to } => self.workers.pin_snapshot(to),
             Output::DropSnapshot { last } => self.workers.discard(last),
-            Output::ReadHistory { slice } => self.workers.read(slice),
+            Output::ReadHistory { slice } => {
+                let keys = self.replica.watches().watched_keys(slice);
+                self.workers.read((slice, keys));
+            }
             Output::Reply { request, result } => {
                 self.finish_join(request, &result);
                 if matches!(&result, Err(error) if !matches!(error, RequestError::Store { .. })) {

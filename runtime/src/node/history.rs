@@ -7,12 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::store::v3::{HistoryGone, HistoryPage, HistoryQuery, HistoryView};
-use quorate_core::store::{HistoryLost, SliceEvents, SliceId};
+use quorate_core::store::{HistoryLost, SliceEvents, SliceId, SliceReader};
 use quorate_core::{ClusterTime, RequestError};
-use quorate_storage::history;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
 
 use super::Node;
 use super::v3::V3Error;
@@ -158,7 +156,7 @@ impl History {
     /// # Errors
     /// The page would need a revision that is not available.
     pub fn page(&self, query: &HistoryQuery) -> Result<HistoryPage, HistoryGone> {
-        self.view.page(query, &mut |slice| self.load(slice))
+        self.view.page_from(query, &mut self.reader())
     }
 
     /// The approximate Unix time of a change in milliseconds, if this member knows it.
@@ -225,11 +223,12 @@ impl History {
         UnknownRevision::TooOld { oldest_ms }
     }
 
+    /// The events of a slice, without their large values.
     fn load(&self, slice: SliceId) -> Result<SliceEvents, HistoryLost> {
-        let read = || history::read(&self.shared.storage.history, slice);
-        self.shared.storage.slices.get(slice, read).map_err(|what| {
-            warn!(%slice, what, "cannot read a history slice; reporting its changes as gone");
-            HistoryLost
-        })
+        Ok(self.reader().outline(slice)?.rows)
+    }
+
+    fn reader(&self) -> impl SliceReader {
+        self.shared.storage.history.reader(&|| true)
     }
 }

@@ -6,7 +6,7 @@ mod cluster;
 mod hash_check;
 pub(crate) mod history;
 mod local_state;
-mod purge;
+pub(crate) mod purge;
 pub(crate) mod v3;
 pub(crate) mod watch_stream;
 

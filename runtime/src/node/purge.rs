@@ -1,11 +1,61 @@
-//! Previews a purge, which erases history from the disks. The purge itself is a v3 request, and
-//! diagnostics report its progress.
+//! Defragments this member's files, and previews a purge, which erases history from all disks. The
+//! purge itself is a v3 request, and diagnostics report its progress.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::RequestError;
+use quorate_core::replica::Input;
+use tokio::time::sleep;
 
 use super::Node;
+use crate::mailbox::Mail;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Why a defragmentation has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DefragmentError {
+    /// The member is overloaded or stopping.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The files cannot be rewritten.
+    #[error("cannot defragment: {0}")]
+    Disk(String),
+}
 
 impl Node {
+    /// Deletes this member's copy of the history that v3 compaction has hidden, and gives back the
+    /// disk space of overwritten and deleted data. Requests continue meanwhile. Once it has begun,
+    /// it continues even if this future is dropped.
+    ///
+    /// # Errors
+    /// See [`DefragmentError`].
+    pub async fn defragment(&self) -> Result<(), DefragmentError> {
+        let number = loop {
+            let shared = Arc::clone(&self.shared);
+            // A large delete is still being added to history.
+            let request = self.inspect(move |replica, _| {
+                let store = replica.store();
+                (!store.has_backlog()).then(|| shared.storage.defragment(store))
+            });
+            match request.await? {
+                Some(number) => break number,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        };
+        self.offer(Mail::Input(Input::CheckpointNow))?;
+        while !self.shared.inbox.is_closed() {
+            let (ended, result) = (**self.shared.storage.defragmented.load()).clone();
+            if ended >= number {
+                return result.map_err(DefragmentError::Disk);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(RequestError::Stopping.into())
+    }
+
     /// The revision through which a purge of `revision` would remove history on this member now.
     ///
     /// # Errors

@@ -5,14 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::store::HistoryLost;
 use quorate_core::store::v3::{Call, Error, Outcome, Reply, Request};
 use quorate_core::{Index, RequestError};
-use quorate_storage::history;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tracing::warn;
 
 use super::Node;
 use crate::mailbox::v3::{QUEUED_SCANS_MAX, V3Header, V3Mail};
@@ -197,16 +194,8 @@ fn evaluate(
     outcome: Outcome,
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<Reply, Error> {
-    let (reply, view) = outcome.evaluate_while(is_wanted, |slice| {
-        if !is_wanted() {
-            return Err(HistoryLost);
-        }
-        let read = || history::read(&shared.storage.history, slice);
-        shared.storage.slices.get(slice, read).map_err(|what| {
-            warn!(%slice, what, "cannot read a history slice; reporting the revision as compacted");
-            HistoryLost
-        })
-    });
+    let files = &shared.storage.history;
+    let (reply, view) = outcome.evaluate_from(is_wanted, &mut files.reader(is_wanted));
     if let Some(view) = view {
         let _ = shared.inbox.send(Mail::V3(V3Mail::Cache(Box::new(view))));
     }

@@ -114,10 +114,10 @@ fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
 fn start(data_dir: &DataDir, inbox: &Arc<Inbox<Mail>>) -> (Arc<Incoming>, Arc<super::Receiver>) {
     let generation = data_dir.generation().expect("there");
     let values = Values::open_read_only(data_dir.disk(), &data_dir.tables(generation));
-    let local = Arc::new(SliceFiles {
-        directory: data_dir.history(),
-        values: Arc::new(values.expect("readable")).into(),
-    });
+    let local = Arc::new(SliceFiles::new(
+        data_dir.history(),
+        Arc::new(values.expect("readable")),
+    ));
     let limits = TransferLimits::default();
     let incoming = Arc::new(Incoming::new(
         (**data_dir).clone(),

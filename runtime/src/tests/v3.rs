@@ -1,10 +1,118 @@
 //! v3 reads and watches that need history from disk.
 
-use quorate_core::store::v3::{KeyRange, Op, OpResult, Range, Reply, Request, Watch, WatchUpdate};
+use quorate_core::store::v3::{
+    HistoryPosition, HistoryQuery, KeyRange, Op, OpResult, Range, Reply, Request, Watch,
+    WatchUpdate,
+};
 
 use super::*;
 use crate::WatchStream;
 use quorate_storage::testing::Scratch;
+
+/// A value that gets a slice, a checkpoint and a value file of its own.
+fn large(text: &str) -> String {
+    text.repeat(10_000)
+}
+
+#[tokio::test]
+async fn reads_of_the_past_open_no_files_of_other_keys() {
+    const OTHERS: u64 = 60;
+    let (directory, space) = (Scratch::new(), DiskSpace::default());
+    let (node, _running) = open_with(options(directory.path()), space.clone())
+        .await
+        .expect("started");
+    use_small_slices(&node).await;
+    for (key, text) in [("/a/1", "1"), ("/a/2", "2"), ("/a/1", "3"), ("/a/2", "4")] {
+        put(&node, key, &large(text)).await.expect("written");
+    }
+    for n in 0..OTHERS {
+        put(&node, &format!("/b/{}", n % 7), &large("b"))
+            .await
+            .expect("written");
+    }
+    // This waits for the checkpoints.
+    node.defragment().await.expect("defragmented");
+    let keys = KeyRange::new(b"/a/", b"/a0");
+    space.take_reads();
+
+    for (start, text) in [(b"/a/1", "1"), (b"/a/2", "2")] {
+        let page = Range {
+            revision: 3,
+            limit: 1,
+            ..KeyRange::new(start, &keys.end).into()
+        };
+        let response = node.v3(Request::Kv(Op::Range(page)).into(), None).await;
+        let Reply::Kv(OpResult::Range { kvs, .. }) = response.expect("read").reply else {
+            panic!("not a range")
+        };
+        assert_eq!(&*kvs[0].value, large(text).as_bytes());
+    }
+    let query = HistoryQuery::new(keys.clone(), HistoryPosition::new(5, 0));
+    let page = node.read_history(move |history| history.page(&query)).await;
+    let page = page.expect("running").expect("retained");
+    let previous = page.events[0].change.prev_kv.as_ref().expect("overwritten");
+    assert_eq!((&*previous.value, page.next), (large("2").as_bytes(), None));
+
+    let mut stream = node.watch_stream();
+    let watch = Watch {
+        keys,
+        start_revision: 5,
+        ..Watch::default()
+    };
+    stream.create(7, watch).expect("accepted");
+    stream.request_progress();
+    let mut values = Vec::new();
+    while let Some((7, update)) = stream.next().await {
+        if let WatchUpdate::Events(batch) = update {
+            values.extend(batch.events().map(|it| it.kv.value.to_string()));
+        }
+    }
+    assert_eq!(values, [large("4")]);
+    let reads = space.take_reads();
+    assert!((1..OTHERS / 2).contains(&reads), "{reads} files were read");
+}
+
+#[tokio::test]
+async fn defragmenting_frees_the_compacted_history_unless_kubernetes_has_compacted_it() {
+    for is_kubernetes in [false, true] {
+        let directory = Scratch::new();
+        let (node, running) = open(directory.path()).await;
+        use_small_slices(&node).await;
+        let key = if is_kubernetes {
+            "compact_rev_key"
+        } else {
+            "kept"
+        };
+        let kept = quorate_core::store::v3::Put {
+            key: key.into(),
+            ..Default::default()
+        };
+        node.v3(Request::Kv(Op::Put(kept)).into(), None)
+            .await
+            .expect("written");
+        for n in 0..20 {
+            put(&node, &format!("/{}", n % 2), &large("x"))
+                .await
+                .expect("written");
+        }
+        let (before, disk) = (contents(&node).await, DiskSpace::default().disk());
+        for is_compacted in [false, true] {
+            if is_compacted {
+                let compaction = Request::Compact(node.v3_header().revision);
+                node.v3(compaction.into(), None).await.expect("compacted");
+            }
+            node.defragment().await.expect("defragmented");
+            let bytes = disk.usage(&directory.path().join("tables.1/values"));
+            assert_eq!(
+                bytes < 50_000,
+                is_compacted && !is_kubernetes,
+                "{bytes} bytes"
+            );
+        }
+        running.stop().await.expect("stopped");
+        assert_eq!(contents(&open(directory.path()).await.0).await, before);
+    }
+}
 
 #[tokio::test]
 async fn past_revisions_are_read_and_watched_after_a_restart() {

@@ -3,23 +3,27 @@
 use std::sync::Arc;
 
 use quorate_core::replica::Input;
+use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{HistoryLost, SliceId};
-use quorate_storage::history::read;
+use quorate_storage::history::{read, read_for};
 use tracing::error;
 
 use crate::error::Fatal;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
 
+/// A slice, and the keys that its watches need, unless they need all.
+pub(crate) type SliceRead = (SliceId, Option<Arc<[KeyRange]>>);
+
 /// Reads slices for lagging watches. It has its own thread, so that a long checkpoint does not
 /// delay them.
 pub(crate) struct HistoryReader {
-    inbox: Arc<Inbox<SliceId>>,
+    inbox: Arc<Inbox<SliceRead>>,
     driver: Arc<Shared>,
 }
 
 impl HistoryReader {
-    pub(crate) fn new(inbox: Arc<Inbox<SliceId>>, driver: Arc<Shared>) -> Self {
+    pub(crate) fn new(inbox: Arc<Inbox<SliceRead>>, driver: Arc<Shared>) -> Self {
         Self { inbox, driver }
     }
 
@@ -27,12 +31,24 @@ impl HistoryReader {
     pub(crate) fn run(self) -> Result<(), Fatal> {
         let mut batch = Vec::new();
         while self.inbox.receive(&mut batch, None) {
-            for slice in batch.drain(..) {
-                let events = read(&self.driver.storage.history, slice).map_err(|what| {
+            for (slice, keys) in batch.drain(..) {
+                let files = &self.driver.storage.history;
+                let events = match &keys {
+                    Some(keys) => read_for(files, slice, keys),
+                    None => read(files, slice),
+                };
+                let events = events.map_err(|what| {
                     error!(%slice, what, "cannot read history slice");
                     HistoryLost
                 });
-                let input = Input::HistoryRead { slice, events };
+                let input = match keys {
+                    Some(keys) => Input::HistoryReadFor {
+                        slice,
+                        keys,
+                        events,
+                    },
+                    None => Input::HistoryRead { slice, events },
+                };
                 let _ = self.driver.inbox.send(Mail::Input(input));
             }
         }

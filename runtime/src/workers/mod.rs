@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use quorate_core::store::v3::View;
-use quorate_core::store::{Changes, SliceEvents, SliceId};
+use quorate_core::store::{Changes, SliceEvents};
 use quorate_core::{Index, LogId, NodeId};
 use quorate_storage::metrics::Metrics;
 use quorate_storage::rows::Bytes;
@@ -15,6 +15,7 @@ use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report};
 use quorate_storage::snapshot::SharedLookup;
 use quorate_storage::workers::{Checkpointer, WalWriter};
 
+use self::history::SliceRead;
 use crate::error::Fatal;
 use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
@@ -29,7 +30,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Workers {
     pub(crate) log: Arc<Inbox<LogMail>>,
     pub(crate) checkpoints: Arc<Inbox<CheckpointMail>>,
-    pub(crate) history: Arc<Inbox<SliceId>>,
+    pub(crate) history: Arc<Inbox<SliceRead>>,
 }
 
 /// A send fails only if the worker has died, and then its error is in the driver's inbox.
@@ -92,7 +93,7 @@ impl Workers {
         let _ = self.checkpoints.send(CheckpointMail::Purge(index));
     }
 
-    pub(crate) fn read(&self, slice: SliceId) {
+    pub(crate) fn read(&self, slice: SliceRead) {
         let _ = self.history.send(slice);
     }
 }

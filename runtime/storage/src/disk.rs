@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -59,6 +59,8 @@ pub trait File: Debug + Send + Sync {
     fn sync_data(&self) -> io::Result<()>;
     /// Makes all other metadata durable too.
     fn sync_all(&self) -> io::Result<()>;
+    /// Starts reading a range into the page cache, if that is possible.
+    fn prefetch(&self, _range: Range<u64>) {}
     /// Drops the file from the page cache, if that is possible.
     fn evict_from_cache(&self) {}
 }
@@ -121,6 +123,10 @@ pub struct Limits {
     pub value_file_bytes: u64,
     /// Values are written and read in pieces of this size, which fit the processor's cache.
     pub piece_bytes: usize,
+    /// The index of values has one entry for a run of at most this many.
+    pub run_values_max: usize,
+    /// It keeps the lists of this many runs in memory.
+    pub cached_runs_max: usize,
     /// A collection copies at most this much before it deletes the originals.
     pub collection_batch_bytes: u64,
     /// The most rows that one step of a collection marks, or that a snapshot reads at a time.
@@ -129,11 +135,13 @@ pub struct Limits {
     pub pack_step_bytes: usize,
     /// Smaller WAL segments are filled quickly enough when they are needed.
     pub prefill_bytes_min: u64,
-    /// A start reads only this many slices, the newest, so that its time does not grow with
-    /// history.
-    pub surveyed_slices_max: usize,
+    /// A start verifies only about this much history, the newest, so that its time does not grow
+    /// with history.
+    pub surveyed_bytes_max: u64,
     /// How often free space is checked and files are scrubbed, between checkpoints.
     pub check_interval: Duration,
+    /// A member counts as idle this long after its last checkpoint.
+    pub idle_pause: Duration,
     /// The pause after a collection or a purge has failed.
     pub retry_interval: Duration,
     /// How long a purge waits, so that a continuous backup can fetch the entries that it deletes.
@@ -151,12 +159,15 @@ impl Default for Limits {
             value_bytes_min: 1024,
             value_file_bytes: 64 << 20,
             piece_bytes: 256 << 10,
+            run_values_max: 128,
+            cached_runs_max: 256,
             collection_batch_bytes: 32 << 20,
             step_rows: 256,
             pack_step_bytes: 32 << 20,
             prefill_bytes_min: 1 << 20,
-            surveyed_slices_max: 128,
+            surveyed_bytes_max: 16 << 20,
             check_interval: Duration::from_millis(500),
+            idle_pause: Duration::from_secs(30),
             retry_interval: Duration::from_secs(5),
             purge_grace: Duration::from_secs(5),
             scrub_step_bytes: 2 << 20,

@@ -39,7 +39,6 @@ pub mod recovery;
 mod reserve;
 pub mod rows;
 pub mod shared;
-pub mod slice_cache;
 pub mod snapshot;
 pub mod tables;
 #[cfg(any(test, feature = "testing"))]

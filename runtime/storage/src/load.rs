@@ -98,22 +98,24 @@ fn scan(tables: &Tables, mut visit: impl FnMut(Row) -> Result<(), String>) -> Re
 
 /// Decodes the packed `rows`, in the order of their values on disk. The result is in their order.
 fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, String> {
-    let location = |(_, row): &Row| values.locate(&Packed::parse(row)?.references().next()?);
-    let mut order = Vec::from_iter(rows.iter().map(location).zip(0_usize..));
-    order.sort_unstable();
+    let first = |(_, row): &Row| Packed::parse(row)?.references().next();
+    let references: Option<Vec<_>> = rows.iter().map(first).collect();
+    let references = references.ok_or("a packed row is malformed")?;
+    let order = values
+        .disk_order(&references)
+        .map_err(|it| it.to_string())?;
     let decoded = Vec::from_iter(rows.iter().map(|_| OnceLock::new()));
     let decode = |part: &[(_, usize)]| -> Result<(), String> {
-        let (mut sequential, mut random) = (Reader::uncached(values), Reader::new(values));
+        let planned = values.reader_for(&references, part).uncached();
+        let mut readers = [planned, Reader::new(values)];
         let (mut row, mut scratch) = (Vec::new(), Vec::new());
         for (_, position) in part {
             let (key, packed) = &rows[*position];
             let packed = Packed::parse(packed).ok_or("a packed row is malformed")?;
-            let reader = match packed.references().len() {
-                1 => &mut sequential,
-                _ => &mut random,
-            };
-            let mut is_lost = false;
+            let (mut is_lost, mut count) = (false, 0);
             let unpacked = packed.unpack(&mut row, |reference, row| {
+                let reader = &mut readers[count];
+                count += 1;
                 match reader.read(reference) {
                     Ok(value) => row.extend_from_slice(value),
                     Err(error) if is_corruption(&error) && Kind::of(key) == Some(Kind::Event) => {

@@ -2,20 +2,19 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::replica::Input;
 use quorate_core::store::v3::View;
-use quorate_core::store::{Changes, SliceEvents};
-use quorate_core::{Index, LogId, NodeId, Write};
+use quorate_core::store::{Changes, SliceEvents, Store};
+use quorate_core::{Index, LogId, NodeId, V2Index, Write};
 
 use crate::backup_log::BackupLog;
 use crate::format_gate::FormatGate;
 use crate::history::SliceFiles;
 use crate::layout::Layout;
 use crate::metrics::Metrics;
-use crate::slice_cache::SliceCache;
 use crate::snapshot::{Installed, SharedLookup, SnapshotSource};
 use crate::tables::Tables;
 
@@ -56,6 +55,18 @@ pub enum CheckpointMail {
     FreeViews(Vec<View>),
     /// Erase what the last checkpoint does not contain, for the purge at this entry.
     Purge(Index),
+    /// Free as much disk space as possible.
+    Defragment(Defragmentation),
+}
+
+/// An operator's request to free disk space.
+#[derive(Clone, Copy, Debug)]
+pub struct Defragmentation {
+    pub(crate) number: u64,
+    /// It begins once a checkpoint has this entry.
+    pub(crate) applied: Index,
+    /// It evicts the history through this v2 index.
+    pub(crate) compacted: V2Index,
 }
 
 /// A message from a worker.
@@ -93,14 +104,15 @@ pub struct Shared {
     pub backup_log: BackupLog,
     /// The history on disk.
     pub history: Arc<SliceFiles>,
-    /// The history that reads of past revisions have used last.
-    pub slices: SliceCache,
     /// Whether the disk is full. Set by the WAL thread.
     pub is_full: AtomicBool,
     /// The size of the current rows, as of the last checkpoint that the driver started.
     pub row_bytes: AtomicU64,
     /// Why the checkpoint thread's last attempt at a purge failed, until one succeeds.
     pub purge_error: ArcSwapOption<String>,
+    /// The number of the last defragmentation that has ended, and its result.
+    pub defragmented: ArcSwap<(u64, Result<(), String>)>,
+    defragmentations: AtomicU64,
     pub(crate) links: Links,
 }
 
@@ -119,17 +131,32 @@ impl Shared {
         Self {
             format_gate: FormatGate::new(layout.clone()),
             backup_log: BackupLog::open(directory, cluster_id, backup_log_bytes, layout.disk()),
-            history: Arc::new(SliceFiles {
-                directory: layout.history(),
-                values: ArcSwap::new(Arc::clone(tables.values())),
-            }),
-            slices: SliceCache::default(),
+            history: Arc::new(SliceFiles::new(
+                layout.history(),
+                Arc::clone(tables.values()),
+            )),
             is_full: AtomicBool::new(false),
             row_bytes: AtomicU64::new(0),
             purge_error: ArcSwapOption::empty(),
+            defragmented: ArcSwap::from_pointee((0, Ok(()))),
+            defragmentations: AtomicU64::new(0),
             links,
             layout,
         }
+    }
+
+    /// Requests a defragmentation of the files of `store`, and returns its number. The driver calls
+    /// this, and then passes [`Input::CheckpointNow`] to the replica.
+    pub fn defragment(&self, store: &Store) -> u64 {
+        let number = self.defragmentations.fetch_add(1, Ordering::Relaxed) + 1;
+        self.send(Report::Checkpoint(CheckpointMail::Defragment(
+            Defragmentation {
+                number,
+                applied: store.applied().index,
+                compacted: store.compacted_index(),
+            },
+        )));
+        number
     }
 
     pub(crate) fn send(&self, report: Report) {

@@ -161,6 +161,7 @@ pub struct DiskSpace {
     /// There is space for everything except the tables.
     is_scarce: Arc<AtomicBool>,
     available: Arc<OnceLock<Box<AvailableBytes>>>,
+    reads: Arc<AtomicU64>,
 }
 
 impl DiskSpace {
@@ -170,6 +171,11 @@ impl DiskSpace {
 
     pub fn report_available(&self, bytes: impl Fn() -> u64 + Send + Sync + 'static) {
         assert!(self.available.set(Box::new(bytes)).is_ok(), "set twice");
+    }
+
+    /// How many files were opened for reading since the last call.
+    pub fn take_reads(&self) -> u64 {
+        self.reads.swap(0, Ordering::SeqCst)
     }
 
     pub fn set_has_space(&self, has_space: bool) {
@@ -199,6 +205,8 @@ impl FileSystem for DiskSpace {
         if mode == Mode::Truncate {
             fail_if(&self.is_full)?;
         }
+        self.reads
+            .fetch_add((mode == Mode::Read).into(), Ordering::SeqCst);
         Os.open(path, mode)
     }
 

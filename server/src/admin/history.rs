@@ -180,6 +180,7 @@ fn parse_query(head: &Parts) -> Result<(HistoryQuery, Option<HistoryPosition>), 
     query.limit = limit?.unwrap_or(LIMIT_DEFAULT);
     let has_values = parameter(head, "values", "true or false", |text| text.parse().ok());
     query.has_values = has_values?.unwrap_or(true);
+    query.omits_values = !query.has_values;
     let directories = parameter(head, "directories", "true or false", |it| it.parse().ok());
     query.lists_directories = directories?.unwrap_or(false);
     Ok((query, from))

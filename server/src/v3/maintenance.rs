@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
@@ -10,18 +11,24 @@ use quorate_core::store::v3::{Reply, Request};
 use quorate_core::{NodeId, RequestError};
 use quorate_proto as pb;
 use quorate_proto::alarm_request::AlarmAction;
-use quorate_runtime::{Diagnostics, Node};
+use quorate_runtime::{DefragmentError, Diagnostics, Node};
+use tokio::time::timeout;
 use tonic::{Code, Status};
 use tracing::warn;
 
 use super::call::{Call, Messages};
 use super::error::{etcd, from_request, invalid, precondition};
 use super::execute::execute;
+use super::grpc;
 use crate::admission::Limit;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::state::is_out_of_space;
 use crate::version::Versions;
+
+/// The timeout of a defragmentation whose client has set none.
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn status(
     call: &Call,
@@ -121,12 +128,26 @@ fn alarms(node: &Node, diagnostics: &Diagnostics) -> Vec<pb::AlarmMember> {
         .collect()
 }
 
-/// Does nothing, because the tables reclaim space in the background.
+/// Frees disk space. If that outlasts the call, the call succeeds and the work continues, because
+/// jobs that run it routinely must not fail with the size of the store.
 pub(super) async fn defragment(
     call: &Call,
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Status> {
-    call.caller.authorize_root(call.node()).await?;
+    let node = call.node();
+    call.caller.authorize_root(node).await?;
+    let limit = grpc::timeout(&call.head.headers).ok().flatten();
+    let limit = limit.unwrap_or(DEFRAGMENT_TIMEOUT);
+    let defragmentation = async {
+        // The client has probably just compacted. Like etcd's, this call needs no quorum.
+        let _ = timeout(CATCH_UP_TIMEOUT.min(limit / 4), node.catch_up()).await;
+        node.defragment().await
+    };
+    match timeout(limit / 4 * 3, defragmentation).await {
+        Ok(Ok(())) | Err(_) => {}
+        Ok(Err(DefragmentError::Request(error))) => return Err(from_request(error)),
+        Ok(Err(error)) => return Err(Status::internal(error.to_string())),
+    }
     Ok(pb::DefragmentResponse {
         header: call.local_header(),
     })

@@ -489,7 +489,7 @@ impl Checks {
                 record.maintenance.on_checkpoint_durable();
                 record.just_checkpointed = true;
             }
-            Input::HistoryRead { .. } => {
+            Input::HistoryRead { .. } | Input::HistoryReadFor { .. } => {
                 record.oldest_event = replica.store().oldest_available();
             }
             Input::CheckpointFailed { .. } => record.maintenance.on_checkpoint_failed(now),

@@ -98,7 +98,7 @@ pub(crate) fn input_line(node_index: usize, input: &Input) -> String {
         Input::CheckpointFailed { changes } => {
             format!("n{node_index} < checkpoint of {} failed", changes.applied)
         }
-        Input::HistoryRead { slice, events } => {
+        Input::HistoryRead { slice, events } | Input::HistoryReadFor { slice, events, .. } => {
             format!("n{node_index} < slice {slice}: {}", events.is_ok())
         }
         Input::CacheView(_) => format!("n{node_index} < cache a view"),

@@ -374,14 +374,17 @@ impl Simulation {
         let fails = self
             .faults
             .try_inject(Fault::READ_ERROR, place, count, fails);
-        let events = match fails {
-            true => Err(HistoryLost),
-            false => self.read_history(node_index, slice),
-        };
-        if fails || events.is_err() && self.may_lose_history {
+        let read = (!fails)
+            .then(|| self.read_history(node_index, slice))
+            .flatten();
+        if fails || read.is_none() && self.may_lose_history {
             self.checks.on_history_unreadable(node_index);
         }
-        self.step_replica(node_index, Input::HistoryRead { slice, events })
+        let events = Err(HistoryLost);
+        self.step_replica(
+            node_index,
+            read.unwrap_or(Input::HistoryRead { slice, events }),
+        )
     }
 
     /// Checks that the disk holds no stray files (B3).

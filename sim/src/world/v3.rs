@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Simulation;
 use super::session::task_of;
+use super::storage::Evaluated;
 use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation, failover_of};
@@ -75,15 +76,11 @@ impl Simulation {
             ));
         };
         let revision = outcome.revision();
-        let (mut is_cold, mut is_lost) = (false, false);
-        let (reply, view) = outcome.evaluate(|slice| {
-            is_cold = true;
-            (self.read_history(node_index, slice)).inspect_err(|_| is_lost = self.may_lose_history)
-        });
-        self.checks
-            .model
-            .marks
-            .add_if(is_cold, CoverageMark::ColdRead);
+        let Evaluated {
+            reply,
+            view,
+            is_lost,
+        } = self.evaluate_outcome(node_index, outcome);
         if let Some(view) = view {
             let replica = &mut self.nodes[node_index].running_mut().replica;
             replica.handle_input(local, Input::CacheView(Box::new(view)));

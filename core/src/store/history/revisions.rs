@@ -8,8 +8,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{Closed, EventLocation, History, KeyFilter, Open, SliceEvents, SliceInfo};
-use crate::ids::V3Revision;
+use super::{Closed, EventLocation, History, KeyFilter, Open, SliceEvents, SliceId, SliceInfo};
+use crate::ids::{V2Index, V3Revision};
 use crate::store::SystemTable;
 use crate::store::{Row, RowKey, Settings, reserved};
 use crate::time::ClusterTime;
@@ -124,6 +124,18 @@ impl History {
             None => &self.open.events,
         };
         EventLocation::Hot(&rows[rows.partition_point(|row| row.v3_revision() < revision)..])
+    }
+
+    /// The revision at the end of the closed slice `id`.
+    pub(in crate::store) fn last_revision_of(&self, id: SliceId) -> V3Revision {
+        self.closed[self.closed.partition_point(|it| it.info.id < id)].revision
+    }
+
+    /// The last v2 index in the closed slices that have no revision after `revision`.
+    pub(in crate::store) fn last_index_through(&self, revision: V3Revision) -> V2Index {
+        let count = self.closed.partition_point(|it| it.revision <= revision);
+        let last = self.closed.range(..count).next_back();
+        last.map_or(V2Index::ZERO, |slice| slice.info.last_index)
     }
 
     /// Segments that include the revisions in `(after, through]`, oldest first.

@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 
 use super::KeyRange;
 use crate::ids::V3Revision;
-use crate::store::Store;
-use crate::store::key::Keys;
+use crate::store::key::{Key, Keys};
+use crate::store::{Store, Value};
 use crate::time::Instant;
 
 /// Views of a large store may keep this fraction of its size alive. Listing it takes longer, and
@@ -17,28 +17,53 @@ const STORE_SHARE_DIVISOR: u64 = 8;
 /// The keys of one range at one revision.
 #[derive(Clone, Debug)]
 pub struct View {
-    keys: Keys,
-    range: KeyRange,
-    revision: V3Revision,
+    /// Those outside the range are unspecified.
+    pub(super) keys: Keys,
+    /// `None` for all keys.
+    range: Option<KeyRange>,
+    pub(super) revision: V3Revision,
+    /// Whether any key may have a [locator](crate::store::Outline) in place of its value.
+    pub(super) has_locators: bool,
     /// The store's cumulative count of overwritten, removed or copied bytes when the underlying
     /// snapshot was taken.
     taken_at: u64,
-    /// An upper bound on the bytes that undoing later events has added to that snapshot.
-    own_bytes: u64,
+    /// The size of that snapshot.
+    taken_bytes: u64,
 }
 
 impl View {
-    /// A view that was derived from `base`.
-    pub(super) fn new(keys: Keys, range: KeyRange, revision: V3Revision, base: &Keys) -> Self {
-        let total = |keys: &Keys| keys.bytes() + keys.displaced_bytes();
-        let own_bytes = total(&keys).saturating_sub(total(base)).min(keys.bytes());
+    /// A snapshot of the live keys.
+    pub(super) fn new(live: &Keys, revision: V3Revision) -> Self {
         Self {
-            keys,
-            range,
+            keys: live.clone(),
+            range: None,
             revision,
-            taken_at: base.displaced_bytes(),
-            own_bytes,
+            has_locators: false,
+            taken_at: live.displaced_bytes(),
+            taken_bytes: live.bytes(),
         }
+    }
+
+    /// This view, which is valid only within `range`.
+    pub(super) fn within(self, range: KeyRange) -> Self {
+        let range = Some(range);
+        Self { range, ..self }
+    }
+
+    pub(super) fn set(&mut self, name: &Value, key: Option<Key>) {
+        self.has_locators |= key.as_ref().is_some_and(|key| key.has_locator);
+        self.keys.set(name, key);
+    }
+
+    fn covers(&self, range: &KeyRange) -> bool {
+        self.range.as_ref().is_none_or(|own| own.covers(range))
+    }
+
+    /// An upper bound on the bytes that undoing later events has added to the snapshot.
+    fn own_bytes(&self) -> u64 {
+        let total = self.keys.bytes() + self.keys.displaced_bytes();
+        let added = total.saturating_sub(self.taken_bytes + self.taken_at);
+        added.min(self.keys.bytes())
     }
 }
 
@@ -61,8 +86,9 @@ impl ViewCache {
         if view.revision < store.purged_revision() {
             return;
         }
+        let is_covered = |old: &View| old.range.as_ref().is_some_and(|it| view.covers(it));
         self.views
-            .retain(|(_, old)| old.revision != view.revision || !view.range.covers(&old.range));
+            .retain(|(_, old)| old.revision != view.revision || !is_covered(old));
         self.views.push_back((now, view));
         self.measure(store);
         self.trim(now, store);
@@ -98,31 +124,26 @@ impl ViewCache {
         }
     }
 
-    /// The best starting point for reading `range` at `revision`, and its revision: a view of that
-    /// revision, or else the next newer snapshot of the live keys.
+    /// The best starting point for reading `range` at `revision`: a view of that revision, or else
+    /// the next newer one.
     pub(super) fn nearest(
         &mut self,
         now: Instant,
         range: &KeyRange,
         revision: V3Revision,
-    ) -> Option<(&Keys, i64)> {
-        let usable = self.views.iter().enumerate().filter(|(_, (_, view))| {
-            let is_newer_snapshot =
-                view.revision > revision && view.keys.displaced_bytes() == view.taken_at;
-            (view.revision == revision || is_newer_snapshot) && view.range.covers(range)
-        });
+    ) -> Option<&View> {
+        let views = self.views.iter().enumerate();
+        let usable = views.filter(|(_, (_, view))| view.revision >= revision && view.covers(range));
         let (position, _) = usable.min_by_key(|(_, (_, view))| view.revision)?;
         let (_, view) = self.views.remove(position)?;
         self.views.push_back((now, view));
-        self.views
-            .back()
-            .map(|(_, view)| (&view.keys, view.revision))
+        self.views.back().map(|(_, view)| view)
     }
 
     /// Recomputes `valid_until`.
     fn measure(&mut self, store: &Store) {
         let views = self.views.iter().map(|(_, view)| view);
-        let own = views.clone().map(|view| view.own_bytes);
+        let own = views.clone().map(View::own_bytes);
         let own = own.clone().sum::<u64>() - own.max().unwrap_or(0);
         let oldest = views.map(|view| view.taken_at).min().unwrap_or(0);
         let share = store.keyspace.all().bytes() / STORE_SHARE_DIVISOR;

@@ -9,9 +9,11 @@ use alloc::vec::Vec;
 
 use super::{KeyRange, KeyValue, WatchEvent};
 use crate::ids::V3Revision;
-use crate::store::history::{KeyFilter, Segment, SegmentRows};
+use crate::store::history::{Segment, SegmentRows, WholeSlices};
 use crate::store::tag::Effect;
-use crate::store::{Action, Event, HistoryLost, NodeState, SliceEvents, SliceId, Store};
+use crate::store::{
+    Action, Event, HistoryLost, NodeState, Outline, SliceEvents, SliceId, SliceReader, Store, Value,
+};
 use crate::time::ClusterTime;
 
 /// A page ends at the next revision once it has visited this many rows.
@@ -61,6 +63,8 @@ pub struct HistoryQuery {
     pub bytes_max: usize,
     /// Whether values count toward the size.
     pub has_values: bool,
+    /// Whether the values that would have to be read from disk are left empty.
+    pub omits_values: bool,
     /// Lists TTL changes instead of the keys' changes: those in which a v2 directory among or above
     /// the keys gained or lost a TTL, or a v2 refresh gave one of the keys a TTL. Such a change has
     /// the revision that was current after it.
@@ -85,6 +89,8 @@ pub struct HistoryPage {
 pub struct HistoryEvent {
     /// The change as a watch reports it.
     pub change: WatchEvent,
+    /// The size of its value and the previous one, even if the query omits them.
+    pub value_bytes: usize,
     /// The revision after the change.
     pub revision: V3Revision,
     /// The cluster time of its log entry.
@@ -141,6 +147,7 @@ impl HistoryQuery {
             limit: usize::MAX,
             bytes_max: usize::MAX,
             has_values: true,
+            omits_values: false,
             lists_directories: false,
         }
     }
@@ -170,13 +177,52 @@ impl HistoryView {
         query: &HistoryQuery,
         load: &mut dyn FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
     ) -> Result<HistoryPage, HistoryGone> {
+        self.page_from(query, &mut WholeSlices(load))
+    }
+
+    /// Like [`page`](Self::page), but reads only the values that the page has.
+    ///
+    /// # Errors
+    /// The page would need a revision that is not available.
+    pub fn page_from(
+        &self,
+        query: &HistoryQuery,
+        reader: &mut dyn SliceReader,
+    ) -> Result<HistoryPage, HistoryGone> {
+        let mut omitted = Vec::new();
+        let mut page = self.select(query, reader, &mut omitted)?;
+        let mut locators = Vec::new();
+        for (event, [value, previous]) in page.events.iter_mut().zip(omitted) {
+            let WatchEvent { kv, prev_kv, .. } = &mut event.change;
+            locators.extend((value > 0).then_some(&mut kv.value));
+            locators.extend(
+                prev_kv
+                    .as_mut()
+                    .filter(|_| previous > 0)
+                    .map(|it| &mut it.value),
+            );
+        }
+        if query.omits_values {
+            locators.into_iter().for_each(|it| *it = Value::default());
+        } else if reader.resolve(&mut locators).is_err() {
+            let last = page.events.last().map_or(self.revision, |it| it.revision);
+            return Err(HistoryGone { oldest: last + 1 });
+        }
+        Ok(page)
+    }
+
+    /// Returns a page with locators. `omitted` gets the [`Outline::omitted`] of its events.
+    fn select(
+        &self,
+        query: &HistoryQuery,
+        reader: &mut dyn SliceReader,
+        omitted: &mut Vec<[u32; 2]>,
+    ) -> Result<HistoryPage, HistoryGone> {
         let (from, to) = (query.from.revision, query.to.min(self.revision));
         if from < self.oldest {
             let oldest = self.oldest;
             return Err(HistoryGone { oldest });
         }
-        let single_key = query.keys.end.is_empty() && !query.lists_directories;
-        let hash = single_key.then(|| KeyFilter::hash(&query.keys.key));
         let mut page = HistoryPage::default();
         let (mut visited, mut loads, mut skipped) = (0, 0, 0);
         // The revision being read, and the size of the page before it in events and bytes.
@@ -184,20 +230,20 @@ impl HistoryView {
         let mut passed = from - 1;
         for segment in &self.segments[self.segments.partition_point(|it| it.last < from)..] {
             let first = core::mem::replace(&mut passed, segment.last).saturating_add(1);
-            let filter = segment.keys.as_ref().zip(hash);
-            if filter.is_some_and(|(keys, hash)| !keys.may_contain(hash)) {
+            if !query.lists_directories && !segment.may_change(&query.keys, reader) {
                 continue;
             }
             // Slices end between revisions, and all those on disk precede the open one.
-            if matches!(segment.rows, SegmentRows::Cold(_)) {
+            if segment.is_cold() {
                 if first > to || loads == PAGE_LOADS_MAX {
                     page.next = (first <= to).then_some(HistoryPosition::new(first, 0));
                     return Ok(page);
                 }
                 loads += 1;
             }
-            let rows = rows_of(segment, load)?;
-            for row in &rows[rows.partition_point(|row| row.v3_revision() < from)..] {
+            let outline = outline_of(segment, reader)?;
+            let start = outline.rows.partition_point(|row| row.v3_revision() < from);
+            for (position, row) in outline.rows.iter().enumerate().skip(start) {
                 if row.v3_revision() > to {
                     return Ok(page);
                 }
@@ -216,11 +262,15 @@ impl HistoryView {
                     skipped += 1;
                     continue;
                 }
-                let payload = match query.has_values {
-                    true => row.payload_bytes(),
-                    false => row.path.len(),
+                let Some(event) = HistoryEvent::of(row, outline.omitted_at(position)) else {
+                    continue;
                 };
-                let bytes = EVENT_BYTES + row.path.len() + payload;
+                let values = if query.has_values {
+                    event.value_bytes
+                } else {
+                    0
+                };
+                let bytes = EVENT_BYTES + 2 * row.path.len() + values;
                 if !page.events.is_empty() && page.bytes + bytes > query.bytes_max {
                     let mut offset = page.events.len() + if revision == from { skipped } else { 0 };
                     if complete.0 > 0 {
@@ -231,7 +281,8 @@ impl HistoryView {
                     return Ok(page);
                 }
                 page.bytes += bytes;
-                page.events.extend(HistoryEvent::of(row));
+                page.events.push(event);
+                omitted.push(outline.omitted_at(position));
             }
         }
         Ok(page)
@@ -255,7 +306,7 @@ impl HistoryView {
         if stamp >= self.clock {
             found = Some(self.revision);
         } else if let Some(segment) = self.segments.get(earlier) {
-            let rows = rows_of(segment, load)?;
+            let rows = outline_of(segment, &mut WholeSlices(load))?.rows;
             let row = rows[..rows.partition_point(|row| row.at <= stamp)].last();
             found = found.max(row.map(|row| row.v3_revision()));
         }
@@ -273,14 +324,14 @@ impl HistoryView {
         let Some(segment) = self.segments.first() else {
             return Ok(self.clock);
         };
-        let rows = rows_of(segment, load)?;
+        let rows = outline_of(segment, &mut WholeSlices(load))?.rows;
         let first = rows.get(rows.partition_point(|row| row.v3_revision() < self.oldest));
         Ok(first.map_or(self.clock, |row| row.at))
     }
 }
 
 impl HistoryEvent {
-    fn of(row: &Arc<Event>) -> Option<Self> {
+    fn of(row: &Arc<Event>, omitted: [u32; 2]) -> Option<Self> {
         let tag = row.tag()?;
         // A row also shows a v3 lease as a TTL.
         let deadline = |node: Option<&NodeState>, lease: i64| {
@@ -295,8 +346,16 @@ impl HistoryEvent {
                 ..KeyValue::default()
             };
         }
+        let bytes = |node: Option<&NodeState>, omitted: u32| match omitted {
+            0 => node
+                .and_then(|it| it.value.as_ref())
+                .map_or(0, |it| it.len()),
+            length => length as usize,
+        };
         Some(Self {
             change,
+            value_bytes: bytes(Some(&row.node), omitted[0])
+                + bytes(row.previous.as_ref(), omitted[1]),
             revision: row.v3_revision(),
             at: row.at,
             is_expiry: row.action == Action::Expire,
@@ -306,10 +365,7 @@ impl HistoryEvent {
     }
 }
 
-fn rows_of(
-    segment: &Segment,
-    load: &mut dyn FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
-) -> Result<SliceEvents, HistoryGone> {
+fn outline_of(segment: &Segment, reader: &mut dyn SliceReader) -> Result<Outline, HistoryGone> {
     let oldest = segment.last.saturating_add(1);
-    segment.load(load).or(Err(HistoryGone { oldest }))
+    segment.load(reader).or(Err(HistoryGone { oldest }))
 }

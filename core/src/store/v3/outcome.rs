@@ -7,14 +7,15 @@ use alloc::sync::Arc;
 use alloc::vec::{IntoIter, Vec};
 
 use super::plan::{Planner, Step};
-use super::source::{Loader, Source};
+use super::source::Source;
 use super::{Error, KeyRange, Op, OpResult, Range, Reply, View};
 use crate::encoding;
 use crate::ids::{ChangeId, V3Revision};
+use crate::store::history::WholeSlices;
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::{
     Action, Audience, Auth, CachedResponse, Event, HistoryLost, NodeState, Path, SliceEvents,
-    SliceId,
+    SliceId, SliceReader,
 };
 use crate::time::ClusterTime;
 
@@ -119,7 +120,12 @@ impl Outcome {
                 body: Body::Written(parts),
             };
         }
-        let reply = assemble(parts, store_bytes, &|| true, &mut |_| Err(HistoryLost));
+        let reply = assemble(
+            parts,
+            store_bytes,
+            &|| true,
+            &mut WholeSlices(|_| Err(HistoryLost)),
+        );
         Self::ready(revision, reply.or(Err(Error::ResultLost)))
     }
 
@@ -138,23 +144,23 @@ impl Outcome {
         let mut cost = 0;
         let source = match &**read {
             Read::Range(range, source) => {
-                cost = range.cost(&source.keys);
+                cost = range.cost(&source.start.keys);
                 source
             }
             Read::Txn(op, source) => {
                 op.visit(&mut |op| match op {
-                    Op::Range(range) => cost += range.cost(&source.keys),
+                    Op::Range(range) => cost += range.cost(&source.start.keys),
                     Op::Txn(txn) => txn
                         .compare
                         .iter()
-                        .for_each(|it| cost += 1 + source.keys.count(&it.keys)),
+                        .for_each(|it| cost += 1 + source.start.keys.count(&it.keys)),
                     Op::Put(_) | Op::Delete(_) => {}
                 });
                 source
             }
             Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => return false,
         };
-        source.history.is_empty() && cost <= source.cheap_keys
+        source.history.is_empty() && !source.reads_disk() && cost <= source.cheap_keys
     }
 
     /// The memory that [`evaluate`](Self::evaluate) needs for its ranges, judged by the current
@@ -163,8 +169,8 @@ impl Outcome {
     pub fn evaluation_bytes(&self) -> usize {
         let (mut results, mut temporary) = (0_usize, 0);
         let mut add = |range: &Range, source: &Source| {
-            results = results.saturating_add(range.result_bytes(&source.keys));
-            temporary = range.temporary_bytes(&source.keys).max(temporary);
+            results = results.saturating_add(range.result_bytes(&source.start.keys));
+            temporary = range.temporary_bytes(&source.start.keys).max(temporary);
         };
         match &self.body {
             Body::Ready(_) => {}
@@ -219,15 +225,25 @@ impl Outcome {
     pub fn evaluate_while(
         self,
         is_wanted: &dyn Fn() -> bool,
-        mut load: impl FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
+        load: impl FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
+    ) -> (Result<Reply, Error>, Option<View>) {
+        self.evaluate_from(is_wanted, &mut WholeSlices(load))
+    }
+
+    /// Like [`evaluate_while`](Self::evaluate_while), but reads only the values that it needs. If
+    /// `reader` gives up, the returned view keeps the progress for the next attempt.
+    pub fn evaluate_from(
+        self,
+        is_wanted: &dyn Fn() -> bool,
+        reader: &mut dyn SliceReader,
     ) -> (Result<Reply, Error>, Option<View>) {
         let mut view = None;
         let reply = match self.body {
             Body::Ready(reply) => reply,
             Body::Written(parts) => {
-                assemble(parts, 0, is_wanted, &mut load).or(Err(Error::ResultLost))
+                assemble(parts, 0, is_wanted, reader).or(Err(Error::ResultLost))
             }
-            Body::Read(read) => read.evaluate(self.revision, is_wanted, &mut load, &mut view),
+            Body::Read(read) => read.evaluate(self.revision, is_wanted, reader, &mut view),
         };
         (reply, view)
     }
@@ -303,30 +319,31 @@ impl Read {
         self,
         current: V3Revision,
         is_wanted: &dyn Fn() -> bool,
-        load: &mut Loader<'_>,
+        reader: &mut dyn SliceReader,
         view: &mut Option<View>,
     ) -> Result<Reply, Error> {
         Ok(match self {
             Self::Range(range, source) => {
-                let keys = source.rewind(&range.keys, range.revision, load)?;
-                let result = range.evaluate(&keys, current);
-                if !source.history.is_empty() && !range.keys.end.is_empty() {
-                    *view = Some(View::new(keys, range.keys, range.revision, &source.keys));
+                let mut past = source.start.clone();
+                let rewound = source.rewind(&mut past, &range.keys, range.revision, reader);
+                let result = rewound.and_then(|()| past.read(&range, current, reader));
+                if past.revision < source.start.revision {
+                    *view = Some(past.within(range.keys));
                 }
-                Reply::Kv(result)
+                Reply::Kv(result?)
             }
             Self::Txn(op, source) => {
                 let source = Arc::new(source);
                 let (mut planner, mut steps) = (Planner::default(), None);
                 while steps.is_none() && is_wanted() {
-                    steps = planner.plan(&op, &source.keys, UNCHECKED_KEYS_MAX);
+                    steps = planner.plan(&op, &source.start.keys, UNCHECKED_KEYS_MAX);
                 }
                 let parts = steps.into_iter().flatten().filter_map(|step| match step {
                     Step::Branch { succeeded, len } => Some(Part::Branch { succeeded, len }),
                     Step::Range(range) => Some(Part::deferred(current, range, source.clone())),
                     Step::Put(_) | Step::Delete(_) => None,
                 });
-                assemble(parts.collect(), 0, is_wanted, load)?
+                assemble(parts.collect(), 0, is_wanted, reader)?
             }
             Self::Hash {
                 source,
@@ -334,7 +351,8 @@ impl Read {
                 compact_revision,
             } => {
                 let (all, mut bytes, mut hash) = (KeyRange::all(), Vec::new(), 0);
-                for (name, key) in source.rewind(&all, revision, load)?.range(&all) {
+                let past = source.rewound(&all, revision, reader)?;
+                for (name, key) in past.with_values(&all, reader)?.range(&all) {
                     bytes.clear();
                     encoding::put(&mut bytes, &(name, &key.value, key.meta()));
                     hash = crc32c::crc32c_append(hash, &bytes);
@@ -385,7 +403,7 @@ fn assemble(
     parts: Vec<Part>,
     store_bytes: u64,
     is_wanted: &dyn Fn() -> bool,
-    load: &mut Loader<'_>,
+    reader: &mut dyn SliceReader,
 ) -> Result<Reply, Error> {
     let mut assembler = Assembler {
         parts: parts.into_iter(),
@@ -393,7 +411,7 @@ fn assemble(
         store_bytes,
         returned_bytes: 0,
     };
-    assembler.next_result(load).map(Reply::Kv)
+    assembler.next_result(reader).map(Reply::Kv)
 }
 
 struct Assembler<'a> {
@@ -406,7 +424,7 @@ struct Assembler<'a> {
 }
 
 impl Assembler<'_> {
-    fn next_result(&mut self, load: &mut Loader<'_>) -> Result<OpResult, Error> {
+    fn next_result(&mut self, reader: &mut dyn SliceReader) -> Result<OpResult, Error> {
         let part = self.parts.next().filter(|_| (self.is_wanted)());
         let result = match part.ok_or(Error::ResultLost)? {
             Part::Ready(result) => result,
@@ -415,25 +433,37 @@ impl Assembler<'_> {
                 range,
                 source,
             } => {
-                let keys = source.rewind(&range.keys, range.revision, load)?;
-                self.store_bytes = self.store_bytes.max(keys.bytes());
-                range.evaluate(&keys, revision)
+                let past = source.rewound(&range.keys, range.revision, reader)?;
+                let result = past.read(&range, revision, reader)?;
+                // The size of the view omits the values on disk.
+                let omitted = if past.has_locators {
+                    returned_bytes(&result)
+                } else {
+                    0
+                };
+                self.store_bytes = self.store_bytes.max(past.keys.bytes() + omitted);
+                result
             }
             Part::Branch { succeeded, len } => OpResult::Txn {
                 succeeded,
                 results: (0..len)
-                    .map(|_| self.next_result(load))
+                    .map(|_| self.next_result(reader))
                     .collect::<Result<_, _>>()?,
             },
         };
-        if let OpResult::Range { kvs, .. } = &result {
-            for kv in kvs {
-                self.returned_bytes += NODE_OVERHEAD + (kv.key.len() + kv.value.len()) as u64;
-            }
-        }
+        self.returned_bytes += returned_bytes(&result);
         let fits = self.returned_bytes <= self.store_bytes + OVERLAP_BYTES_MAX;
         fits.then_some(result).ok_or(Error::ResponseTooLarge)
     }
+}
+
+/// The size of the keys that a range returns.
+fn returned_bytes(result: &OpResult) -> u64 {
+    let OpResult::Range { kvs, .. } = result else {
+        return 0;
+    };
+    let sizes = kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64);
+    sizes.map(|bytes| NODE_OVERHEAD + bytes).sum()
 }
 
 fn has_keys(result: &OpResult) -> bool {

@@ -8,7 +8,6 @@ use super::source::{Source, check_revision, is_unchanged};
 use super::{Call, Error, Op, Range, Reply, Request, View, ViewCache};
 use crate::ids::V3Revision;
 use crate::store::Store;
-use crate::store::key::Keys;
 use crate::time::{ClusterTime, Instant};
 
 impl Store {
@@ -102,22 +101,19 @@ impl Store {
         let is_past = (1..current).contains(&range.revision)
             && !is_unchanged(live, &range.keys, range.revision);
         let source = if is_past {
-            let (keys, revision) = cache
-                .nearest(now, &range.keys, range.revision)
-                .unwrap_or((live, current));
-            self.source(keys, revision, range.revision)
+            self.source(
+                cache.nearest(now, &range.keys, range.revision),
+                range.revision,
+            )
         } else {
             if range.is_page(live) {
-                cache.insert(
-                    now,
-                    View::new(live.clone(), range.keys.clone(), current, live),
-                    self,
-                );
+                let view = View::new(live, current).within(range.keys.clone());
+                cache.insert(now, view, self);
             }
             if range.cost(live) <= self.thresholds.inline_read_keys {
                 return Outcome::ready(current, Ok(Reply::Kv(range.evaluate(live, current))));
             }
-            self.source(live, current, current)
+            self.source(None, current)
         };
         Outcome::of_read(current, Read::Range(range.clone(), source))
     }
@@ -128,30 +124,24 @@ impl Store {
         if range.cost(live) <= self.thresholds.inline_read_keys {
             return Part::Ready(range.evaluate(live, current));
         }
-        Part::deferred(
-            current,
-            range.clone(),
-            Arc::new(self.source(live, current, current)),
-        )
+        Part::deferred(current, range.clone(), Arc::new(self.source(None, current)))
     }
 
     /// A source for every available revision that `request` reads.
     pub(super) fn source_for(&self, request: &Request) -> Source {
         let oldest = request.oldest_read(self.v3_floor());
-        self.source(
-            self.keyspace.all(),
-            self.v3.revision,
-            oldest.unwrap_or(self.v3.revision),
-        )
+        self.source(None, oldest.unwrap_or(self.v3.revision))
     }
 
-    fn source(&self, keys: &Keys, revision: V3Revision, oldest: V3Revision) -> Source {
+    /// A source that leads back to `oldest` from `view`, or else from the live keys.
+    fn source(&self, view: Option<&View>, oldest: V3Revision) -> Source {
+        let live = || View::new(self.keyspace.all(), self.v3.revision);
+        let start = view.cloned().unwrap_or_else(live);
         Source {
-            keys: keys.clone(),
-            revision,
             floor: self.v3_floor(),
             cheap_keys: self.thresholds.cheap_read_keys,
-            history: self.history.segments(oldest, revision),
+            history: self.history.segments(oldest, start.revision),
+            start,
         }
     }
 }

@@ -1,19 +1,16 @@
 //! Evaluates ranges on a snapshot of the keys, after undoing later events if necessary.
 
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
+use core::ops;
 
-use super::{Error, KeyRange, KeyValue, OpResult, Range, SortBy};
+use super::{Error, KeyRange, KeyValue, OpResult, Range, SortBy, View};
 use crate::ids::V3Revision;
 use crate::protocol::v3::ensure;
 use crate::store::history::{KeyFilter, Segment, SegmentRows};
 use crate::store::key::{Key, Keys};
 use crate::store::tag::Effect;
-use crate::store::{Event, HistoryLost, SliceEvents, SliceId, Value};
-
-/// Reads a history slice from disk.
-pub(super) type Loader<'a> = dyn FnMut(SliceId) -> Result<SliceEvents, HistoryLost> + 'a;
+use crate::store::{Outline, SliceReader, Value};
 
 /// The most versions of a key that a read steps back through before it searches forward instead.
 const VERSIONS_FOLLOWED_MAX: usize = 2;
@@ -21,8 +18,7 @@ const VERSIONS_FOLLOWED_MAX: usize = 2;
 /// The keys at one revision, and the history that leads back to the revisions to be read.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
-    pub(super) keys: Keys,
-    pub(super) revision: V3Revision,
+    pub(super) start: View,
     pub(super) floor: V3Revision,
     /// The most keys that a cheap evaluation visits.
     pub(super) cheap_keys: usize,
@@ -31,51 +27,66 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Returns the keys with `range` as it was at `revision`. Keys outside `range` are unspecified.
-    pub(super) fn rewind(
+    /// Returns a view of `range` at `revision`.
+    pub(super) fn rewound(
         &self,
         range: &KeyRange,
         revision: V3Revision,
-        load: &mut Loader<'_>,
-    ) -> Result<Keys, Error> {
-        check_revision(revision, self.floor, self.revision)?;
-        let mut keys = self.keys.clone();
-        if revision <= 0 || is_unchanged(&keys, range, revision) {
-            return Ok(keys);
+        reader: &mut dyn SliceReader,
+    ) -> Result<View, Error> {
+        let mut view = self.start.clone();
+        self.rewind(&mut view, range, revision, reader)?;
+        Ok(view)
+    }
+
+    /// Takes `view`, a copy of the start, back to `revision` within `range`. It reads no large
+    /// value, and no slice that is known to change only other keys. After an error, the view is
+    /// valid at the revision that it has reached.
+    pub(super) fn rewind(
+        &self,
+        view: &mut View,
+        range: &KeyRange,
+        revision: V3Revision,
+        reader: &mut dyn SliceReader,
+    ) -> Result<(), Error> {
+        let newest = self.start.revision;
+        check_revision(revision, self.floor, newest)?;
+        if revision <= 0 || is_unchanged(&view.keys, range, revision) {
+            return Ok(());
         }
         if range.end.is_empty() {
-            keys.set(&range.key, self.key_at(&range.key, revision, load)?);
-            return Ok(keys);
+            view.set(&range.key, self.key_at(range, revision, reader)?);
+            return Ok(());
         }
-        for segment in self
-            .history
-            .iter()
-            .rev()
-            .take_while(|it| it.last > revision)
-        {
-            let rows = segment.load(load)?;
-            let end = rows.partition_point(|row| row.v3_revision() <= self.revision);
-            for row in rows[..end]
-                .iter()
-                .rev()
-                .take_while(|row| row.v3_revision() > revision)
-            {
+        for segment in (self.history.iter().rev()).take_while(|it| it.last > revision) {
+            if !segment.may_change(range, reader) {
+                continue;
+            }
+            // A slice ends between revisions, unlike a part of the open one.
+            if segment.is_cold() {
+                view.revision = view.revision.min(segment.last);
+            }
+            let outline = segment.load(reader)?;
+            for position in positions(&outline, revision, newest).rev() {
+                let row = &outline.rows[position];
                 if row.effect() != Effect::None && range.contains(&row.path) {
-                    keys.set(row.path.as_key(), row.key_before());
+                    view.set(row.path.as_key(), outline.key_before(position));
                 }
             }
         }
-        Ok(keys)
+        view.revision = revision;
+        Ok(())
     }
 
-    /// One key at `revision`, found without reading the slices that do not change it.
+    /// The single key of `range` at `revision`, found without reading the slices that do not change
+    /// it.
     fn key_at(
         &self,
-        name: &Value,
+        range: &KeyRange,
         revision: V3Revision,
-        load: &mut Loader<'_>,
+        reader: &mut dyn SliceReader,
     ) -> Result<Option<Key>, Error> {
-        let newest = self.keys.get(name).cloned();
+        let newest = self.start.keys.get(&range.key).cloned();
         // A key's `mod_revision` leads to its event, which holds the previous version. Unlike the
         // Bloom filters, following this chain works right after a restart, but the chain ends at
         // the key's creation.
@@ -85,8 +96,8 @@ impl Source {
             let Some(meta) = meta.filter(|it| it.create_revision <= revision) else {
                 break;
             };
-            let row = self.first_change(name, meta.mod_revision - 1, load)?;
-            key = row.and_then(|row| row.key_before());
+            let change = self.first_change(range, meta.mod_revision - 1, reader)?;
+            key = change.and_then(|(outline, position)| outline.key_before(position));
             if key
                 .as_ref()
                 .is_some_and(|it| it.meta().mod_revision <= revision)
@@ -94,53 +105,116 @@ impl Source {
                 return Ok(key);
             }
         }
-        let row = self.first_change(name, revision, load)?;
-        Ok(row.map_or(newest, |row| row.key_before()))
+        let change = self.first_change(range, revision, reader)?;
+        Ok(change.map_or(newest, |(outline, position)| outline.key_before(position)))
     }
 
-    /// The first event of a key after `revision`.
+    /// The slice and the position of the first event in `range` after `revision`.
     fn first_change(
         &self,
-        name: &Value,
+        range: &KeyRange,
         revision: V3Revision,
-        load: &mut Loader<'_>,
-    ) -> Result<Option<Arc<Event>>, Error> {
-        let hash = KeyFilter::hash(name);
-        let later = &self.history[self.history.partition_point(|it| it.last <= revision)..];
-        let may_change = |it: &&Segment| it.keys.as_ref().is_none_or(|it| it.may_contain(hash));
-        for segment in later.iter().filter(may_change) {
-            let rows = segment.load(load)?;
-            let found = rows[rows.partition_point(|row| row.v3_revision() <= revision)..]
-                .iter()
-                .take_while(|row| row.v3_revision() <= self.revision)
-                .find(|row| row.path.as_key() == name && row.effect() != Effect::None);
-            if found.is_some() {
-                return Ok(found.cloned());
+        reader: &mut dyn SliceReader,
+    ) -> Result<Option<(Outline, usize)>, Error> {
+        for segment in &self.history[self.history.partition_point(|it| it.last <= revision)..] {
+            if !segment.may_change(range, reader) {
+                continue;
+            }
+            let outline = segment.load(reader)?;
+            let found = positions(&outline, revision, self.start.revision).find(|&position| {
+                let row = &outline.rows[position];
+                row.effect() != Effect::None && range.contains(&row.path)
+            });
+            if let Some(position) = found {
+                return Ok(Some((outline, position)));
             }
         }
         Ok(None)
     }
 
     pub(super) fn reads_disk(&self) -> bool {
-        let mut segments = self.history.iter();
-        segments.any(|it| matches!(it.rows, SegmentRows::Cold(_)))
+        self.start.has_locators || self.history.iter().any(Segment::is_cold)
+    }
+}
+
+/// The positions of the rows with revisions in `(after, through]`.
+fn positions(outline: &Outline, after: V3Revision, through: V3Revision) -> ops::Range<usize> {
+    let end_of = |revision| (outline.rows).partition_point(|row| row.v3_revision() <= revision);
+    end_of(after)..end_of(through)
+}
+
+impl View {
+    /// Reads `range`, and of the values on disk only those that it returns or sorts by.
+    pub(super) fn read(
+        &self,
+        range: &Range,
+        current: V3Revision,
+        reader: &mut dyn SliceReader,
+    ) -> Result<OpResult, Error> {
+        if self.has_locators && range.sort_by == SortBy::Value && !range.count_only {
+            return Ok(range.evaluate(&self.with_values(&range.keys, reader)?, current));
+        }
+        let mut result = range.evaluate(&self.keys, current);
+        if let OpResult::Range { kvs, .. } = &mut result
+            && self.has_locators
+            && !range.keys_only
+        {
+            let is_on_disk = |name: &Value| self.keys.get(name).is_some_and(|it| it.has_locator);
+            let on_disk = kvs.iter_mut().filter(|kv| is_on_disk(&kv.key));
+            let mut locators = Vec::from_iter(on_disk.map(|kv| &mut kv.value));
+            reader.resolve(&mut locators).or(Err(Error::Compacted))?;
+        }
+        Ok(result)
+    }
+
+    /// The keys, with all values in `range`.
+    pub(super) fn with_values(
+        &self,
+        range: &KeyRange,
+        reader: &mut dyn SliceReader,
+    ) -> Result<Keys, Error> {
+        let mut keys = self.keys.clone();
+        if self.has_locators {
+            let on_disk = self.keys.range(range).filter(|(_, key)| key.has_locator);
+            let mut on_disk = Vec::from_iter(on_disk.cloned());
+            let mut locators = Vec::from_iter(on_disk.iter_mut().map(|(_, key)| &mut key.value));
+            reader.resolve(&mut locators).or(Err(Error::Compacted))?;
+            for (name, mut key) in on_disk {
+                key.has_locator = false;
+                keys.set(&name, Some(key));
+            }
+        }
+        Ok(keys)
     }
 }
 
 impl Segment {
-    pub(super) fn load(&self, load: &mut Loader<'_>) -> Result<SliceEvents, Error> {
+    pub(super) const fn is_cold(&self) -> bool {
+        matches!(self.rows, SegmentRows::Cold(_))
+    }
+
+    /// Whether it may have an event in `range`.
+    pub(super) fn may_change(&self, range: &KeyRange, reader: &mut dyn SliceReader) -> bool {
+        let filter = self.keys.as_ref().filter(|_| range.end.is_empty());
+        filter.is_none_or(|keys| keys.may_contain(KeyFilter::hash(&range.key)))
+            && match &self.rows {
+                SegmentRows::Hot(_) => true,
+                SegmentRows::Cold(info) => reader.may_change(info.id, range),
+            }
+    }
+
+    pub(super) fn load(&self, reader: &mut dyn SliceReader) -> Result<Outline, Error> {
         match &self.rows {
-            SegmentRows::Hot(rows) => Ok(rows.clone()),
+            SegmentRows::Hot(rows) => Ok(Outline::new(rows.clone(), Vec::new())),
             // Retention may have deleted the file since the read began.
             SegmentRows::Cold(info) => {
-                let rows = load(info.id)
-                    .ok()
-                    .filter(|rows| info.has_expected_bounds(rows));
-                let rows = rows.ok_or(Error::Compacted)?;
+                let outline = reader.outline(info.id).ok();
+                let outline = outline.filter(|it| info.has_expected_bounds(&it.rows));
+                let outline = outline.ok_or(Error::Compacted)?;
                 if let Some(keys) = &self.keys {
-                    keys.fill(rows.iter().map(|row| KeyFilter::hash(&row.path)));
+                    keys.fill(outline.rows.iter().map(|row| KeyFilter::hash(&row.path)));
                 }
-                Ok(rows)
+                Ok(outline)
             }
         }
     }

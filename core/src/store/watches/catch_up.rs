@@ -66,10 +66,18 @@ impl Watches {
                     self.cold.leave(slice, watch);
                 }
                 cursor.slice = Some(info.id);
-                let Some(events) = self.cold.read(info.id, watch) else {
+                let Some(events) = self.cold.read(info.id, watch, &cursor.filter.keys()) else {
                     self.set_state(watch, State::Waiting);
                     return 1;
                 };
+                if self.cold.is_skipped(info.id) {
+                    cursor.next = match api {
+                        Api::V2 => info.last_index.next(),
+                        Api::V3 => position(store.history.last_revision_of(info.id)).next(),
+                    };
+                    self.recompute_state(watch);
+                    return 1;
+                }
                 if !info.has_expected_bounds(&events) {
                     self.end(watch, EndReason::HistoryLost);
                     return 1;

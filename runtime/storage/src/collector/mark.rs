@@ -1,11 +1,14 @@
 //! Finds the values that a checkpoint and the outgoing snapshots still need.
+//!
+//! A file is *young* if history still has the writes of all its values. It has no garbage, so the
+//! collection keeps it whole. That bounds the marks by the number of keys, however long history is.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 
-use quorate_core::space::Collection;
+use quorate_core::space::{Collection, ValueFile};
 use quorate_core::store::{RowKey, SliceId};
 
 use super::repair::Repair;
@@ -30,6 +33,8 @@ pub(super) enum Owner {
 }
 
 enum Task {
+    /// Indexes the value files, and then finds the young ones.
+    Files,
     Rows(RowIterator, View),
     Slice(SliceId),
     /// Lists the outgoing snapshots. It follows the slices, since a snapshot that is pinned
@@ -43,17 +48,25 @@ pub(super) struct Marker {
     plan: Plan,
     values: Arc<Values>,
     tasks: VecDeque<Task>,
+    /// The files that the collection may remove, unless they are young.
+    files: Vec<u32>,
+    young_files: BTreeSet<u32>,
+    /// The values from this v2 index on are all in young files, and need no marks.
+    young_index: u64,
     marks: Marks,
     slice_sizes: BTreeMap<SliceId, SliceSize>,
     repair: Option<Repair>,
 }
 
 impl Marker {
-    pub(super) fn new(plan: Plan, view: View, repair: Option<Repair>) -> Self {
+    pub(super) fn new(plan: Plan, view: View, files: Vec<u32>, repair: Option<Repair>) -> Self {
         Self {
             plan,
             values: Arc::clone(view.values()),
-            tasks: [Task::Rows(view.rows_after(None), view)].into(),
+            files,
+            young_files: BTreeSet::new(),
+            young_index: u64::MAX,
+            tasks: [Task::Files, Task::Rows(view.rows_after(None), view)].into(),
             marks: Marks::new(),
             slice_sizes: BTreeMap::new(),
             repair,
@@ -66,6 +79,10 @@ impl Marker {
             return Ok(false);
         };
         match task {
+            Task::Files => match self.values.index_next(0).map_err(|it| it.to_string())? {
+                true => self.tasks.push_front(Task::Files),
+                false => self.find_young_files(),
+            },
             Task::Rows(_, view) if view.blocks_reopening() => {
                 return Err("the tables are being closed".to_owned());
             }
@@ -86,8 +103,9 @@ impl Marker {
             }
             Task::SnapshotSlice(source, position) => {
                 if let Some(slice) = &source.files[position] {
-                    for reference in slice.references().map_err(|error| error.to_string())? {
-                        self.mark(Owner::Snapshot, reference);
+                    for (reference, _) in slice.references().map_err(|it| it.to_string())? {
+                        self.mark(Owner::Snapshot, reference)
+                            .map_err(|it| it.to_string())?;
                     }
                 }
             }
@@ -95,21 +113,48 @@ impl Marker {
         Ok(true)
     }
 
-    /// Finishes the repair, if any, and returns the marks.
-    pub(super) fn finish(self, collected: &mut Collected) -> io::Result<Marks> {
+    /// Finishes the repair, if any. Returns the marks and the young files.
+    pub(super) fn finish(self, collected: &mut Collected) -> io::Result<(Marks, BTreeSet<u32>)> {
         collected.slice_sizes = self.slice_sizes;
         self.repair.map_or(Ok(()), |it| it.finish(collected))?;
-        Ok(self.marks)
+        Ok((self.marks, self.young_files))
+    }
+
+    /// No file counts as young if the collection may have to rewrite it all the same.
+    fn find_young_files(&mut self) {
+        let files = Vec::from_iter(self.files.iter().map(|&it| (it, self.values.describe(it))));
+        let small = files.iter().filter(|(_, it)| ValueFile::is_small(it.bytes));
+        if self.repair.is_some()
+            || self.plan.collection == Collection::Complete
+            || ValueFile::are_combined(small.count())
+        {
+            return;
+        }
+        self.young_index = self.plan.history_start;
+        for (number, file) in files {
+            match file.indexes {
+                Some(indexes) if *indexes.start() >= self.plan.history_start => {
+                    self.young_files.insert(number);
+                }
+                Some(indexes) => {
+                    self.young_index = self.young_index.max(indexes.end().saturating_add(1))
+                }
+                None => {}
+            }
+        }
     }
 
     /// Returns `false` if the value is missing.
-    fn mark(&mut self, owner: Owner, reference: ValueRef) -> bool {
-        let location = self.values.locate(&reference);
+    fn mark(&mut self, owner: Owner, reference: ValueRef) -> io::Result<bool> {
+        if reference.index() >= self.young_index {
+            return Ok(true);
+        }
+        let location = self.values.locate_intact(&reference)?;
         if let Some(location) = location {
             let file = self.marks.entry(location.file).or_default();
             file.push((location, owner, reference));
         }
-        location.is_some()
+        Ok(location.is_some())
     }
 
     /// Marks the next rows: those of the checkpoint with a `lookup`, and those of a snapshot
@@ -127,12 +172,17 @@ impl Marker {
             let (kind, packed) = (Kind::of(&key), Packed::of_row(&key, &row));
             let references = packed.iter().flat_map(Packed::references);
             let Some(lookup) = lookup else {
-                references.for_each(|reference| _ = self.mark(Owner::Snapshot, reference));
+                for reference in references {
+                    self.mark(Owner::Snapshot, reference)
+                        .map_err(|it| it.to_string())?;
+                }
                 continue;
             };
             let is_needed = !(self.plan.has_lost_events && kind == Some(Kind::Event));
             for reference in references {
-                let is_stored = self.mark(Owner::Row, reference);
+                let is_stored = self
+                    .mark(Owner::Row, reference)
+                    .map_err(|it| it.to_string())?;
                 if let Some(repair) = &mut self.repair {
                     let saved = repair.save_row_value(&key, reference, is_needed, lookup);
                     saved.map_err(|error| error.to_string())?;
@@ -167,10 +217,17 @@ impl Marker {
             }
             Err(error) => return Err(error),
         };
-        self.slice_sizes.entry(id).or_default().file_bytes = file_bytes;
-        for reference in references {
-            self.mark(Owner::Slice(Reverse(id)), reference);
+        let mut size = SliceSize {
+            file_bytes,
+            value_bytes: 0,
+        };
+        for (reference, is_last_use) in references {
+            self.mark(Owner::Slice(Reverse(id)), reference)?;
+            if is_last_use && reference.index() >= self.young_index {
+                size.value_bytes += u64::from(reference.length);
+            }
         }
+        self.slice_sizes.insert(id, size);
         Ok(())
     }
 

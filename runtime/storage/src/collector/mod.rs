@@ -30,6 +30,8 @@ use repair::Repair;
 pub(crate) struct Plan {
     pub(crate) collection: Collection,
     pub(crate) history: Directory,
+    /// The first v2 index in the slices on this disk.
+    pub(crate) history_start: u64,
     pub(crate) pins: Pins,
     /// The copies take about this much disk space before the originals are deleted.
     pub(crate) batch_bytes: u64,
@@ -151,8 +153,8 @@ struct Job {
     values: Arc<Values>,
     collection: Collection,
     batch_bytes: u64,
-    /// The size of each file that may be removed.
-    files: BTreeMap<u32, u64>,
+    /// The files that may be removed.
+    files: Vec<u32>,
     /// The corrupt value files, if the collection also has to check history and repair.
     corrupt_files: Option<BTreeSet<u32>>,
     /// `None` once all values are marked.
@@ -161,7 +163,9 @@ struct Job {
     /// The files that have yet to be copied, and those that are copied but not deleted.
     selected: VecDeque<ValueFile>,
     batch: Vec<ValueFile>,
-    writer: Writer,
+    /// For the values of rows, and for those of history. Apart, the first are read in large pieces
+    /// at a start, and the others become garbage together.
+    writers: [Writer; 2],
     collected: Collected,
 }
 
@@ -170,16 +174,17 @@ impl Job {
         let values = Arc::clone(tables.values());
         let corrupt_files = values.take_corruption();
         let repair = (corrupt_files.clone()).map(|files| Repair::new(&values, files));
+        let files = values.begin_collection();
         Self {
             collection: plan.collection,
             batch_bytes: plan.batch_bytes,
-            files: values.begin_collection(),
             corrupt_files,
-            marker: Some(Marker::new(plan, tables.view(), repair)),
+            marker: Some(Marker::new(plan, tables.view(), files.clone(), repair)),
+            files,
             marks: Marks::new(),
             selected: VecDeque::new(),
             batch: Vec::new(),
-            writer: Writer::new(&values),
+            writers: [Writer::new(&values), Writer::new(&values)],
             collected: Collected::default(),
             values,
         }
@@ -207,16 +212,21 @@ impl Job {
     /// Selects the files to copy and delete, once all values are marked.
     fn select(&mut self, marker: Marker) -> io::Result<()> {
         let collected = &mut self.collected;
-        self.marks = marker.finish(collected)?;
+        let young_files;
+        (self.marks, young_files) = marker.finish(collected)?;
         for number in self.corrupt_files.iter().flatten() {
             // A file without marks is deleted.
             self.marks.remove(number);
-            if collected.is_unrepaired {
-                self.files.remove(number);
-            }
         }
+        // A file that has turned out to be corrupt may lack marks, so it waits for its repair.
+        let is_repaired = |number| {
+            !collected.is_unrepaired && self.corrupt_files.iter().any(|it| it.contains(&number))
+        };
+        self.files
+            .retain(|&number| !self.values.is_corrupt(number) || is_repaired(number));
         let mut files = Vec::new();
-        for (&number, &bytes) in &self.files {
+        for &number in &self.files {
+            let bytes = self.values.describe(number).bytes;
             let live = self.marks.entry(number).or_default();
             // Of a value's owners, the one that needs it longest comes first.
             live.sort_unstable();
@@ -233,6 +243,9 @@ impl Job {
                     Owner::Snapshot => collected.pinned_bytes += length,
                 }
             }
+            if young_files.contains(&number) {
+                live_bytes = bytes;
+            }
             collected.garbage_bytes += bytes.saturating_sub(live_bytes);
             files.push(ValueFile::new(number, bytes, live_bytes));
         }
@@ -240,23 +253,35 @@ impl Job {
         Ok(())
     }
 
+    /// The size of the copies that are not durable yet.
+    fn written(&self) -> u64 {
+        self.writers.iter().map(Writer::written).sum()
+    }
+
     /// Copies the next file, or deletes one whose copies are durable.
     fn sweep(&mut self) -> io::Result<()> {
-        let is_copying = self.batch.is_empty() || self.writer.written() > 0;
+        let is_copying = self.batch.is_empty() || self.written() > 0;
         if let Some(file) = is_copying.then(|| self.selected.pop_front()).flatten() {
             // An open reader would keep the space of a deleted file in use.
-            let mut reader = Reader::sequential(&self.values);
-            for (.., reference) in self.marks.remove(&file.number).unwrap_or_default() {
-                self.writer.append(reference, reader.read(&reference)?);
+            let marks = self.marks.entry(file.number).or_default();
+            let mut reader =
+                Reader::planned(&self.values, marks.iter().map(|it| (it.0, it.2.length)));
+            for (_, owner, reference) in marks {
+                let writer = &mut self.writers[usize::from(*owner != Owner::Row)];
+                writer.append(*reference, reader.read(reference)?);
             }
             self.batch.push(file);
-            if self.writer.written() >= self.batch_bytes || self.selected.is_empty() {
-                let full = mem::replace(&mut self.writer, Writer::new(&self.values));
-                self.collected.copied_bytes += full.finish()?;
+            if self.written() >= self.batch_bytes || self.selected.is_empty() {
+                for writer in &mut self.writers {
+                    let full = mem::replace(writer, Writer::new(&self.values));
+                    self.collected.copied_bytes += full.finish()?;
+                }
             }
         } else if let Some(file) = self.batch.pop() {
             let collected = &mut self.collected;
-            if self.values.remove(file.number)? {
+            let marks = self.marks.remove(&file.number).unwrap_or_default();
+            let copied = Vec::from_iter(marks.into_iter().map(|(.., reference)| reference));
+            if self.values.remove(file.number, &copied)? {
                 let was_corrupt = self
                     .corrupt_files
                     .iter()

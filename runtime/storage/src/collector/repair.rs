@@ -86,7 +86,7 @@ impl Repair {
 
     /// Copies a value if its file is corrupt. Returns `false` if it cannot be read.
     fn save(&mut self, reference: ValueRef) -> io::Result<bool> {
-        let location = self.values.locate(&reference);
+        let location = self.values.locate_intact(&reference)?;
         let is_safe = location.is_some_and(|it| !self.files.contains(&it.file));
         if is_safe || self.copied.contains(&reference) {
             return Ok(true);

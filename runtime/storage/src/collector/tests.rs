@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::PathBuf;
 
-use arc_swap::ArcSwap;
 use quorate_core::snapshot::Framer;
 use quorate_core::store::{Command, Content, Operation, Path, Put, Settings, Store, Value, When};
 use quorate_core::{ClusterTime, Index, LogId, Term, wal};
@@ -90,6 +89,9 @@ impl Member {
         for closed in &changes.closed {
             history::write(&self.history(), closed, writer.as_mut()).expect("written");
         }
+        if let Some(writer) = &mut writer {
+            writer.add_values_of(&changes.history);
+        }
         (self.tables.ingest_with(writer, &mut changes.encode())).expect("ingested");
         history::remove_others(&mut self.history(), &changes.slices);
         self.store.checkpointed(changes.applied, 0);
@@ -108,6 +110,7 @@ impl Member {
         let plan = Plan {
             collection,
             history: self.history(),
+            history_start: (self.store.slices().next()).map_or(u64::MAX, |it| it.id.revision.0),
             pins: self.pins.clone(),
             batch_bytes: 10_000,
             has_lost_events: false,
@@ -144,10 +147,7 @@ impl Member {
         let tables = Tables::open(&disk, &path).map_err(|error| error.what)?;
         let store = load(&tables)?;
         assert_eq!(store.hash(), self.store.hash());
-        let files = SliceFiles {
-            directory: self.history(),
-            values: ArcSwap::new(Arc::clone(tables.values())),
-        };
+        let files = SliceFiles::new(self.history(), Arc::clone(tables.values()));
         let survey = history::survey(&files.directory).expect("readable");
         let lost = history::verify(&files.directory, survey, tables.values(), store.slices());
         assert_eq!(lost.expect("readable"), []);
@@ -173,6 +173,26 @@ fn each_value_is_written_once() {
     assert_eq!(member.tables.values().usage().0, 60 * VALUE_BYTES);
     let mut rows = member.tables.rows().map(|row| row.expect("readable"));
     assert!(rows.all(|(_, row)| row.len() < 200));
+    assert_eq!(member.check(), Ok(()));
+}
+
+#[test]
+fn the_index_grows_with_the_files_and_a_start_reads_only_their_newest_lists() {
+    let mut member = Member::new();
+    member.apply(Operation::Configure(Settings {
+        slice_bytes: 200_000,
+        ..Settings::default()
+    }));
+    for number in 0..2000 {
+        member.put(number * number % 17, number);
+        if number % 100 == 99 {
+            member.checkpoint();
+        }
+    }
+    assert_eq!(member.tables.values().index_len(), 20);
+    let values = Values::open_read_only(&Os::disk(), &member.path("tables")).expect("opens");
+    load_with(&member.tables, &values).expect("loads");
+    assert!(values.index_len() <= 2);
     assert_eq!(member.check(), Ok(()));
 }
 
@@ -250,7 +270,7 @@ fn a_value_that_is_referenced_again_during_a_collection_stays() {
 
     assert_eq!(values.begin_collection().len(), 1);
     member.checkpoint();
-    assert!(!values.remove(0).expect("readable"));
+    assert!(!values.remove(0, &[]).expect("readable"));
     assert_eq!(member.check(), Ok(()));
 }
 
@@ -441,10 +461,7 @@ fn a_corrupt_slice_is_marked_lost_after_a_read_has_failed() {
     let id = member.store.slices().next().expect("a slice").id;
     let path = member.path("history").join(wal::slice::file_name(id));
     Corruption::Flip { at: 70, mask: 1 }.apply(&path);
-    let files = SliceFiles {
-        directory: member.history(),
-        values: ArcSwap::new(Arc::clone(member.tables.values())),
-    };
+    let files = SliceFiles::new(member.history(), Arc::clone(member.tables.values()));
     for needs_repair in [true, false] {
         history::read(&files, id).expect_err("it is corrupt");
         assert_eq!(member.tables.values().needs_repair(), needs_repair);

@@ -158,6 +158,13 @@ impl File for OsFile {
     }
 
     #[cfg(target_os = "linux")]
+    fn prefetch(&self, range: std::ops::Range<u64>) {
+        let length = std::num::NonZeroU64::new(range.end - range.start);
+        // A failure only costs time.
+        let _ = rustix::fs::fadvise(&self.0, range.start, length, rustix::fs::Advice::WillNeed);
+    }
+
+    #[cfg(target_os = "linux")]
     fn evict_from_cache(&self) {
         // A failure only costs time.
         let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);

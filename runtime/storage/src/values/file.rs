@@ -8,18 +8,23 @@
 //! and their hash is seeded with the file's number. Integers are little-endian.
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::Path;
 
+use postcard::experimental::serialized_size;
+use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ValueRef;
-use crate::disk::{Disk, Mode};
+use crate::disk::{Disk, File, Mode};
 use crate::error::is_unreadable;
 
 /// The suffix of a file that is being written.
 pub(super) const UNFINISHED: &str = ".new";
 const MAGIC: [u8; 4] = *b"qrv1";
 const TRAILER_BYTES: u64 = 16;
+/// Enough for two varints.
+const PEEK_BYTES: u64 = 20;
 
 pub(super) fn name(number: u32) -> String {
     format!("{number:010}")
@@ -30,45 +35,102 @@ pub(super) fn number_of(file_name: &str) -> Option<u32> {
     (name(number) == file_name).then_some(number)
 }
 
-/// Everything that follows the values in file `number`.
-pub(super) fn encode_contents(contents: &[ValueRef], number: u32) -> Vec<u8> {
-    let mut bytes = postcard::to_allocvec(contents).expect("plain data encodes");
-    let length = u32::try_from(bytes.len()).expect("a file has a limited number of values");
-    let hash = xxh3_64_with_seed(&bytes, number.into());
-    bytes.extend(length.to_le_bytes());
-    bytes.extend(hash.to_le_bytes());
-    bytes.extend(MAGIC);
-    bytes
+/// The list of a file's values.
+#[derive(Default)]
+pub(super) struct Contents {
+    pub(super) values: Vec<ValueRef>,
+    /// Their size, which is where the list starts.
+    pub(super) bytes: u64,
+    encoded: Vec<u8>,
 }
 
-/// Lists the values of file `number`, in order.
+impl Contents {
+    pub(super) fn new(values: Vec<ValueRef>) -> Self {
+        Self {
+            bytes: values.iter().map(|value| u64::from(value.length)).sum(),
+            encoded: postcard::to_allocvec(&values).expect("plain data encodes"),
+            values,
+        }
+    }
+
+    /// Appends everything that follows the values in file `number`.
+    pub(super) fn encode(&self, number: u32, out: &mut Vec<u8>) {
+        let length = u32::try_from(self.encoded.len());
+        out.extend(&self.encoded);
+        out.extend(length.expect("a file has few enough values").to_le_bytes());
+        out.extend(xxh3_64_with_seed(&self.encoded, number.into()).to_le_bytes());
+        out.extend(MAGIC);
+    }
+
+    /// Where in the file the first value is listed, after their count.
+    pub(super) fn list_offset(&self) -> u64 {
+        self.bytes + encoded_size(&self.values.len()) as u64
+    }
+
+    /// The encoding of `values`, which are listed `offset` bytes after the first value.
+    pub(super) fn list(&self, offset: usize, values: &[ValueRef]) -> &[u8] {
+        let start = encoded_size(&self.values.len()) + offset;
+        let length: usize = values.iter().map(encoded_size).sum();
+        &self.encoded[start..start + length]
+    }
+}
+
+fn encoded_size(value: &impl Serialize) -> usize {
+    serialized_size(value).expect("plain data encodes")
+}
+
+/// The size of the values in a file, and the v2 index of the first. Neither is verified.
+pub(super) fn peek(disk: &Disk, path: &Path) -> io::Result<(u64, u64)> {
+    let read = || {
+        let file = disk.open(path, Mode::Read)?;
+        let (list, _) = read_trailer(&*file)?;
+        let bytes = read_range(&*file, list.start..list.end.min(list.start + PEEK_BYTES))?;
+        let first = postcard::from_bytes::<(u64, u64)>(&bytes).map_or(0, |(_, index)| index);
+        Ok((list.start, first))
+    };
+    read().map_err(|error| at(path, &error))
+}
+
+/// Lists the values of file `number`.
 ///
 /// # Errors
 ///
 /// `InvalidData` if the list is corrupt. Each error names the file.
-pub(super) fn read_contents(disk: &Disk, path: &Path, number: u32) -> io::Result<Vec<ValueRef>> {
+pub(super) fn read_contents(disk: &Disk, path: &Path, number: u32) -> io::Result<Contents> {
     let read = || {
-        let corrupt = || io::Error::new(ErrorKind::InvalidData, "the list of values is corrupt");
         let file = disk.open(path, Mode::Read)?;
-        let end = file.length()?.checked_sub(TRAILER_BYTES);
-        let end = end.ok_or_else(corrupt)?;
-        let (mut length, mut hash, mut magic) = ([0; 4], [0; 8], [0; 4]);
-        file.read_at(&mut length, end)?;
-        file.read_at(&mut hash, end + 4)?;
-        file.read_at(&mut magic, end + 12)?;
-        let length = u32::from_le_bytes(length);
-        let start = end.checked_sub(length.into()).filter(|_| magic == MAGIC);
-        let start = start.ok_or_else(corrupt)?;
-        let mut bytes = vec![0; length as usize];
-        file.read_at(&mut bytes, start)?;
-        if xxh3_64_with_seed(&bytes, number.into()) != u64::from_le_bytes(hash) {
-            return Err(corrupt());
+        let (list, hash) = read_trailer(&*file)?;
+        let bytes = read_range(&*file, list.clone())?;
+        if xxh3_64_with_seed(&bytes, number.into()) != hash {
+            return Err(corrupt_list());
         }
-        let contents: Vec<ValueRef> = postcard::from_bytes(&bytes).map_err(|_| corrupt())?;
-        let total: u64 = contents.iter().map(|value| u64::from(value.length)).sum();
-        (total == start).then_some(contents).ok_or_else(corrupt)
+        let contents = Contents::new(postcard::from_bytes(&bytes).map_err(|_| corrupt_list())?);
+        let is_valid = contents.bytes == list.start && contents.encoded == bytes;
+        is_valid.then_some(contents).ok_or_else(corrupt_list)
     };
     read().map_err(|error| at(path, &error))
+}
+
+/// Where the list is, and its hash.
+fn read_trailer(file: &dyn File) -> io::Result<(Range<u64>, u64)> {
+    let end = file.length()?.checked_sub(TRAILER_BYTES);
+    let end = end.ok_or_else(corrupt_list)?;
+    let trailer = read_range(file, end..end + TRAILER_BYTES)?;
+    let fields = postcard::from_bytes::<([u8; 4], [u8; 8], [u8; 4])>(&trailer);
+    let (length, hash, magic) = fields.map_err(|_| corrupt_list())?;
+    let start = end.checked_sub(u32::from_le_bytes(length).into());
+    let start = start.filter(|_| magic == MAGIC).ok_or_else(corrupt_list)?;
+    Ok((start..end, u64::from_le_bytes(hash)))
+}
+
+pub(super) fn read_range(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
+    file.read_at(&mut bytes, range.start)?;
+    Ok(bytes)
+}
+
+pub(super) fn corrupt_list() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "the list of values is corrupt")
 }
 
 /// Adds the file's path to an error. An unreadable sector counts as invalid data.

@@ -1,8 +1,8 @@
 //! Value files, which hold each large value once, however many rows and history events contain it.
 //!
 //! From cluster format 5 on, such rows and events are stored *packed*: they refer to the
-//! value by its `ValueId`. An index in memory maps IDs to files, so collecting garbage moves a
-//! value without rewriting anything that refers to it.
+//! value by its `ValueId`. An index maps IDs to files, so collecting garbage moves a value without
+//! rewriting anything that refers to it. A start indexes only the files that it needs.
 //!
 //! Invariants:
 //! - A file is immutable, and enters the index only once it is durable.
@@ -11,17 +11,21 @@
 //!   collection began and has not been referenced since.
 
 mod file;
+mod index;
 pub(crate) mod packed;
 mod reader;
 mod writer;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::{self, ErrorKind};
 use std::mem;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use file::Contents;
+use index::{Entries, Index, Run};
 use quorate_core::space::ValueFile;
 pub(crate) use reader::Reader;
 use serde::{Deserialize, Serialize};
@@ -29,7 +33,7 @@ use tracing::error;
 pub use writer::Writer;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::disk::{Disk, Mode, unless_missing};
+use crate::disk::{Disk, Limits, Mode, unless_missing};
 
 /// The subdirectory of the tables that has the value files. It is created with the first of them.
 pub const DIRECTORY: &str = "values";
@@ -60,6 +64,11 @@ impl ValueRef {
         })
     }
 
+    /// The v2 index of the write.
+    pub(crate) const fn index(&self) -> u64 {
+        self.id.index
+    }
+
     /// Whether this refers to `value`.
     pub(crate) fn matches(&self, value: &[u8]) -> bool {
         value.len() == self.length as usize && xxh3_64(value) == self.id.hash
@@ -84,20 +93,30 @@ pub struct Values {
 
 #[derive(Default)]
 struct State {
-    index: HashMap<ValueId, Location>,
-    /// The size of the values in each file.
-    files: BTreeMap<u32, u64>,
+    index: Index,
+    files: BTreeMap<u32, FileState>,
+    /// The files that are not indexed yet, each after the v2 index of its first value.
+    unindexed: BTreeSet<(u64, u32)>,
     next_file: u32,
-    /// During a collection, the existing values that checkpoints have referred to since it began.
-    referenced: Option<HashSet<ValueId>>,
+    /// During a collection, the existing values that checkpoints have referred to since it began,
+    /// by file.
+    referenced: Option<BTreeMap<u32, HashSet<ValueId>>>,
     /// The files in which a read has found corruption. Nothing new refers to their values.
     corrupt_files: BTreeSet<u32>,
     /// Whether history may be corrupt.
     is_history_suspect: bool,
-    /// Why a file could not be indexed when the files were opened.
+    /// Why a file could not be indexed.
     open_error: Option<String>,
     /// The number of files that were found corrupt since the last report.
     unreported_files: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FileState {
+    /// The size of its values.
+    pub(crate) bytes: u64,
+    /// The range of their v2 indexes, while they are in the index.
+    pub(crate) indexes: Option<RangeInclusive<u64>>,
 }
 
 impl Values {
@@ -125,17 +144,15 @@ impl Values {
             state: Mutex::default(),
             has_unpacked_rows: AtomicBool::new(false),
         };
-        // A collection that was interrupted leaves two copies of a value, and the newer one counts.
         for number in values.names()?.iter().filter_map(|it| file::number_of(it)) {
-            match values.contents(number) {
-                Ok(contents) => values.publish(number, &contents),
-                Err(error) if is_corruption(&error) => {
-                    values.publish(number, &[]);
-                    values.note_corruption(Some(number));
-                    values.lock().open_error.get_or_insert(error.to_string());
-                }
-                Err(error) => return Err(error),
-            }
+            let (bytes, first) = match file::peek(disk, &values.path(number)) {
+                // Indexing the file reports that.
+                Err(error) if is_corruption(&error) => (0, 0),
+                peeked => peeked?,
+            };
+            let mut state = values.lock();
+            state.add_file(number, bytes);
+            state.unindexed.insert((first, number));
         }
         Ok(values)
     }
@@ -156,7 +173,7 @@ impl Values {
 
     /// Lists the values of a file, in order.
     pub(crate) fn contents(&self, number: u32) -> io::Result<Vec<ValueRef>> {
-        file::read_contents(&self.disk, &self.path(number), number)
+        Ok(file::read_contents(&self.disk, &self.path(number), number)?.values)
     }
 
     /// Drops a file from the page cache.
@@ -187,15 +204,115 @@ impl Values {
         Ok(unless_missing(self.disk.names(&self.directory))?.unwrap_or_default())
     }
 
-    pub(crate) fn locate(&self, value: &ValueRef) -> Option<Location> {
-        self.lock().index.get(&value.id).copied()
+    /// Finds a value, and indexes further files if necessary.
+    ///
+    /// # Errors
+    ///
+    /// A list of values cannot be read. If it is corrupt, that is noted.
+    pub(crate) fn locate(&self, value: &ValueRef) -> io::Result<Option<Location>> {
+        loop {
+            let found = self.locate_indexed(value.id)?;
+            if found.is_some() {
+                return Ok(found);
+            }
+            if !self.index_next(value.id.index)? {
+                // Another thread may have indexed the last file meanwhile.
+                return self.locate_indexed(value.id);
+            }
+        }
+    }
+
+    /// Like [`locate`](Self::locate), but a value in a corrupt part of a list counts as missing.
+    pub(crate) fn locate_intact(&self, value: &ValueRef) -> io::Result<Option<Location>> {
+        match self.locate(value) {
+            Err(error) if is_corruption(&error) => Ok(None),
+            located => located,
+        }
+    }
+
+    fn locate_indexed(&self, id: ValueId) -> io::Result<Option<Location>> {
+        loop {
+            let (run, other) = self.lock().index.get(id);
+            let Some(run) = run else {
+                return Ok(other);
+            };
+            let file = run.start.file;
+            match self.entries(&run) {
+                Ok(entries) => {
+                    let found = entries.binary_search_by_key(&id, |(id, _)| *id).ok();
+                    let found = found.map(|at| Location {
+                        file,
+                        offset: entries[at].1,
+                    });
+                    return Ok(found.or(other));
+                }
+                // A collection has just deleted the file.
+                Err(_) if !self.lock().is_indexed(file) => {}
+                Err(error) => return Err(self.failed(file, &error)),
+            }
+        }
+    }
+
+    fn entries(&self, run: &Run) -> io::Result<Entries> {
+        if let Some(entries) = &run.entries {
+            return Ok(Entries::clone(entries));
+        }
+        let file = self.disk.open(&self.path(run.start.file), Mode::Read)?;
+        let list = file::read_range(&*file, run.list.clone())?;
+        let entries = run.decode(&list).ok_or_else(file::corrupt_list)?;
+        self.lock().index.cache(run, &entries, self.disk.limits());
+        Ok(entries)
+    }
+
+    /// Adds the file's name to the error of a read, and notes corruption.
+    fn failed(&self, number: u32, error: &io::Error) -> io::Error {
+        let error = file::at(&self.path(number), error);
+        if is_corruption(&error) {
+            self.note_corruption(Some(number));
+        }
+        error
+    }
+
+    /// Indexes the file that most likely has the value of the v2 index `near`. Returns `false` if
+    /// all files are indexed.
+    pub(crate) fn index_next(&self, near: u64) -> io::Result<bool> {
+        let state = self.lock();
+        let before = state.unindexed.range(..=(near, u32::MAX)).next_back();
+        let Some(&(first, number)) = before.or(state.unindexed.first()) else {
+            return Ok(false);
+        };
+        drop(state);
+        let (contents, corruption) =
+            match file::read_contents(&self.disk, &self.path(number), number) {
+                Ok(contents) => (contents, None),
+                Err(error) if is_corruption(&error) => {
+                    (Contents::default(), Some(error.to_string()))
+                }
+                Err(error) => return Err(error),
+            };
+        let mut state = self.lock();
+        if state.unindexed.remove(&(first, number)) {
+            state.index_file(number, &contents, false, self.disk.limits());
+            if let Some(error) = corruption {
+                state.open_error.get_or_insert(error);
+                drop(state);
+                self.note_corruption(Some(number));
+            }
+        }
+        Ok(true)
+    }
+
+    /// The number of entries that the index has in memory.
+    #[cfg(all(test, feature = "os"))]
+    pub(crate) fn index_len(&self) -> usize {
+        self.lock().index.len()
     }
 
     /// The size of all values in the files, and the number of small files.
     pub fn usage(&self) -> (u64, usize) {
         let state = self.lock();
-        let sizes = state.files.values();
-        let small = sizes.clone().filter(|bytes| ValueFile::is_small(**bytes));
+        let sizes = state.files.values().map(|file| file.bytes);
+        let small = sizes.clone().filter(|bytes| ValueFile::is_small(*bytes));
         (sizes.sum(), small.count())
     }
 
@@ -218,7 +335,7 @@ impl Values {
                 if state.files.contains_key(&number) && state.corrupt_files.insert(number) {
                     state.unreported_files += 1;
                     let path = self.path(number);
-                    error!(?path, "replacing a corrupt value file; check the disk");
+                    error!(?path, "found a corrupt value file; check the disk");
                 }
             }
         }
@@ -236,40 +353,48 @@ impl Values {
         is_needed.then(|| state.corrupt_files.clone())
     }
 
-    /// Begins a collection, and returns the size of the values in each file that it may remove. No
-    /// checkpoint may be in progress.
-    pub(crate) fn begin_collection(&self) -> BTreeMap<u32, u64> {
+    /// Whether a read has found corruption in a file.
+    pub(crate) fn is_corrupt(&self, number: u32) -> bool {
+        self.lock().corrupt_files.contains(&number)
+    }
+
+    /// Begins a collection, and returns the files that it may remove. No checkpoint may be in
+    /// progress.
+    pub(crate) fn begin_collection(&self) -> Vec<u32> {
         let mut state = self.lock();
-        state.referenced = Some(HashSet::new());
-        state.files.clone()
+        state.referenced = Some(BTreeMap::new());
+        state.files.keys().copied().collect()
+    }
+
+    pub(crate) fn describe(&self, number: u32) -> FileState {
+        self.lock().files.get(&number).cloned().unwrap_or_default()
     }
 
     pub(crate) fn end_collection(&self) {
         self.lock().referenced = None;
     }
 
-    /// Durably deletes a file whose live values the collection has copied. Returns `false` instead
-    /// if a checkpoint has referred to another of its values meanwhile.
-    pub(crate) fn remove(&self, number: u32) -> io::Result<bool> {
+    /// Durably deletes a file of which the collection has `copied` the live values. Returns `false`
+    /// instead if a checkpoint has referred to another of its values meanwhile.
+    pub(crate) fn remove(&self, number: u32, copied: &[ValueRef]) -> io::Result<bool> {
         let contents = match self.contents(number) {
             Ok(contents) => Some(contents),
             // It is also gone if an earlier attempt could not sync the deletion.
             Err(error) if is_corruption(&error) => None,
             Err(error) => return Err(error),
         };
+        let copied = HashSet::from_iter(copied.iter().map(|value| value.id));
         let mut state = self.lock();
-        let ids = match contents {
-            Some(contents) => Vec::from_iter(contents.iter().map(|value| value.id)),
-            None => Vec::from_iter(state.index.keys().copied()),
-        };
-        let is_here = |id: &ValueId| state.index.get(id).is_some_and(|it| it.file == number);
-        let dead = Vec::from_iter(ids.into_iter().filter(is_here));
-        let referenced = state.referenced.as_ref();
-        if referenced.is_none_or(|referenced| dead.iter().any(|id| referenced.contains(id))) {
+        let referenced = state.referenced.as_ref().map(|files| files.get(&number));
+        if referenced.is_none_or(|ids| ids.is_some_and(|ids| !ids.is_subset(&copied))) {
             return Ok(false);
         }
-        for id in &dead {
-            state.index.remove(id);
+        if let Some(indexes) = state
+            .files
+            .get_mut(&number)
+            .and_then(|it| it.indexes.take())
+        {
+            state.index.remove(number, indexes, contents.as_deref());
         }
         drop(state);
         unless_missing(self.disk.remove_file(&self.path(number)))?;
@@ -280,13 +405,16 @@ impl Values {
         Ok(true)
     }
 
-    /// Whether the value is stored. If so, a collection in progress keeps it.
+    /// Whether the value is known to be stored. If so, a collection in progress keeps it. If not,
+    /// the caller writes it, and a second copy does no harm.
     fn retain(&self, id: ValueId) -> bool {
+        let Ok(Some(Location { file, .. })) = self.locate_indexed(id) else {
+            return false;
+        };
         let mut state = self.lock();
-        let location = state.index.get(&id);
-        let is_stored = location.is_some_and(|it| !state.corrupt_files.contains(&it.file));
+        let is_stored = state.is_indexed(file) && !state.corrupt_files.contains(&file);
         if is_stored && let Some(referenced) = &mut state.referenced {
-            referenced.insert(id);
+            referenced.entry(file).or_default().insert(id);
         }
         is_stored
     }
@@ -301,18 +429,6 @@ impl Values {
         number
     }
 
-    /// Adds a durable file to the index.
-    fn publish(&self, file: u32, contents: &[ValueRef]) {
-        let mut state = self.lock();
-        let mut offset = 0_u32;
-        for value in contents {
-            state.index.insert(value.id, Location { file, offset });
-            offset = offset.saturating_add(value.length);
-        }
-        state.files.insert(file, offset.into());
-        state.next_file = state.next_file.max(file.wrapping_add(1));
-    }
-
     fn path(&self, number: u32) -> PathBuf {
         self.directory.join(file::name(number))
     }
@@ -320,6 +436,33 @@ impl Values {
     /// Ignores poisoning: nothing under this lock panics.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Adds a file whose values are not in the index.
+    fn add_file(&mut self, number: u32, bytes: u64) {
+        let indexes = None;
+        self.files.insert(number, FileState { bytes, indexes });
+        self.next_file = self.next_file.max(number.wrapping_add(1));
+    }
+
+    /// Adds the values of a durable file to the index.
+    fn index_file(&mut self, number: u32, contents: &Contents, is_new: bool, limits: &Limits) {
+        self.index.add(number, contents, is_new, limits);
+        let indexes = contents.values.iter().map(ValueRef::index);
+        let indexes = indexes.clone().min().zip(indexes.max());
+        let file = FileState {
+            bytes: contents.bytes,
+            indexes: indexes.map(|(first, last)| first..=last),
+        };
+        self.files.insert(number, file);
+    }
+
+    fn is_indexed(&self, number: u32) -> bool {
+        self.files
+            .get(&number)
+            .is_some_and(|it| it.indexes.is_some())
     }
 }
 

@@ -9,6 +9,7 @@
 
 use std::io;
 
+use postcard::experimental::serialized_size;
 use quorate_core::store::{Action, Audience, Changed, Lease};
 use quorate_core::{ChangeId, ClusterTime};
 use serde::Deserialize;
@@ -80,6 +81,15 @@ type EventView<'a> = (
     NodeView<'a>,
     Option<NodeView<'a>>,
 );
+/// An event up to the length of its value.
+type EventStart<'a> = (
+    ChangeId,
+    ClusterTime,
+    Action,
+    Audience,
+    &'a [u8],
+    Option<usize>,
+);
 type ResponseView<'a> = (u64, ClusterTime, u64, Result<Option<EventView<'a>>, ()>);
 
 fn prefix<'a, T: Deserialize<'a>>(row: &'a [u8]) -> Option<T> {
@@ -138,6 +148,31 @@ impl<'a> Packed<'a> {
     /// Its one or two references.
     pub(crate) fn references(&self) -> impl ExactSizeIterator<Item = ValueRef> {
         self.references.iter().map(|(_, reference)| *reference)
+    }
+
+    /// For an event, its references with whether each is that of the previous value.
+    pub(crate) fn event_references(&self) -> impl Iterator<Item = (ValueRef, bool)> {
+        // Without the values, the view of the event is valid only up to the first one's length.
+        let start = postcard::take_from_bytes::<EventStart<'_>>(self.rest).ok();
+        let value_at = start.map(|(_, after)| self.rest.len() - after.len());
+        let references = self.references.iter();
+        references.map(move |(position, reference)| (*reference, Some(*position) != value_at))
+    }
+
+    /// Replaces `row` by a row that has `substitutes` in place of the values.
+    pub(crate) fn substitute(&self, row: &mut Vec<u8>, substitutes: &[Vec<u8>]) -> Option<()> {
+        row.clear();
+        let mut copied = 0;
+        for ((position, reference), value) in self.references.iter().zip(substitutes) {
+            // The value's length precedes it.
+            let end = position.checked_sub(serialized_size(&reference.length).ok()?)?;
+            row.extend_from_slice(self.rest.get(copied..end)?);
+            *row = postcard::to_extend(&value.len(), std::mem::take(row)).ok()?;
+            row.extend_from_slice(value);
+            copied = *position;
+        }
+        row.extend_from_slice(&self.rest[copied..]);
+        Some(())
     }
 
     /// Replaces `row` by the original row. `append` appends a value to it.

@@ -3,15 +3,19 @@
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 
-use super::{Location, ValueRef, Values, file, is_corruption};
+use super::{Location, ValueRef, Values, file};
 use crate::disk::{File, Mode};
+
+/// Values are read together if at most this many bytes lie between them.
+const GAP_BYTES_MAX: u64 = 256;
 
 /// Reads and verifies values. It keeps one file open.
 pub(crate) struct Reader<'a> {
     values: &'a Values,
-    /// The open file, with its number and length.
-    open: Option<(u32, Box<dyn File>, u64)>,
-    read_ahead: u64,
+    /// The open file and its number.
+    open: Option<(u32, Box<dyn File>)>,
+    /// The files and ranges that will be read, in order. Each range is read at once.
+    plan: Vec<(u32, Range<u64>)>,
     /// Whether what was read leaves the kernel's page cache.
     is_uncached: bool,
     /// The part of the open file that is in `buffer`.
@@ -21,31 +25,47 @@ pub(crate) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// For values in any order.
-    pub(crate) const fn new(values: &'a Values) -> Self {
+    pub(crate) fn new(values: &'a Values) -> Self {
+        Self::planned(values, [])
+    }
+
+    /// For the values with these locations and lengths, which must be in order. It reads neighbors
+    /// together, and no bytes of other values.
+    pub(crate) fn planned(
+        values: &'a Values,
+        wanted: impl IntoIterator<Item = (Location, u32)>,
+    ) -> Self {
+        let piece_bytes = values.disk.limits().piece_bytes as u64;
+        let mut plan: Vec<(u32, Range<u64>)> = Vec::new();
+        for (location, length) in wanted {
+            let next = range_of(location, length);
+            match plan.last_mut() {
+                Some((file, last))
+                    if *file == location.file
+                        && next.start <= last.end + GAP_BYTES_MAX
+                        && next.end <= last.start + piece_bytes =>
+                {
+                    last.end = last.end.max(next.end);
+                }
+                _ => plan.push((location.file, next)),
+            }
+        }
         Self {
             values,
             open: None,
-            read_ahead: 0,
+            plan,
             is_uncached: false,
             buffered: 0..0,
             buffer: Vec::new(),
         }
     }
 
-    /// For values in the order of their locations.
-    pub(crate) fn sequential(values: &'a Values) -> Self {
-        Self {
-            read_ahead: values.disk.limits().piece_bytes as u64,
-            ..Self::new(values)
-        }
-    }
-
-    /// Like [`Self::sequential`], for values that stay in memory. Caching their files as well would
-    /// take as much memory again, and allocating it slows down the start.
-    pub(crate) fn uncached(values: &'a Values) -> Self {
+    /// For values that stay in memory. Caching their files as well would take as much memory again,
+    /// and allocating it slows down the start.
+    pub(crate) fn uncached(self) -> Self {
         Self {
             is_uncached: true,
-            ..Self::sequential(values)
+            ..self
         }
     }
 
@@ -59,52 +79,86 @@ impl<'a> Reader<'a> {
             let message = format!("the value of index {index} is {problem}");
             io::Error::new(ErrorKind::InvalidData, message)
         };
-        let failed = |location: Location, error| {
-            let error = file::at(&values.path(location.file), &error);
-            if is_corruption(&error) {
-                values.note_corruption(Some(location.file));
-            }
-            error
-        };
-        let (location, range) = loop {
+        loop {
             let missing = || file::at(&values.directory, &invalid("missing"));
-            let location = values.locate(reference).ok_or_else(missing)?;
-            match self.fill(location, reference.length) {
-                Ok(range) => break (location, range),
-                // A collection has just moved it.
-                Err(_) if values.locate(reference) != Some(location) => {}
-                Err(error) => return Err(failed(location, error)),
+            let location = values.locate(reference)?.ok_or_else(missing)?;
+            let error = match self.fill(location, reference.length) {
+                Ok(range) if reference.matches(&self.buffer[range.clone()]) => {
+                    return Ok(&self.buffer[range]);
+                }
+                Ok(_) => invalid("corrupt"),
+                Err(error) => error,
+            };
+            // A collection may have just moved it, or an interrupted repair has left a copy.
+            while values.index_next(0)? {}
+            if values.locate(reference)? == Some(location) {
+                return Err(values.failed(location.file, &error));
             }
-        };
-        let value = self.buffer.get(range).filter(|it| reference.matches(it));
-        value.ok_or_else(|| failed(location, invalid("corrupt")))
+        }
     }
 
     /// Reads a value into the buffer unless it is there, and returns its range in the buffer.
     fn fill(&mut self, location: Location, length: u32) -> io::Result<Range<usize>> {
-        let (_, file, file_bytes) = match &mut self.open {
+        let plan = &self.plan[self.plan.partition_point(|it| it.0 < location.file)..];
+        let plan = &plan[..plan.partition_point(|it| it.0 == location.file)];
+        let (_, file) = match &mut self.open {
             Some(open) if open.0 == location.file => open,
             open => {
                 let path = self.values.path(location.file);
                 let file = self.values.disk.open(&path, Mode::Read)?;
-                let bytes = file.length()?;
+                // The disk reads these in parallel, and the kernel then reads no further ahead.
+                plan.iter().for_each(|(_, it)| file.prefetch(it.clone()));
                 self.buffered = 0..0;
-                if let Some((_, finished, _)) = open.as_ref().filter(|_| self.is_uncached) {
+                if let Some((_, finished)) = open.as_ref().filter(|_| self.is_uncached) {
                     finished.evict_from_cache();
                 }
-                open.insert((location.file, file, bytes))
+                open.insert((location.file, file))
             }
         };
-        let start = u64::from(location.offset);
-        let end = start + u64::from(length);
+        let Range { start, end } = range_of(location, length);
         let size = |bytes: u64| usize::try_from(bytes).map_err(io::Error::other);
         if start < self.buffered.start || end > self.buffered.end {
-            let until = end.max(start + self.read_ahead).min(*file_bytes);
+            let planned = plan[..plan.partition_point(|it| it.1.start <= start)].last();
+            let until = planned.map_or(end, |(_, range)| range.end.max(end));
             self.buffered = 0..0;
-            self.buffer.resize(size(until.saturating_sub(start))?, 0);
+            self.buffer.resize(size(until - start)?, 0);
             file.read_at(&mut self.buffer, start)?;
             self.buffered = start..until;
         }
         Ok(size(start - self.buffered.start)?..size(end - self.buffered.start)?)
+    }
+}
+
+fn range_of(location: Location, length: u32) -> Range<u64> {
+    let start = u64::from(location.offset);
+    start..start + u64::from(length)
+}
+
+impl Values {
+    /// The positions of `references` in the order of their values on disk. Missing ones come first.
+    pub(crate) fn disk_order(
+        &self,
+        references: &[ValueRef],
+    ) -> io::Result<Vec<(Option<Location>, usize)>> {
+        let mut order = Vec::from_iter((0..references.len()).map(|position| (None, position)));
+        // In this order, each run of the index is read once.
+        order.sort_unstable_by_key(|(_, position)| references[*position]);
+        for (location, position) in &mut order {
+            *location = self.locate_intact(&references[*position])?;
+        }
+        order.sort_unstable();
+        Ok(order)
+    }
+
+    /// A reader for a part of the [`disk_order`](Self::disk_order) of `references`.
+    pub(crate) fn reader_for(
+        &self,
+        references: &[ValueRef],
+        order: &[(Option<Location>, usize)],
+    ) -> Reader<'_> {
+        let wanted = order
+            .iter()
+            .filter_map(|(at, position)| Some(((*at)?, references[*position].length)));
+        Reader::planned(self, wanted)
     }
 }

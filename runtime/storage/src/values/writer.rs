@@ -5,6 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate_core::store::Event;
+
 use super::packed::{Kind, pack};
 use super::{ValueId, ValueRef, Values, file};
 use crate::disk::{Disk, File, Mode};
@@ -52,6 +54,19 @@ impl Writer {
         let bytes_min = self.values.disk.limits().value_bytes_min;
         let packed = pack(kind, &row, bytes_min, |it, value| self.add(it, value));
         packed.unwrap_or(row)
+    }
+
+    /// Adds the new large values of `events`.
+    pub(crate) fn add_values_of(&mut self, events: &[Arc<Event>]) {
+        let bytes_min = self.values.disk.limits().value_bytes_min;
+        for node in events.iter().map(|event| &event.node) {
+            let value = node.value.as_ref().filter(|it| it.len() >= bytes_min);
+            if let Some(value) = value
+                && let Some(reference) = ValueRef::new(node.modified.revision.0, value)
+            {
+                self.add(reference, value);
+            }
+        }
     }
 
     /// Adds a value, unless it is stored already.
@@ -110,17 +125,19 @@ impl Writer {
         let Some(mut open) = self.open.take() else {
             return Ok(());
         };
-        (open.piece).extend(file::encode_contents(&open.contents, open.number));
+        let contents = file::Contents::new(std::mem::take(&mut open.contents));
+        contents.encode(open.number, &mut open.piece);
         open.file.append(&open.piece)?;
         open.file.sync_data()?;
         let path = self.values.path(open.number);
         open.disk.rename(&open.path, &path)?;
         if let Err(error) = open.disk.sync_directory(&self.values.directory) {
             // Collections must know the file, or a purge would miss its values.
-            self.values.lock().files.insert(open.number, open.bytes);
+            self.values.lock().add_file(open.number, open.bytes);
             return Err(error);
         }
-        self.values.publish(open.number, &open.contents);
+        let mut state = self.values.lock();
+        state.index_file(open.number, &contents, true, open.disk.limits());
         Ok(())
     }
 }

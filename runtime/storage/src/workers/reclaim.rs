@@ -34,6 +34,8 @@ pub(super) struct SpaceManager {
     pub(super) table_bytes: u64,
     /// The time of the current step.
     pub(super) now: Instant,
+    /// When the last checkpoint was written.
+    saved_at: Instant,
     /// The garbage that the last collection left.
     garbage_bytes: u64,
     /// The values that only outgoing snapshots needed then.
@@ -53,6 +55,7 @@ impl SpaceManager {
             can_collect: true,
             table_bytes: 0,
             now: Instant::default(),
+            saved_at: Instant::default(),
             garbage_bytes: 0,
             pinned_bytes: 0,
             slice_sizes: BTreeMap::new(),
@@ -73,6 +76,18 @@ impl SpaceManager {
     /// Evicts all history through the slice `last`, and returns whether that succeeded.
     pub(super) fn evict_through(&mut self, slices: &[Arc<SliceInfo>], last: SliceId) -> bool {
         Eviction::marked(slices, |id| id <= last).is_none_or(|it| self.evict(&it))
+    }
+
+    /// Reports a checkpoint that lists the slices `after`, while the previous one had `before`.
+    pub(super) fn on_checkpoint(&mut self, before: &[Arc<SliceInfo>], after: &[Arc<SliceInfo>]) {
+        let trimmed = before
+            .iter()
+            .take_while(|it| after.first().is_none_or(|first| it.id < first.id));
+        self.collections
+            .on_trimmed(trimmed.map(|it| it.bytes).sum());
+        self.collections.on_change();
+        self.policy.on_checkpoint();
+        self.saved_at = self.now;
     }
 
     /// Takes the sizes that a collection has measured.
@@ -182,6 +197,7 @@ impl SpaceManager {
             .layout
             .disk()
             .available(history.directory.path());
+        usage.is_idle = self.now >= self.saved_at + self.shared.layout.disk().limits().idle_pause;
         usage.is_short = self.policy.is_short();
         usage.shortage_bytes = self.policy.shortage_bytes();
         usage.pinned_bytes = self.pinned_bytes;

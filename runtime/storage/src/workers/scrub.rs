@@ -22,6 +22,9 @@ const STEPS_PER_LISTING: u32 = 10;
 /// A file counts as at least this many bytes, since opening it has a cost too.
 const FILE_BYTES_MIN: u64 = 16 << 10;
 
+/// Locating a value counts as this many bytes, since it may read a part of a list.
+const LOOKUP_BYTES: u64 = 256;
+
 /// The progress of the current pass.
 #[derive(Default)]
 pub(super) struct Scrubber {
@@ -86,18 +89,23 @@ impl Scrubber {
             }
         }
         let ((number, rest), mut bytes) = (&mut self.current, 0);
-        let mut reader = Reader::sequential(values);
+        let mut wanted = Vec::new();
         while bytes < budget
             && let Some(reference) = rest.pop_front()
         {
             bytes += u64::from(reference.length);
-            // The reader notes corruption. A collection may have moved or dropped the value.
-            let is_here = values
-                .locate(&reference)
-                .is_some_and(|it| it.file == *number);
-            if is_here && reader.read(&reference).is_err() {
-                rest.clear();
-            }
+            // A collection may have moved or dropped the value.
+            let location = values.locate(&reference).ok().flatten();
+            wanted.extend(
+                location
+                    .filter(|it| it.file == *number)
+                    .map(|at| (at, reference)),
+            );
+        }
+        let mut reader = Reader::planned(values, wanted.iter().map(|(at, it)| (*at, it.length)));
+        // The reader notes corruption.
+        if wanted.iter().any(|(_, it)| reader.read(it).is_err()) {
+            rest.clear();
         }
         if rest.is_empty() {
             values.evict_from_cache(*number);
@@ -110,7 +118,7 @@ fn first_pause(shared: &Shared) -> Duration {
     shared.layout.disk().limits().scrub_interval / 10
 }
 
-/// Verifies the file of a slice and that its values exist. Returns its size.
+/// Verifies the file of a slice and that its values exist. Returns about how much it has read.
 fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
     let files = &shared.history.directory;
     if history::is_marked(files, id) {
@@ -119,10 +127,12 @@ fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
     match history::read_records(files, id) {
         Ok(records) => {
             let references = history::references_in(&records);
-            if references.iter().any(|it| values.locate(it).is_none()) {
+            let order = values.disk_order(&references).unwrap_or_default();
+            if order.iter().any(|(location, _)| location.is_none()) {
                 values.note_corruption(None);
             }
-            records.iter().map(|record| record.len() as u64).sum()
+            let bytes: u64 = records.iter().map(|record| record.len() as u64).sum();
+            bytes + references.len() as u64 * LOOKUP_BYTES
         }
         Err(error) => {
             if matches!(error, WalError::Damaged { .. }) {

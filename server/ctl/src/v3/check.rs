@@ -57,7 +57,7 @@ pub(super) struct Flags {
     /// Compact afterwards. This discards the history of all keys
     #[arg(long)]
     auto_compact: bool,
-    /// Defragment each endpoint afterwards; quorate does not need it
+    /// Defragment each endpoint afterwards
     #[arg(long)]
     auto_defrag: bool,
 }

@@ -62,7 +62,7 @@ enum Command {
     /// List and disarm alarms
     #[command(subcommand)]
     Alarm(endpoint::Alarm),
-    /// Defragment the database of each endpoint; quorate does not need it
+    /// Free disk space at each endpoint, and delete its compacted history
     Defrag(endpoint::Defrag),
     /// Manage users
     #[command(subcommand)]

@@ -89,6 +89,7 @@ impl Simulation {
         let copy = self.recover_copy(node_index, Some(draw))?;
         if draw.one_in(4) {
             self.check_rebuild(node_index, &copy)?;
+            self.check_corrupt_log(node_index, &copy, draw)?;
         }
         Ok(copy.state)
     }
@@ -110,6 +111,30 @@ impl Simulation {
             "F5",
             &[node_index],
             || format!("n{node_index} starts without its tables, but its log lacks {applied}"),
+        )
+    }
+
+    /// A member whose log has lost entries before its last write does not vote as if it had them.
+    fn check_corrupt_log(&self, node_index: usize, intact: &Recovered, draw: &mut Draw) -> Verdict {
+        let volume = intact.volume.copy();
+        let (path, bytes) = draw.pick(&volume.contents(FileKind::Log)).clone();
+        let Some(last) = bytes.iter().rposition(|byte| *byte != 0) else {
+            return Ok(());
+        };
+        let mut bytes = bytes.to_vec();
+        bytes[draw.index(last + 1)] ^= 1;
+        volume.overwrite(&path, Some(Arc::new(bytes)));
+        let Ok((state, _)) = self.recover_from(node_index, &volume, 0) else {
+            return Ok(());
+        };
+        let [found, expected] = [&state, &intact.state].map(|it| it.entries.last().map(|it| it.id));
+        // Corruption of the last write looks like a torn one. An emptied log takes another write.
+        let is_torn = state.persisted < intact.state.persisted || found.is_none();
+        ensure(
+            found == expected || state.held.is_some() || is_torn,
+            "F6",
+            &[node_index],
+            || format!("n{node_index} starts with a log through {found:?} instead of {expected:?}"),
         )
     }
 

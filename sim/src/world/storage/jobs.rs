@@ -5,17 +5,15 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_core::replica::Input;
-use quorate_core::store::{Changes, HistoryLost, SliceEvents, SliceId, Store, Value};
+use quorate_core::store::{Changes, Store, Value};
 use quorate_core::wal::LogPurge;
 use quorate_core::{LogId, Write};
-use quorate_storage::history;
 use quorate_storage::rows::Bytes;
 use quorate_storage::shared::{CheckpointMail, LogMail, Report};
 
 use crate::check::{Verdict, ensure};
-use crate::env::disk::{LatencyModel, SimFiles};
+use crate::env::disk::LatencyModel;
 use crate::env::file_system::FileKind;
-use crate::env::tables::read_slice;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::marks::CoverageMark;
@@ -193,8 +191,33 @@ impl Simulation {
             None => self.step_collection(node_index),
             // The step that writes the checkpoint takes all mail.
             Some(_) if self.nodes[node_index].running().checkpoint.is_some() => Ok(()),
-            Some(_) => self.step_checkpointer(node_index),
+            Some(_) => {
+                self.step_checkpointer(node_index)?;
+                self.maybe_defragment(node_index, event.incarnation)
+            }
         }
+    }
+
+    /// Now and then, does what the runtime does for an operator's `defrag`.
+    fn maybe_defragment(&mut self, node_index: usize, incarnation: u64) -> Verdict {
+        let stream = super::STREAM | 1 << 32 | node_index as u64;
+        let is_due = (self.seed.draw(Purpose::Checkpoint, stream, self.now.0)).one_in(60);
+        if !is_due || !self.is_fault_phase() || !self.is_current_process(node_index, incarnation) {
+            return Ok(());
+        }
+        let (store, running) = (
+            self.nodes[node_index].running().replica.store(),
+            self.storages[node_index].running(),
+        );
+        let has_finished_one = matches!(**running.shared.defragmented.load(), (1.., Ok(())));
+        self.checks
+            .model
+            .marks
+            .add_if(has_finished_one, CoverageMark::Defragmented);
+        running.shared.defragment(store);
+        running.reports().push(Report::Input(Input::CheckpointNow));
+        self.deliver_reports(node_index)?;
+        self.request_poll(node_index)
     }
 
     pub(in crate::world) fn step_checkpointer(&mut self, node_index: usize) -> Verdict {
@@ -345,8 +368,11 @@ impl Simulation {
                 node.tables.applied = *applied;
                 return self.maybe_audit(node_index, 4);
             }
-            Input::CheckpointFailed { .. } => node.running_mut().checkpoint = None,
-            Input::CheckpointCorrupt => self.checks.allow_early_checkpoint(node_index),
+            Input::CheckpointFailed { .. } => {
+                node.running_mut().checkpoint = None;
+                return self.maybe_audit(node_index, 50);
+            }
+            Input::CheckpointNow => self.checks.allow_early_checkpoint(node_index),
             Input::Purged { index } => return self.check_purged_files(node_index, *index),
             _ => {}
         }
@@ -383,20 +409,6 @@ impl Simulation {
         self.snapshots_installed += 1;
         self.checks.on_snapshot_installed(node_index, last);
         self.record_install(node_index, last);
-    }
-
-    /// Reads a history slice from a running node's disk.
-    pub(in crate::world) fn read_history(
-        &self,
-        node_index: usize,
-        slice: SliceId,
-    ) -> Result<SliceEvents, HistoryLost> {
-        match self.storages.get(node_index) {
-            Some(storage) => {
-                history::read(&storage.running().shared.history, slice).map_err(|_| HistoryLost)
-            }
-            None => read_slice(&SimFiles::new(self.nodes[node_index].disk.clone()), slice),
-        }
     }
 }
 

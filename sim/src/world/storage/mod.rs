@@ -8,10 +8,11 @@
 
 mod audit;
 mod faults;
+mod history;
 mod jobs;
 mod snapshots;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,6 +20,8 @@ use std::time::Duration;
 
 use quorate_core::replica::Output;
 use quorate_core::space::{MergePolicy, SpaceLimits};
+use quorate_core::store::SliceId;
+use quorate_core::store::v3::KeyRange;
 use quorate_core::wal::{Wal, WalLimits};
 use quorate_core::{RecoveredState, Write};
 use quorate_storage::backup_log::Cursor;
@@ -41,6 +44,7 @@ use crate::faults::kind::Fault;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
 use faults::Damage;
+pub(super) use history::Evaluated;
 pub(crate) use jobs::StorageEvent;
 pub(super) use jobs::lookup;
 use snapshots::Receiving;
@@ -93,6 +97,8 @@ struct Running {
     /// Whether a received snapshot has failed verification since the last installation.
     has_refused_snapshot: bool,
     purge: Option<audit::PurgeStart>,
+    /// The keys for which each requested slice is read, unless it is read in full.
+    watched_keys: BTreeMap<SliceId, Arc<[KeyRange]>>,
 }
 
 impl Storage {
@@ -160,12 +166,15 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
         value_bytes_min: *shared.pick(&[1, 1, 8, usual.value_bytes_min]),
         value_file_bytes: *draw.pick(&[200, 4_000, usual.value_file_bytes]),
         piece_bytes: *draw.pick(&[64, usual.piece_bytes]),
+        run_values_max: *draw.pick(&[1, 4, 32, usual.run_values_max]),
+        cached_runs_max: *draw.pick(&[1, usual.cached_runs_max]),
         collection_batch_bytes: *draw.pick(&[1, 2_000, usual.collection_batch_bytes]),
         step_rows: *draw.pick(&[16, 64, usual.step_rows]),
         pack_step_bytes: *draw.pick(&[2_000, usual.pack_step_bytes]),
         prefill_bytes_min: *draw.pick(&[1, usual.prefill_bytes_min]),
-        surveyed_slices_max: *draw.pick(&[2, usual.surveyed_slices_max]),
+        surveyed_bytes_max: *draw.pick(&[200_000, usual.surveyed_bytes_max]),
         check_interval: usual.check_interval.min(timeout_max / 2),
+        idle_pause: *draw.pick(&[timeout_max, usual.idle_pause]),
         retry_interval: usual.retry_interval.min(timeout_max),
         purge_grace: usual.purge_grace.min(timeout_max),
         scrub_step_bytes: usual.scrub_step_bytes,
@@ -326,6 +335,7 @@ impl Simulation {
             has_snapshot: false,
             has_refused_snapshot: false,
             purge: None,
+            watched_keys: BTreeMap::new(),
         });
         self.wake_checkpointer(node_index, Duration::ZERO);
         self.deliver_reports(node_index)
@@ -361,6 +371,12 @@ impl Simulation {
                     .store(replica.store().row_bytes(), Ordering::Relaxed);
                 self.retain_applied(node_index);
             }
+        }
+        if let Output::ReadHistory { slice } = output {
+            let watches = self.nodes[node_index].running().replica.watches();
+            let requested = &mut self.storages[node_index].running_mut().watched_keys;
+            requested.remove(&slice);
+            requested.extend(watches.watched_keys(slice).map(|keys| (slice, keys)));
         }
         let mail = match output {
             Output::SendSnapshot { to } => {

@@ -27,7 +27,7 @@ use crate::files::Directory;
 use crate::history;
 use crate::metrics::gauge;
 use crate::rows::{Compaction, MergeKind, TablesError};
-use crate::shared::{CheckpointMail, LogMail, Report, Shared};
+use crate::shared::{CheckpointMail, Defragmentation, LogMail, Report, Shared};
 use crate::snapshot::source::Pins;
 use crate::snapshot::{Incoming, Installed, SnapshotSource, Summary};
 use crate::tables::Tables;
@@ -60,6 +60,8 @@ pub struct Checkpointer {
     /// Whether the files that the last merge replaced are still on disk.
     has_merged_files: bool,
     purge: Option<Purge>,
+    /// The last one that was requested, until it begins.
+    defragmentation: Option<Defragmentation>,
     /// The members whose snapshots have yet to be pinned.
     pending_pins: Vec<NodeId>,
 }
@@ -99,6 +101,7 @@ impl Checkpointer {
             merges: 0,
             has_merged_files: false,
             purge: None,
+            defragmentation: None,
             pending_pins: Vec::new(),
         };
         checkpointer.publish_table_metrics();
@@ -118,6 +121,7 @@ impl Checkpointer {
                     self.pin_pending_snapshots();
                 }
                 CheckpointMail::Purge(index) => self.begin_purge(index),
+                CheckpointMail::Defragment(request) => self.defragmentation = Some(request),
                 CheckpointMail::Replace(installed) => self.replace(*installed),
                 CheckpointMail::Discard(last) => self.incoming.discard(last),
                 CheckpointMail::Free(garbage) => drop(garbage),
@@ -125,6 +129,8 @@ impl Checkpointer {
             }
         }
         self.flush_backup_log(false);
+        self.shared.history.cache.age();
+        self.begin_defragmentation(now);
         self.advance_purge(now);
         self.pin_pending_snapshots();
         self.reclaim();
@@ -229,9 +235,10 @@ impl Checkpointer {
         let input = match self.write(&changes) {
             Ok(()) => {
                 self.incoming.set_unlisted(None);
+                self.reclaimer
+                    .on_checkpoint(self.summary.slices(), &changes.slices);
+                self.shared.history.cache.trim(&changes.slices);
                 self.summary = Summary::from(&changes);
-                self.reclaimer.policy.on_checkpoint();
-                self.reclaimer.collections.on_change();
                 if self.is_out_of_space {
                     // Compact while the reserve is still released.
                     self.reclaim();
@@ -243,6 +250,9 @@ impl Checkpointer {
             }
             Err(failure) => {
                 self.handle_failure(&failure);
+                if let Some(request) = self.defragmentation.take() {
+                    self.end_defragmentation(request.number, Err(failure.what));
+                }
                 Input::CheckpointFailed { changes }
             }
         };
@@ -326,6 +336,14 @@ impl Checkpointer {
             metrics
                 .slice_bytes
                 .inc_by(history::write(&self.history, closed, writer.as_mut())?);
+            shared
+                .history
+                .cache
+                .summarize(closed.info.id, &closed.events);
+        }
+        if let Some(writer) = &mut writer {
+            // The index of values is smallest if they are in the order of their events.
+            writer.add_values_of(&changes.history);
         }
         // The handle stays in `self` after an error, so that `handle_failure` can close it before
         // reopening.

@@ -3,6 +3,8 @@
 //!
 //! The rewrite (a *merge*) runs on its own thread, so checkpoints continue. Snapshots for other
 //! members wait, because their read views of the tables would keep the old rows.
+//!
+//! A defragmentation takes the same steps, but tolerates some garbage and aborts no snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,12 +12,13 @@ use std::time::Duration;
 
 use quorate_core::replica::Input;
 use quorate_core::space::Collection;
-use quorate_core::{Index, Instant};
+use quorate_core::{Index, Instant, V2Index};
 use tracing::{info, warn};
 
 use super::Checkpointer;
 use crate::history;
 use crate::rows::MergeKind;
+use crate::shared::Defragmentation;
 
 /// How often the progress of a purge is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -23,8 +26,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A purge in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Purge {
-    index: Index,
+    goal: Goal,
     step: Step,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Goal {
+    /// The purge at this entry.
+    Erase(Index),
+    /// The defragmentation with this number.
+    Shrink(u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,19 +46,54 @@ enum Step {
     /// Rewrites the value files that have garbage.
     Collecting,
     /// Waits for an incoming snapshot, whose files must not be deleted.
-    Cleaning,
-    /// Waits to retry. The retry lets outgoing snapshots finish, because otherwise a persistent
-    /// failure would abort every one of them.
-    Failed {
-        retry_at: Instant,
+    Cleaning(Index),
+    /// Like `Draining`, but lets outgoing snapshots finish. A retry starts here, because otherwise
+    /// a persistent failure would abort every one of them.
+    Waiting {
+        until: Instant,
     },
 }
 
 impl Checkpointer {
     pub(super) fn begin_purge(&mut self, index: Index) {
         info!(%index, "rewriting the tables for a purge");
-        let step = Step::Draining;
-        self.purge = Some(Purge { index, step });
+        let (goal, step) = (Goal::Erase(index), Step::Draining);
+        let before = self.purge.replace(Purge { goal, step });
+        if let Some(Goal::Shrink(number)) = before.map(|it| it.goal) {
+            // It is repeated after the purge. Its history is already evicted.
+            self.defragmentation.get_or_insert(Defragmentation {
+                number,
+                applied: Index::ZERO,
+                compacted: V2Index::ZERO,
+            });
+        }
+    }
+
+    pub(super) fn begin_defragmentation(&mut self, now: Instant) {
+        let saved = self.summary.last().index;
+        let is_due = |it: &mut Defragmentation| it.applied <= saved && self.purge.is_none();
+        let Some(request) = self.defragmentation.take_if(is_due) else {
+            return;
+        };
+        info!(compacted_index = %request.compacted, "defragmenting");
+        let slices = self.summary.slices();
+        let compacted = slices.iter().rfind(|it| it.last_index <= request.compacted);
+        if compacted.is_some_and(|last| !self.reclaimer.evict_through(slices, last.id)) {
+            let what = "cannot delete the compacted history".to_owned();
+            return self.end_defragmentation(request.number, Err(what));
+        }
+        let (goal, step) = (Goal::Shrink(request.number), Step::Waiting { until: now });
+        self.purge = Some(Purge { goal, step });
+    }
+
+    pub(super) fn end_defragmentation(&self, number: u64, result: Result<(), String>) {
+        match &result {
+            Ok(()) => info!("finished defragmenting"),
+            Err(what) => warn!(what, "cannot defragment"),
+        }
+        if self.shared.defragmented.load().0 < number {
+            self.shared.defragmented.store(Arc::new((number, result)));
+        }
     }
 
     /// The longest time until the next step.
@@ -65,45 +111,55 @@ impl Checkpointer {
     }
 
     pub(super) fn advance_purge(&mut self, now: Instant) {
-        let Some(Purge { index, step }) = self.purge else {
+        let Some(Purge { goal, step }) = self.purge else {
             return;
         };
-        let next = self.run_step(now, index, step).unwrap_or_else(|what| {
-            warn!(%index, what, "cannot finish the purge; will retry");
-            self.shared.purge_error.store(Some(Arc::new(what)));
-            if step == Step::Draining || step == Step::Merging {
-                // This allows views again, and removes the output of a failed merge.
-                self.reopen_uncounted();
+        let next = self.run_step(now, goal, step);
+        if next.is_err() && matches!(step, Step::Draining | Step::Merging) {
+            // This allows views again, and removes the output of a failed merge.
+            self.reopen_uncounted();
+        }
+        self.purge = None;
+        match (next, goal) {
+            (Ok(Some(step)), _) => self.purge = Some(Purge { goal, step }),
+            (ended, Goal::Shrink(number)) => self.end_defragmentation(number, ended.map(drop)),
+            (Ok(None), Goal::Erase(index)) => {
+                info!(%index, "finished the purge");
+                self.shared.purge_error.store(None);
+                self.shared.notify(Input::Purged { index });
             }
-            let retry_at = now + self.shared.layout.disk().limits().retry_interval;
-            Some(Step::Failed { retry_at })
-        });
-        self.purge = next.map(|step| Purge { index, step });
-        if next.is_none() {
-            info!(%index, "finished the purge");
-            self.shared.purge_error.store(None);
-            self.shared.notify(Input::Purged { index });
+            (Err(what), Goal::Erase(index)) => {
+                warn!(%index, what, "cannot finish the purge; will retry");
+                self.shared.purge_error.store(Some(Arc::new(what)));
+                let until = now + self.shared.layout.disk().limits().retry_interval;
+                let step = Step::Waiting { until };
+                self.purge = Some(Purge { goal, step });
+            }
         }
     }
 
     /// Returns the next step, or `None` at the end.
-    fn run_step(&mut self, now: Instant, index: Index, step: Step) -> Result<Option<Step>, String> {
-        if matches!(step, Step::Failed { retry_at } if now < retry_at) {
+    fn run_step(&mut self, now: Instant, goal: Goal, step: Step) -> Result<Option<Step>, String> {
+        if matches!(step, Step::Waiting { until } if now < until) {
             return Ok(Some(step));
         }
+        let (restart, collection) = match goal {
+            Goal::Erase(_) => (Step::Draining, Collection::Complete),
+            Goal::Shrink(_) => (Step::Waiting { until: now }, Collection::Thorough),
+        };
         if step == Step::Draining {
             self.maintenance.cancel();
             self.finish_merge();
         }
         let tables = self.tables().map_err(|error| error.what)?;
         let next = match step {
-            Step::Draining | Step::Failed { .. } if tables.has_views() || tables.is_merging() => {
+            Step::Draining | Step::Waiting { .. } if tables.has_views() || tables.is_merging() => {
                 if step == Step::Draining {
                     tables.close_views();
                 }
                 step
             }
-            Step::Draining | Step::Failed { .. } => {
+            Step::Draining | Step::Waiting { .. } => {
                 self.check_space_for_merge()?;
                 let started = self
                     .tables()
@@ -112,7 +168,7 @@ impl Checkpointer {
                 Step::Merging
             }
             // The tables were reopened or replaced meanwhile.
-            Step::Merging if !tables.is_merging() => Step::Draining,
+            Step::Merging if !tables.is_merging() => restart,
             Step::Merging => match tables.take_merged() {
                 None => step,
                 Some(merged) => {
@@ -122,25 +178,27 @@ impl Checkpointer {
                     self.reopen_uncounted();
                     self.publish_table_metrics();
                     self.maintenance.cancel();
-                    self.start_collection(Collection::Complete)?;
+                    self.start_collection(collection)?;
                     Step::Collecting
                 }
             },
             // The tables were reopened or replaced meanwhile.
-            Step::Collecting if !self.maintenance.is_collecting() => Step::Draining,
-            Step::Collecting => match self.take_collected()? {
-                None => step,
-                Some(kept_files) if kept_files > 0 => Step::Draining,
-                Some(_) => Step::Cleaning,
+            Step::Collecting if !self.maintenance.is_collecting() => restart,
+            Step::Collecting => match (self.take_collected()?, goal) {
+                (None, _) => step,
+                (Some(_), Goal::Shrink(_)) => return Ok(None),
+                (Some(0), Goal::Erase(index)) => Step::Cleaning(index),
+                (Some(_), Goal::Erase(_)) => restart,
             },
-            Step::Cleaning => return Ok((!self.clean(now, index)?).then_some(step)),
+            Step::Cleaning(index) => return Ok((!self.clean(now, index)?).then_some(step)),
         };
         Ok(Some(next))
     }
 
     /// A merge that fills the disk would also stop the WAL.
     fn check_space_for_merge(&self) -> Result<(), String> {
-        let needed = self.shared.row_bytes.load(Ordering::Relaxed);
+        let row_bytes = self.shared.row_bytes.load(Ordering::Relaxed);
+        let needed = row_bytes.min(self.reclaimer.table_bytes);
         match self.shared.layout.disk().volume(&self.directory) {
             Some(volume) if volume.available < needed => Err(format!(
                 "rewriting the tables needs {needed} bytes of disk space, but {} are free",
@@ -161,7 +219,7 @@ impl Checkpointer {
         let cleaned = self.incoming.purge(index, &self.directory, |layout| {
             history::erase_others(&mut self.history, self.summary.slices())
                 .map_err(|error| error.to_string())?;
-            self.shared.slices.clear();
+            self.shared.history.cache.trim(self.summary.slices());
             let removed = layout.remove_leftovers(&self.directory);
             removed
                 .and_then(|()| layout.set_purged(index))

@@ -115,7 +115,10 @@ impl Checkpointer {
     /// No collection may be in progress.
     pub(super) fn start_collection(&mut self, collection: Collection) -> Result<(), String> {
         let batch_bytes_max = self.shared.layout.disk().limits().collection_batch_bytes;
+        let mut slices = self.summary.slices().iter();
+        let oldest = slices.find(|it| !self.reclaimer.policy.is_evicted(it));
         let plan = Plan {
+            history_start: oldest.map_or(u64::MAX, |slice| slice.id.revision.0),
             collection,
             history: self.shared.layout.history(),
             pins: self.pins.clone(),
@@ -148,7 +151,7 @@ impl Checkpointer {
         let (kept_files, is_unrepaired) = (collected.kept_files, collected.is_unrepaired);
         self.reclaimer.on_collected(collected);
         if is_unrepaired {
-            self.shared.notify(Input::CheckpointCorrupt);
+            self.shared.notify(Input::CheckpointNow);
             return Err("a corrupt value of the last checkpoint is no longer in memory".to_owned());
         }
         Ok(Some(kept_files))

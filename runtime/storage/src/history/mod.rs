@@ -4,17 +4,21 @@
 //! The events of a *packed* slice refer to value files, and follow a record with a
 //! `PackedHeader`. A snapshot carries such a slice unpacked.
 
+mod cache;
+mod key_spans;
+mod reader;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use cache::SliceCache;
 use postcard::experimental::serialized_size;
-use quorate_core::store::{
-    ClosedSlice, Event, Row, RowKey, SliceEvents, SliceId, SliceInfo, SliceSum,
-};
+use quorate_core::store::{ClosedSlice, Row, SliceId, SliceInfo, SliceSum};
 use quorate_core::wal::slice::SliceRecords;
 use quorate_core::wal::{FileError, Files, WalError, slice};
+pub use reader::{read, read_for};
 use serde::{Deserialize, Serialize};
 use tracing::{error, warn};
 
@@ -29,6 +33,9 @@ use crate::values::{Reader, ValueRef, Values, Writer};
 const HEADER_MARKER: [u8; 2] = [0x81, 0];
 /// That record ends within this many bytes of the file.
 const HEADER_END_MAX: usize = 256;
+
+/// A slice counts as at least this many bytes at a start, since opening it has a cost too.
+const SURVEYED_BYTES_MIN: u64 = 128 << 10;
 
 /// Describes a packed slice, which could otherwise be checked only by reading all its values.
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,9 +72,20 @@ pub struct SliceFiles {
     pub directory: Directory,
     /// The value files of the current tables.
     pub values: ArcSwap<Values>,
+    pub(crate) cache: SliceCache,
 }
 
 impl SliceFiles {
+    /// The slices in `directory`, which refer to `values`.
+    #[must_use]
+    pub fn new(directory: Directory, values: Arc<Values>) -> Self {
+        Self {
+            directory,
+            values: ArcSwap::new(values),
+            cache: SliceCache::default(),
+        }
+    }
+
     /// The replica uses a snapshot's history while its files are still being moved into place.
     fn read_records(&self, id: SliceId) -> Result<SliceRecords, WalError> {
         let in_place = || read_records(&self.directory, id);
@@ -186,7 +204,10 @@ impl Surveyed {
             Self::Unread => true,
             Self::Unpacked(sum) => sum.is_some_and(|sum| info.adds_up_to(&sum)),
             Self::Packed(found, references) => {
-                found == info && references.iter().all(|it| values.locate(it).is_some())
+                found == info
+                    && !references
+                        .iter()
+                        .any(|it| matches!(values.locate_intact(it), Ok(None)))
             }
         }
     }
@@ -202,12 +223,16 @@ pub fn survey(files: &Directory) -> Result<Survey, StartError> {
     let names = files.list();
     let names = names.map_err(|error| wal_error(files.path(), file_error("", error)))?;
     let ids = BTreeSet::from_iter(names.iter().filter_map(|name| slice::id_of(name)));
-    let sum = |id| read_records(files, id).map(|records| Surveyed::of(&records));
-    let survey = ids.into_iter().rev().enumerate().map(|(age, id)| {
-        match age < files.disk().limits().surveyed_slices_max {
-            true => (id, sum(id)),
-            false => (id, Ok(Surveyed::Unread)),
+    let mut bytes = 0;
+    let survey = ids.into_iter().rev().map(|id| {
+        if bytes >= files.disk().limits().surveyed_bytes_max {
+            return (id, Ok(Surveyed::Unread));
         }
+        let slice = open(files, id).ok().flatten();
+        bytes += slice
+            .map_or(0, |it| it.unpacked_bytes)
+            .max(SURVEYED_BYTES_MIN);
+        (id, read_records(files, id).map(|it| Surveyed::of(&it)))
     });
     Ok(Survey(survey.collect()))
 }
@@ -297,13 +322,22 @@ pub(crate) struct OpenSlice {
 }
 
 impl OpenSlice {
-    /// The values that the slice refers to. A corrupt one has none.
-    pub(crate) fn references(&self) -> io::Result<Vec<ValueRef>> {
+    /// The values that the slice refers to, each with whether it was overwritten or deleted there.
+    /// A corrupt slice has none.
+    pub(crate) fn references(&self) -> io::Result<Vec<(ValueRef, bool)>> {
         if !self.is_packed {
             return Ok(Vec::new());
         }
         let records = slice::parse(self.id, read_all(&*self.file)?);
-        Ok(records.map_or(Vec::new(), |records| references_in(&records)))
+        let mut references = Vec::new();
+        for packed in records
+            .iter()
+            .flat_map(SliceRecords::iter)
+            .filter_map(Packed::parse)
+        {
+            references.extend(packed.event_references());
+        }
+        Ok(references)
     }
 
     /// The unpacked file of a packed slice, in pieces.
@@ -374,26 +408,6 @@ pub(crate) fn adopt(
     Ok(sum.filter(|_| is_intact))
 }
 
-/// Reads and decodes one slice. After a failure, the next collection checks the history.
-pub fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
-    try_read(files, id).inspect_err(|_| {
-        let exists = files.directory.len(&slice::file_name(id)).is_ok();
-        if exists && !is_marked(&files.directory, id) {
-            files.values.load().note_corruption(None);
-        }
-    })
-}
-
-fn try_read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
-    let records = files.read_records(id).map_err(|error| error.to_string())?;
-    let mut events = Vec::new();
-    for_each_event(&records, &files.values.load_full(), |record| {
-        events.push(decode(record).ok_or("it contains an invalid event record")?);
-        Ok(())
-    })?;
-    Ok(events.into())
-}
-
 /// Reads a slice in full. Returns the values that it refers to, or `None` if it is corrupt.
 pub(crate) fn verified_references(
     files: &Directory,
@@ -414,53 +428,6 @@ pub(crate) fn references_in(records: &SliceRecords) -> Vec<ValueRef> {
         references.extend(packed.references());
     }
     references
-}
-
-/// Passes the canonical encoding of each event to `visit`.
-fn for_each_event(
-    records: &SliceRecords,
-    values: &Values,
-    mut visit: impl FnMut(&[u8]) -> Result<(), String>,
-) -> Result<(), String> {
-    // New values are adjacent on disk, and previous ones are scattered.
-    let (mut readers, mut row) = ([Reader::new(values), Reader::new(values)], Vec::new());
-    for record in records.iter().filter(|it| !it.starts_with(&HEADER_MARKER)) {
-        let Some(packed) = Packed::parse(record) else {
-            visit(record)?;
-            continue;
-        };
-        let mut next = 0;
-        let unpacked = packed.unpack(&mut row, |reference, row| {
-            row.extend_from_slice(readers[next].read(reference)?);
-            next = 1;
-            Ok(())
-        });
-        unpacked.map_err(|error| error.to_string())?;
-        visit(&row)?;
-    }
-    Ok(())
-}
-
-fn decode(record: &[u8]) -> Option<Arc<Event>> {
-    match Row::decode(&RowKey::Event(SliceId::ZERO), record)? {
-        Row::Event(event) => Some(event),
-        // Unreachable: an event key decodes only to an event.
-        Row::Head(_)
-        | Row::Settings(_)
-        | Row::Configuration(_)
-        | Row::Member(_)
-        | Row::Key(_)
-        | Row::Tombstone(_)
-        | Row::Directory(_)
-        | Row::Lease(_)
-        | Row::Answer(_)
-        | Row::Session(_)
-        | Row::Slice(_)
-        | Row::Auth(_)
-        | Row::User(_)
-        | Row::Role(_)
-        | Row::Forgotten(_) => None,
-    }
 }
 
 fn file_error(file: &str, error: FileError) -> WalError {

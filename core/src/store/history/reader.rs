@@ -1,0 +1,79 @@
+//! How a read gets the history that is only on disk, without the values that it does not return.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::{HistoryLost, SliceEvents, SliceId};
+use crate::store::Value;
+use crate::store::key::Key;
+use crate::store::v3::KeyRange;
+
+/// The events of a slice, in which *locators* may stand in for large values. Only the
+/// [`SliceReader`] that made a locator knows what it means.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Outline {
+    /// All events, in order.
+    pub rows: SliceEvents,
+    /// For each event, the lengths of its value and of the previous one if they are left out, and
+    /// otherwise zero. Empty if no value is left out.
+    pub omitted: Arc<[[u32; 2]]>,
+}
+
+/// Reads history slices from disk. Its methods may block.
+pub trait SliceReader {
+    /// Whether the slice may have an event for one of `keys`. This reads nothing.
+    fn may_change(&mut self, slice: SliceId, keys: &KeyRange) -> bool;
+
+    /// Reads the events of a slice.
+    ///
+    /// # Errors
+    /// The slice cannot be read, or the read is no longer wanted.
+    fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost>;
+
+    /// Replaces each locator by its value.
+    ///
+    /// # Errors
+    /// As [`outline`](Self::outline).
+    fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost>;
+}
+
+/// Adapts a function that loads a slice with all its values.
+pub(in crate::store) struct WholeSlices<F>(pub(in crate::store) F);
+
+impl Outline {
+    /// An outline with these fields.
+    #[must_use]
+    pub fn new(rows: SliceEvents, omitted: Vec<[u32; 2]>) -> Self {
+        let omitted = omitted.into();
+        Self { rows, omitted }
+    }
+
+    /// The lengths of the values that the event at `position` leaves out.
+    #[must_use]
+    pub fn omitted_at(&self, position: usize) -> [u32; 2] {
+        self.omitted.get(position).copied().unwrap_or_default()
+    }
+
+    /// The key that the event at `position` has replaced or removed.
+    pub(in crate::store) fn key_before(&self, position: usize) -> Option<Key> {
+        let mut key = self.rows[position].key_before()?;
+        key.has_locator = self.omitted_at(position)[1] > 0;
+        Some(key)
+    }
+}
+
+impl<F: FnMut(SliceId) -> Result<SliceEvents, HistoryLost>> SliceReader for WholeSlices<F> {
+    fn may_change(&mut self, _: SliceId, _: &KeyRange) -> bool {
+        true
+    }
+
+    fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
+        Ok(Outline::new(self.0(slice)?, Vec::new()))
+    }
+
+    /// The locators come from a view that another reader has built.
+    fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
+        locators.is_empty().then_some(()).ok_or(HistoryLost)
+    }
+}

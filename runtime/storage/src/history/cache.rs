@@ -1,0 +1,127 @@
+//! What reads of history remember: which keys each slice changes, and the last outlines.
+//!
+//! Clients tend to read several keys or pages at one revision, and decoding a slice costs far more
+//! than searching it. A slice's ID determines its events on every member.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_core::store::v3::KeyRange;
+use quorate_core::store::{Event, Outline, SliceId, SliceInfo};
+
+use super::key_spans::KeySpans;
+
+/// The memory of the outlines. The last one may exceed it, since a huge revision is one slice, and
+/// each page of it would otherwise load it again.
+const OUTLINE_BYTES_MAX: usize = 64 << 20;
+/// The memory of a decoded row besides its key and values.
+const ROW_BYTES: usize = 256;
+/// An outline is dropped once it was not used for this many calls of [`SliceCache::age`].
+const AGE_MAX: u32 = 20;
+
+#[derive(Debug, Default)]
+pub(crate) struct SliceCache(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    spans: BTreeMap<SliceId, KeySpans>,
+    /// Least recently used first.
+    outlines: VecDeque<Cached>,
+}
+
+#[derive(Debug)]
+struct Cached {
+    id: SliceId,
+    outline: Outline,
+    bytes: usize,
+    age: u32,
+}
+
+impl SliceCache {
+    pub(super) fn may_change(&self, id: SliceId, keys: &KeyRange) -> bool {
+        self.lock()
+            .spans
+            .get(&id)
+            .is_none_or(|it| it.overlaps(keys))
+    }
+
+    /// Notes the keys of a slice, unless they are known.
+    pub(crate) fn summarize(&self, id: SliceId, events: &[Arc<Event>]) {
+        let is_known = self.lock().spans.contains_key(&id);
+        if !is_known {
+            let spans = KeySpans::of(events);
+            self.lock().spans.insert(id, spans);
+        }
+    }
+
+    /// Returns the cached outline, or the result of `load`, which runs without the lock.
+    pub(super) fn outline<E>(
+        &self,
+        id: SliceId,
+        load: impl FnOnce() -> Result<Outline, E>,
+    ) -> Result<Outline, E> {
+        let cached = self
+            .lock()
+            .outlines
+            .iter()
+            .find(|it| it.id == id)
+            .map(|it| (it.outline.clone(), it.bytes));
+        let (outline, bytes) = match cached {
+            Some(cached) => cached,
+            None => {
+                let outline = load()?;
+                let bytes = outline
+                    .rows
+                    .iter()
+                    .map(|row| ROW_BYTES + row.payload_bytes())
+                    .sum();
+                (outline, bytes)
+            }
+        };
+        let mut state = self.lock();
+        state.outlines.retain(|it| it.id != id);
+        let mut total = bytes;
+        let newest = state.outlines.iter().rev().take_while(|it| {
+            total += it.bytes;
+            total <= OUTLINE_BYTES_MAX
+        });
+        let excess = state.outlines.len() - newest.count();
+        let evicted = Vec::from_iter(state.outlines.drain(..excess));
+        state.outlines.push_back(Cached {
+            id,
+            outline: outline.clone(),
+            bytes,
+            age: 0,
+        });
+        // Freeing a slice takes long, so it happens without the lock.
+        drop(state);
+        drop(evicted);
+        Ok(outline)
+    }
+
+    /// Drops the outlines that have not been used for a while.
+    pub(crate) fn age(&self) {
+        let mut state = self.lock();
+        state.outlines.iter_mut().for_each(|it| it.age += 1);
+        let expired = state.outlines.partition_point(|it| it.age > AGE_MAX);
+        let expired = Vec::from_iter(state.outlines.drain(..expired));
+        drop(state);
+        drop(expired);
+    }
+
+    /// Forgets the slices that precede `slices`, or all if there are none.
+    pub(crate) fn trim(&self, slices: &[Arc<SliceInfo>]) {
+        let is_kept = |id: SliceId| slices.first().is_some_and(|first| id >= first.id);
+        let mut state = self.lock();
+        state.spans.retain(|id, _| is_kept(*id));
+        let (kept, trimmed): (_, VecDeque<_>) =
+            state.outlines.drain(..).partition(|it| is_kept(it.id));
+        state.outlines = kept;
+        drop(state);
+        drop(trimmed);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

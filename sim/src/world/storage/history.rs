@@ -1,0 +1,129 @@
+//! Reads history from disk for ranges and watches, as the runtime does.
+
+use std::cell::Cell;
+
+use quorate_core::replica::Input;
+use quorate_core::store::v3::{Error, KeyRange, Outcome, Reply, View};
+use quorate_core::store::{HistoryLost, Outline, SliceId, SliceReader, Value};
+use quorate_storage::history;
+
+use crate::env::disk::SimFiles;
+use crate::env::tables::read_slice;
+use crate::marks::CoverageMark;
+use crate::rng::Purpose;
+use crate::world::Simulation;
+
+/// The result of a v3 request.
+pub(in crate::world) struct Evaluated {
+    pub(in crate::world) reply: Result<Reply, Error>,
+    /// For the replica's cache.
+    pub(in crate::world) view: Option<View>,
+    /// Whether it has needed history that an injected fault has corrupted.
+    pub(in crate::world) is_lost: bool,
+}
+
+/// Records what a request reads.
+struct Observed<R> {
+    reader: R,
+    usage: Usage,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    has_read: bool,
+    has_skipped: bool,
+    has_resolved: bool,
+    has_failed: bool,
+}
+
+impl<R: SliceReader> SliceReader for Observed<R> {
+    fn may_change(&mut self, slice: SliceId, keys: &KeyRange) -> bool {
+        let may_change = self.reader.may_change(slice, keys);
+        self.usage.has_skipped |= !may_change;
+        may_change
+    }
+
+    fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
+        self.usage.has_read = true;
+        (self.reader.outline(slice)).inspect_err(|_| self.usage.has_failed = true)
+    }
+
+    fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
+        self.usage.has_resolved |= !locators.is_empty();
+        (self.reader.resolve(locators)).inspect_err(|_| self.usage.has_failed = true)
+    }
+}
+
+impl Simulation {
+    /// Evaluates the outcome of a v3 request at a running node.
+    pub(in crate::world) fn evaluate_outcome(
+        &mut self,
+        node_index: usize,
+        outcome: Outcome,
+    ) -> Evaluated {
+        let mut usage = Usage::default();
+        let (reply, view) = if let Some(storage) = self.storages.get(node_index) {
+            let files = &storage.running().shared.history;
+            let mut draw = self
+                .seed
+                .draw(Purpose::Checkpoint, super::STREAM | 2 << 32, self.now.0);
+            // Another client sends the same request, and gives up halfway.
+            let reads_left = Cell::new(draw.below(3));
+            let is_wanted = || reads_left.replace(reads_left.get().saturating_sub(1)) > 0;
+            let abandoned = (outcome.reads_disk() && draw.one_in(3)).then(|| {
+                outcome
+                    .clone()
+                    .evaluate_from(&|| true, &mut files.reader(&is_wanted))
+                    .1
+            });
+            let mut reader = Observed {
+                reader: files.reader(&|| true),
+                usage,
+            };
+            let (reply, view) = outcome.evaluate_from(&|| true, &mut reader);
+            usage = reader.usage;
+            (reply, abandoned.unwrap_or(view))
+        } else {
+            let files = SimFiles::new(self.nodes[node_index].disk.clone());
+            outcome.evaluate(|slice| {
+                usage.has_read = true;
+                read_slice(&files, slice).inspect_err(|_| usage.has_failed = true)
+            })
+        };
+        let marks = &mut self.checks.model.marks;
+        marks.add_if(usage.has_read, CoverageMark::ColdRead);
+        marks.add_if(usage.has_skipped, CoverageMark::SliceSkipped);
+        marks.add_if(usage.has_resolved, CoverageMark::ValueResolved);
+        let is_lost = usage.has_failed && self.may_lose_history;
+        Evaluated {
+            reply,
+            view,
+            is_lost,
+        }
+    }
+
+    /// Reads a slice for the watches of a running node. Returns `None` if that fails.
+    pub(in crate::world) fn read_history(
+        &self,
+        node_index: usize,
+        slice: SliceId,
+    ) -> Option<Input> {
+        let Some(storage) = self.storages.get(node_index) else {
+            let files = SimFiles::new(self.nodes[node_index].disk.clone());
+            let events = Ok(read_slice(&files, slice).ok()?);
+            return Some(Input::HistoryRead { slice, events });
+        };
+        let files = &storage.running().shared.history;
+        Some(match storage.running().watched_keys.get(&slice).cloned() {
+            Some(keys) => Input::HistoryReadFor {
+                slice,
+                events: Ok(history::read_for(files, slice, &keys).ok()?),
+                keys,
+            },
+            None => Input::HistoryRead {
+                slice,
+                events: Ok(history::read(files, slice).ok()?),
+            },
+        })
+    }
+}
