@@ -1,0 +1,253 @@
+#!/usr/bin/env python3
+"""Checks that the cost of each operation follows its job, and not the store's size or age.
+
+It runs the operations on one store, and then on three with ten times the keys, the history, or the
+size of one revision. Exits non-zero if a cost grows faster than the job. Linux only.
+"""
+
+import argparse
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "server/tests"))
+from launcher import Member, b64, free_url, new_directory, open_stream, run  # noqa: E402
+
+MIB = 1 << 20
+TIMEOUT = 1800
+# The number of keys, of changes in history, and of keys that one revision deletes.
+SIZES = {"keys": 50_000, "history": 200_000, "revision": 16_000}
+PAGE_KEYS = 200
+
+
+class Cost(NamedTuple):
+    """In MiB, and in seconds for `cpu`. `memory` is the growth of the resident memory."""
+
+    read: float
+    sent: float
+    memory: float
+    cpu: float
+
+
+# A cost may exceed its expected value by this factor plus this amount.
+FACTORS = Cost(read=1.5, sent=1.5, memory=1.25, cpu=2)
+NOISE = Cost(read=8, sent=1, memory=24, cpu=0.5)
+# A restart may read this multiple of the live data, besides the log.
+RESTART_RATIO, LOG_MIB = 1.3, 48
+
+
+def prefix(name: str) -> dict[str, str]:
+    return {"key": b64(f"/{name}/"), "range_end": b64(f"/{name}0")}
+
+
+def field(pid: int, file: str, name: str) -> int:
+    text = "\n" + Path(f"/proc/{pid}/{file}").read_text()
+    return int(text.partition(f"\n{name}:")[2].split()[0])
+
+
+class Store:
+    """One member. Since the revision `old`, /live/ has had one put, and /batch/ was deleted."""
+
+    def __init__(self, options: argparse.Namespace, sizes: dict[str, int]) -> None:
+        self.options, self.sizes = options, sizes
+        self.member = Member(options.server, "a", None, "--history-bytes=32GiB")
+        self.member.wait_ready()
+        self.backup = new_directory() / "backup"
+        self.put("live", 10 * PAGE_KEYS, 10 * PAGE_KEYS)
+        self.key = self.member.call("kv/range", limit=1, **prefix("live"))["kvs"][0]["key"]
+        self.put("batch", sizes["revision"], sizes["revision"])
+        self.put("hot", sizes["keys"], sizes["keys"])
+        self.old = self.revision()
+        self.member.call("kv/put", key=self.key)
+        self.member.call("kv/deleterange", **prefix("batch"))
+        self.put("hot", sizes["keys"], sizes["history"], "--random")
+
+    def put(self, name: str, keys: int, requests: int, *flags: str) -> None:
+        self.ctl(
+            *("bench", "put", "--api=v3", "--keep", f"--prefix=/{name}", f"--keys={keys}"),
+            *(f"--requests={requests}", f"--value-size={self.options.value_size}", *flags),
+        )
+
+    def ctl(self, *words: str | Path) -> int:
+        command = [self.options.quoratectl, f"--endpoints={self.member.url}", "--total-timeout=60s"]
+        run(*command, *words)
+        return 0
+
+    def revision(self) -> int:
+        return int(self.member.call("kv/range", key=b64("/"))["header"]["revision"])
+
+    def totals(self) -> Cost:
+        """What the member has used since its start. The scrubber reads at its own pace."""
+        pid = self.member.child.pid
+        ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+        metrics = self.member.send("GET", "/metrics")
+        read = field(pid, "io", "rchar") - int(metrics_value(metrics.text, "scrubbed_bytes"))
+        cpu = sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+        return Cost(read / MIB, 0, field(pid, "status", "VmHWM") / 1024, cpu)
+
+    def settle(self) -> Cost:
+        """Waits for the background work to end, and resets the peak of the memory."""
+        for _ in range(TIMEOUT):
+            before = self.totals()
+            time.sleep(0.5)
+            if self.totals().cpu - before.cpu < 0.1:
+                break
+        Path(f"/proc/{self.member.child.pid}/clear_refs").write_text("5")
+        return self.totals()
+
+    def measure(self, operation: Callable[["Store"], int | Cost]) -> Cost:
+        """`operation` returns the bytes that the member has sent, or its own measurement."""
+        before = self.settle()
+        sent = operation(self)
+        if isinstance(sent, Cost):
+            return sent
+        used = Cost(*(b - a for a, b in zip(before, self.totals(), strict=True)))
+        return used._replace(sent=sent / MIB)
+
+    def range(self, count: int, **fields: Any) -> int:
+        reply = self.member.send("POST", "/v3/kv/range", fields | {"limit": count}).ok()
+        assert sum("value" in kv for kv in reply.json()["kvs"]) >= count - 1
+        return len(reply.text)
+
+    def watch(self) -> int:
+        """Resumes from `old`, until the watch gets a new event."""
+        last = int(self.member.call("kv/put", key=self.key)["header"]["revision"])
+        body = {"create_request": prefix("live") | {"start_revision": self.old + 1}}
+        sent = 0
+        with open_stream("POST", f"{self.member.url}/v3/watch", body, timeout=TIMEOUT) as stream:
+            for line in stream:
+                sent += len(line)
+                events = json.loads(line)["result"].get("events", [])
+                if any(int(event["kv"]["mod_revision"]) == last for event in events):
+                    return sent
+        raise AssertionError("the watch has ended")
+
+    def history(self) -> int:
+        position, sent = str(self.old + 1), 0
+        while position:
+            query = urlencode(prefix("live") | {"from": position})
+            reply = self.member.send("GET", f"/admin/history?{query}").ok()
+            position, sent = reply.json()["next"], sent + len(reply.text)
+        return sent
+
+    def compact(self) -> int:
+        self.member.call("kv/compaction", revision=self.revision(), physical=True)
+        return 0
+
+    def save(self) -> int:
+        self.ctl("snapshot", "save", self.backup)
+        return self.backup.stat().st_size
+
+    def restore(self) -> Cost:
+        """The cost of quoratectl."""
+        target = f"--data-dir={new_directory() / 'restored'}"
+        command = [self.options.quoratectl, "snapshot", "restore", str(self.backup), target]
+        child = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        read = field(child.pid, "io", "rchar")
+        _, status, used = os.wait4(child.pid, 0)
+        child.returncode = os.waitstatus_to_exitcode(status)
+        assert child.returncode == 0, "the restore has failed"
+        return Cost(read / MIB, 0, used.ru_maxrss / 1024, used.ru_utime + used.ru_stime)
+
+    def restart(self) -> Cost:
+        self.member.stop(signal.SIGTERM)
+        self.member.start()
+        self.member.until("a read", lambda: self.revision(), TIMEOUT)
+        return self.settle()
+
+    def join(self) -> int:
+        """Adds a learner, which gets a snapshot as a member does after a long absence."""
+        peers = {"a": self.member.peer, "b": free_url()}
+        added = self.member.call("cluster/member/add", peerURLs=[peers["b"]], isLearner=True)
+        with Member(self.options.server, "b", peers, "--initial-cluster-state=existing") as new:
+            local = {"key": self.key, "serializable": True}
+            new.until("the snapshot", lambda: new.call("kv/range", **local).get("kvs"), TIMEOUT)
+            received = sum(it.stat().st_size for it in new.data_dir.rglob("*") if it.is_file())
+        self.member.call("cluster/member/remove", ID=added["member"]["ID"])
+        return received
+
+
+def metrics_value(text: str, name: str) -> float:
+    """The sum of the series with `name` in theirs. Earlier releases may have none."""
+    series = (line.rpartition(" ") for line in text.splitlines() if not line.startswith("#"))
+    return sum(float(value) for label, _, value in series if name in label)
+
+
+# Each operation, with the sizes that its job grows with. The deleting revision shares a history
+# slice with the put in /live/, so a read of that slice pays for the deleted keys.
+OPERATIONS: dict[str, tuple[Callable[[Store], int | Cost], set[str]]] = {
+    "get": (lambda it: it.range(1, key=it.key), set()),
+    "list": (lambda it: it.range(PAGE_KEYS, **prefix("hot")), set()),
+    "old get": (lambda it: it.range(1, key=it.key, revision=it.old), {"revision"}),
+    "old list": (lambda it: it.range(PAGE_KEYS, revision=it.old, **prefix("live")), {"revision"}),
+    "deleted list": (
+        lambda it: it.range(PAGE_KEYS, revision=it.old, **prefix("batch")),
+        {"revision"},
+    ),
+    "resumed watch": (Store.watch, {"revision"}),
+    "history": (Store.history, {"revision"}),
+    "undo": (lambda it: it.ctl("undo", "/batch/", f"--to={it.old}", "--yes"), {"revision"}),
+    "compaction": (Store.compact, set()),
+    "backup": (Store.save, {"keys", "revision"}),
+    "restore": (Store.restore, {"keys", "revision"}),
+    "restart": (Store.restart, {"keys", "revision"}),
+    "return": (Store.join, set(SIZES)),
+    "purge": (lambda it: it.ctl("purge", "now", "--yes"), set(SIZES)),
+}
+
+
+def measure_all(options: argparse.Namespace, larger: str, base: dict[str, Cost]) -> bool:
+    """Runs the operations with ten times the size `larger`, or else fills `base`."""
+    sizes = {
+        name: size * (10 if name == larger else 1) * options.percent // 100
+        for name, size in SIZES.items()
+    }
+    print(f"\n{sizes}\n{'':14}  read MiB  sent MiB  memory MiB  CPU s", flush=True)
+    store, passed = Store(options, sizes), True
+    with store.member:
+        for name, (operation, grows_with) in OPERATIONS.items():
+            try:
+                cost = store.measure(operation)
+            except OSError as error:
+                print(f"{name:14}  FAILED: {error}")
+                passed = False
+                continue
+            scale = 10 if larger in grows_with else 1
+            columns = zip(base.setdefault(name, cost), FACTORS, NOISE, strict=True)
+            limits = Cost(*(max(first, 0) * scale * times + more for first, times, more in columns))
+            if name == "restart":
+                metrics = store.member.send("GET", "/metrics").text
+                live = metrics_value(metrics, "quorate_live_bytes") / MIB
+                limits = limits._replace(read=min(limits.read, RESTART_RATIO * live + LOG_MIB))
+            excess = [it for it, a, b in zip(Cost._fields, cost, limits, strict=True) if a > b]
+            verdict = f"TOO MUCH: {', '.join(excess)}" if excess else ""
+            print("{:14}{:10.1f}{:10.1f}{:12.1f}{:7.2f} ".format(name, *cost), verdict, flush=True)
+            passed &= not excess
+    run("rm", "-r", store.member.data_dir)
+    return passed
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--server", default="target/release/quorate", help="the server's binary")
+    parser.add_argument("--quoratectl", default="target/release/quoratectl")
+    parser.add_argument("--value-size", type=int, default=1024)
+    parser.add_argument("--percent", type=int, default=100, help="scales all sizes")
+    parser.add_argument("--only", choices=SIZES, help="the only size to increase")
+    options = parser.parse_args()
+    base: dict[str, Cost] = {}
+    stores = ["", *([options.only] if options.only else SIZES)]
+    results = [measure_all(options, larger, base) for larger in stores]
+    return int(not all(results))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
