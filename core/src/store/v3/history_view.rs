@@ -97,6 +97,8 @@ pub struct HistoryEvent {
     pub at: ClusterTime,
     /// Whether a TTL or a lease expired.
     pub is_expiry: bool,
+    /// Whether this is a put that came through v2.
+    pub is_v2_put: bool,
     /// The end of the key's v2 TTL after the change.
     pub deadline: Option<ClusterTime>,
     /// The end of its v2 TTL before the change.
@@ -359,6 +361,7 @@ impl HistoryEvent {
             revision: row.v3_revision(),
             at: row.at,
             is_expiry: row.action == Action::Expire,
+            is_v2_put: tag.by_v2 && tag.effect == Effect::Put,
             deadline: deadline(Some(&row.node), tag.lease),
             previous_deadline: deadline(row.previous.as_ref(), tag.before.lease),
         })
