@@ -1,5 +1,4 @@
-//! `/admin/backup` streams a backup. For an import, `/admin/index` raises the index, and for an
-//! undo, `/admin/apis` says which APIs wrote the keys.
+//! `/admin/backup` streams a backup, and `/admin/index` raises the index for an import.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_backup::json::whole_number;
 use quorate_core::membership::ClusterFormat;
-use quorate_core::store::backup::{INDEX_MAX, Record};
+use quorate_core::store::backup::INDEX_MAX;
 use quorate_core::store::{Command, Operation};
 use quorate_core::{RequestError, V2Index};
 use serde::Deserialize;
@@ -67,41 +66,6 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
         headers.insert("x-quorate-age-ms", milliseconds.into());
     }
     Ok(reply)
-}
-
-/// `GET /admin/apis`: whether v2 is the only API that has written the current keys.
-pub(crate) async fn apis(app: &App, head: &Parts) -> Result<Reply, Failure> {
-    if head.method != Method::GET {
-        return Ok(reply::not_allowed("GET"));
-    }
-    app.admit_root(head).await?;
-    app.node.catch_up().await.map_err(unavailable)?;
-    let snapshot = app.node.snapshot().await.map_err(unavailable)?;
-    // If v2 has deleted every key, only its counters show that it was in use. A new cluster
-    // reserves its first indexes with one create and one delete.
-    let stats = app.node.view().await.map_err(unavailable)?.stats;
-    let mut uses_v2 = stats.sets.success + stats.compare_deletes.success > 0
-        || stats.deletes.success > stats.creates.success.min(1);
-    let scan = app.intake.streamer.offload(move || {
-        for record in snapshot.into_backup() {
-            if matches!(record, Record::Kv { by_v2: false, .. }) {
-                return false;
-            }
-            // v3 creates only transient directories, and the root always exists.
-            uses_v2 |= record.value().is_some()
-                || matches!(record, Record::Directory { node, .. } if !node.path.is_root());
-        }
-        uses_v2
-    });
-    let only_v2 = scan
-        .await
-        .ok_or_else(|| unavailable(RequestError::Stopping))?;
-    // Catching up may have enabled authentication or revoked the role.
-    app.admit_root(head).await?;
-    Ok(reply::json(
-        StatusCode::OK,
-        format!("{{\"onlyV2\":{only_v2}}}\n"),
-    ))
 }
 
 /// `PUT /admin/backup`: a client has just stored a snapshot. Behind a load balancer, another member

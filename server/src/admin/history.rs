@@ -264,6 +264,9 @@ fn write_event(out: &mut Vec<u8>, history: &History, event: &HistoryEvent, has_v
             let _ = write!(out, r#","{name}":{seconds}"#);
         }
     }
+    if event.is_v2_put {
+        out.extend(br#","byV2":true"#);
+    }
     if event.is_expiry {
         out.extend(br#","expired":true"#);
     }

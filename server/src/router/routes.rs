@@ -166,9 +166,6 @@ impl App {
             b"/admin/log" => Box::pin(backup_log::log(self, head))
                 .await
                 .unwrap_or_else(|it| it.reply()),
-            b"/admin/apis" => Box::pin(backup::apis(self, head))
-                .await
-                .unwrap_or_else(|it| it.reply()),
             b"/admin/index" => backup::advance_index(self, head, body)
                 .await
                 .unwrap_or_else(|it| it.reply()),

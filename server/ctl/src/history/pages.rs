@@ -34,6 +34,8 @@ pub(crate) struct Change {
     pub(crate) prev_ttl: Option<u64>,
     #[serde(default)]
     pub(crate) expired: bool,
+    #[serde(default)]
+    pub(crate) by_v2: bool,
 }
 
 impl Change {

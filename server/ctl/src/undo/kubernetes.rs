@@ -75,7 +75,7 @@ pub(super) async fn check(client: &Client, writes: &[&Step]) -> Result<Controlle
     Ok(controllers)
 }
 
-pub(super) fn is_object(key: &[u8], value: &[u8]) -> bool {
+fn is_object(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(DEFAULT_PREFIX)
         || value.starts_with(b"k8s\0")
         || value.starts_with(b"k8s:enc:")

@@ -123,14 +123,19 @@ impl Undo {
         if !self.dry_run && !writes.is_empty() {
             self.confirm()?;
             let wait = self.settle.unwrap_or(settle::default_wait(controllers));
-            let v2_keys = V2Keys::find(options, &writes).await;
+            let v2_keys = V2Keys::find(options, &self.keys, &writes).await;
             result = apply(&client, &writes, wait, &self.advice(&report), &mut report).await;
-            if let Some(keys) = v2_keys.filter(|_| result.is_ok())
-                && let Err(error) = keys.refresh().await
-            {
-                errln!("Warning: `auth enable` now needs --api v2 to admit guests: {error}");
-            }
             if result.is_ok() {
+                let returned = match v2_keys {
+                    Ok(Some(keys)) => keys.refresh().await,
+                    other => other.map(drop),
+                };
+                if let (Err(error), Controllers::Irrelevant) = (returned, controllers) {
+                    errln!(
+                        "Note: the restored keys count as v3's ({error}). If v2 clients without \
+                         credentials need them, a later `auth enable` needs --api v2"
+                    );
+                }
                 // More may have been deleted meanwhile.
                 problems = volumes::find_lost(&client, &writes).await?;
             }

@@ -16,6 +16,16 @@ pub(super) struct State {
     pub(super) value: Bytes,
     pub(super) expiry: Expiry,
     pub(super) create_revision: i64,
+    pub(super) origin: Origin,
+}
+
+/// Which API wrote a key's value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    V2,
+    V3,
+    /// The cluster's history tells, if it still has this revision.
+    PutAt(i64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +100,7 @@ impl From<pb::KeyValue> for State {
             value: kv.value,
             expiry: Expiry::new(kv.lease, None),
             create_revision: kv.create_revision,
+            origin: Origin::PutAt(kv.mod_revision),
         }
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_backup::format::Contents;
 use quorate_core::store::backup::Record;
 
-use super::plan::{Difference, Differences, Directories, Expiry, State};
+use super::plan::{Difference, Differences, Directories, Expiry, Origin, State};
 use crate::client::Client;
 use crate::error::{Error, Result, exit};
 use crate::history::filter::KeyFilter;
@@ -77,6 +77,7 @@ fn state(kv: KeyValue, ttl: Option<u64>) -> State {
         expiry: Expiry::new(kv.lease, ttl.map(Duration::from_secs)),
         value: kv.value,
         create_revision: kv.create_revision,
+        origin: Origin::PutAt(kv.mod_revision),
     }
 }
 
@@ -195,10 +196,12 @@ pub(super) fn read_backup(
         };
         if keys.contains(key) {
             let ttl = record.node().and_then(|node| node.ttl);
+            let is_v3 = matches!(record, Record::Kv { by_v2: false, .. });
             let target = Some(State {
                 value: Bytes::copy_from_slice(value),
                 expiry: Expiry::new(lease, ttl.map(|ttl| ttl.saturating_sub(age))),
                 create_revision,
+                origin: if is_v3 { Origin::V3 } else { Origin::V2 },
             });
             let difference = Difference {
                 target,

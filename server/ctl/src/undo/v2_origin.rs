@@ -1,19 +1,24 @@
-//! Returns the restored keys to v2 in a cluster that uses only that API.
+//! Returns restored keys to v2, if that API had written them.
 //!
 //! An undo writes through v3, and each key records which API wrote it last. `auth enable` would
 //! conclude that v3 clients exist, and refuse v2's guests to protect their keys. A v2 refresh
 //! corrects that record without notifying v2 watchers.
+//!
+//! A key that wrongly counts as v2's would be open to guests. So the keys stay v3's unless the
+//! backup or the history records that v2 wrote every restored value.
+
+use std::collections::BTreeSet;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, StatusCode};
-use serde_json::Value;
 
-use super::kubernetes::is_object;
-use super::plan::{Expiry, State, Step};
+use super::plan::{Expiry, Origin, State, Step};
 use super::write::requests_max;
 use crate::client::Client;
 use crate::error::Result;
 use crate::event::Event;
+use crate::history::filter::KeyFilter;
+use crate::history::pages::{Next, Pages};
 use crate::options::Options;
 use crate::request::{Request, clean_path};
 
@@ -25,32 +30,56 @@ pub(super) struct V2Keys<'a> {
 }
 
 impl<'a> V2Keys<'a> {
-    /// Call this before the writes. `None` if v3 clients may have written any key.
-    pub(super) async fn find(options: &Options, writes: &[&'a Step]) -> Option<Self> {
-        let targets = writes
-            .iter()
-            .filter_map(|it| Some((&it.key, it.difference.target.as_ref()?)));
-        let puts = targets.map(|(key, target)| {
-            let path = str::from_utf8(key)
-                .ok()
-                .filter(|&it| clean_path(it) == it)?;
-            // The mistake may have deleted every key of a v3 client, such as Kubernetes.
-            let is_like_v3 = matches!(target.expiry, Expiry::Lease(_))
-                || str::from_utf8(&target.value).is_err()
-                || is_object(path.as_bytes(), &target.value);
-            (!is_like_v3).then_some((path, target))
-        });
-        let puts = puts
-            .collect::<Option<Vec<_>>>()
-            .filter(|it| !it.is_empty())?;
-        let client = Client::new(options).await.ok()?;
-        // etcd, an earlier release and a user without the root role get an error.
-        let response = client.send(Request::get("/admin/apis")).await.ok()?;
-        (response.json::<Value>().ok()?["onlyV2"] == true).then_some(Self {
+    /// `None` if v3 wrote one of the values. Fails if that is unknown. Call this before the writes,
+    /// which may displace the oldest history.
+    pub(super) async fn find(
+        options: &Options,
+        keys: &KeyFilter,
+        writes: &[&'a Step],
+    ) -> Result<Option<Self>> {
+        let (mut puts, mut unconfirmed) = (Vec::new(), BTreeSet::new());
+        for step in writes {
+            let Some(target) = &step.difference.target else {
+                continue;
+            };
+            let path = str::from_utf8(&step.key).ok();
+            let Some(path) = path.filter(|&it| clean_path(it) == it) else {
+                return Ok(None);
+            };
+            match target.origin {
+                Origin::V2 => {}
+                Origin::V3 => return Ok(None),
+                Origin::PutAt(revision) => {
+                    unconfirmed.insert((revision, step.key.clone()));
+                }
+            }
+            puts.push((path, target));
+        }
+        if puts.is_empty() {
+            return Ok(None);
+        }
+        let client = Client::new(options).await?;
+        if let Some((first, last)) = unconfirmed.first().zip(unconfirmed.last()) {
+            let mut pages = Pages::new(&client, keys.range(), Some(first.0));
+            (pages.to, pages.has_values) = (last.0, false);
+            loop {
+                let changes = match pages.next().await? {
+                    Next::Changes(changes) => changes,
+                    Next::Gap(reason) => return Err(reason),
+                    Next::End => break,
+                };
+                for change in changes {
+                    if unconfirmed.remove(&(change.revision, change.kv.key)) && !change.by_v2 {
+                        return Ok(None);
+                    }
+                }
+            }
+        }
+        Ok(unconfirmed.is_empty().then(|| Self {
             client,
             puts,
             requests_max: requests_max(writes.iter().copied()),
-        })
+        }))
     }
 
     pub(super) async fn refresh(&self) -> Result<()> {

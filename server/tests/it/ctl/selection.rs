@@ -314,6 +314,10 @@ async fn a_lock_has_one_holder_while_only_some_members_serve_v2() {
 async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
     let narrow = ["role add guest", "role grant guest --read --path /v2*"];
     let undo = "undo / --to 2 -y --settle=0s";
+    let (save, from_file) = (
+        "--api v2 snapshot save file",
+        "undo / --from file -y --settle=0s",
+    );
     let both = ["put /v3 secret", "set /v2 public"];
     for (program, before, selection, admits_guests) in [
         ("etcdctl", &both[..1], "", false),
@@ -338,20 +342,66 @@ async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
             "",
             false,
         ),
+        // Neither the key's shape nor the API of the mistake says which API wrote it.
+        ("quoratectl", &["put /v3 secret", "rm /v3", undo], "", false),
+        (
+            "quoratectl",
+            &["put /v3 secret", "set /v3 x", undo],
+            "",
+            false,
+        ),
+        (
+            "quoratectl",
+            &["put /v3 secret", "rm /v3", undo],
+            " --api v2",
+            true,
+        ),
+        (
+            "etcdctl",
+            &["set /registry/a 1", "del /registry/a", undo],
+            "",
+            true,
+        ),
+        ("etcdctl", &["set /a 1", save, "rm /a", from_file], "", true),
+        (
+            "quoratectl",
+            &["put /v3 secret", save, "rm /v3", from_file],
+            "",
+            false,
+        ),
     ] {
         let cluster = Cluster::start(1, &[]).await;
         let ctl = Ctl::new(&cluster.addresses());
         let enable = format!("auth enable{selection}");
         for line in before.iter().chain(&["user add root:pw", &enable]) {
-            Running::start(ctl.command(line).arg0(program))
-                .exits(0)
-                .await;
+            let mut command = ctl.command(line);
+            command.arg0(program).current_dir(cluster.path(""));
+            Running::start(&mut command).exits(0).await;
         }
         let response = cluster.ask(0, "GET", "/v2/keys/v2", "").await;
         let case = format!("{program} {before:?} {enable}");
         assert_eq!(response.status != 401, admits_guests, "{case}");
         ctl.ok("-u root:pw put /later secret").await;
     }
+}
+
+#[tokio::test]
+async fn undo_does_not_guess_the_api_of_a_value_that_is_older_than_the_history() {
+    let cluster = Cluster::start(1, &[]).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    ctl.ok("put /v3 secret").await;
+    // Raising the index clears the history.
+    let raised = cluster
+        .ask(0, "PUT", "/admin/index", r#"{"index":100}"#)
+        .await;
+    assert!(raised.status < 300, "{}", raised.body);
+    ctl.ok("set /v2 public").await;
+    let to = ctl.json("--api v3 get /v2").await["header"]["revision"].clone();
+    ctl.ok("rm /v3").await;
+    let undo = format!("undo / --to {to} -y --settle=0s");
+    ctl.fails(&undo, 0, "count as v3's").await;
+    ctl.ok("user add root:pw").await;
+    ctl.fails("auth enable", 0, "v3 keys such as /v3").await;
 }
 
 #[tokio::test]
