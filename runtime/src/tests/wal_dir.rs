@@ -62,6 +62,23 @@ async fn the_log_follows_the_flag_and_stays_without_it() {
 }
 
 #[tokio::test]
+async fn a_path_in_the_data_directory_brings_the_log_back() {
+    let ((data, mut expected), disk) = (member().await, Scratch::new());
+    let [link, new] = ["wal", "wal.new"].map(|it| data.path().join(it));
+    for inside in [data.path().join("log"), link.clone()] {
+        for (wal_dir, is_away) in [(disk.path(), true), (&*inside, false)] {
+            // An interrupted return has left part of a copy.
+            fs::create_dir(&new).expect("created");
+            fs::write(new.join("wal.seals"), b"torn").expect("written");
+            restart(&data, wal_dir, &mut expected).await;
+            assert_eq!((link.is_symlink(), new.exists()), (is_away, false));
+        }
+        assert_eq!(files_below(disk.path()), [] as [PathBuf; 0]);
+        assert_eq!(restart(&data, &inside, &mut expected).await, link);
+    }
+}
+
+#[tokio::test]
 async fn an_interrupted_move_is_repeated_or_finished() {
     for step in 1..=4 {
         let ((data, mut expected), disk) = (member().await, Scratch::new());

@@ -10,6 +10,8 @@
 //! 2. The log is copied there.
 //! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move.
 //! 4. `wal.new` becomes `wal`, and the old log is deleted.
+//!
+//! For a move back into the data directory, `wal.new` is the copy itself.
 
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
@@ -63,8 +65,14 @@ impl DataDir {
             let own = std::path::absolute(self.path()).map_err(failed)?;
             let homes = [own.with_file_name("member"), own];
             let is_at_home = homes.iter().any(|home| wal_dir.starts_with(home));
-            if !is_at_home && self.prepare_move(&wal_dir, &target, is_copy)? {
-                self.switch_to_copy(&wal_dir).map_err(failed)?;
+            let is_prepared = if is_at_home {
+                !is_copy && self.prepare_return()
+            } else {
+                self.prepare_move(&wal_dir, &target, is_copy)?
+            };
+            if is_prepared {
+                let place = if is_at_home { self.path() } else { &wal_dir };
+                self.switch_to_copy(place).map_err(failed)?;
                 drop(lock);
                 lock = lock_log(&link)?;
             }
@@ -102,6 +110,19 @@ impl DataDir {
         (is_shared && inode(&owner) != inode(self.path())).then_some(owner)
     }
 
+    /// Copies a log that an earlier start has moved away. Returns whether `wal.new` now holds it.
+    fn prepare_return(&self) -> bool {
+        let (link, new) = (self.path().join(WAL), self.path().join(NEW));
+        if !is_placed(&link) || !link.exists() {
+            return false;
+        }
+        let copied = copy_log(&link, &new).inspect_err(|error| {
+            warn!(%error, "cannot move the log back into the data directory");
+            let _ = fs::remove_dir_all(&new);
+        });
+        copied.is_ok()
+    }
+
     /// Steps 1 and 2. Returns whether `wal.new` now names a complete log.
     fn prepare_move(
         &self,
@@ -133,7 +154,7 @@ impl DataDir {
             return Ok(false);
         }
         let prepare = || {
-            unless_missing(fs::remove_file(&new))?;
+            unless_missing(fs::remove_dir_all(&new))?;
             if current.is_none() {
                 // The operator has moved the log, or mounted its disk elsewhere.
                 return Ok(());
@@ -164,7 +185,7 @@ impl DataDir {
 
     /// Steps 3 and 4.
     fn switch_to_copy(&self, wal_dir: &Path) -> io::Result<()> {
-        if self.path().join(NEW).is_symlink() {
+        if self.path().join(NEW).symlink_metadata().is_ok() {
             match fs::rename(self.path().join(WAL), self.path().join(OLD)) {
                 Err(error) if error.kind() == ErrorKind::ResourceBusy => {
                     warn!("the log stays where it is, because its directory is a mount point");
@@ -176,7 +197,7 @@ impl DataDir {
             Os.sync_directory(self.path())?;
             self.finish_move()?;
         }
-        info!(wal_dir = %wal_dir.display(), "the log is now in --wal-dir");
+        info!(wal_dir = %wal_dir.display(), "moved the log");
         let logs = Os::disk().names(wal_dir)?;
         if logs.iter().filter(|name| name.starts_with(PREFIX)).count() > 1 {
             warn!(
