@@ -8,6 +8,7 @@
 use quorate_core::ClusterTime;
 use quorate_runtime::{Located, LogBatch, LogPosition, TimeMap};
 
+use super::object::affects_only_one_object;
 use super::{Archive, Catalog, Error, Gap, Object, time_text};
 
 /// A time can occur twice if a clock was set back. The search reads this much of the log, nearest
@@ -276,13 +277,6 @@ impl Log {
         let latest = before.mark.describe();
         format!("{reason}; the latest point before it is {latest}")
     }
-}
-
-/// Whether the other objects stay usable: true for corruption or a missing key, false for a failure
-/// of the store.
-fn affects_only_one_object(error: &Error) -> bool {
-    matches!(error, Error::Damaged { .. } | Error::NoKey(_))
-        || error.to_string().contains("--identity")
 }
 
 fn logs_with_entries(catalog: &Catalog) -> impl Iterator<Item = &Object> {

@@ -262,6 +262,13 @@ pub(super) fn damaged(object: &Object, reason: impl fmt::Display) -> Error {
     }
 }
 
+/// Whether the other objects stay usable: true for corruption or a missing key, false for a failure
+/// of the store.
+pub(super) fn affects_only_one_object(error: &Error) -> bool {
+    matches!(error, Error::Damaged { .. } | Error::NoKey(_))
+        || error.to_string().contains("--identity")
+}
+
 fn digest(object: &Object) -> Context {
     let mut digest = Context::new(&SHA256);
     digest.update(object.to_string().as_bytes());

@@ -6,7 +6,7 @@ use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::{Snapshot, Store};
 use quorate_runtime::{LogBatch, LogPosition};
 
-use super::object::damaged;
+use super::object::{affects_only_one_object, damaged};
 use super::{Archive, Catalog, Error, Gap, Mark, Neighbor, Object, Point};
 use crate::format::Header;
 
@@ -261,8 +261,9 @@ impl Replay {
         self.compare_with_point().is_gt()
     }
 
-    /// Applies `objects` until the point is reached or passed. Damaged ones go into `warnings`,
-    /// since another object may hold the same entries.
+    /// Applies `objects` until the point is reached or passed. Damaged ones, and those without a
+    /// key, go into `warnings`, since another object may hold the same entries. The writer's check
+    /// skips the same objects.
     fn run(
         &mut self,
         archive: &Archive,
@@ -285,7 +286,7 @@ impl Replay {
                 Ok(Ok(true)) => return Ok(()),
                 Ok(Ok(false)) => (self.reached, is_end_damaged) = (*object, false),
                 Ok(Err(reason)) => return Err(self.unreachable_error(damaged(object, reason))),
-                Err(error @ (Error::Damaged { .. } | Error::NoKey(_))) => {
+                Err(error) if affects_only_one_object(&error) => {
                     warnings.push(error.to_string());
                     is_end_damaged |= object.index() > self.reached.index();
                 }

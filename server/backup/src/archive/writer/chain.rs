@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::log::is_forced_index_bump;
+use super::log::{can_follow, is_forced_index_bump};
 use crate::archive::{Catalog, Object};
 
 /// The most objects that one action reads.
@@ -70,6 +70,11 @@ impl Chain {
         };
         let (mut end, mut unchecked) = (base, Vec::new());
         for object in catalog.since(base.index()) {
+            // Around a rollback, two processes can store different histories. If both stop before
+            // their next listing, only the names still show that.
+            if !can_follow(&end.mark, &object.mark) {
+                return ChainStatus::Broken(format!("{end} and {object} are of two histories"));
+            }
             let condition = self.known.get(&key(object));
             // Archives from an earlier release can have a log that continues across
             // `--force-new-cluster`. Such a log cannot be replayed.
@@ -98,6 +103,41 @@ impl Chain {
         match self.known.get(&key(object))? {
             Condition::Written | Condition::Checked => None,
             Condition::Defective(reason) => Some(reason),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::{Mark, Timeline};
+
+    #[test]
+    fn objects_of_two_histories_are_no_chain() {
+        // Each object's start, last index and term.
+        for (objects, is_intact) in [
+            ([(None, 5, 8), (Some(4), 6, 8), (Some(6), 7, 9)], true),
+            ([(None, 5, 8), (Some(4), 5, 9), (Some(5), 7, 9)], false),
+            ([(None, 4, 8), (Some(4), 5, 9), (Some(4), 6, 8)], false),
+        ] {
+            let objects = objects.map(|(after, index, term)| Object {
+                timeline: Timeline::new(1, 1),
+                after,
+                mark: Mark::parse(&format!("{index}-{term}-0-0-0-0")).unwrap(),
+                is_encrypted: false,
+                bytes: 0,
+                version: 0,
+            });
+            let mut chain = Chain::default();
+            for object in &objects {
+                chain.record_checked(object, None);
+            }
+            let status = chain.examine(&Catalog::new(objects[0].timeline, objects.into()), 0);
+            match status {
+                ChainStatus::Intact { .. } => assert!(is_intact, "{objects:?}"),
+                ChainStatus::Broken(_) => assert!(!is_intact, "{objects:?}"),
+                ChainStatus::Unchecked(_) | ChainStatus::Inconclusive => panic!("{status:?}"),
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The drill's checker. It compares restores with the model, and verifies the writer's claims: each
 //! update of `Status::restorable` or `Status::stored`, and each successful exit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -31,6 +31,10 @@ pub(super) struct Checker {
     newest_cluster: (u64, Duration),
     /// When each cluster's first encrypted object was stored.
     encrypted_at: BTreeMap<u64, Duration>,
+    /// The last state that each process has stored in each timeline.
+    stored: BTreeMap<(Timeline, u64), Rc<State>>,
+    /// The timelines in which two processes have stored different histories.
+    forked: BTreeSet<Timeline>,
 }
 
 impl World {
@@ -44,6 +48,7 @@ impl World {
         // Another process cannot use an object with a different key, so count it as damage.
         let key = self.processes[&id].key;
         self.checker.damage += u64::from(self.processes.values().any(|it| it.key != key));
+        self.check_fork(id, object);
         let (started, checker) = (self.processes[&id].started, &mut self.checker);
         if cluster_id > checker.newest_cluster.0 {
             checker.newest_cluster = (cluster_id, self.now);
@@ -55,6 +60,26 @@ impl World {
             return Err(format!("{object} is plain text in an encrypted archive"));
         }
         Ok(())
+    }
+
+    /// One process may still be storing entries that a rollback has undone, while another stores
+    /// their successors. Like damage, only a later listing can show that. It is counted once, so
+    /// every claim after such a listing is checked.
+    fn check_fork(&mut self, id: u64, object: &Object) {
+        let timeline = object.timeline;
+        let Some(state) = self.cluster(timeline).find(object.mark.position).cloned() else {
+            return;
+        };
+        let checker = &mut self.checker;
+        let mut stored = checker.stored.range((timeline, 0)..=(timeline, u64::MAX));
+        let is_fork = stored.any(|(&(_, writer), other)| {
+            writer != id && !state.includes(other) && !other.includes(&state)
+        });
+        checker.stored.insert((timeline, id), state);
+        if is_fork && checker.forked.insert(timeline) {
+            checker.damage += 1;
+            self.count("two histories");
+        }
     }
 
     /// Nothing can expire before the drill has run for the retention, whatever the clocks show.

@@ -14,7 +14,6 @@ mod store;
 mod world;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use world::World;
 
@@ -39,12 +38,15 @@ const EXPECTED: &[&str] = &[
     "loss recorded",
 ];
 
-fn seeds() -> Range<u64> {
+/// Seeds with two processes that once failed: one with a rollback, and one with a forgotten key.
+const REGRESSIONS: [u64; 2] = [87, 397];
+
+fn seeds() -> Vec<u64> {
     let Ok(text) = std::env::var("QUORATE_DRILL_SEEDS") else {
-        return 0..40;
+        return (0..40).chain(REGRESSIONS).collect();
     };
     let (start, end) = text.split_once("..").expect("a range such as 0..1000");
-    start.parse().expect("a number")..end.parse().expect("a number")
+    (start.parse().expect("a number")..end.parse().expect("a number")).collect()
 }
 
 #[test]
@@ -61,7 +63,7 @@ fn whenever_the_backup_reports_health_the_restore_equals_the_model() {
             *counts.entry(name).or_default() += count;
         }
     }
-    let (failed, total) = (failures.len(), seeds().count());
+    let (failed, total) = (failures.len(), seeds().len());
     assert!(
         failed == 0,
         "{failed} of {total} seeds failed:\n{}",
