@@ -14,6 +14,7 @@ use std::time::Duration;
 use std::{iter, thread};
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
 use quorate_runtime::LogThrottle;
 use serde_json::json;
 use time::OffsetDateTime;
@@ -60,6 +61,19 @@ struct Backlog {
     bytes: AtomicUsize,
     is_failing: AtomicBool,
     has_shrunk: Notify,
+    /// [`Backlog::is_stalled`], as of the last write or refusal.
+    stalled: Gauge,
+}
+
+impl Backlog {
+    fn is_stalled(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) >= QUEUE_BYTES_MAX
+            || self.is_failing.load(Ordering::Relaxed)
+    }
+
+    fn publish(&self) {
+        self.stalled.set(self.is_stalled().into());
+    }
 }
 
 enum Job {
@@ -111,8 +125,11 @@ impl AuditFile {
     }
 
     pub(super) fn is_stalled(&self) -> bool {
-        self.backlog.bytes.load(Ordering::Relaxed) >= QUEUE_BYTES_MAX
-            || self.backlog.is_failing.load(Ordering::Relaxed)
+        self.backlog.is_stalled()
+    }
+
+    pub(super) fn stalled(&self) -> Gauge {
+        self.backlog.stalled.clone()
     }
 
     /// Waits briefly until the queue has space and the file can be written.
@@ -128,6 +145,7 @@ impl AuditFile {
         };
         timeout(WAIT_TIMEOUT, has_space).await.map_err(|_| {
             self.refused.inc();
+            self.backlog.publish();
             Stalled
         })
     }
@@ -191,6 +209,7 @@ impl Writer {
             self.backlog.bytes.fetch_sub(text.len(), Ordering::Relaxed);
             drop((text, charges));
             self.report_dropped();
+            self.backlog.publish();
             self.backlog.has_shrunk.notify_waiters();
             for done in flushes {
                 let _ = done.send(());
@@ -212,6 +231,7 @@ impl Writer {
         let mut written = 0;
         while let Err(error) = self.try_write(lines.as_bytes(), &mut written) {
             self.backlog.is_failing.store(true, Ordering::Relaxed);
+            self.backlog.publish();
             if self.errors.allow(()) {
                 let path = self.path.display();
                 error!(%path, %error, "cannot write the audit log; refusing writes");

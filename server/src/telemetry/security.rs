@@ -145,6 +145,8 @@ impl SecurityLog {
             registry.register("quorate_audit_dropped", help, audit.dropped.clone());
             let help = "Requests refused because the audit log could not take their records";
             registry.register("quorate_audit_refusals", help, audit.refused.clone());
+            let help = "Whether the audit log makes this member refuse writes: 1 or 0";
+            registry.register("quorate_audit_stalled", help, audit.stalled());
         }
     }
 

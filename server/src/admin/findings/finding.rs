@@ -53,6 +53,7 @@ advice! {
     ForceSurvivor => "docs/incidents.md#from-a-survivor",
     RestoreBackup => "docs/incidents.md#from-the-backup",
     FreeDisk => "docs/incidents.md#a-full-disk",
+    RepairAuditLog => "docs/security.md#audit-log",
     FreeQuota => "docs/incidents.md#nospace",
     ChangeDisk => "docs/production.md#machines-and-network",
     ReplaceCertificate => "docs/incidents.md#an-expired-certificate",

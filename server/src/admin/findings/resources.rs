@@ -1,4 +1,4 @@
-//! Checks of one member's resources: disk space, quota, fsync latency and certificates.
+//! Checks of one member's resources: disk space, quota, audit log, fsync and certificates.
 
 use super::finding::{Advice, Finding};
 use super::survey::{Report, State, Survey};
@@ -27,6 +27,7 @@ pub(super) fn check(survey: &Survey, report: &Report) -> Vec<Finding> {
     findings.extend(quota(name, status, report.metrics().unwrap_or_default()));
     match metrics {
         Ok(metrics) => {
+            findings.extend(audit_log(name, metrics));
             findings.extend(fsync(name, metrics));
             findings.extend(certificates(name, metrics, survey.now));
         }
@@ -81,6 +82,14 @@ fn quota(name: &str, status: &MemberStatus, metrics: &str) -> Option<Finding> {
         return Some(Finding::failure("quota", cause, Advice::FreeQuota.with(fix)).unhealthy());
     }
     is_nearly_full.then(|| Finding::failure("quota", usage, Advice::FreeQuota.with(fix)))
+}
+
+fn audit_log(name: &str, metrics: &str) -> Option<Finding> {
+    samples(metrics, "quorate_audit_stalled").find(|&(_, value)| value > 0)?;
+    let cause = format!("{name} cannot write its --audit-log-file, so it refuses writes");
+    let fix =
+        "free space for the file, or move it away; the member's log has its path and the cause";
+    Some(Finding::failure("audit", cause, Advice::RepairAuditLog.with(fix)).unhealthy())
 }
 
 /// Checks the WAL's fsync latency since the member started.
