@@ -3,15 +3,18 @@
 use std::io;
 
 use clap::Args;
+use futures_util::future::{join, join_all};
 use quorate::admin::findings::{
     Advice, Archive, Finding, RestoreTest, Severity, Survey, Timeline, assess,
 };
-use quorate_backup::archive::{self, Location, Point};
+use quorate_backup::archive::{self, Location, Point, Restored};
+use quorate_backup::feed::position_text;
 use quorate_client::parse_bytes;
+use quorate_runtime::{LogBatch, LogPosition};
 use serde_json::json;
 
 use crate::archive_flags::ReadOptions;
-use crate::client::{Client, Request};
+use crate::client::{Client, Request, Response};
 use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, outln, printable};
@@ -60,14 +63,20 @@ impl Doctor {
             Some(location) => Some(list(location, self.read.timeline.clone()).await),
             None => None,
         };
-        let (mut findings, mut survey) = match client.members().await {
+        // Early, since a member that finishes its start later may have missed the other requests.
+        let (members, closed) = join(client.members(), closed_endpoints(client)).await;
+        let (mut findings, mut survey) = match members {
             Ok(members) => (Vec::new(), survey::complete(client, members).await?),
-            Err(error) => (examine_endpoints(client, &error).await, Survey::default()),
+            Err(error) => {
+                let findings = examine_endpoints(client, &closed, &error).await;
+                (findings, Survey::default())
+            }
         };
+        survey.closed_endpoints = closed;
         survey.free_bytes_min = self.min_free_disk;
         survey.archive = match listing.zip(location) {
             Some((Ok(timelines), location)) => {
-                let restore = test_restore(&survey, &location, &timelines).await;
+                let restore = test_restore(client, &survey, &location, &timelines).await;
                 Some(Archive::Listed { timelines, restore })
             }
             Some((Err(error), _)) => Some(Archive::Unreadable(error.to_string())),
@@ -107,19 +116,23 @@ async fn list(location: &Location, wanted: Option<String>) -> Result<Vec<Timelin
     Ok(archive.run(describe).await?)
 }
 
-/// Restores the latest state of the cluster's timeline in memory.
+/// Restores the latest state of a timeline in memory.
 async fn test_restore(
+    client: &Client,
     survey: &Survey,
     location: &Location,
     timelines: &[Timeline],
 ) -> Option<RestoreTest> {
-    survey.leader()?;
-    let name = Timeline::of_cluster(timelines, survey.cluster_id()?)?
-        .name
-        .clone();
+    let name = Timeline::to_test(survey, timelines)?.name.clone();
     let restored = archive::state_at(location, Some(name), Point::Latest, io::sink()).await;
     Some(match restored {
-        Ok(restored) => RestoreTest::Passed(restored.mark.describe()),
+        Ok(Restored { mark, .. }) => {
+            if survey.leader().is_some() && has_other_entry(client, mark.position).await {
+                RestoreTest::Diverged(mark.describe())
+            } else {
+                RestoreTest::Passed(mark.describe())
+            }
+        }
         Err(error @ (archive::Error::Damaged { .. } | archive::Error::Unreachable(_))) => {
             RestoreTest::Failed(error.to_string())
         }
@@ -127,8 +140,31 @@ async fn test_restore(
     })
 }
 
+/// Whether the cluster's log has another entry at the index of `position`, as after a rollback. The
+/// members can tell only while they retain that part of the log.
+async fn has_other_entry(client: &Client, position: LogPosition) -> bool {
+    let request = Request::get("/admin/log").query("after", position_text(position));
+    let Ok(response) = client.send(request).await.and_then(Response::success) else {
+        return false;
+    };
+    let batch = LogBatch::read(&mut &response.body[..]).ok().flatten();
+    batch.is_some_and(|mut it| !it.skip_to(position) && it.after.index == position.index)
+}
+
+async fn closed_endpoints(client: &Client) -> Vec<String> {
+    let probe = async |url: &String| {
+        let is_closed = match client.send_to(url, Request::get("/readyz/read")).await {
+            Ok(response) => String::from_utf8_lossy(&response.body).contains("starting"),
+            Err(error) => survey::tls_fix(&error.to_string()).is_some(),
+        };
+        is_closed.then(|| url.clone())
+    };
+    let found = join_all(client.seeds().iter().map(probe)).await;
+    found.into_iter().flatten().collect()
+}
+
 /// Explains why no endpoint returned the member list.
-async fn examine_endpoints(client: &Client, list_error: &Error) -> Vec<Finding> {
+async fn examine_endpoints(client: &Client, closed: &[String], list_error: &Error) -> Vec<Finding> {
     let mut findings = Vec::new();
     for url in client.seeds() {
         let response = client.send_to(url, Request::get("/readyz/member")).await;
@@ -140,6 +176,11 @@ async fn examine_endpoints(client: &Client, list_error: &Error) -> Vec<Finding> 
                     Advice::StartInitialMembers.with(STARTING_FIX),
                 )
             }
+            Ok(_) if closed.contains(url) => Finding::failure(
+                "endpoint",
+                format!("{url} has just started, and waits for a leader"),
+                Advice::Wait.with("run this again after a few election timeouts"),
+            ),
             Ok(_) => Finding::failure(
                 "endpoint",
                 format!("{url} responds, but does not list the members: {list_error}"),

@@ -33,6 +33,8 @@ pub(crate) fn describe(
                 cluster_id: format!("{:x}", name.cluster_id),
                 number: name.number,
                 lacks: catalog.setback(&ends).map(|it| it.end.timeline.to_string()),
+                lacks_if_running: (catalog.setback_if_running(&ends))
+                    .map(|it| it.end.timeline.to_string()),
                 last_entry: (mark.position.term, mark.position.index),
                 last_time_ms: mark.time_ms,
             }
@@ -92,7 +94,7 @@ impl Comparison {
         if own.objects.is_empty() {
             return Ok(());
         }
-        let lost = own.setback(&ends).map(|setback| {
+        let lost = own.setback_if_running(&ends).map(|setback| {
             warn!("{}", setback.describe());
             setback.end.timeline.to_string()
         });

@@ -45,14 +45,25 @@ impl Catalog {
     /// The earlier timeline that this one does not continue, among [`Archive::timeline_ends`].
     #[must_use]
     pub fn setback(&self, ends: &[Object]) -> Option<Setback> {
-        let (start, last) = (*self.fulls().next()?, self.objects.last()?);
+        self.setback_before(ends, self.objects.last()?.mark.time_ms)
+    }
+
+    /// Like [`Self::setback`], for the timeline of a running cluster. That is the newest, even if
+    /// its members' clocks are behind.
+    #[must_use]
+    pub fn setback_if_running(&self, ends: &[Object]) -> Option<Setback> {
+        self.setback_before(ends, u64::MAX)
+    }
+
+    fn setback_before(&self, ends: &[Object], time_ms: u64) -> Option<Setback> {
+        let start = *self.fulls().next()?;
         let candidates = ends.iter().map(|&end| Setback { end, start });
         let setbacks = candidates.filter(|it| {
             if it.is_rollback() {
                 return it.end.timeline < self.timeline;
             }
             // A restore or a forced recovery raises the index.
-            it.end.mark.time_ms < last.mark.time_ms && it.end.mark.v2_index > start.mark.v2_index
+            it.end.mark.time_ms < time_ms && it.end.mark.v2_index > start.mark.v2_index
         });
         setbacks.max_by_key(|it| (it.is_rollback(), it.end.mark.v2_index))
     }

@@ -60,8 +60,9 @@ fn identity(survey: &Survey) -> Vec<Finding> {
 
 fn stop_one_cluster() -> Fix {
     Advice::StopOneCluster.with(
-        "after a recovery, save a snapshot of the old cluster, which may have writes of its own, \
-         and stop its members. Otherwise correct --endpoints",
+        "after a recovery, keep the cluster of the members that were forced or restored. Save a \
+         snapshot of the other, which may have writes of its own, and stop its members. Otherwise \
+         correct --endpoints",
     )
 }
 

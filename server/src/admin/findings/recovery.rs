@@ -18,7 +18,7 @@ pub enum Archive {
     Unreadable(String),
     Listed {
         timelines: Vec<Timeline>,
-        /// The result of restoring the cluster's timeline. It is tried only with a leader.
+        /// The result of restoring [`Timeline::to_test`].
         restore: Option<RestoreTest>,
     },
 }
@@ -27,6 +27,8 @@ pub enum Archive {
 pub enum RestoreTest {
     /// A description of the restored state.
     Passed(String),
+    /// It passed, but the cluster's log contradicts that state.
+    Diverged(String),
     Failed(String),
     /// The store or a private key was not available.
     Undecided(String),
@@ -42,6 +44,8 @@ pub struct Timeline {
     pub number: u32,
     /// An earlier timeline with writes that this one lacks.
     pub lacks: Option<String>,
+    /// The same, whatever the dates say, for a cluster that is running and therefore the newest.
+    pub lacks_if_running: Option<String>,
     /// The term and the log index of its last entry.
     pub last_entry: (u64, u64),
     /// The Unix time of its end, in milliseconds.
@@ -49,11 +53,12 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// The timeline that a cluster writes to.
+    /// The cluster's timeline or, if no member is left, the one to restore.
     #[must_use]
-    pub fn of_cluster<'a>(timelines: &'a [Self], cluster_id: &str) -> Option<&'a Self> {
-        let own = timelines.iter().filter(|it| it.cluster_id == cluster_id);
-        own.max_by_key(|it| it.number)
+    pub fn to_test<'a>(survey: &Survey, timelines: &'a [Self]) -> Option<&'a Self> {
+        let is_lost =
+            || survey.running().all(|(_, status)| status.repairing) && !survey.has_majority();
+        own_timeline(survey, timelines).or_else(|| best_timeline(timelines).filter(|_| is_lost()))
     }
 }
 
@@ -69,11 +74,18 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
             (None, None)
         }
     };
-    if !survey.has_majority() {
-        findings.extend(best_copy(survey, timelines));
+    // Advice about one of several clusters could destroy the one that is to be kept.
+    if survey.clusters.len() > 1 {
         return findings;
     }
-    findings.extend(lost_data(survey, timelines.unwrap_or_default()));
+    if !survey.has_majority() {
+        let best = replaced(survey, timelines).or_else(|| best_copy(survey, timelines, restore));
+        findings.extend(best.map(|best| unranked_member(survey).unwrap_or(best)));
+        let test = restore.map(|_| restorable(&[], restore));
+        findings.extend(test.filter(|it| it.fix.is_some()));
+        return findings;
+    }
+    findings.extend(lost_data(survey, timelines.unwrap_or_default(), restore));
     if let Some(timelines) = timelines.filter(|_| survey.leader().is_some()) {
         findings.push(restorable(timelines, restore));
     }
@@ -81,7 +93,9 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
 }
 
 fn own_timeline<'a>(survey: &Survey, timelines: &'a [Timeline]) -> Option<&'a Timeline> {
-    Timeline::of_cluster(timelines, survey.cluster_id()?)
+    let cluster_id = survey.cluster_id()?;
+    let own = timelines.iter().filter(|it| it.cluster_id == cluster_id);
+    own.max_by_key(|it| it.number)
 }
 
 /// The timeline to restore if no member is left.
@@ -102,12 +116,19 @@ fn last_entry(status: &MemberStatus) -> Option<(u64, u64)> {
 }
 
 /// Finds a cluster that is behind its own backup. The backup process reports that to the members.
-fn lost_data(survey: &Survey, timelines: &[Timeline]) -> Option<Finding> {
+fn lost_data(
+    survey: &Survey,
+    timelines: &[Timeline],
+    restore: Option<&RestoreTest>,
+) -> Option<Finding> {
     // The backup was listed before the members were queried, and holds only committed entries.
     let leader = survey.leader().and_then(|it| it.status()?.last_index);
     let found = own_timeline(survey, timelines).and_then(|own| {
-        let is_ahead = leader.is_some_and(|index| own.last_entry.1 > index);
-        own.lacks.as_ref().or(is_ahead.then_some(&own.name))
+        let is_ahead = leader.is_some_and(|index| own.last_entry.1 > index)
+            || matches!(restore, Some(RestoreTest::Diverged(_)));
+        own.lacks_if_running
+            .as_ref()
+            .or(is_ahead.then_some(&own.name))
     });
     let reported = || {
         survey
@@ -130,7 +151,7 @@ fn lost_data(survey: &Survey, timelines: &[Timeline]) -> Option<Finding> {
 fn restorable(timelines: &[Timeline], restore: Option<&RestoreTest>) -> Finding {
     let repair = Advice::RepairBackup.with(REPAIR);
     match restore {
-        Some(RestoreTest::Passed(state)) => {
+        Some(RestoreTest::Passed(state) | RestoreTest::Diverged(state)) => {
             Finding::ok("restore", format!("the backup restores {state}"))
         }
         Some(RestoreTest::Failed(error)) => {
@@ -156,9 +177,47 @@ fn restorable(timelines: &[Timeline], restore: Option<&RestoreTest>) -> Finding 
     }
 }
 
+/// A member that starts without a majority reports nothing for several election timeouts, but may
+/// have the most complete log.
+fn unranked_member(survey: &Survey) -> Option<Finding> {
+    let is_ranked = |url| survey.running().any(|(it, _)| it.client_urls.contains(url));
+    let mut closed = survey.closed_endpoints.iter();
+    let url = closed.find(|&url| !is_ranked(url))?;
+    let cause = format!("the survivors were not ranked: {url} is running, but did not report");
+    let fix = "run this again once it has started and TLS works, or stop it if it has no data";
+    Some(Finding::unknown("recovery", cause, Advice::Wait.with(fix)))
+}
+
+/// Members that return after a recovery lack the writes of the cluster that has replaced theirs.
+fn replaced(survey: &Survey, timelines: Option<&[Timeline]>) -> Option<Finding> {
+    let (own, newest) = (
+        own_timeline(survey, timelines?)?,
+        best_timeline(timelines?)?,
+    );
+    (newest.cluster_id != own.cluster_id).then(|| {
+        let (own, newest) = (&own.name, &newest.name);
+        let cause = format!(
+            "the survivors were not ranked: their timeline is {own}, but {newest} is newer, so a \
+             recovery has probably replaced their cluster"
+        );
+        let condition = "if so, stop them. If the newer cluster cannot come back";
+        let otherwise = format!(". Otherwise run this again with --timeline {own}");
+        Finding::unknown(
+            "recovery",
+            cause,
+            restore_fix(condition, newest, &otherwise),
+        )
+    })
+}
+
 /// Names the survivor or the timeline from which to recover from a lost majority.
-fn best_copy(survey: &Survey, timelines: Option<&[Timeline]>) -> Option<Finding> {
-    const CONDITION: &str = "only if a majority cannot come back";
+fn best_copy(
+    survey: &Survey,
+    timelines: Option<&[Timeline]>,
+    restore: Option<&RestoreTest>,
+) -> Option<Finding> {
+    const CONDITION: &str = "start every member that still has its data, and run this again. \
+                             Then, only if a majority cannot come back";
 
     let mut ranked: Vec<(&Member, (u64, u64))> = Vec::new();
     // A member with a corrupt log cannot be forced.
@@ -172,37 +231,46 @@ fn best_copy(survey: &Survey, timelines: Option<&[Timeline]>) -> Option<Finding>
         ranked.push((member, entry));
     }
     ranked.sort_by_key(|&(_, entry)| Reverse(entry));
-    let timeline = timelines.and_then(|all| match own_timeline(survey, all) {
-        Some(own) => Some(own),
-        None => best_timeline(all).filter(|_| ranked.is_empty()),
-    });
+    let is_broken = matches!(restore, Some(RestoreTest::Failed(_)));
+    let timeline = timelines.and_then(|all| Timeline::to_test(survey, all));
+    let timeline = timeline.filter(|_| !is_broken || ranked.is_empty());
     let describe = |name: &str, (term, index)| format!("{name} ends at term {term}, index {index}");
     let logs = ranked
         .iter()
         .map(|(it, entry)| describe(it.label(), *entry));
     let backup = timeline.map(|it| describe("the backup", it.last_entry));
-    let logs = logs.chain(backup).collect::<Vec<_>>().join("; ");
+    let corrupt = survey.running().filter(|(_, status)| status.repairing);
+    let corrupt = corrupt.map(|(it, _)| {
+        format!(
+            "{} has a corrupt log, but may have more writes, which `quoratectl snapshot save \
+             --data-dir` can save",
+            it.label()
+        )
+    });
+    let logs = logs
+        .chain(backup)
+        .chain(corrupt)
+        .collect::<Vec<_>>()
+        .join("; ");
 
     let survivor = ranked.first();
     if let Some(timeline) = timeline
         && survivor.is_none_or(|(_, entry)| timeline.last_entry > *entry)
     {
-        let cause = format!("the backup has the most complete log: {logs}");
+        let unchecked = survivor.map_or(". No member was compared", |_| "");
+        let cause = format!("the backup has the most complete log: {logs}{unchecked}");
         let fix = restore_fix(CONDITION, &timeline.name, "");
         return Some(Finding::warning("recovery", cause, fix));
     }
     let (member, _) = survivor?;
     let name = member.label();
-    let unchecked = if timelines.is_some() {
-        ""
-    } else {
-        ". The backup was not compared; name it with --from"
+    let unchecked = match (timelines, timeline) {
+        (None, _) => ". The backup was not compared; name it with --from",
+        (Some(_), None) => ". The backup cannot restore a latest state of this cluster",
+        (Some(_), Some(_)) => "",
     };
     let cause = format!("{name} has the most complete log: {logs}{unchecked}");
-    let fix = format!(
-        "start every member that still has its data, and run this again. Then, {CONDITION}, stop \
-         all members and start {name} with --force-new-cluster"
-    );
+    let fix = format!("{CONDITION}, stop all members and start {name} with --force-new-cluster");
     Some(Finding::warning("recovery", cause, Advice::ForceSurvivor.with(fix)).about(member))
 }
 
@@ -249,7 +317,8 @@ mod tests {
             reports: reports.into(),
             ..Survey::default()
         };
-        let finding = best_copy(&survey, None).expect("a finding");
+        let finding = best_copy(&survey, None, None).expect("a finding");
         assert_eq!(finding.member.as_deref(), Some("b"));
+        assert!(finding.message.contains("c has a corrupt log"));
     }
 }

@@ -15,6 +15,8 @@ pub struct Survey {
     pub clusters: BTreeMap<String, Vec<String>>,
     /// The endpoints that belong to no member and did not name their cluster.
     pub silent_endpoints: Vec<String>,
+    /// The endpoints whose member was starting when the survey began, or failed the TLS handshake.
+    pub closed_endpoints: Vec<String>,
     /// The continuous backup, if the operator named one.
     pub archive: Option<Archive>,
     /// Replaces the default threshold for free disk space.
