@@ -17,13 +17,9 @@ use crate::support::harness::TestServer;
 /// several, and serves the backup.
 async fn start(size: usize, seconds: i64) -> Cluster {
     let mut cluster = Cluster::new(size, &["--election-timeout=2000"]);
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/support/clock_shim.c");
-    let (library, mut cc) = (cluster.path("clock.so"), Command::new("cc"));
-    cc.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
-    assert!(cc.status().expect("cc runs").success());
     for member in 0..size {
         let offset = cluster.path(&format!("offset{member}"));
-        cluster.set_variable(member, "LD_PRELOAD", library.clone());
+        cluster.preload(member);
         cluster.set_variable(member, "CLOCK_OFFSET", offset);
         set_clock(&cluster, member, seconds);
         cluster.run(member);

@@ -131,6 +131,15 @@ impl Cluster {
         self.members[index].variables.push(variable);
     }
 
+    /// Loads `shim.c` into a member at its next start.
+    pub(crate) fn preload(&mut self, index: usize) {
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/support/shim.c");
+        let (library, mut cc) = (self.path("shim.so"), std::process::Command::new("cc"));
+        cc.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
+        assert!(library.exists() || cc.status().expect("cc runs").success());
+        self.set_variable(index, "LD_PRELOAD", library);
+    }
+
     /// Starts a stopped member, without waiting for it to serve.
     pub(crate) fn run(&mut self, index: usize) {
         let bootstrap_flag = self.bootstrap_flag.clone();

@@ -2,9 +2,10 @@
 //!
 //! [`table`] lists the states of a cluster, and [`scenarios`] lead real clusters through them. In
 //! each state, [`Lab::expect`] compares `doctor`, `status`, `/admin/health` and the metric with the
-//! table, and the table with the results of real writes, reads and restores. The gate `health`
-//! runs the ignored tests.
+//! table, and the table with the results of real writes, reads and restores. [`errors`] follows
+//! the advice in error messages. The gate `health` runs the ignored tests.
 
+mod errors;
 mod scenarios;
 mod survivors;
 mod table;
@@ -228,8 +229,10 @@ impl Lab {
         }
         let document = serde_json::from_str(&doctor.stdout);
         let findings = Findings::of(&document.map_err(|_| format!("{doctor:?}"))?);
-        // The speed of the test machine's disk is not part of any state.
-        let is_ignored = |check: &str| check == "fsync" || self.ignored.contains(&check);
+        // The test machine's own disk may be slow too.
+        let is_slow = state.problems.iter().any(|it| it.0 == "fsync");
+        let is_ignored =
+            |check: &str| check == "fsync" && !is_slow || self.ignored.contains(&check);
         let problems = findings.0.iter().filter(|it| !is_ignored(&it.check));
         let problems = problems.filter_map(|it| Some((&*it.check, it.severity, it.advice?)));
         let expected = BTreeSet::from_iter(state.problems.iter().copied());

@@ -1,6 +1,8 @@
 //! Breaks clusters, and repairs them as the reports advise.
 
-use std::fs;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +13,7 @@ use quorate_runtime::{RestoreOptions, restore};
 use serde_json::Value;
 
 use super::super::doctor::start_behind_firewall;
-use super::{DATA, Lab};
+use super::{DATA, Findings, Lab};
 use crate::support::authority::{Authority, replace};
 use crate::support::cluster::Cluster;
 
@@ -20,6 +22,36 @@ const JOIN: &str = "--initial-cluster-state=existing";
 /// For scenarios without a backup or without credentials.
 const UNPROTECTED: &[&str] = &["access", "backup"];
 const OPEN: &[&str] = &["access"];
+
+/// A second call repairs them.
+fn flip_bits_in_full_backups(lab: &Lab) {
+    let entries = |path| fs::read_dir(path).expect("a directory").flatten();
+    for timeline in entries(lab.cluster.path("archive")) {
+        for full in entries(timeline.path().join("full")) {
+            let mut bytes = fs::read(full.path()).expect("an object");
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+            fs::write(full.path(), bytes).expect("an object");
+        }
+    }
+}
+
+/// Copies the data directory of the stopped member m0 to `copy`.
+fn copy_disk(lab: &Lab) {
+    let mut cp = Command::new("cp");
+    let copied = cp.args(["-a", &lab.path("m0"), &lab.path("copy")]).status();
+    assert!(copied.expect("cp runs").success());
+}
+
+/// The findings of `doctor --from`, which must fail, for one check.
+async fn failures_against_backup(lab: &Lab, check: &str) -> Findings {
+    let line = format!("--json doctor --from {}", lab.path("archive"));
+    let doctor = lab.ctl_at(&[0], &line).await;
+    assert_eq!(doctor.code, Some(5));
+    let mut findings = Findings::of(&serde_json::from_str(&doctor.stdout).expect("JSON"));
+    findings.0.retain(|it| it.check == check);
+    findings
+}
 
 #[tokio::test]
 #[ignore = "the gate `health` runs it"]
@@ -79,6 +111,8 @@ async fn members_are_restarted_replaced_and_removed() {
 async fn the_old_majority_returns_after_a_forced_recovery() {
     let mut lab = Lab::start(3, UNPROTECTED).await;
     lab.expect("healthy").await;
+    let backup = format!("backup full --to {}", lab.path("archive"));
+    lab.ok(&backup).await;
     lab.kill(1);
     lab.kill(2);
     let findings = lab.expect("the majority is down").await;
@@ -87,8 +121,22 @@ async fn the_old_majority_returns_after_a_forced_recovery() {
     lab.stop(0).await;
     lab.run(0, &["--force-new-cluster"]);
     lab.expect("an endpoint is silent").await;
+    assert_eq!(lab.ctl_at(&[0], &backup).await.code, Some(0));
 
+    lab.stop(0).await;
     lab.run(1, &[]);
+    lab.name_backup();
+    lab.expect("a replaced member is back").await;
+    lab.run(0, &[]);
+    lab.cluster.wait_until_serving(0).await;
+    let both = lab
+        .ctl_at(&[1, 0], &format!("doctor{}", lab.doctor_flags))
+        .await
+        .stdout;
+    assert!(
+        both.contains("2 clusters") && !both.contains("recovery:"),
+        "{both}"
+    );
     lab.run(2, &[]);
     let written = || async {
         let finished = lab.ctl_at(&[1], "--no-sync set /late only-there").await;
@@ -96,6 +144,7 @@ async fn the_old_majority_returns_after_a_forced_recovery() {
     };
     lab.cluster.until("the old cluster serves", written).await;
     lab.expect("the old majority is back").await;
+    lab.doctor_flags.clear();
     let save = format!("--no-sync snapshot save {}", lab.path("old"));
     assert_eq!(lab.ctl_at(&[1], &save).await.code, Some(0));
     let saved = fs::read(lab.path("old")).expect("a snapshot");
@@ -119,8 +168,15 @@ async fn the_backup_is_newer_than_the_survivor() {
     lab.runner = None;
     lab.kill(0);
     lab.kill(1);
-    lab.run(2, &[]);
     lab.name_backup();
+    lab.expect("only the backup is left").await;
+    lab.run(2, &["--election-timeout=50000"]);
+    lab.expect("a survivor is starting").await;
+    lab.kill(2);
+    lab.run(2, &[]);
+    flip_bits_in_full_backups(&lab);
+    lab.expect("the newer backup is corrupt").await;
+    flip_bits_in_full_backups(&lab);
     let findings = lab.expect("the survivor is behind the backup").await;
     lab.restore(&findings).await;
     lab.start_backup();
@@ -168,11 +224,7 @@ async fn all_disks_are_lost_while_the_backup_is_stopped() {
     // The members cannot tell, so only a comparison with the backup fails.
     let report = lab.ok("doctor --min-free-disk=0").await;
     assert!(report.contains("UNKNOWN  data: "), "{report}");
-    let line = format!("--json doctor --from {}", lab.path("archive"));
-    let doctor = lab.ctl_at(&[0], &line).await;
-    assert_eq!(doctor.code, Some(5));
-    let mut findings = super::Findings::of(&serde_json::from_str(&doctor.stdout).expect("JSON"));
-    findings.0.retain(|it| it.check == "restore");
+    let findings = failures_against_backup(&lab, "restore").await;
     lab.restore(&findings).await;
     lab.start_backup();
     lab.expect("restored").await;
@@ -197,13 +249,7 @@ async fn an_older_disk_is_restored() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.ok("set /data outdated").await;
     lab.stop(0).await;
-    let (directory, copy) = (lab.cluster.data_dir(0).to_owned(), lab.path("copy"));
-    let copied = Command::new("cp")
-        .arg("-a")
-        .arg(&directory)
-        .arg(&copy)
-        .status();
-    assert!(copied.expect("cp runs").success());
+    copy_disk(&lab);
     lab.run(0, &[]);
     for _ in 0..10 {
         lab.store_data().await;
@@ -211,11 +257,74 @@ async fn an_older_disk_is_restored() {
     lab.start_backup();
     lab.expect("the backup runs").await;
     lab.destroy(0);
-    fs::rename(copy, directory).expect("a copy");
+    fs::rename(lab.path("copy"), lab.path("m0")).expect("a copy");
     lab.run(0, &[]);
     let findings = lab.expect("restarted from an older disk").await;
     lab.restore(&findings).await;
     lab.expect("restored").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn an_older_disk_passes_the_end_of_a_stopped_backup() {
+    let mut lab = Lab::start(1, OPEN).await;
+    lab.start_backup();
+    lab.ok("set /data outdated").await;
+    lab.runner().catch_up();
+    lab.stop(0).await;
+    copy_disk(&lab);
+    lab.run(0, &[]);
+    lab.store_data().await;
+    lab.runner().catch_up();
+    lab.runner = None;
+    lab.destroy(0);
+    fs::rename(lab.path("copy"), lab.path("m0")).expect("a copy");
+    lab.run(0, &[]);
+    for _ in 0..20 {
+        lab.eventually_ok("set /other value").await;
+    }
+    let findings = failures_against_backup(&lab, "data").await;
+    lab.restore(&findings).await;
+    lab.start_backup();
+    lab.expect("restored").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn all_disks_are_lost_and_the_clock_is_behind() {
+    let mut lab = Lab::start(1, OPEN).await;
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+    lab.destroy(0);
+    let offset = lab.cluster.path("offset");
+    fs::write(&offset, "-3600").expect("a file");
+    lab.cluster.preload(0);
+    lab.cluster.set_variable(0, "CLOCK_OFFSET", offset);
+    lab.run(0, &[]);
+    let findings = lab.expect("restarted empty, with the clock behind").await;
+    lab.restore(&findings).await;
+    lab.eventually_ok("get /data").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn the_audit_log_fills() {
+    let mut lab = Lab::new(Cluster::new(1, &[]), UNPROTECTED);
+    let [file, full] = ["audit", "full"].map(|it| lab.path(it));
+    lab.run(0, &[&format!("--audit-log-file={file}")]);
+    lab.store_data().await;
+    lab.expect("healthy").await;
+    symlink("/dev/full", &full).expect("a link");
+    fs::rename(full, &file).expect("a link");
+    let refuses = || async {
+        let reply = lab.cluster.ask(0, "PUT", "/v2/keys/last", "value=v").await;
+        reply.body.contains("--audit-log-file").then_some(())
+    };
+    lab.cluster.until("a refused write", refuses).await;
+    lab.expect("the audit log is full").await;
+    fs::remove_file(file).expect("a link");
+    lab.eventually_ok("set /last value").await;
+    lab.expect("healthy").await;
 }
 
 #[tokio::test]
@@ -261,15 +370,7 @@ async fn the_destination_is_damaged() {
     lab.name_backup();
 
     lab.runner = None;
-    let entries = |path| fs::read_dir(path).expect("a directory").flatten();
-    for timeline in entries(lab.cluster.path("archive")) {
-        for full in entries(timeline.path().join("full")) {
-            let mut bytes = fs::read(full.path()).expect("an object");
-            let middle = bytes.len() / 2;
-            bytes[middle] ^= 1;
-            fs::write(full.path(), bytes).expect("an object");
-        }
-    }
+    flip_bits_in_full_backups(&lab);
     lab.expect("the full backups are corrupt").await;
     lab.start_backup();
     lab.expect("the backup runs").await;
@@ -286,6 +387,57 @@ async fn the_destination_is_damaged() {
     lab.eventually_ok("set /after bump").await;
     lab.runner().catch_up();
     lab.expect("forced alone with a small bump").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn the_disk_fills() {
+    let mut lab = Lab::new(Cluster::new(1, &[]), UNPROTECTED);
+    let [volume, pid, wrapper] = ["volume", "pid", "wrapper"].map(|it| lab.path(it));
+    // The volume exists only in the member's mount namespace.
+    let script = format!(
+        "#!/bin/sh\nmkdir {volume}; echo $$ >{pid}\nexec unshare -rm sh -ec \
+         'mount -t tmpfs -o size=48m tmpfs {volume}; exec \"$@\"' sh {} \"$@\"\n",
+        env!("CARGO_BIN_EXE_quorate")
+    );
+    fs::write(&wrapper, script).expect("a file");
+    fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).expect("a file");
+    lab.cluster.set_program(0, Some(wrapper.into()));
+    lab.run(0, &[&format!("--data-dir={volume}/m0")]);
+    lab.store_data().await;
+
+    let pid = fs::read_to_string(pid).expect("a process ID");
+    let filler = format!("/proc/{}/root{volume}/filler", pid.trim());
+    let mut file = File::create(&filler).expect("a file");
+    let filled = io::copy(&mut io::Read::take(io::repeat(1), 64 << 20), &mut file);
+    assert_eq!(filled.map_err(|it| it.kind()), Err(ErrorKind::StorageFull));
+    drop(file);
+    // The member notices once it has used up the space that it had set aside.
+    let form = format!("value={}", "x".repeat(500_000));
+    let is_refused = || async {
+        let reply = lab.cluster.ask(0, "POST", "/v2/keys/large", &form).await;
+        (reply.status != 201).then_some(())
+    };
+    lab.cluster.until("a refused write", is_refused).await;
+    lab.expect("the disk is full").await;
+    fs::remove_file(filler).expect("a file");
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn the_disk_is_slow() {
+    let mut lab = Lab::new(Cluster::new(1, &[]), UNPROTECTED);
+    let (slow, fast) = (lab.cluster.data_dir(0).to_owned(), lab.path("fast"));
+    lab.cluster.preload(0);
+    lab.cluster.set_variable(0, "SLOW_DIRECTORY", slow.clone());
+    lab.run(0, &[]);
+    lab.store_data().await;
+    lab.expect("the disk is slow").await;
+    lab.stop(0).await;
+    fs::rename(slow, &fast).expect("a data directory");
+    lab.run(0, &[&format!("--data-dir={fast}")]);
+    lab.expect("healthy").await;
 }
 
 #[tokio::test]
@@ -312,7 +464,7 @@ async fn the_quota_fills() {
     assert_eq!(reply.status, 503);
     let status = lab.ctl_at(&[0], "--json status").await;
     assert_eq!(status.code, Some(5));
-    let findings = super::Findings::of(&serde_json::from_str(&status.stdout).expect("JSON"));
+    let findings = Findings::of(&serde_json::from_str(&status.stdout).expect("JSON"));
     assert!(findings.with(Advice::FreeQuota).unhealthy);
     lab.follow(findings.with(Advice::FreeQuota)).await;
     lab.expect("healthy").await;
@@ -324,6 +476,8 @@ async fn clients_get_certificates() {
     let save = format!("snapshot save {}", lab.path("snapshot"));
     lab.ok(&save).await;
     lab.expect("open to all").await;
+    let backup = format!("backup full --to {}", lab.path("archive"));
+    lab.ok(&backup).await;
 
     let authority = Authority::new("CA");
     let issue = |lab: &Lab, name: &str, expiry: SystemTime| {
@@ -350,7 +504,9 @@ async fn clients_get_certificates() {
     issue(&lab, "m0", now - day);
     let has_expired = || async { (lab.ctl_at(&[0], "status").await.code != Some(0)).then_some(()) };
     lab.cluster.until("the reload", has_expired).await;
+    lab.name_backup();
     lab.expect("a certificate has expired").await;
+    lab.doctor_flags.clear();
     issue(&lab, "m0", now + 99 * day);
     lab.expect("clients need a certificate").await;
 

@@ -70,10 +70,12 @@ impl State {
 }
 
 const NO_LEADER: (&str, Severity, Advice) = ("leader", Failure, RegainMajority);
+const NO_ENDPOINT: (&str, Severity, Advice) = ("endpoint", Failure, CorrectEndpoints);
 const MEMBER_DOWN: (&str, Severity, Advice) = ("member", Failure, RestartOrReplace);
 const MAJORITY_DOWN: (&str, Severity, Advice) = ("member", Failure, RestartMajority);
 const NO_BACKUP: (&str, Severity, Advice) = ("backup", Warning, StartBackup);
 const LOST_DATA: (&str, Severity, Advice) = ("data", Failure, RestoreBackup);
+const NO_RESTORE: (&str, Severity, Advice) = ("restore", Failure, RepairBackup);
 const QUOTA: (&str, Severity, Advice) = ("quota", Failure, FreeQuota);
 
 #[rustfmt::skip]
@@ -85,7 +87,7 @@ pub(super) const STATES: &[State] = &[
     state("a member is frozen", Service::Partial, &[MEMBER_DOWN]).seen(&["peers"]),
     state("a member has lost its disk", Service::Partial, &[MEMBER_DOWN]).seen(&["peers"]),
     state("a member has not joined", Service::Unjoined, &[("member", Warning, StartOrRemove)]),
-    state("all members are down", Service::None, &[("endpoint", Failure, CorrectEndpoints)]),
+    state("all members are down", Service::None, &[NO_ENDPOINT]),
     state("an endpoint is silent", Service::Full, &[("cluster", Unknown, CorrectEndpoints)]),
 
     state("the majority is down", Service::None,
@@ -96,13 +98,22 @@ pub(super) const STATES: &[State] = &[
     state("the survivor is behind the backup", Service::None,
         &[NO_LEADER, MAJORITY_DOWN, ("recovery", Warning, RestoreBackup)])
         .seen(&["leader", "peers"]).backup(Backup::Continuous),
+    state("a survivor is starting", Service::None,
+        &[NO_ENDPOINT, ("endpoint", Failure, Wait), ("recovery", Unknown, Wait)]).not_serving(),
+    state("only the backup is left", Service::None,
+        &[NO_ENDPOINT, ("recovery", Warning, RestoreBackup)]),
+    state("the newer backup is corrupt", Service::None,
+        &[NO_LEADER, MAJORITY_DOWN, ("recovery", Warning, ForceSurvivor), NO_RESTORE])
+        .seen(&["leader", "peers"]).backup(Backup::Useless),
+    state("a replaced member is back", Service::None,
+        &[NO_LEADER, MAJORITY_DOWN, ("recovery", Unknown, RestoreBackup)])
+        .seen(&["leader", "peers"]),
     state("the old majority is back", Service::Split, &[("cluster", Failure, StopOneCluster)])
         .seen(&["peers"]),
     state("a member has diverged", Service::Split, &[("state", Failure, ReplaceDiverged)]),
 
     state("an initial member is missing", Service::None,
-        &[("peers", Failure, StartInitialMembers), ("endpoint", Failure, CorrectEndpoints)])
-        .not_serving(),
+        &[("peers", Failure, StartInitialMembers), NO_ENDPOINT]).not_serving(),
     state("UDP is blocked", Service::None, &[NO_LEADER, ("peers", Failure, AllowUdp)])
         .seen(&["leader", "peers"]),
     state("a member refuses its peers", Service::Partial,
@@ -110,6 +121,10 @@ pub(super) const STATES: &[State] = &[
         .seen(&["leader", "peers"]),
     state("an upgrade is unfinished", Service::Full, &[("format", Warning, Upgrade)]),
 
+    state("the disk is full", Service::None, &[("disk", Failure, FreeDisk)]),
+    state("the disk is slow", Service::Full, &[("fsync", Warning, ChangeDisk)]),
+    state("the audit log is full", Service::None, &[("audit", Failure, RepairAuditLog)])
+        .seen(&["audit"]),
     state("the quota is nearly used", Service::Full, &[QUOTA]).seen(&["quota"]),
     state("the quota is exceeded", Service::None, &[QUOTA]).seen(&["quota"]),
 
@@ -120,10 +135,8 @@ pub(super) const STATES: &[State] = &[
     state("the backup runs", Service::Full, &[]).backup(Backup::Continuous),
     state("the backup is broken beside a snapshot", Service::Full,
         &[("backup", Unknown, RepairBackup)]).backup(Backup::Snapshot),
-    state("the destination is empty", Service::Full, &[("restore", Failure, RepairBackup)])
-        .backup(Backup::Useless),
-    state("the full backups are corrupt", Service::Full, &[("restore", Failure, RepairBackup)])
-        .backup(Backup::Useless),
+    state("the destination is empty", Service::Full, &[NO_RESTORE]).backup(Backup::Useless),
+    state("the full backups are corrupt", Service::Full, &[NO_RESTORE]).backup(Backup::Useless),
     state("the destination is misspelled", Service::Full, &[("restore", Unknown, RepairBackup)]),
     state("forced alone with a small bump", Service::Full, &[]).backup(Backup::Continuous),
 
@@ -131,6 +144,8 @@ pub(super) const STATES: &[State] = &[
         .seen(&["data"]).backup(Backup::Useless),
     state("restarted from an older disk", Service::Reverted, &[LOST_DATA])
         .seen(&["data"]).backup(Backup::Useless),
+    state("restarted empty, with the clock behind", Service::Reverted, &[LOST_DATA])
+        .seen(&["data"]),
     state("restored", Service::Full, &[]).backup(Backup::Continuous),
 
     state("open to all", Service::Full, &[("access", Warning, RestrictClients)]),
@@ -139,7 +154,8 @@ pub(super) const STATES: &[State] = &[
     state("clients need a certificate", Service::Full, &[]),
     state("a certificate expires soon", Service::Full,
         &[("certificate", Warning, ReplaceCertificate)]),
-    state("a certificate has expired", Service::None, &[("endpoint", Failure, CorrectTls)]),
+    state("a certificate has expired", Service::None,
+        &[("endpoint", Failure, CorrectTls), ("recovery", Unknown, Wait)]),
 ];
 
 #[test]
@@ -152,7 +168,5 @@ fn every_state_is_reached_and_every_advice_is_followed() {
     let problems = || STATES.iter().flat_map(|state| state.problems);
     let is_missing = |advice: &&Advice| problems().all(|it| it.2 != **advice);
     let missing: Vec<_> = Advice::ALL.iter().filter(is_missing).collect();
-    // The rehearsal of docs/incidents.md follows the first on a volume of its own. The second
-    // needs a slow device.
-    assert_eq!(missing, [&FreeDisk, &ChangeDisk]);
+    assert!(missing.is_empty(), "{missing:?}");
 }

@@ -1,7 +1,10 @@
-/* For LD_PRELOAD: adds the seconds in the file $CLOCK_OFFSET to the wall clock. */
+/* For LD_PRELOAD: adds the seconds in the file $CLOCK_OFFSET to the wall clock, and delays
+   each sync of a file in $SLOW_DIRECTORY. */
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -17,4 +20,13 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
         close(file);
     }
     return result;
+}
+
+int fdatasync(int file) {
+    const char *slow = getenv("SLOW_DIRECTORY");
+    char link[32], path[4096] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    if (slow && readlink(link, path, sizeof path - 1) > 0 && !strncmp(path, slow, strlen(slow)))
+        usleep(100000);
+    return syscall(SYS_fdatasync, file);
 }
