@@ -33,7 +33,7 @@ mod windows;
 
 pub use admission::{
     AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Eviction, Measure,
-    QueuePlace, Vacancy,
+    OpenAccount, QueuePlace, Vacancy,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]

@@ -90,6 +90,18 @@ pub enum AdmissionOutput<H, W> {
     Evict(Eviction<H>),
 }
 
+/// A connection or request, as [`Admission::accounts`] lists it.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct OpenAccount<H> {
+    /// The driver's handle to it.
+    pub handle: H,
+    /// The memory of a connection, including that of its requests. `None` for a request.
+    pub connection_bytes: Option<usize>,
+    /// Since when it has waited for its client to send or to read.
+    pub stalled_since: Option<Instant>,
+}
+
 /// The memory of the clients of one set of listeners. `H` is the driver's handle to a connection or
 /// request, and `W` its handle to a waiting charge.
 #[derive(Debug)]
@@ -465,6 +477,25 @@ impl<H: Clone, W> Admission<H, W> {
     #[must_use]
     pub fn owner(&self, id: AccountId) -> &Arc<str> {
         &self.owners[self.connection(id).owner].name
+    }
+
+    /// The open accounts at `count` positions from `first`, so that a driver can list all of them
+    /// in steps. `None` beyond the last position.
+    pub fn accounts(
+        &self,
+        first: usize,
+        count: usize,
+    ) -> Option<impl Iterator<Item = OpenAccount<H>>> {
+        let accounts = (first..first.saturating_add(count)).filter_map(|position| {
+            let account = self.accounts.get(position)?;
+            let connection = &self.connections[account.connection];
+            Some(OpenAccount {
+                handle: account.handle.clone(),
+                connection_bytes: (connection.account.0 == position).then_some(connection.bytes),
+                stalled_since: account.stalled_since,
+            })
+        });
+        (first < self.accounts.end()).then_some(accounts)
     }
 
     fn grant(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {

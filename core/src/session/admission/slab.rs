@@ -24,6 +24,10 @@ impl<T> Slab<T> {
         self.items[position].take().expect("removed only once")
     }
 
+    pub(super) fn get(&self, position: usize) -> Option<&T> {
+        self.items.get(position)?.as_ref()
+    }
+
     /// One more than the highest position that was ever used.
     pub(super) const fn end(&self) -> usize {
         self.items.len()

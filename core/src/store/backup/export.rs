@@ -53,6 +53,12 @@ impl Snapshot {
         keys.map(|(name, key)| key.to_kv(name))
     }
 
+    /// The keys of a range in order, each with the length of its value. It reads no value.
+    pub fn value_lengths(&self, range: &KeyRange) -> impl Iterator<Item = (&[u8], usize)> {
+        let keys = self.keyspace.all().range(range);
+        keys.map(|(name, key)| (&**name, key.value.len()))
+    }
+
     /// One key as v3 sees it.
     #[must_use]
     pub fn key_value(&self, name: &Value) -> Option<KeyValue> {
