@@ -113,6 +113,9 @@ impl FileMetrics {
 pub struct LogMetrics {
     pub written_bytes: Gauge,
     pub sync_seconds: Histogram,
+    /// The count and sum of `sync_seconds`, which the histogram does not expose.
+    pub syncs: Counter,
+    pub sync_time: Counter<f64, AtomicU64>,
     pub batch_entries: Histogram,
     pub disk_bytes: Gauge,
     pub full: Gauge,
@@ -142,6 +145,8 @@ impl LogMetrics {
             // etcd's buckets for the same histogram.
             sync_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
             batch_entries: Histogram::new(exponential_buckets(1.0, 2.0, 13)),
+            syncs: Counter::default(),
+            sync_time: Counter::default(),
             written_bytes: Gauge::default(),
             disk_bytes: Gauge::default(),
             full: Gauge::default(),

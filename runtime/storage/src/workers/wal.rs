@@ -220,6 +220,8 @@ impl WalWriter {
         metrics.disk_bytes.set(gauge(self.log.disk_bytes()));
         metrics.written_bytes.set(gauge(self.log.files().written()));
         metrics.sync_seconds.observe(took.as_secs_f64());
+        metrics.syncs.inc();
+        metrics.sync_time.inc_by(took.as_secs_f64());
         let entries: usize = self.waiting.iter().map(|write| write.entries.len()).sum();
         metrics
             .batch_entries
