@@ -279,6 +279,11 @@ impl Driver {
                     let (name, peers) = (self.name_of(*to), &self.shared.metrics.peers);
                     peers.snapshot_ended(*to, &name, *delivered);
                 }
+                if let Input::Persisted { through } = &input
+                    && let Some(now) = self.clock.moment(now)
+                {
+                    self.shared.metrics.syncs().on_persisted(now, *through);
+                }
                 let ends_checkpoint = matches!(
                     input,
                     Input::Checkpointed { .. } | Input::CheckpointFailed { .. }
@@ -438,7 +443,12 @@ impl Driver {
                 .require(self.replica.required_format());
         }
         match output {
-            Output::Persist(write) => self.workers.write(LogMail::Write(write)),
+            Output::Persist(write) => {
+                if let Some(now) = self.clock.moment(now) {
+                    self.shared.metrics.syncs().on_write(now, write.seq);
+                }
+                self.workers.write(LogMail::Write(write));
+            }
             Output::TrimLog { below } => self.workers.write(LogMail::Trim(below)),
             Output::Checkpoint(changes) => {
                 assert!(self.checkpoint.is_none(), "two checkpoints in flight");

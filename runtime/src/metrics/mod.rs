@@ -7,12 +7,14 @@ mod groups;
 mod hashes;
 mod peers;
 mod space;
+mod syncs;
 mod text;
 mod v3;
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -23,6 +25,7 @@ use hashes::HashMetrics;
 pub(crate) use peers::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
 pub(crate) use quorate_storage::metrics::gauge;
 use space::SpaceMetrics;
+use syncs::RecentSyncs;
 pub use text::{CONTENT_TYPE, encode};
 use v3::V3Metrics;
 
@@ -39,6 +42,7 @@ pub struct Metrics {
     pub(crate) v3: V3Metrics,
     pub(crate) hashes: HashMetrics,
     pub(crate) peers: Arc<PeerMetrics>,
+    syncs: Mutex<RecentSyncs>,
     /// The driver's longest time without reading its inbox, in nanoseconds. A request may have been
     /// delayed by that much.
     longest_pause: AtomicU64,
@@ -70,6 +74,7 @@ impl Metrics {
             v3,
             hashes,
             peers,
+            syncs: Mutex::default(),
             longest_pause: AtomicU64::new(0),
             longest_pause_gauge,
         }
@@ -114,6 +119,30 @@ impl Metrics {
     #[must_use]
     pub fn checkpoint_time(&self) -> Duration {
         Duration::from_nanos(self.storage.checkpoint.nanos.load(Ordering::Relaxed))
+    }
+
+    /// The number of v3 leases at the last [`Node::view`](crate::Node::view).
+    #[must_use]
+    pub fn v3_leases(&self) -> u64 {
+        self.space.v3_leases.get().unsigned_abs()
+    }
+
+    /// The number of syncs of the WAL, and their total duration.
+    #[must_use]
+    pub fn log_syncs(&self) -> (u64, Duration) {
+        let log = &self.storage.log;
+        let total = Duration::try_from_secs_f64(log.sync_time.get());
+        (log.syncs.get(), total.unwrap_or_default())
+    }
+
+    /// About how long this member's disk delayed a recent write that was pending between two times.
+    #[must_use]
+    pub fn disk_wait(&self, from: Instant, to: Instant) -> Duration {
+        self.syncs().wait_between(from, to)
+    }
+
+    pub(crate) fn syncs(&self) -> MutexGuard<'_, RecentSyncs> {
+        self.syncs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a round of the driver that was slow enough to delay requests or heartbeats.
