@@ -15,6 +15,7 @@
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
 //! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
 //! | [`telemetry`], `admission` | Logs and metrics; the limits on clients |
+//! | `usage` | Counts by prefix and client, for `du` and `top` |
 //! | [`config`], [`net`] | Flags; sockets and DNS |
 //!
 //! The protobuf messages, the client and the backup formats are in internal crates. The default
@@ -59,6 +60,8 @@ pub mod state;
 mod statefulset;
 pub mod telemetry;
 pub mod tls;
+#[doc(hidden)]
+pub mod usage;
 pub mod v2;
 #[doc(hidden)]
 pub mod v3;

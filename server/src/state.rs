@@ -18,6 +18,7 @@ use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX, LocalReads, Options};
 use crate::http::access::AccessPolicy;
 use crate::http::body_reader::BodyReader;
 use crate::http::client_library::v2_failover;
+use crate::net::json_client::JsonClient;
 use crate::telemetry;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::logging::LogLevel;
@@ -66,6 +67,7 @@ impl App {
         let (counts, process) = telemetry::register(&node, options.extensive_metrics, data_dir);
         telemetry::certificates::register(&node, options);
         process.health.load(&node, options);
+        let _ = process.peers.set(JsonClient::new(options.peer_trust()));
         let intake = BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX);
         node.metrics()
             .register(|registry| intake.streamer.register_metrics(registry));

@@ -4,8 +4,8 @@ use clap::{Parser, Subcommand};
 
 use crate::options::Options;
 use crate::{
-    auth, backup, bench, dev, doctor, export, health, history, import, keys, lock, member, purge,
-    rollout, snapshot, tree, undo, watch,
+    auth, backup, bench, dev, doctor, du, export, health, history, import, keys, lock, member,
+    purge, rollout, snapshot, top, tree, undo, watch,
 };
 
 /// Command-line client for quorate and etcd
@@ -43,6 +43,10 @@ pub(crate) enum Command {
     Status,
     /// Look for problems and explain how to fix them
     Doctor(doctor::Doctor),
+    /// Show which clients, prefixes and methods load the cluster
+    Top(top::Top),
+    /// Show which prefixes and keys fill the store and its history
+    Du(du::Du),
     /// Check the health of every member
     ClusterHealth(health::ClusterHealth),
     /// List, add, remove and replace members

@@ -21,6 +21,7 @@ mod cluster_pin;
 mod completion;
 mod dev;
 mod doctor;
+mod du;
 mod error;
 mod event;
 mod export;
@@ -50,6 +51,7 @@ mod status;
 mod subtree;
 mod survey;
 mod timelines;
+mod top;
 mod tree;
 mod undo;
 mod v3;
@@ -83,6 +85,8 @@ impl Command {
             Self::Elect(command) => command.run(options).await,
             Self::Status => status::run(options).await,
             Self::Doctor(command) => command.run(options).await,
+            Self::Top(command) => command.run(options).await,
+            Self::Du(command) => command.run(options).await,
             Self::ClusterHealth(command) => command.run(options).await,
             Self::Member(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::User(command) => command.run(options).await.map_err(Error::unprefixed),

@@ -167,6 +167,15 @@ impl Response {
         decode(&self.body)
     }
 
+    /// Like [`Response::json`], for an `/admin` route that etcd and older releases lack.
+    pub(crate) fn admin_json<T: DeserializeOwned>(&self) -> Result<T> {
+        if self.status == StatusCode::NOT_FOUND {
+            let message = "this command needs a quorate server that is newer than 0.2.0";
+            return Err(Error::new(message).with_exit(exit::REQUEST_FAILED));
+        }
+        self.json()
+    }
+
     /// Describes a response that has no error document, with its likely cause.
     fn unexpected_status(&self) -> String {
         let body = String::from_utf8_lossy(&self.body).to_ascii_lowercase();

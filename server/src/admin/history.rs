@@ -186,7 +186,7 @@ fn parse_query(head: &Parts) -> Result<(HistoryQuery, Option<HistoryPosition>), 
     Ok((query, from))
 }
 
-fn parameter<T>(
+pub(super) fn parameter<T>(
     head: &Parts,
     name: &str,
     expected: &str,
@@ -200,7 +200,7 @@ fn parameter<T>(
     parse(&text).map(Some).ok_or_else(invalid)
 }
 
-fn number<T: FromStr>(text: &str) -> Option<T> {
+pub(super) fn number<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| !text.starts_with('-'))
 }
 
@@ -307,7 +307,7 @@ fn date(unix_ms: i64) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-fn uncached(mut reply: Reply) -> Reply {
+pub(super) fn uncached(mut reply: Reply) -> Reply {
     let no_store = HeaderValue::from_static("no-store");
     reply.headers_mut().insert(header::CACHE_CONTROL, no_store);
     reply

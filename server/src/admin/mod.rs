@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod backup_log;
 pub mod debug;
+pub(crate) mod du;
 #[doc(hidden)]
 pub mod findings;
 pub mod health;
@@ -11,3 +12,5 @@ pub mod metrics;
 mod own_health;
 pub mod purge;
 pub mod status;
+pub(crate) mod top;
+pub(crate) mod traffic;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use http::request::Parts;
 use quorate_core::session::{AccountId, ChargeKind, Measure, QueuePlace};
 use quorate_runtime::{Owner, UnreadMeter};
@@ -14,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::budget::{Budget, Core, address_key, address_name};
 use super::report::{Action, Limit};
+use crate::usage::{Activity, Trace};
 
 /// The memory of a request's or stream's handler, without its body and its transport's charge.
 const HANDLER_BYTES: usize = 12 << 10;
@@ -24,9 +26,20 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause before a message that cannot be refused tries again to get into the queue.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The gRPC metadata with a v3 token.
+static TOKEN: HeaderName = HeaderName::from_static("token");
+
+/// Whose credentials a request carries.
+pub(crate) enum User {
+    Anonymous,
+    Named(String),
+    /// They are invalid, or have not been checked yet.
+    Unverified,
+}
+
 /// A connection or request, as its transport lets the budget evict it.
 pub(crate) trait Victim: Send + Sync {
-    fn client(&self) -> Option<SocketAddr>;
+    fn account(&self) -> &Account;
 
     /// May be called under any lock, so it must only signal.
     fn evict(self: Arc<Self>, measure: Measure, limit: Limit);
@@ -51,6 +64,7 @@ struct State {
     deadline: OnceLock<Instant>,
     /// The first limit that has refused or ended it.
     limit: OnceLock<Limit>,
+    trace: Mutex<Trace>,
 }
 
 /// Bytes that count against an account until this is dropped.
@@ -117,6 +131,7 @@ impl Account {
             covered_bytes: AtomicUsize::new(0),
             deadline: OnceLock::new(),
             limit: OnceLock::new(),
+            trace: Mutex::default(),
         }))
     }
 
@@ -149,6 +164,60 @@ impl Account {
             self.update(|core, _, id| core.trust(id, user.as_ref()));
             is_trusted.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Updates what `top` and the slow log know about this request.
+    pub(crate) fn trace<T>(&self, change: impl FnOnce(&mut Trace) -> T) -> T {
+        change(&mut self.0.trace.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// `None` unless this is a client of a member.
+    pub(crate) fn activity(&self) -> Option<&Activity> {
+        self.0.budget.activity()
+    }
+
+    pub(crate) fn budget(&self) -> &Arc<Budget> {
+        &self.0.budget
+    }
+
+    /// Makes this request count for its client. The connection remembers that client, so `user` is
+    /// called only if the headers or the version of the users have changed. That version is `None`
+    /// while authentication is off.
+    pub(crate) fn identify(
+        &self,
+        headers: &HeaderMap,
+        method: &'static str,
+        auth_version: Option<u64>,
+        user: impl FnOnce() -> User,
+    ) {
+        let (Some(activity), Some(connection)) = (self.activity(), &self.0.connection) else {
+            return;
+        };
+        let text = |name: &HeaderName| headers.get(name).map_or(&[][..], HeaderValue::as_bytes);
+        let agent = text(&USER_AGENT);
+        let fingerprint = Some(match auth_version {
+            Some(version) => activity.hash(version, [text(&TOKEN), text(&AUTHORIZATION), agent]),
+            None => activity.hash(0, [agent]),
+        });
+        let known = |it: &mut Trace| it.client.clone().filter(|_| it.fingerprint == fingerprint);
+        let client = connection.trace(known).unwrap_or_else(|| {
+            let (name, fingerprint) = match user() {
+                User::Anonymous => (None, fingerprint),
+                User::Named(name) => (Some(name), fingerprint),
+                User::Unverified => (None, None),
+            };
+            let client = activity.client(name, self.0.client.map(|it| it.ip()), agent);
+            let remembered = Some(Arc::clone(&client));
+            connection.trace(|it| (it.client, it.fingerprint) = (remembered, fingerprint));
+            client
+        });
+        self.trace(|trace| {
+            trace.client = Some(client);
+            trace.counts.calls += 1;
+            if trace.method.is_empty() {
+                trace.method = method;
+            }
+        });
     }
 
     /// Waits for the memory of a request's handler.
@@ -307,7 +376,7 @@ impl Account {
             sender,
         };
         let place = self.update(|core, now, id| core.wait(now, id, kind, bytes, waiter));
-        let _place = Queued(self, place.or(Err(NoCharge::NotQueued))?);
+        let _place = Queued(self, place.or(Err(NoCharge::NotQueued))?, Instant::now());
         self.0.budget.waits.inc();
         receiver.await.or(Err(NoCharge::Revoked))
     }
@@ -321,15 +390,19 @@ impl Account {
 impl Drop for State {
     fn drop(&mut self) {
         self.budget.update(|core, now| core.close(now, self.id));
+        let trace = self.trace.get_mut().unwrap_or_else(PoisonError::into_inner);
+        trace.counts.refused += u64::from(self.limit.get().is_some());
+        trace.finish(self.budget.activity());
     }
 }
 
 /// Leaves the queue when it is dropped.
-struct Queued<'a>(&'a Account, QueuePlace);
+struct Queued<'a>(&'a Account, QueuePlace, Instant);
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
         self.0.update(|core, now, _| core.cancel(now, self.1));
+        self.0.trace(|trace| trace.on_wait(self.2.into_std()));
     }
 }
 

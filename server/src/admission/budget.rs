@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::account::{Victim, Waiter};
 use super::report::{Action, Limit, Report};
 use super::resident::Resident;
+use crate::usage::Activity;
 
 /// In a burst of new connections, clients must not evict each other before their first request.
 const GRACE: Duration = Duration::from_millis(250);
@@ -26,6 +27,9 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a new connection waits for a slot before it looks for a victim again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many accounts a survey lists under one lock.
+const SURVEY_STEP: usize = 256;
 
 pub(crate) type Core = Admission<Weak<dyn Victim>, Waiter>;
 
@@ -42,6 +46,7 @@ pub(crate) struct Budget {
     connections_max: usize,
     slots: Arc<Semaphore>,
     resident: OnceLock<Resident>,
+    activity: OnceLock<Arc<Activity>>,
     report: Arc<Report>,
     used: Gauge,
     pub(super) waits: Counter,
@@ -87,6 +92,7 @@ impl Budget {
             connections_max,
             slots: Arc::new(Semaphore::new(connections_max)),
             resident: OnceLock::new(),
+            activity: OnceLock::new(),
             report,
             used: Gauge::default(),
             waits: Counter::default(),
@@ -101,6 +107,41 @@ impl Budget {
         if let Some(resident) = Resident::open(node) {
             let _ = self.resident.set(resident);
         }
+    }
+
+    /// Counts all further requests in `activity`.
+    pub(crate) fn count_in(&self, activity: Arc<Activity>) {
+        let _ = self.activity.set(activity);
+    }
+
+    pub(super) fn activity(&self) -> Option<&Activity> {
+        self.activity.get().map(Arc::as_ref)
+    }
+
+    /// Brings the activity up to date, with all open connections and streams. Blocks.
+    pub(crate) fn collect_activity(&self, revision: i64) {
+        let Some(activity) = self.activity() else {
+            return;
+        };
+        let list = |first| {
+            self.update(|core, now| Some((now, Vec::from_iter(core.accounts(first, SURVEY_STEP)?))))
+        };
+        activity.collect(|| {
+            for (now, accounts) in (0..).step_by(SURVEY_STEP).map_while(list) {
+                for open in accounts {
+                    let Some(victim) = open.handle.upgrade() else {
+                        continue;
+                    };
+                    let since = open
+                        .stalled_since
+                        .filter(|_| open.connection_bytes.is_none());
+                    let stalled = since.map_or(Duration::ZERO, |since| now.since(since));
+                    let memory = open.connection_bytes.unwrap_or(0);
+                    let account = victim.account();
+                    account.trace(|trace| trace.survey(activity, memory, stalled, revision));
+                }
+            }
+        });
     }
 
     pub(crate) const fn total(&self) -> usize {
@@ -252,6 +293,9 @@ impl Budget {
         if (limit, action) == (Limit::Memory, Action::Refused) {
             self.refusals.inc();
         }
+        if let Some(activity) = self.activity() {
+            activity.add_refusal(limit.name());
+        }
         self.report.record(limit, action, client, owner);
     }
 
@@ -274,7 +318,7 @@ impl Budget {
         } else if limit != Limit::Connections {
             self.evictions.inc();
         }
-        self.record(limit, action, victim.client(), &eviction.owner);
+        self.record(limit, action, victim.account().client(), &eviction.owner);
         victim.evict(eviction.measure, limit);
     }
 }

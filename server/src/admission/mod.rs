@@ -30,7 +30,7 @@ pub(crate) mod write_window;
 
 #[doc(hidden)]
 pub use crate::compat::authorization::*;
-pub(crate) use account::{Account, Charge, Refused, Victim};
+pub(crate) use account::{Account, Charge, Refused, User, Victim};
 pub(crate) use budget::{Budget, address_key};
 pub(crate) use quorate_core::session::{BODY_COPIES, ChargeKind, Measure};
 pub(crate) use report::{Action, LIMIT_HEADER, Limit};

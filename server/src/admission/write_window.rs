@@ -43,6 +43,7 @@ impl WriteWindow {
         write: impl Future<Output = Result<T, V3Error>> + Send + 'static,
     ) -> Result<T, V3Error> {
         let (mut turn, deadline) = (pin!(self.0.acquire(owner, changes)), account.deadline());
+        let since = std::time::Instant::now();
         let permit = loop {
             let check = deadline.min(Instant::now() + LEADER_CHECK_INTERVAL);
             if let Ok(permit) = timeout_at(check, &mut turn).await {
@@ -56,6 +57,7 @@ impl WriteWindow {
                 return Err(RequestError::Busy.into());
             }
         };
+        account.trace(|trace| trace.on_wait(since));
         let task = tokio::spawn(async move {
             let _permit = permit;
             write.await

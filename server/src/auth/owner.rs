@@ -4,13 +4,13 @@
 use std::net::SocketAddr;
 
 use http::request::Parts;
-use quorate_core::session::{Need, Permit};
+use quorate_core::session::{Credentials as _, Identity, Need, Permit};
 use quorate_runtime::{Node, Owner};
 
 use super::authorize::Claim;
-use super::caller::Caller;
+use super::caller::{Caller, certificate_name};
 use super::passwords::Passwords;
-use crate::admission::Account;
+use crate::admission::{Account, User};
 
 /// The owner of a v3 call; `None` without a login.
 pub(crate) fn of_caller(node: &Node, caller: &Caller, client: Option<SocketAddr>) -> Option<Owner> {
@@ -40,4 +40,41 @@ pub(crate) fn of_permit(permit: &Permit, client: Option<SocketAddr>) -> Owner {
         None if permit.auth().is_enabled() => Owner::Root,
         None => Owner::Client(client),
     }
+}
+
+/// Makes a request count for its client in `top`. Only a verified name is used, so that no client
+/// can shift the blame to another. A v3 call passes its `caller`.
+pub(crate) fn identify(
+    node: &Node,
+    passwords: &Passwords,
+    head: &Parts,
+    method: &'static str,
+    caller: Option<&Caller>,
+) {
+    let Some(account) = Account::of(head) else {
+        return;
+    };
+    let user_of = |identity: Identity<'_>| match identity {
+        Identity::User(name) | Identity::Certificate(name) => User::Named(name.to_owned()),
+        Identity::Anonymous => User::Anonymous,
+        Identity::Invalid | _ => User::Unverified,
+    };
+    let auth = node.auth();
+    let version = auth.is_enabled().then(|| auth.changed().0);
+    account.identify(&head.headers, method, version, || {
+        if !auth.is_enabled() {
+            return certificate_name(head).map_or(User::Anonymous, User::Named);
+        }
+        if let Some(caller) = caller {
+            return user_of(caller.identify(&auth));
+        }
+        match Claim::of(head).verify_cached(&auth, passwords) {
+            // Administration also accepts a v3 token.
+            Some(Identity::Invalid) if head.uri.path().starts_with("/admin/") => {
+                let caller = Caller::new(head, Some(account.address()), node, passwords);
+                user_of(caller.identify(&auth))
+            }
+            identity => identity.map_or(User::Unverified, user_of),
+        }
+    });
 }

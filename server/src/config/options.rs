@@ -119,6 +119,24 @@ pub enum LogFormat {
 }
 
 impl Options {
+    /// The TLS files for HTTP requests to the peer URLs of other members.
+    pub(crate) fn peer_trust(&self) -> quorate_client::Trust {
+        let (mut pair, mut trusted) = (self.extended().peer_tls.client_pair.clone(), None);
+        if let quorate_runtime::PeerTls::Files {
+            cert,
+            key,
+            trusted_ca,
+            ..
+        } = self.cluster.tls.clone()
+        {
+            (pair, trusted) = (pair.or(Some((cert, key))), trusted_ca);
+        }
+        quorate_client::Trust {
+            pair,
+            trusted_ca: trusted,
+        }
+    }
+
     /// The settings that have no field of their own here.
     #[must_use]
     pub const fn extended(&self) -> &Extended {

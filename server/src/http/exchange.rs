@@ -5,7 +5,6 @@
 //! lives in a slot, from which an eviction can drop it.
 
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -217,6 +216,9 @@ impl http_body::Body for Exchange {
         let mut is_data = false;
         if let Poll::Ready(Some(Ok(frame))) = &mut polled {
             is_data = frame.is_data();
+            if let Some(data) = frame.data_ref() {
+                (self.account()).trace(|trace| trace.counts.sent += data.len() as u64);
+            }
             if let Some(trailers) = frame.trailers_mut() {
                 self.name_limit(trailers);
             }
@@ -276,8 +278,8 @@ impl Shared {
 }
 
 impl Victim for Shared {
-    fn client(&self) -> Option<SocketAddr> {
-        self.account.client()
+    fn account(&self) -> &Account {
+        &self.account
     }
 
     fn evict(self: Arc<Self>, _: Measure, limit: Limit) {
@@ -306,6 +308,7 @@ impl<B: Incoming> http_body::Body for MeteredBody<B> {
             Poll::Ready(Some(Ok(frame))) => {
                 let bytes = frame.data_ref().map_or(0, Bytes::len);
                 shared.meter.update(|it| it.input.on_delivery(bytes));
+                (shared.account).trace(|trace| trace.counts.received += bytes as u64);
                 this.awaited = this.awaited.map(|it| it + bytes);
                 this.is_done = this.body.is_end_stream();
             }

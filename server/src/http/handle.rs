@@ -73,7 +73,7 @@ impl Connection {
 
     /// The client's address; `None` on a Unix socket.
     pub(crate) fn client(&self) -> Option<SocketAddr> {
-        self.0.client()
+        self.0.account.client()
     }
 
     /// Exempts the connection from the idle timeout.
@@ -112,8 +112,8 @@ impl Default for Connection {
 }
 
 impl Victim for State {
-    fn client(&self) -> Option<SocketAddr> {
-        self.account.client()
+    fn account(&self) -> &Account {
+        &self.account
     }
 
     fn evict(self: Arc<Self>, measure: Measure, _: Limit) {

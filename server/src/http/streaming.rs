@@ -104,12 +104,17 @@ impl Streamer {
         self.offload_for(Owner::Client(None), work).await
     }
 
-    async fn offload_for<T: Send + 'static>(
+    pub(crate) async fn offload_for<T: Send + 'static>(
         &self,
         owner: Owner,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let _turn = self.encoders.acquire(owner, 1).await;
+        let turn = self.encoders.acquire(owner, 1).await;
+        // The work goes on if its client leaves, so it keeps the turn.
+        let work = move || {
+            let _turn = turn;
+            work()
+        };
         spawn_blocking(work).await.ok()
     }
 

@@ -1,6 +1,7 @@
 //! Sockets and DNS.
 
 pub mod dns;
+pub(crate) mod json_client;
 pub(crate) mod socket;
 pub(crate) mod standby;
 pub(crate) mod tcp;

@@ -1,5 +1,6 @@
 //! Admits all requests of a proxy, and those of a member other than v3 calls.
 
+use http::Method;
 use http::request::Parts;
 use quorate_runtime::Owner;
 
@@ -14,6 +15,24 @@ use crate::v2::{event_stream, keys, watch};
 
 /// The memory of a proxy's connection to a member, for one request.
 const UPSTREAM_BYTES: usize = 16 << 10;
+
+/// Counts a request for its client when it is dropped. By then its password has been checked, or
+/// its client has left.
+pub(super) struct Counted<'a>(pub(super) &'a App, pub(super) &'a Parts);
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        let Self(app, head) = self;
+        let method = match head.method {
+            _ if !head.uri.path().starts_with("/v2/keys") => "HTTP",
+            Method::PUT => "v2 PUT",
+            Method::POST => "v2 POST",
+            Method::DELETE => "v2 DELETE",
+            _ => "v2 GET",
+        };
+        owner::identify(&app.node, &app.passwords, head, method, None);
+    }
+}
 
 /// Waits for the request's memory, or returns its refusal.
 pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {

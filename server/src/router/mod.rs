@@ -18,8 +18,7 @@ use quorate_runtime::Node;
 use tokio::sync::SetOnce;
 use tokio::time::{timeout, timeout_at};
 
-use crate::admin::health;
-use crate::admin::metrics;
+use crate::admin::{health, metrics, top, traffic};
 use crate::admission::Budget;
 use crate::config::Options;
 use crate::http::body_reader::pass_over;
@@ -154,8 +153,8 @@ impl Router {
         }
     }
 
-    /// A router to the same backend that serves only the member list and the version. With
-    /// `common_name`, it requires a client certificate with that name.
+    /// A router to the same backend that serves only the member list, the version and the request
+    /// totals. With `common_name`, it requires a client certificate with that name.
     #[must_use]
     pub fn for_peers(&self, common_name: Option<String>) -> Self {
         self.with_audience(Audience::Peers(common_name))
@@ -203,6 +202,8 @@ impl Router {
             (self.budget).register_metrics(registry, extended.client_memory_bytes);
         });
         self.budget.enable_backstop(Some(app.node.clone()));
+        self.budget.count_in(Arc::clone(&app.process.activity));
+        tokio::spawn(top::sample(Arc::clone(&app), self.budget()));
         let v3 = Some(v3::start(Arc::clone(&app), options, log));
         self.set(Opened::Member { app, enabled, v3 });
     }
@@ -299,9 +300,11 @@ impl Router {
                 .path()
             {
                 "/version" => version::Versions::of(&app.node, enabled.version).serve(&head.method),
+                traffic::PEER_PATH => traffic::for_peers(app),
                 _ => Box::pin(members::for_peers(app, &head)).await,
             }),
             (Opened::Member { app, enabled, .. }, Audience::Clients) => {
+                let _counted = admit::Counted(app, &head);
                 if let Some(refusal) = admit::for_member(app, &head).await {
                     return refusal;
                 }
@@ -355,7 +358,7 @@ impl Audience {
                 let first = path.split('/').nth(1).unwrap_or_default();
                 matches!(path, "/metrics" | "/health") || matches!(first, "livez" | "readyz")
             }
-            Self::Peers(_) => matches!(path, "/members" | "/version"),
+            Self::Peers(_) => matches!(path, "/members" | "/version" | traffic::PEER_PATH),
         }
     }
 }

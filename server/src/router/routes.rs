@@ -3,8 +3,11 @@
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Request, StatusCode, Version, header};
+use http_body::Body as _;
 
-use crate::admin::{backup, backup_log, debug, health, history, metrics, purge, status};
+use crate::admin::{
+    backup, backup_log, debug, du, health, history, metrics, purge, status, top, traffic,
+};
 use crate::config::EtcdVersion;
 use crate::console;
 use crate::http::body::Body;
@@ -68,7 +71,8 @@ impl App {
             self.counts.request(reply.status(), &times);
             // Probes are slow whenever there is no leader, and their responses already report that.
             if !health::is_probe(head.uri.path()) {
-                self.slow.look(head, reply.status(), &times);
+                let length = reply.body().size_hint().exact();
+                (self.slow).observe(&self.node, head, reply.status(), &times, length);
             }
         }
         reply
@@ -157,6 +161,13 @@ impl App {
             b"/admin/history" => Box::pin(history::changes(self, head))
                 .await
                 .unwrap_or_else(|it| it.reply()),
+            b"/admin/du" => Box::pin(du::serve(self, head))
+                .await
+                .unwrap_or_else(|it| it.reply()),
+            b"/admin/top" => Box::pin(top::serve(self, head))
+                .await
+                .unwrap_or_else(|it| it.reply()),
+            b"/admin/traffic" => Box::pin(traffic::serve(self, head)).await,
             b"/admin/revision" => Box::pin(history::revision(self, head))
                 .await
                 .unwrap_or_else(|it| it.reply()),

@@ -21,15 +21,16 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use quorate_core::NodeId;
 use quorate_core::membership::{Membership, MembershipChange};
-use quorate_runtime::{LogThrottle, Node, PeerTls, Running, StartError};
+use quorate_runtime::{LogThrottle, Node, Running, StartError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::config::{Cluster, Options, StatefulSet, Trust};
+use crate::config::{Cluster, Options, StatefulSet};
 use crate::http::reply::{self, Reply};
+use crate::net::json_client::JsonClient;
 use plan::{Change, Members, Pods, State, Step};
-use requests::{JsonClient, Kubernetes};
+use requests::Kubernetes;
 use volume::Volume;
 
 /// The path of the report on the peer port.
@@ -82,23 +83,10 @@ impl Pod {
                 "--statefulset needs a pod with a service account token: {error}"
             ))
         })?;
-        let (mut pair, mut trusted) = (options.extended().peer_tls.client_pair.clone(), None);
-        if let PeerTls::Files {
-            cert,
-            key,
-            trusted_ca,
-            ..
-        } = options.cluster.tls.clone()
-        {
-            (pair, trusted) = (pair.or(Some((cert, key))), trusted_ca);
-        }
         Ok(Some(Arc::new(Self {
             set,
             kubernetes,
-            peers: JsonClient::new(Trust {
-                pair,
-                trusted_ca: trusted,
-            }),
+            peers: JsonClient::new(options.peer_trust()),
             volume: Volume::new(member),
             state: Mutex::default(),
             node: OnceLock::new(),

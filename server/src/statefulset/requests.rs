@@ -1,119 +1,17 @@
 //! Requests to the Kubernetes API and to the other pods.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 use std::{env, fs};
 
-use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt as _, Full, Limited};
-use quorate_client::Connector;
-use quorate_client::http1::{HttpClient, causes};
-use quorate_runtime::tls::Source;
+use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::time::timeout;
 
 use crate::config::Trust;
+use crate::net::json_client::{JsonClient, parse};
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const TIMEOUT: Duration = Duration::from_secs(3);
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
-
-/// An HTTP client that follows changes to its TLS files.
-pub(super) struct JsonClient {
-    connector: Connector,
-    current: Mutex<Option<(<Connector as Source>::Read, HttpClient)>>,
-}
-
-impl JsonClient {
-    pub(super) fn new(trust: Trust) -> Self {
-        let connector = Connector {
-            trust,
-            tls_versions: rustls::ALL_VERSIONS.to_vec(),
-            dial_timeout: Some(TIMEOUT),
-            write_timeout: Some(TIMEOUT),
-        };
-        Self {
-            connector,
-            current: Mutex::default(),
-        }
-    }
-
-    fn client(&self) -> Result<HttpClient, String> {
-        let files = self.connector.read()?;
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, client)) = current.as_ref().filter(|(known, _)| *known == files) {
-            return Ok(client.clone());
-        }
-        let client = self.connector.make(&files)?;
-        *current = Some((files, client.clone()));
-        Ok(client)
-    }
-
-    pub(super) async fn get<T: DeserializeOwned>(
-        &self,
-        url: &str,
-        token: Option<&str>,
-    ) -> Result<T, String> {
-        let (status, body) = self.send(Method::GET, url, token, &Value::Null).await?;
-        parse(status, &body).map_err(|error| format!("GET {url}: {error}"))
-    }
-
-    /// Whether a GET gets a successful response.
-    pub(super) async fn succeeds(&self, url: &str) -> bool {
-        let response = self.send(Method::GET, url, None, &Value::Null).await;
-        response.is_ok_and(|(status, _)| status.is_success())
-    }
-
-    /// A null `body` is not sent.
-    async fn send(
-        &self,
-        method: Method,
-        url: &str,
-        token: Option<&str>,
-        body: &Value,
-    ) -> Result<(StatusCode, Bytes), String> {
-        let mut request = Request::builder().method(&method).uri(url);
-        if let Some(token) = token {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-        }
-        let request = if body.is_null() {
-            request.body(Full::default())
-        } else {
-            let kind = if method == Method::PATCH {
-                "application/merge-patch+json"
-            } else {
-                "application/json"
-            };
-            let request = request.header(CONTENT_TYPE, kind);
-            request.body(Full::from(body.to_string()))
-        };
-        let exchange = async {
-            let request = request.map_err(|e| causes(&e))?;
-            let response = self.client()?.request(request).await;
-            let (head, body) = response.map_err(|e| causes(&e))?.into_parts();
-            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| causes(&*error))?;
-            Ok((head.status, body.to_bytes()))
-        };
-        let result = timeout(TIMEOUT, exchange).await;
-        let result = result.unwrap_or_else(|_| Err(format!("timed out after {TIMEOUT:?}")));
-        result.map_err(|error| format!("{method} {url}: {error}"))
-    }
-}
-
-fn parse<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Result<T, String> {
-    if !status.is_success() {
-        let body: Value = serde_json::from_slice(body).unwrap_or_default();
-        let message = body["message"].as_str().unwrap_or_default();
-        return Err(format!("{status} {message}"));
-    }
-    serde_json::from_slice(body).map_err(|error| error.to_string())
-}
 
 /// The `scale` subresource of a StatefulSet. Both fields are required, so that another document
 /// cannot pass for a scale of zero.

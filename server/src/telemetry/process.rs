@@ -1,19 +1,25 @@
 //! The standard Prometheus process metrics, and free disk space.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
+use tokio::sync::Mutex;
 
 use super::health_inputs::HealthInputs;
 use super::scrape::Scraper;
+use crate::net::json_client::JsonClient;
+use crate::usage::Activity;
 
 /// Process metrics, read at each scrape. One that cannot be read keeps its last value.
 #[derive(Debug)]
@@ -21,6 +27,10 @@ pub struct ProcessMetrics {
     /// For `/metrics` on the client ports.
     pub(crate) scraper: Scraper,
     pub(crate) health: HealthInputs,
+    pub(crate) activity: Arc<Activity>,
+    /// For `/admin/traffic`: the client for the peer URLs, and the last response with its time.
+    pub(crate) peers: OnceLock<JsonClient>,
+    pub(crate) traffic: Mutex<Option<(Instant, Bytes)>>,
     data_dir: PathBuf,
     cpu_seconds: Counter<f64, AtomicU64>,
     resident: Gauge,
@@ -36,6 +46,9 @@ impl ProcessMetrics {
         let metrics = Self {
             scraper: Scraper::default(),
             health: HealthInputs::new(&data_dir),
+            activity: Arc::new(Activity::new()),
+            peers: OnceLock::new(),
+            traffic: Mutex::default(),
             data_dir,
             cpu_seconds: Counter::default(),
             resident: Gauge::default(),
@@ -93,7 +106,7 @@ impl ProcessMetrics {
 
     /// Refreshes the metrics. Blocks, for longer with thousands of open files.
     pub fn look(&self) {
-        let cpu = elapsed(clock_gettime(ClockId::ProcessCPUTime)).as_secs_f64();
+        let cpu = cpu_time().as_secs_f64();
         let bits = self.cpu_seconds.inner();
         bits.store(cpu.to_bits(), Ordering::Relaxed);
         if let Ok(status) = fs::read_to_string("/proc/self/status") {
@@ -119,6 +132,24 @@ impl ProcessMetrics {
             set(&self.disk_free, free);
         }
     }
+}
+
+pub(crate) fn cpu_time() -> Duration {
+    elapsed(clock_gettime(ClockId::ProcessCPUTime))
+}
+
+/// How long each thread has run or waited for a CPU. Empty without Linux's `schedstat`. Blocks.
+pub(crate) fn busy_times() -> BTreeMap<PathBuf, Duration> {
+    let busy_time = |thread: fs::DirEntry| {
+        let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        let nanos = text.split(' ').take(2).map(|it| it.parse::<u64>().ok());
+        Some((
+            thread.path(),
+            Duration::from_nanos(nanos.sum::<Option<_>>()?),
+        ))
+    };
+    let threads = fs::read_dir("/proc/self/task").into_iter().flatten();
+    threads.flatten().filter_map(busy_time).collect()
 }
 
 fn set(gauge: &Gauge, number: u64) {

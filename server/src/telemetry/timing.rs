@@ -1,11 +1,19 @@
 //! Measures the phases of a request and logs slow requests.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::request::Parts;
 use http::{Method, StatusCode};
-use quorate_runtime::LogThrottle;
+use quorate_runtime::{LogThrottle, Node};
 use tracing::warn;
+
+use crate::admission::Account;
+use crate::usage::{Name, Trace, escape};
+
+/// A shorter response fits into the connection's buffers, so it does not wait for its reader.
+const UNREAD_BYTES_MAX: u64 = 16 << 10;
 
 /// The method label of a keys request in etcd's metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,11 +143,22 @@ impl RequestTimer {
 }
 
 /// Logs slow requests.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct SlowRequests {
     /// `None` disables logging.
     threshold: Option<Duration>,
-    throttle: LogThrottle,
+    throttle: Arc<LogThrottle>,
+}
+
+/// A request that may turn out to be slow. It omits the query, which may hold a value or a secret.
+struct Candidate {
+    method: Method,
+    path: String,
+    client: Option<SocketAddr>,
+    status: StatusCode,
+    times: Times,
+    disk: Option<Duration>,
+    replication: Option<Duration>,
 }
 
 impl SlowRequests {
@@ -148,31 +167,111 @@ impl SlowRequests {
     pub fn new(threshold: Duration) -> Self {
         Self {
             threshold: (!threshold.is_zero()).then_some(threshold),
-            throttle: LogThrottle::new(10, Duration::from_secs(10)),
+            throttle: Arc::new(LogThrottle::new(10, Duration::from_secs(10))),
         }
     }
 
-    /// Logs a completed request if it was slow. Omits the query, which may hold a value or a
-    /// secret.
+    /// Logs a completed request if it was slow.
     pub fn look(&self, head: &Parts, status: StatusCode, times: &Times) {
-        if self.threshold.is_none_or(|least| times.whole < least) {
-            return;
+        if self.is_slow(times.whole) {
+            let candidate = Candidate::new(head, status, *times);
+            self.log(&candidate, &Trace::default(), Duration::ZERO);
         }
+    }
+
+    /// Records the latency of a request whose response is ready, and has this `length` if that is
+    /// known. A slow request is logged once its client has taken the response.
+    pub(crate) fn observe(
+        &self,
+        node: &Node,
+        head: &Parts,
+        status: StatusCode,
+        times: &Times,
+        length: Option<u64>,
+    ) {
+        let Some(account) = Account::of(head) else {
+            return self.look(head, status, times);
+        };
+        account.trace(|trace| {
+            let whole = trace.on_response(times.whole, !status.is_server_error());
+            // Other downloads, such as backups, are expected to take long.
+            let has_reader = trace.key.is_some() && length.is_none_or(|it| it > UNREAD_BYTES_MAX);
+            if self.threshold.is_none() || !has_reader && !self.is_slow(whole) {
+                return;
+            }
+            let mut candidate = Candidate::new(head, status, Times { whole, ..*times });
+            let (log, now) = (self.clone(), Instant::now());
+            let pending = match times.parts {
+                Some((_, it)) => Some((now - it.answer - it.member, now - it.answer)),
+                None => (trace.submitted).map(|from| (from, trace.replied.unwrap_or(now))),
+            };
+            if let Some((from, to)) = pending {
+                let disk = trace.is_write.then(|| node.metrics().disk_wait(from, to));
+                let disk = *candidate.disk.insert(disk.unwrap_or_default());
+                candidate.replication = Some((to - from).saturating_sub(disk));
+            }
+            trace.set_epilogue(move |trace| {
+                let reader = if has_reader {
+                    now.elapsed()
+                } else {
+                    Duration::ZERO
+                };
+                if log.is_slow(whole + reader) {
+                    log.log(&candidate, trace, reader);
+                }
+            });
+        });
+    }
+
+    fn is_slow(&self, took: Duration) -> bool {
+        self.threshold.is_some_and(|least| took >= least)
+    }
+
+    fn log(&self, request: &Candidate, trace: &Trace, reader: Duration) {
         let Some(left_out) = self.throttle.admit(Instant::now()) else {
             return;
         };
-        let phases = times.parts.map(|(_, phases)| phases);
+        let (phases, client) = (request.times.parts.map(|it| it.1), trace.client.as_ref());
+        let user = client.and_then(|it| it.user.as_ref());
+        let range_end = trace.range_end.as_ref().map(|end| Name::new(end));
+        let (request_bytes, response_bytes) = trace.bytes();
         warn!(
-            method = %head.method,
-            path = shortened(head.uri.path()),
-            status = status.as_u16(),
-            took_ms = millis(times.whole),
+            method = %request.method,
+            path = request.path,
+            status = request.status.as_u16(),
+            client = request.client.map(tracing::field::display),
+            user = user.map(|user| escape(user.as_bytes())),
+            library = client.map(|it| &it.library),
+            key = trace.key.map(|key| escape(key.bytes())),
+            range_end = range_end.map(|end| escape(end.bytes())),
+            count = trace.count,
+            request_bytes,
+            response_bytes,
+            took_ms = millis(request.times.whole + reader),
+            admission_ms = millis(trace.admission),
+            disk_ms = request.disk.map(millis),
+            replication_ms = request.replication.map(millis),
+            reader_ms = millis(reader),
             body_ms = phases.map(|phases| millis(phases.body)),
             member_ms = phases.map(|phases| millis(phases.member)),
             answer_ms = phases.map(|phases| millis(phases.answer)),
             left_out,
             "slow request"
         );
+    }
+}
+
+impl Candidate {
+    fn new(head: &Parts, status: StatusCode, times: Times) -> Self {
+        Self {
+            method: head.method.clone(),
+            path: shortened(head.uri.path()).to_owned(),
+            client: Account::of(head).and_then(Account::client),
+            status,
+            times,
+            disk: None,
+            replication: None,
+        }
     }
 }
 

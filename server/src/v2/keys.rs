@@ -31,6 +31,7 @@ use crate::http::client_library::needs_broken_connection;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 use crate::telemetry::timing::{Kind, RequestTimer};
+use crate::usage::Name;
 
 /// The `Allow` header for the keys API.
 const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
@@ -132,6 +133,9 @@ where
     }
     let path = path(key)?;
     let is_read = matches!(head.method, Method::GET | Method::HEAD);
+    if let Some(account) = Account::of(head) {
+        account.trace(|trace| (trace.key, trace.is_write) = (Some(Name::new(key)), !is_read));
+    }
     let access = Access {
         key,
         write: !is_read,

@@ -229,6 +229,7 @@ struct WatchStream {
     heartbeat: Option<Heartbeat>,
     /// The watched path, if the client may see it as a directory but not as a key.
     denied_key: Option<Path>,
+    account: Option<Account>,
 }
 
 impl WatchStream {
@@ -243,6 +244,7 @@ impl WatchStream {
     ) -> Self {
         if let Some(account) = account {
             watcher.set_meter(account.unread_meter());
+            account.trace(|trace| (trace.method, trace.watches) = ("v2 watch", 1));
         }
         Self {
             opening: None,
@@ -252,6 +254,7 @@ impl WatchStream {
             form,
             heartbeat: form.heartbeat(heartbeat),
             denied_key,
+            account: account.cloned(),
         }
     }
 
@@ -324,6 +327,9 @@ impl EventSource for WatchStream {
             }
             Some(WatchItem::Event(notice)) => {
                 let event = self.event(&notice);
+                if let Some(account) = &self.account {
+                    account.trace(|trace| trace.counts.events += 1);
+                }
                 match self.watching.take_if(|_| self.form == Form::Poll) {
                     Some((watcher, _)) => Ok(watcher.finish(event)),
                     None => Ok(event),

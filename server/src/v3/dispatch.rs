@@ -154,7 +154,10 @@ async fn begin(
         account.set_timeout(timeout);
     }
     account.trust(|| owner(&caller));
+    let path = METHODS[method].path;
+    let identify = |it: &Caller| owner::identify(node, &api.app.passwords, &head, path, Some(it));
     if let Err(refused) = account.admit(kind).await {
+        identify(&caller);
         let mut status = Status::from(refused);
         let is_stream = matches!(METHODS[method].handler, Handler::BidiStream(_));
         if is_stream && v3_failover(&head.headers) != Failover::LastResort {
@@ -167,6 +170,7 @@ async fn begin(
     // After admission, which limits the calls that wait for the check of their token.
     caller.finish(&head, &api.app.passwords).await;
     account.trust(|| owner(&caller));
+    identify(&caller);
     let call = Arc::new(Call {
         api: Arc::clone(api),
         node: node.with_failover(failover::of(&head, &METHODS[method])),
@@ -203,42 +207,49 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
         }
     };
     record.finish(output.as_ref().err());
-    let (status, reply) = match output {
+    let observe = |status, length| {
+        let times = Times {
+            whole: metrics.started.elapsed(),
+            parts: None,
+        };
+        (call.app().slow).observe(call.node(), &call.head, status, &times, length);
+    };
+    // Locks and elections are meant to wait, so they have no latency.
+    let is_timed = method.path.starts_with("/etcdserverpb.");
+    match output {
         Ok(Output::Stream(messages)) => {
+            if method.path.starts_with("/etcdserverpb.KV/") {
+                observe(StatusCode::OK, None);
+            }
             let age = call
                 .stale_age_ms
                 .get()
                 .map(|&age| (AGE_MS, HeaderValue::from(age)));
             let mut reply = Box::pin(response::streaming(call, messages, deadline, metrics)).await;
             reply.headers_mut().extend(age);
-            return reply;
+            reply
         }
         Ok(Output::Unary(message)) => {
+            if is_timed {
+                let length = match &message {
+                    Unary::Encoded(message) => Some(message.bytes.len() as u64),
+                    Unary::Large(_) => None,
+                };
+                observe(StatusCode::OK, length);
+            }
             metrics.code = Code::Ok;
-            (
-                StatusCode::OK,
-                response::unary(&call, message, &metrics.method),
-            )
+            response::unary(&call, message, &metrics.method)
         }
         Err(status) => {
             let status = failover::redirect(&call, impairment, status);
             error::report_overload(&call.account, &status);
+            if is_timed {
+                observe(json::http_status(&status), Some(0));
+            }
             metrics.code = status.code();
-            (
-                json::http_status(&status),
-                response::failure(call.format, status),
-            )
+            response::failure(call.format, status)
         }
-    };
-    // Locks and elections are meant to wait, so they are not logged as slow.
-    if method.path.starts_with("/etcdserverpb.") {
-        let times = Times {
-            whole: metrics.started.elapsed(),
-            parts: None,
-        };
-        call.app().slow.look(&call.head, status, &times);
     }
-    reply
 }
 
 async fn invoke(

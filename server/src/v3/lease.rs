@@ -96,6 +96,10 @@ struct Responses {
 
 async fn respond(call: Arc<Call>, group: Vec<Result<i64, Status>>) -> Responses {
     let _charge = call.account.charge(group.len() * KEEPALIVE_BYTES);
+    call.account.trace(|trace| {
+        trace.counts.calls += group.len() as u64;
+        trace.counts.leases += group.len() as u64;
+    });
     // An invalid request ends the stream, so later ones must have no effect.
     let ids = group
         .iter()

@@ -188,6 +188,9 @@ impl Session {
         {
             return self.machine.reject_busy();
         }
+        if authorized.is_ok() {
+            (self.call.account).trace(|trace| trace.on_watch(&filter.keys.key));
+        }
         let mut options = WatchOptions::default();
         options.id = request.watch_id;
         options.prev_kv = request.prev_kv;
@@ -283,6 +286,7 @@ impl Session {
         if count != self.counted {
             let added = count as i64 - self.counted as i64;
             self.call.api.metrics.watches.inc_by(added);
+            self.call.account.trace(|trace| trace.watches = count);
             self.counted = count;
         }
     }

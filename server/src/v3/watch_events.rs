@@ -33,6 +33,11 @@ pub(super) fn encode(
     });
     let events: Vec<_> = events.collect();
     call.api.metrics.events.inc_by(events.len() as u64);
+    if let (Some((last, _)), Some(activity)) = (events.last(), call.account.activity()) {
+        let through = batch.caught_up_at().unwrap_or(last.kv.mod_revision);
+        let (key, revision) = (&last.kv.key, call.node().v3_header().revision);
+        (call.account).trace(|it| it.on_events(activity, key, events.len(), through, revision));
+    }
     let limit = match options.fragment {
         true => call.app().value_bytes_max,
         false => usize::MAX,

@@ -13,6 +13,7 @@ use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, command, spawn};
+use crate::v3::{connect, put, range_request};
 
 type Line = Map<String, Value>;
 
@@ -69,6 +70,36 @@ async fn slow_requests_are_logged_without_values() {
         "no watch: {slow:?}"
     );
     assert!(slow.len() <= 20, "some are left out: {}", slow.len());
+}
+
+#[tokio::test]
+async fn a_slow_range_is_logged_with_its_client_keys_and_waits() {
+    let scratch = Scratch::new();
+    let server = Process::start(&scratch.join("data"), &["--log-slow-requests=1ns"]);
+    let client = connect(server.address);
+    for key in ["/\x1b\n/a", "/\x1b\n/b"] {
+        put(&client, key, &"secret".repeat(20_000)).await;
+    }
+    let range = client.range(range_request("/\x1b\n/", "/\x1b\n0")).await;
+    assert_eq!(range.expect("a range").count, 2);
+    let log = stop_and_read_log(server);
+    let range = log.iter().find(|line| line.contains_key("range_end"));
+    let range = range.expect("a line about the range");
+    assert_eq!(range["key"], r"/\x1b\x0a/");
+    assert_eq!(range["range_end"], r"/\x1b\x0a0");
+    assert_eq!(range["count"], 2);
+    assert!(
+        range["response_bytes"].as_u64() > Some(240_000),
+        "{range:?}"
+    );
+    assert!(
+        range["client"].to_string().contains("127.0.0.1:"),
+        "{range:?}"
+    );
+    for wait in ["admission_ms", "disk_ms", "replication_ms", "reader_ms"] {
+        assert!(range[wait].is_u64(), "{wait}: {range:?}");
+    }
+    assert!(!format!("{log:?}").contains("secret"), "{log:?}");
 }
 
 #[tokio::test]

@@ -16,9 +16,10 @@ use http::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::requests::{JsonClient, Kubernetes};
+use super::requests::Kubernetes;
 use super::{POLL_INTERVAL, REPLICAS_MAX};
 use crate::config::Trust;
+use crate::net::json_client::JsonClient;
 use plan::{Health, Pod, Step, View};
 
 /// Names the rollout that may act on the StatefulSet. Helm changes the StatefulSet and this pod at

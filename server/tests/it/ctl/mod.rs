@@ -13,6 +13,7 @@ pub(crate) mod purge;
 mod selection;
 mod undo;
 mod undo_model;
+mod usage;
 mod v3_outages;
 mod v3_subtrees;
 

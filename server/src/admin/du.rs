@@ -1,0 +1,154 @@
+//! `GET /admin/du`: the keys and bytes by prefix, from a snapshot that another thread walks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::request::Parts;
+use http::{Method, StatusCode};
+use quorate_core::session::{Need, Permit};
+use quorate_core::store::Value;
+use quorate_core::store::v3::{HistoryPosition, HistoryQuery};
+use quorate_runtime::History;
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::history::{number, parameter, uncached};
+use crate::admission::Account;
+use crate::auth::owner;
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+use crate::usage::{HistorySpace, Space, SpaceQuery, Tally, prefix_range};
+
+const DEPTH_MAX: usize = 64;
+const LIMIT_MAX: usize = 1000;
+
+/// After this long without a quorum, the member's own state is counted.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The history is divided into this many parts, and the first page of each stands for all of it.
+const HISTORY_SAMPLES: i64 = 8;
+const SAMPLE_BYTES_MAX: usize = 4 << 20;
+
+/// The memory that is set aside for the sums, and for the samples of history.
+const WORKING_BYTES: usize = 4 << 20;
+
+pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
+    if head.method != Method::GET {
+        return Ok(reply::not_allowed("GET"));
+    }
+    let query = parse_query(head)?;
+    let has_history = parameter(head, "history", "true or false", |it| it.parse().ok())?;
+    let (node, authorizer) = (&app.node, app.authorizer(head));
+    authorizer.admit_any(Need::User).await?;
+    let _charge = match Account::of(head) {
+        Some(account) => Some(account.wait_for(WORKING_BYTES).await),
+        None => None,
+    };
+    let has_quorum = matches!(timeout(CATCH_UP_TIMEOUT, node.catch_up()).await, Ok(Ok(())));
+    let snapshot = node.snapshot().await;
+    let snapshot = snapshot.map_err(|error| Failure::busy(error.to_string()))?;
+    // Catching up may have enabled authentication or revoked a permission.
+    let permit = authorizer.admit_any(Need::User).await?;
+    let owner = owner::of_permit(&permit, Account::of(head).and_then(Account::client));
+    let (reader, wanted) = (permit.clone(), query.clone());
+    let count = app.intake.streamer.offload_for(owner.clone(), move || {
+        let permissions = reader.auth().permissions(reader.user());
+        let (range, mut tally) = (prefix_range(&wanted.prefix), Tally::new(wanted));
+        let may_read_all = permissions.can_read(&range.key, &range.end);
+        for (key, length) in snapshot.value_lengths(&range) {
+            if may_read_all || permissions.can_read(key, b"") {
+                tally.add_key(key, length);
+            }
+        }
+        tally.finish()
+    });
+    let mut space = Space {
+        keys: (count.await).ok_or_else(|| Failure::busy("the member is stopping"))?,
+        quota_bytes: node.quota_bytes(),
+        ..Space::default()
+    };
+    if has_history == Some(true) && !has_quorum {
+        space.history_error = Some("cannot read the history without a quorum".to_owned());
+    } else if has_history == Some(true) {
+        let reader = permit.clone();
+        let read = node.read_history_for(owner, move |it| sample_history(it, query, &reader));
+        match read.await {
+            Ok(history) => space.history = Some(history),
+            Err(error) => space.history_error = Some(format!("cannot read the history: {error}")),
+        }
+        if node.auth_version() != permit.version() {
+            return Err(Failure::busy("users or roles changed meanwhile; try again"));
+        }
+    }
+    let document = format!("{}\n", json!(space));
+    Ok(uncached(reply::json(StatusCode::OK, document)))
+}
+
+fn parse_query(head: &Parts) -> Result<SpaceQuery, Failure> {
+    // A `+` that the client did not escape arrives as a space.
+    let base64 = |text: &str| STANDARD.decode(text.replace(' ', "+")).ok();
+    let up_to = |name, most: usize| {
+        let parse = |text: &str| number(text).filter(|&it: &usize| it <= most);
+        parameter(head, name, &format!("0 to {most}"), parse)
+    };
+    Ok(SpaceQuery {
+        prefix: parameter(head, "prefix", "URL-encoded base64", base64)?.unwrap_or_default(),
+        depth: up_to("depth", DEPTH_MAX)?.unwrap_or(2),
+        limit: up_to("limit", LIMIT_MAX)?.unwrap_or(20),
+    })
+}
+
+/// Estimates the changes by prefix, with bounded work. A short history is counted exactly.
+fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> HistorySpace {
+    let (view, permissions) = (history.view(), reader.auth().permissions(reader.user()));
+    // As in `/admin/history`, only root sees what a compaction has hidden.
+    let hidden = if permissions.is_root() {
+        0
+    } else {
+        view.compacted
+    };
+    let mut first = view.oldest.max(hidden + 1);
+    let stride = (view.revision - first).max(0) / HISTORY_SAMPLES + 1;
+    let mut sample = HistoryQuery::new(prefix_range(&query.prefix), HistoryPosition::new(0, 0));
+    sample.bytes_max = SAMPLE_BYTES_MAX;
+    let (mut sums, mut is_estimate) = (BTreeMap::<Value, (u64, u64, usize)>::new(), false);
+    while first <= view.revision {
+        let last = (first + stride - 1).min(view.revision);
+        (sample.from, sample.to) = (HistoryPosition::new(first, 0), last);
+        // Retention may have removed this part meanwhile.
+        let page = history.page(&sample).inspect_err(|_| is_estimate = true);
+        let page = page.unwrap_or_default();
+        is_estimate |= page.next.is_some();
+        let revisions = (last + 1 - first).unsigned_abs();
+        let read = (page.next).map_or(revisions, |next| next.revision.abs_diff(first).max(1));
+        let scaled = |amount: usize| (amount as u64).saturating_mul(revisions) / read;
+        let mut sampled = BTreeMap::<Value, (usize, usize)>::new();
+        for change in page.events.into_iter().map(|event| event.change) {
+            if permissions.can_read(&change.kv.key, b"") {
+                let old = change.prev_kv.map_or(0, |kv| kv.value.len());
+                let bytes = change.kv.key.len() + change.kv.value.len() + old;
+                let sum = sampled.entry(change.kv.key).or_default();
+                *sum = (sum.0 + 1, sum.1 + bytes);
+            }
+        }
+        for (key, (count, bytes)) in sampled {
+            let sum = sums.entry(key).or_default();
+            *sum = (sum.0 + scaled(count), sum.1 + scaled(bytes), sum.2 + count);
+        }
+        first = last + 1;
+    }
+    let mut tally = Tally::new(query);
+    for (key, (count, bytes, seen)) in sums {
+        tally.add_to_prefixes(&key, count, bytes);
+        // One sampled change stands for others under its prefixes, but not for more of that key.
+        if seen > 1 || !is_estimate {
+            tally.rank(&key, count, bytes);
+        }
+    }
+    HistorySpace {
+        changes: tally.finish(),
+        is_estimate,
+    }
+}

@@ -1,0 +1,137 @@
+//! `GET /admin/top`: who loads this member. Also the task that closes a frame of its activity every
+//! few seconds.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http::request::Parts;
+use http::{Method, StatusCode};
+use quorate_core::session::Need;
+use quorate_runtime::Node;
+use serde_json::json;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::history::{number, parameter, uncached};
+use crate::admission::{Account, Budget};
+use crate::auth::owner;
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+use crate::telemetry::process::{busy_times, cpu_time};
+use crate::usage::{FRAME, KEPT, Report, Vitals};
+
+const PERIOD_DEFAULT: Duration = Duration::from_secs(10);
+
+/// The period in which `doctor` looks for a bottleneck.
+const DOCTOR_PERIOD: Duration = Duration::from_secs(60);
+
+pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
+    if head.method != Method::GET {
+        return Ok(reply::not_allowed("GET"));
+    }
+    let seconds = |name, least| {
+        let parse = |text: &str| number(text).filter(|it| (least..=KEPT.as_secs()).contains(it));
+        let expected = format!("{least} to {} seconds", KEPT.as_secs());
+        parameter(head, name, &expected, parse).map(|it| it.map(Duration::from_secs))
+    };
+    let ago = seconds("ago", 0)?.unwrap_or_default();
+    let length = seconds("seconds", 1)?.unwrap_or(PERIOD_DEFAULT);
+    let permit = app.authorizer(head).admit_any(Need::User).await?;
+    let view = app.node.view().await;
+    let view = view.map_err(|error| Failure::busy(error.to_string()))?;
+    let owner = owner::of_permit(&permit, Account::of(head).and_then(Account::client));
+    let budget = Account::of(head).map(|account| Arc::clone(account.budget()));
+    let (activity, node) = (Arc::clone(&app.process.activity), app.node.clone());
+    let document = app.intake.streamer.offload_for(owner, move || {
+        if let Some(budget) = budget {
+            budget.collect_activity(node.v3_header().revision);
+        }
+        let reader = (permit.user()).map(|user| (user, permit.auth().permissions(Some(user))));
+        let mut report = activity.report(ago, length, reader);
+        report.summary.leases = view.counts.1 as u64 + node.metrics().v3_leases();
+        format!("{}\n", json!(report))
+    });
+    let document = (document.await).ok_or_else(|| Failure::busy("the member is stopping"))?;
+    Ok(uncached(reply::json(StatusCode::OK, document)))
+}
+
+/// The input of the check `bottleneck`. Only root may learn the heaviest client and its request.
+pub(super) fn for_doctor(app: &App, is_root: bool) -> Report {
+    let (activity, mut report) = (&app.process.activity, Report::default());
+    report.summary = activity.summary(DOCTOR_PERIOD);
+    if is_root && report.summary.slow > 0 {
+        let all = activity.report(Duration::ZERO, DOCTOR_PERIOD, None);
+        let heaviest = (all.clients.into_iter()).max_by(|a, b| a.load.total_cmp(&b.load));
+        if let Some(client) = heaviest {
+            let requests = all.requests.into_iter();
+            let own = requests.filter(|it| it.client() == client.client());
+            (report.requests).extend(own.max_by(|a, b| a.load.total_cmp(&b.load)));
+            report.clients.push(client);
+        }
+    }
+    report
+}
+
+/// Closes frames until the member begins to shut down.
+pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
+    let mut changes = app.node.member_changes();
+    let shutdown = async { while changes.changed().await.is_ok() {} };
+    let sampling = async {
+        let mut last = Meters::read(&app.node);
+        loop {
+            sleep(FRAME).await;
+            let peers = app.node.diagnostics().await.ok()?.peers.into_values();
+            let round_trips = peers.filter_map(|peer| Some((peer.name, peer.round_trip?)));
+            let (app, budget) = (Arc::clone(&app), Arc::clone(&budget));
+            let close = move || {
+                budget.collect_activity(app.node.v3_header().revision);
+                let now = Meters::read(&app.node);
+                let vitals = now.since(&last, round_trips.collect());
+                app.process.activity.close_frame(vitals);
+                now
+            };
+            last = spawn_blocking(close).await.ok()?;
+        }
+    };
+    tokio::select! {
+        () = shutdown => {}
+        None::<()> = sampling => {}
+    }
+}
+
+/// Cumulative measurements of the process and its disk.
+struct Meters {
+    at: Instant,
+    syncs: (u64, Duration),
+    cpu_time: Duration,
+    busy_times: BTreeMap<PathBuf, Duration>,
+}
+
+impl Meters {
+    fn read(node: &Node) -> Self {
+        Self {
+            at: Instant::now(),
+            syncs: node.metrics().log_syncs(),
+            cpu_time: cpu_time(),
+            busy_times: busy_times(),
+        }
+    }
+
+    fn since(&self, last: &Self, round_trips: BTreeMap<String, Duration>) -> Vitals {
+        let cpu_time = self.cpu_time.saturating_sub(last.cpu_time);
+        let busy_times = self.busy_times.iter().map(|(thread, time)| {
+            time.saturating_sub(last.busy_times.get(thread).copied().unwrap_or_default())
+        });
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        Vitals {
+            elapsed: self.at - last.at,
+            syncs: self.syncs.0.saturating_sub(last.syncs.0),
+            sync_time: self.syncs.1.saturating_sub(last.syncs.1),
+            cpu_time,
+            busy_time: busy_times.fold(cpu_time.div_f64(cores as f64), Duration::max),
+            round_trips,
+        }
+    }
+}

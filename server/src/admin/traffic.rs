@@ -1,0 +1,89 @@
+//! `GET /admin/traffic`: the rate and latency of all members' key requests, for the console's
+//! charts. A page may call only its own member, so that one collects the others' totals from their
+//! peer URLs.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http::request::Parts;
+use http::{Method, StatusCode};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::history::uncached;
+use crate::http::reply::{self, Reply};
+use crate::state::App;
+use crate::usage::{FRAME, Interval, KEPT, Latencies};
+
+/// Where a member serves its own totals on its peer URLs.
+pub(crate) const PEER_PATH: &str = "/traffic";
+
+/// Anyone may call this route, so callers share a response instead of multiplying peer requests.
+const CACHED_FOR: Duration = Duration::from_secs(2);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) fn for_peers(app: &App) -> Reply {
+    let intervals = json!(app.process.activity.intervals());
+    reply::json(StatusCode::OK, intervals.to_string())
+}
+
+pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
+    if head.method != Method::GET {
+        return reply::not_allowed("GET");
+    }
+    let mut cached = app.process.traffic.lock().await;
+    cached.take_if(|(at, _)| at.elapsed() > CACHED_FOR);
+    let document = match &*cached {
+        Some((_, document)) => document.clone(),
+        None => {
+            let document = Bytes::from(collect(app).await.to_string());
+            cached.insert((Instant::now(), document)).1.clone()
+        }
+    };
+    uncached(reply::json(StatusCode::OK, document))
+}
+
+async fn collect(app: &App) -> Value {
+    let membership = app.node.membership();
+    let peers = membership.members().iter();
+    let peers = peers.filter(|&(&id, _)| id != app.node.id());
+    let responses = join_all(peers.map(|(id, peer)| async move {
+        let client = app.process.peers.get().ok_or(id)?;
+        for url in &peer.peer_urls {
+            let url = format!("{}{PEER_PATH}", url.trim_end_matches('/'));
+            if let Ok(Ok(intervals)) = timeout(PEER_TIMEOUT, client.get(&url, None)).await {
+                return Ok(intervals);
+            }
+        }
+        Err(id)
+    }));
+    let (mut members, mut missing) = (vec![app.process.activity.intervals()], Vec::new());
+    for response in responses.await {
+        match response {
+            Ok(intervals) => members.push(intervals),
+            Err(id) => missing.push(id.to_string()),
+        }
+    }
+    let ages = (1..=KEPT.as_secs() / FRAME.as_secs()).rev();
+    let ages = ages.map(|frames| Duration::from_secs(frames * FRAME.as_secs()));
+    let points = Vec::from_iter(ages.filter_map(|age| point(&members, age)));
+    json!({ "points": points, "missing": missing })
+}
+
+/// Adds up the frame that each member had open at some time. One frame ago is the latest time at
+/// which all frames are complete.
+fn point(members: &[Vec<Interval>], age: Duration) -> Option<Value> {
+    let covers = |it: &&Interval| it.end < age && age <= it.start;
+    let frames = Vec::from_iter(members.iter().filter_map(|it| it.iter().find(covers)));
+    let (mut all, mut v2, mut v3) = (Latencies::default(), 0.0, 0.0);
+    for frame in &frames {
+        let seconds = (frame.start - frame.end).as_secs_f64();
+        v2 += f64::from(frame.latencies.v2) / seconds;
+        v3 += f64::from(frame.latencies.v3) / seconds;
+        all.add(&frame.latencies);
+    }
+    let [p50, p99] = [0.5, 0.99].map(|fraction| all.quantile_ms(fraction));
+    let point = json!({ "ago": age.as_secs(), "v2": v2, "v3": v3, "p50": p50, "p99": p99 });
+    (!frames.is_empty()).then_some(point)
+}

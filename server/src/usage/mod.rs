@@ -1,0 +1,17 @@
+//! Shows what fills the store (`du`) and who loads a member (`top`).
+//!
+//! This module is public only for `quoratectl`, and may change in any release.
+
+mod activity;
+mod names;
+mod report;
+mod space;
+mod table;
+mod trace;
+
+pub(crate) use activity::{Activity, FRAME, Interval, KEPT, Vitals};
+pub(crate) use names::{escape, prefix_range};
+pub use report::{Report, Row, Summary};
+pub use space::{Breakdown, Entry, HistorySpace, Space, SpaceQuery, Tally};
+pub(crate) use table::Latencies;
+pub(crate) use trace::{Name, Trace};

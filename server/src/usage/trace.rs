@@ -1,0 +1,212 @@
+//! What is known about one request, until it has been counted.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_core::store::Value;
+
+use super::activity::Activity;
+use super::table::Counts;
+
+const NAME_BYTES_MAX: usize = 127;
+
+/// How many directories of a key form its prefix: `/registry/pods/`.
+const PREFIX_DEPTH: usize = 2;
+
+/// Connections with the same user, address and library are one client.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Client {
+    /// A verified user or certificate name.
+    pub(crate) user: Option<String>,
+    /// `None` on a Unix socket.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) library: String,
+    /// Of the other fields.
+    pub(super) hash: u64,
+}
+
+/// The beginning of a key, stored without an allocation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Name {
+    /// Zeros follow the name.
+    bytes: [u8; NAME_BYTES_MAX],
+    length: u8,
+}
+
+/// Runs when the client has taken the whole response, or has gone.
+pub(crate) struct Epilogue(Box<dyn FnOnce(&Trace) + Send>);
+
+/// Handlers fill in what they know. A request without a client is not counted.
+#[derive(Debug, Default)]
+pub(crate) struct Trace {
+    pub(crate) client: Option<Arc<Client>>,
+    /// Of a connection: the hash of the headers from which `client` was derived.
+    pub(crate) fingerprint: Option<u64>,
+    pub(crate) method: &'static str,
+    pub(crate) key: Option<Name>,
+    pub(crate) range_end: Option<Value>,
+    /// The keys that were read or changed.
+    pub(crate) count: Option<usize>,
+    pub(crate) is_write: bool,
+    /// What has not been counted yet.
+    pub(crate) counts: Counts,
+    /// The received and sent bytes that have been counted.
+    counted_bytes: (u64, u64),
+    /// The latency of a key request that the member has served.
+    pub(super) latency: Option<Duration>,
+    pub(crate) admission: Duration,
+    first_wait: Option<Instant>,
+    /// When the request went to the replica, and when that replied.
+    pub(crate) submitted: Option<Instant>,
+    pub(crate) replied: Option<Instant>,
+    pub(crate) watches: usize,
+    /// What the keys of all watches that the stream has had start with.
+    watched: Option<Name>,
+    /// The revision through which the latest response of a v3 watch reaches.
+    delivered: Option<i64>,
+    epilogue: Option<Epilogue>,
+}
+
+impl Name {
+    pub(crate) fn new(key: &[u8]) -> Self {
+        let (mut bytes, length) = ([0; NAME_BYTES_MAX], key.len().min(NAME_BYTES_MAX));
+        bytes[..length].copy_from_slice(&key[..length]);
+        let length = u8::try_from(length).unwrap_or_default();
+        Self { bytes, length }
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes[..self.length.into()]
+    }
+
+    pub(super) fn may_be_cut(&self) -> bool {
+        usize::from(self.length) == NAME_BYTES_MAX
+    }
+}
+
+/// The prefix under which a key's traffic is counted.
+pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
+    let mut end = usize::from(key.starts_with(b"/"));
+    for _ in 0..PREFIX_DEPTH {
+        match key[end..].iter().position(|&byte| byte == b'/') {
+            Some(slash) => end += slash + 1,
+            None => break,
+        }
+    }
+    &key[..end]
+}
+
+impl Trace {
+    /// Records a wait at a limit, which ends now.
+    pub(crate) fn on_wait(&mut self, since: Instant) {
+        let now = Instant::now();
+        self.admission += now - since;
+        self.first_wait.get_or_insert(since);
+        if self.replied.is_none() {
+            self.submitted = self.submitted.map(|_| now);
+        }
+    }
+
+    /// Records the time that a handler took, and returns it with the wait before the handler.
+    pub(crate) fn on_response(&mut self, handling: Duration, is_served: bool) -> Duration {
+        let took = (self.first_wait).map_or(handling, |since| since.elapsed().max(handling));
+        self.counts.time(took);
+        self.latency = Some(took).filter(|_| is_served && self.key.is_some());
+        took
+    }
+
+    pub(crate) fn on_watch(&mut self, key: &[u8]) {
+        let watched = self.watched.as_ref().map_or(key, Name::bytes);
+        let common = watched.iter().zip(key).take_while(|(a, b)| a == b).count();
+        self.watched = Some(Name::new(&key[..common]));
+    }
+
+    /// Records events of a v3 watch that reach through the revision `through`. A stream's counts go
+    /// to the tables only when its prefix changes, because an event is much cheaper than a request.
+    pub(crate) fn on_events(
+        &mut self,
+        activity: &Activity,
+        key: &[u8],
+        count: usize,
+        through: i64,
+        revision: i64,
+    ) {
+        let key = &key[..key.len().min(NAME_BYTES_MAX)];
+        let last = self.key.as_ref().map(Name::bytes);
+        if last != Some(key) {
+            let prefix = prefix_of(key);
+            if last.map(prefix_of) != Some(prefix) {
+                self.flush(activity);
+                self.key = Some(Name::new(key));
+            } else if self.counts.events == 0 {
+                self.key = Some(Name::new(key));
+            } else if last != Some(prefix) {
+                self.key = Some(Name::new(prefix));
+            }
+        }
+        self.counts.events += count as u64;
+        self.counts.lag = self.counts.lag.max(behind(through, revision));
+        self.delivered = Some(through);
+    }
+
+    pub(crate) fn set_epilogue(&mut self, epilogue: impl FnOnce(&Self) + Send + 'static) {
+        self.epilogue = Some(Epilogue(Box::new(epilogue)));
+    }
+
+    /// The bytes of the request's body and of the response's.
+    pub(crate) const fn bytes(&self) -> (u64, u64) {
+        let (received, sent) = self.counted_bytes;
+        (received + self.counts.received, sent + self.counts.sent)
+    }
+
+    /// Counts what an open connection or request has done, and what it holds.
+    pub(crate) fn survey(
+        &mut self,
+        activity: &Activity,
+        memory: usize,
+        stalled: Duration,
+        revision: i64,
+    ) {
+        self.flush(activity);
+        let delivered = self.delivered.filter(|_| !stalled.is_zero());
+        let held = Counts {
+            watches: self.watches as u64,
+            memory: memory as u64,
+            stalled_seconds: stalled.as_secs(),
+            lag: delivered.map_or(0, |through| behind(through, revision)),
+            ..Counts::default()
+        };
+        let key = self.watched.as_ref().or(self.key.as_ref());
+        activity.add(self, key, &held, None);
+    }
+
+    /// Counts the rest of a request that has ended.
+    pub(crate) fn finish(&mut self, activity: Option<&Activity>) {
+        if let Some(activity) = activity {
+            activity.add(self, self.key.as_ref(), &self.counts, self.latency);
+        }
+        if let Some(Epilogue(epilogue)) = self.epilogue.take() {
+            epilogue(self);
+        }
+    }
+
+    fn flush(&mut self, activity: &Activity) {
+        if self.client.is_some() {
+            let latency = self.latency.take();
+            activity.add(self, self.key.as_ref(), &self.counts, latency);
+            (self.counted_bytes, self.counts) = (self.bytes(), Counts::default());
+        }
+    }
+}
+
+fn behind(through: i64, revision: i64) -> u64 {
+    revision.saturating_sub(through).max(0).unsigned_abs()
+}
+
+impl fmt::Debug for Epilogue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Epilogue")
+    }
+}
