@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::findings::{Finding, Member, Report, Severity, State, Survey, assess};
 use super::health::{ReadCheck, failed_checks};
-use super::status;
+use super::{status, top};
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 
@@ -49,6 +49,7 @@ impl OwnSurvey {
         let read_failure = read.failure(node).await;
         let (view, diagnostics) = (node.view().await?, node.diagnostics().await?);
         let mut status = status::describe(app, &view, &diagnostics, serves_v2).await;
+        status.load = Some(top::for_doctor(app, is_root));
         if !is_root {
             for link in &mut status.peers {
                 link.error = link.error_kind.clone();

@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::admin::purge::PurgeProgress;
+use crate::admin::top;
 use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
+use crate::usage::Report;
 
 /// A slow disk must not delay the status, or the metrics that include it.
 const RETENTION_TIMEOUT: Duration = Duration::from_millis(200);
@@ -85,6 +87,9 @@ pub struct MemberStatus {
     /// Whether every client URL requires a certificate of the trusted CA. `None` in 0.2.0 and
     /// earlier.
     pub client_certificates_required: Option<bool>,
+    /// The last minute's totals and, if requests were slow, its heaviest client and that client's
+    /// heaviest request. `None` in 0.2.0 and earlier.
+    pub load: Option<Report>,
 }
 
 /// The state of the connection to one peer.
@@ -122,7 +127,9 @@ pub(crate) async fn serve(app: &App, head: &Parts, serves_v2: bool) -> Reply {
 
 async fn collect(app: &App, serves_v2: bool) -> Result<MemberStatus, RequestError> {
     let (view, diagnostics) = (app.node.view().await?, app.node.diagnostics().await?);
-    Ok(describe(app, &view, &diagnostics, serves_v2).await)
+    let mut status = describe(app, &view, &diagnostics, serves_v2).await;
+    status.load = Some(top::for_doctor(app, true));
+    Ok(status)
 }
 
 pub(super) async fn describe(
@@ -176,6 +183,7 @@ pub(super) async fn describe(
         backup_expected: retention != Ok(Duration::ZERO),
         lost_timeline: inputs.lost_timeline().clone(),
         client_certificates_required: Some(inputs.requires_certificates()),
+        load: None,
         auth_enabled: auth.is_enabled(),
         guest_read: guest.read,
         guest_write: guest.write,

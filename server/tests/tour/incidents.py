@@ -40,7 +40,7 @@ ELEMENT = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 READS = re.compile(
-    r"quoratectl (--endpoints \S+ )?(status|doctor|get|history|alarm list|backup (list|verify))\b"
+    r"quoratectl (--endpoints \S+ )?(status|doctor|du|get|history|alarm list|backup (list|verify))\b"
 )
 WILDCARDS = {
     "…": r"[^\n]*",

@@ -56,6 +56,7 @@ advice! {
     RepairAuditLog => "docs/security.md#audit-log",
     FreeQuota => "docs/incidents.md#nospace",
     ChangeDisk => "docs/production.md#machines-and-network",
+    RelieveBottleneck => "docs/incidents.md#a-slow-cluster",
     ReplaceCertificate => "docs/incidents.md#an-expired-certificate",
     RestrictClients => "docs/security.md#enable-through-v3",
     RevokeGuests => "docs/security.md#enable-through-v2",

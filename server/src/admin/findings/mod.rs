@@ -8,6 +8,7 @@
 
 mod access;
 mod backup;
+mod bottleneck;
 mod cluster;
 mod finding;
 mod recovery;
@@ -33,6 +34,7 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
     );
     findings.extend(access::check(survey));
     findings.extend(backup::check(survey));
+    findings.extend(bottleneck::check(survey));
     findings.extend(recovery::check(survey));
     findings.sort_by_key(|finding| (Reverse(finding.severity), finding.check));
     findings

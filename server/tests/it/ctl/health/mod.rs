@@ -6,6 +6,7 @@
 //! the advice in error messages. The gate `health` runs the ignored tests.
 
 mod errors;
+mod incidents;
 mod scenarios;
 mod survivors;
 mod table;
@@ -229,10 +230,11 @@ impl Lab {
         }
         let document = serde_json::from_str(&doctor.stdout);
         let findings = Findings::of(&document.map_err(|_| format!("{doctor:?}"))?);
-        // The test machine's own disk may be slow too.
+        // The speed of the test machine is not part of any state.
         let is_slow = state.problems.iter().any(|it| it.0 == "fsync");
-        let is_ignored =
-            |check: &str| check == "fsync" && !is_slow || self.ignored.contains(&check);
+        let is_ignored = |check: &str| {
+            check == "bottleneck" || check == "fsync" && !is_slow || self.ignored.contains(&check)
+        };
         let problems = findings.0.iter().filter(|it| !is_ignored(&it.check));
         let problems = problems.filter_map(|it| Some((&*it.check, it.severity, it.advice?)));
         let expected = BTreeSet::from_iter(state.problems.iter().copied());

@@ -512,7 +512,9 @@ async fn clients_get_certificates() {
 
     // Only a slow disk may fail the strict check.
     let strict = lab.ctl_at(&[0], "doctor --strict --min-free-disk=0").await;
-    let is_slow = strict.stdout.contains("WARN  fsync");
+    let is_slow = ["WARN  fsync", "WARN  bottleneck"]
+        .iter()
+        .any(|it| strict.stdout.contains(it));
     assert!(strict.code == Some(0) || is_slow, "{strict:?}");
 }
 

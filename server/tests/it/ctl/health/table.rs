@@ -168,5 +168,6 @@ fn every_state_is_reached_and_every_advice_is_followed() {
     let problems = || STATES.iter().flat_map(|state| state.problems);
     let is_missing = |advice: &&Advice| problems().all(|it| it.2 != **advice);
     let missing: Vec<_> = Advice::ALL.iter().filter(is_missing).collect();
-    assert!(missing.is_empty(), "{missing:?}");
+    // `incidents.rs` stages this one.
+    assert_eq!(missing, [&RelieveBottleneck]);
 }
