@@ -4,8 +4,8 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import * as bytes from '../../src/console/assets/lib/bytes.js';
 import { diff } from '../../src/console/assets/lib/diff.js';
-import { Metrics, traffic } from '../../src/console/assets/lib/metrics.js';
 import { covers, keyRange, merge, prefixRange } from '../../src/console/assets/lib/ranges.js';
+import { treemap } from '../../src/console/assets/lib/treemap.js';
 
 function words(alphabet, length) {
   if (!length) return [''];
@@ -45,17 +45,15 @@ test('a diff reproduces both sides and keeps common lines', () => {
   assert.deepEqual(diff([...'xabyc'], [...'abzcw']).flatMap(it => it.same), [...'abc']);
 });
 
-test('traffic combines both APIs and ignores a counter reset', () => {
-  const scrape = count => new Metrics([
-    `etcd_http_received_total{method="GET"} ${count}`,
-    `etcd_http_successful_duration_seconds_bucket{le="0.002"} ${count}`,
-    `etcd_http_successful_duration_seconds_bucket{le="+Inf"} ${count}`,
-    `grpc_server_handled_total{grpc_service="etcdserverpb.KV"} ${count}`,
-    `grpc_server_handled_total{grpc_service="etcdserverpb.Watch"} ${count}`,
-    'grpc_server_handling_seconds_bucket{le="0.1",grpc_service="etcdserverpb.KV"} 0',
-    `grpc_server_handling_seconds_bucket{le="0.2",grpc_service="etcdserverpb.KV"} ${count}`,
-    `grpc_server_handling_seconds_bucket{le="+Inf",grpc_service="etcdserverpb.KV"} ${count}`,
-  ].join('\n'));
-  assert.deepEqual(traffic(scrape(50), scrape(150), 2), { v2: 50, v3: 50, p50: 2, p99: 198 });
-  assert.deepEqual(traffic(scrape(150), scrape(50), 2), { v2: NaN, v3: NaN, p50: NaN, p99: NaN });
+test('a treemap has boxes of the right areas that do not overlap', () => {
+  for (const sizes of words('129', 5).map(word => [...word].map(digit => digit ** 3))) {
+    const boxes = treemap(sizes, 30, 10);
+    const total = sizes.reduce((a, b) => a + b, 0);
+    const isBefore = (a, b) => a.x + a.width < b.x + 1e-9 || a.y + a.height < b.y + 1e-9;
+    for (const [at, box] of boxes.entries()) {
+      assert.ok(Math.abs(box.width * box.height - 300 * sizes[at] / total) < 1e-9);
+      assert.ok(box.x + box.width < 30 + 1e-9 && box.y + box.height < 10 + 1e-9);
+      assert.ok(boxes.slice(0, at).every(it => isBefore(it, box) || isBefore(box, it)));
+    }
+  }
 });

@@ -14,7 +14,9 @@ import { pageHeader } from './views/header.js';
 import { historyView } from './views/history.js';
 import { keysView } from './views/keys.js';
 import { leasesView } from './views/leases.js';
+import { loadView } from './views/load.js';
 import { locksView } from './views/locks.js';
+import { spaceView } from './views/space.js';
 import { rolesView, usersView } from './views/users.js';
 
 /** @import { View } from './lib/route.js' */
@@ -22,7 +24,7 @@ import { rolesView, usersView } from './views/users.js';
 /** The views that need the v3 API. @type {Record<string, (signal: AbortSignal) => View>} */
 const DATA_VIEWS = {
   keys: keysView, history: historyView, leases: leasesView, locks: locksView,
-  users: usersView, roles: rolesView,
+  users: usersView, roles: rolesView, load: loadView, space: spaceView,
 };
 
 const monitor = new Monitor();

@@ -92,3 +92,37 @@ export interface Health {
   leader: string | null;
   findings: Finding[];
 }
+
+export interface SpaceEntry {
+  name: string;
+  count: number;
+  bytes: number;
+}
+
+export interface Breakdown {
+  count: number;
+  bytes: number;
+  prefixes: SpaceEntry[];
+  largest: SpaceEntry[];
+}
+
+export interface Space {
+  keys: Breakdown;
+  quotaBytes: number | null;
+  history: (Breakdown & { isEstimate: boolean }) | null;
+  historyError: string | null;
+}
+
+export type LoadColumn = 'calls' | 'receivedBytes' | 'sentBytes' | 'meanMs' | 'maxMs' | 'watches'
+  | 'events' | 'lagRevisions' | 'stalledSeconds' | 'leases' | 'memoryBytes' | 'refused';
+
+export type LoadRow = Record<LoadColumn, number | null>
+  & Partial<Record<'user' | 'address' | 'library' | 'method' | 'key', string>>;
+
+export type Load = Record<'clients' | 'prefixes' | 'methods' | 'requests', LoadRow[]>
+  & { refusals: Record<string, number> };
+
+export interface Traffic {
+  points: ({ ago: number } & Record<'v2' | 'v3' | 'p50' | 'p99', number | null>)[];
+  missing: string[];
+}

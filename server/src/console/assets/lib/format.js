@@ -10,7 +10,7 @@ export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? 
 
 /** @param {number} bytes */
 export function size(bytes) {
-  const power = Math.min(4, Math.floor(Math.log2(bytes || 1) / 10));
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
   return `${number(bytes / 1024 ** power)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;
 }
 

@@ -1,7 +1,6 @@
-// Parses the Prometheus text format, and derives request rates and latency percentiles.
+// Parses the Prometheus text format.
 
 /** @typedef {{labels: Record<string, string>, value: number}} Sample */
-/** @typedef {Map<number, number>} Histogram Cumulative counts by upper bound, in seconds. */
 
 export class Metrics {
   /** @type {Map<string, Sample[]>} */
@@ -26,64 +25,4 @@ export class Metrics {
     const wanted = Object.entries(labels);
     return this.all(name).find(it => wanted.every(([key, text]) => it.labels[key] === text))?.value;
   }
-}
-
-/** @param {Sample[]} buckets @returns {Histogram} */
-export function histogram(buckets) {
-  const counts = new Map();
-  for (const { labels, value } of buckets) {
-    const bound = labels.le === '+Inf' ? Infinity : Number(labels.le);
-    counts.set(bound, (counts.get(bound) ?? 0) + value);
-  }
-  return counts;
-}
-
-/** Estimates the observations up to a limit. @param {Histogram} counts @param {number} limit */
-function countUpTo(counts, limit) {
-  let [lower, below] = [0, 0];
-  for (const [bound, count] of counts) {
-    if (limit === bound) return count;
-    if (limit < bound) return below + (count - below) * (limit - lower) / (bound - lower);
-    [lower, below] = [bound, count];
-  }
-  return below;
-}
-
-/**
- * Interpolates a quantile over histograms whose buckets may differ. NaN if they are empty.
- * @param {Histogram[]} histograms @param {number} fraction
- */
-export function quantile(histograms, fraction) {
-  /** @param {number} limit */
-  const upTo = limit => histograms.reduce((sum, counts) => sum + countUpTo(counts, limit), 0);
-  const rank = fraction * upTo(Infinity);
-  if (!(rank > 0)) return NaN;
-  const bounds = [0, ...histograms.flatMap(counts => [...counts.keys()])].sort((a, b) => a - b);
-  const at = bounds.findIndex(bound => upTo(bound) >= rank);
-  const [lower, upper] = [bounds[at - 1], bounds[at]];
-  if (upper === Infinity) return lower;
-  return lower + (upper - lower) * (rank - upTo(lower)) / (upTo(upper) - upTo(lower));
-}
-
-/** @param {Metrics} metrics @param {string} name */
-const keyRequests = (metrics, name) => metrics.all(name)
-  .filter(({ labels }) => !labels.grpc_service || labels.grpc_service === 'etcdserverpb.KV');
-
-/**
- * Key requests per second and their latency in milliseconds, between two scrapes.
- * @param {Metrics} before @param {Metrics} after @param {number} seconds
- */
-export function traffic(before, after, seconds) {
-  const [v2, v3] = ['etcd_http_received_total', 'grpc_server_handled_total'].map(name => {
-    const [old, current] = [before, after].map(metrics =>
-      keyRequests(metrics, name).reduce((sum, sample) => sum + sample.value, 0));
-    // Counters restart with the process.
-    return current < old ? NaN : (current - old) / seconds;
-  });
-  const names = ['etcd_http_successful_duration_seconds', 'grpc_server_handling_seconds'];
-  const histograms = Number.isNaN(v2 + v3) ? [] : names.map(name => {
-    const [old, current] = [before, after].map(it => histogram(keyRequests(it, `${name}_bucket`)));
-    return new Map([...current].map(([bound, count]) => [bound, count - (old.get(bound) ?? 0)]));
-  });
-  return { v2, v3, p50: quantile(histograms, 0.5) * 1000, p99: quantile(histograms, 0.99) * 1000 };
 }

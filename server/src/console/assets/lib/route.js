@@ -6,7 +6,9 @@ import { percentDecode, percentEncode } from './bytes.js';
 /** @typedef {{key: Bytes, isDirectory: boolean}} Target */
 /** @typedef {{element: HTMLElement, select?: (target: Target) => void}} View */
 
-export const VIEWS = ['cluster', 'keys', 'history', 'leases', 'locks', 'users', 'roles'];
+export const VIEWS = [
+  'cluster', 'load', 'space', 'keys', 'history', 'leases', 'locks', 'users', 'roles',
+];
 
 /** @param {string} view @param {Bytes} key Also a lease ID, or the name of a user or role. */
 export const link = (view, key, isDirectory = false) =>

@@ -24,11 +24,13 @@ export function clusterView(monitor, signal) {
     footer);
 
   function render() {
-    const { snapshot, points } = monitor;
+    const { snapshot } = monitor;
     if (!snapshot) return patch(element, emptyState('Connecting…', 'Waiting for the member.'));
     const sorted = snapshot.members.toSorted((a, b) => (a.name ?? '').localeCompare(b.name ?? ''));
     patch(rows, ...sorted.map(member => memberRow(snapshot, member)));
     patch(footer, memberNote(snapshot));
+    const { points = [], missing = [] } = snapshot.traffic ?? {};
+    const omitted = sorted.filter(it => it.name && missing.includes(it.id)).map(it => it.name);
     element.classList.toggle('outdated', !monitor.isReachable);
     patch(element,
       snapshot.hasMetrics ? summary(snapshot) : notice('info',
@@ -38,6 +40,7 @@ export function clusterView(monitor, signal) {
       snapshot.hasMetrics && h('div', 'charts',
         chart('Request rate', '/s', points, ['v2', 'v3']),
         chart('Latency', ' ms', points, ['p50', 'p99'])),
+      omitted.length > 0 && h('p', 'muted', `The charts lack ${omitted.join(', ')}.`),
       members);
   }
   monitor.addEventListener('change', render, { signal });

@@ -1,8 +1,9 @@
 // The key tree, with the keyboard behavior of the WAI-ARIA tree pattern.
 
-import { keyLabel } from '../lib/bytes.js';
+import { readSpace } from '../api/usage.js';
+import { keyLabel, unescapeBytes } from '../lib/bytes.js';
 import { arrange, emptyState, h, notice, patch } from '../lib/dom.js';
-import { number } from '../lib/format.js';
+import { number, size } from '../lib/format.js';
 import { link } from '../lib/route.js';
 import { latestOnly, repeat } from '../lib/tasks.js';
 import { Branch } from './branch.js';
@@ -14,6 +15,10 @@ import { Branch } from './branch.js';
 /** v2 directories change without v3 events, so open directories are also polled. */
 const POLL_MS = 5000;
 const REVEAL_DEPTH_MAX = 32;
+
+/** Sizes cost the member a walk over the keys, so it rests this many times as long in between. */
+const SIZE_PAUSE_FACTOR = 50;
+const SIZED_DIRECTORIES_MAX = 1000;
 
 export class Tree {
   #list = h('div', { role: 'tree', ariaLabel: 'Keys' });
@@ -30,6 +35,12 @@ export class Tree {
   #rows = [];
   /** @type {Map<string, HTMLElement>} */
   #elements = new Map();
+  /**
+   * The bytes of each shown branch and its subdirectories, and when to read them again.
+   * @type {WeakMap<Branch, {bytes: Map<string, number>, due: number}>}
+   */
+  #sizes = new WeakMap();
+  #wakeSizes;
   #selected = '';
   #focused = '';
   #scrolledTo = '';
@@ -49,6 +60,24 @@ export class Tree {
       this.#render();
     }, POLL_MS, signal);
     repeat(() => this.#results || this.reload(), POLL_MS, signal);
+    this.#wakeSizes = repeat(() => this.#loadSizes(), POLL_MS, signal);
+  }
+
+  async #loadSizes() {
+    for (const [prefix, branch] of [...this.#open, /** @type {const} */ (['', this.#root])]) {
+      const started = performance.now();
+      const isDue = (this.#sizes.get(branch)?.due ?? 0) <= started;
+      const hasOwnSize = (/** @type {Entry} */ it) => it.kv || this.#open.has(it.key);
+      const isNeeded = prefix || !branch.page?.entries.every(hasOwnSize);
+      if (!isDue || !isNeeded || !branch.page || !this.#shown.includes(branch)) continue;
+      // The tree is usable without sizes, and reports its own errors.
+      const space = await readSpace(prefix, 1, SIZED_DIRECTORIES_MAX).catch(() => undefined);
+      const bytes = new Map(space?.keys.prefixes.map(it => [unescapeBytes(it.name), it.bytes]));
+      if (space) bytes.set(prefix, space.keys.bytes);
+      const pause = Math.max(POLL_MS, SIZE_PAUSE_FACTOR * (performance.now() - started));
+      this.#sizes.set(branch, { bytes, due: started + pause });
+      this.#render();
+    }
   }
 
   reload() {
@@ -111,6 +140,7 @@ export class Tree {
     this.#shown.push(branch);
     const { page, starts } = branch;
     if (!page && !branch.isLoading && !branch.error) branch.load().then(() => this.#render());
+    if (page && !this.#sizes.has(branch)) this.#wakeSizes();
     /** @param {string} text @param {string[]} wanted */
     const pager = (text, wanted) => ({
       id: text + prefix, text, level,
@@ -185,7 +215,10 @@ export class Tree {
     if (entry && !entry.kv) {
       const branch = this.#open.get(entry.key);
       element.ariaExpanded = `${branch !== undefined}`;
-      count.textContent = branch?.page ? number(branch.page.count ?? 0) : (branch && '…') ?? '';
+      const keys = branch?.page ? number(branch.page.count ?? 0) : branch && '…';
+      const sizes = this.#shown.map(it => this.#sizes.get(it)?.bytes.get(entry.key));
+      const bytes = sizes.findLast(Boolean);
+      count.textContent = [keys, bytes && size(bytes)].filter(Boolean).join(' · ');
       icon.onclick = event => {
         event.stopPropagation();
         this.#toggle(entry.key);

@@ -1,0 +1,33 @@
+// The Space and Load views, and the sizes of directories.
+
+import assert from 'node:assert/strict';
+import { enableAuth, signIn } from './accounts.mjs';
+import { MARKUP, scenario } from './fixture.mjs';
+
+scenario('shows what fills and loads a member, as text', async ({ page, db, ui }) => {
+  await db.put('/app/large/key', 'x'.repeat(300_000));
+  await db.put(`/app/${MARKUP}\n/key`, 'x'.repeat(100_000));
+  await fetch(`${db.url}/version`, { headers: { 'User-Agent': '<b>bold</b>' } });
+  await ui.open('space');
+  await ui.region('Treemap').getByRole('link', { name: '/app/ 391 KiB' }).click();
+  await ui.region('Treemap').getByRole('link', { name: MARKUP }).click();
+  await ui.sees('97.8 KiB in 1 key');
+  await ui.sees(`/app/${MARKUP}\\x0a/key`, ui.region('Busiest keys'));
+  await ui.assertContained();
+  await ui.open('load');
+  await page.getByLabel('Period').selectOption('Last 10 minutes');
+  await ui.sees(`/app/${MARKUP}\\x0a/`, ui.region('Prefixes'));
+  await ui.sees('(<b>bold</b>)', ui.region('Clients'));
+  await ui.assertContained();
+  await ui.open('keys');
+  await ui.sees('391 KiB', ui.row('app/'));
+
+  await enableAuth(db, [['READ', '/app/large/', '/app/large0']]);
+  await ui.open('space');
+  await page.reload();
+  await signIn(ui, 'alice');
+  await ui.sees('293 KiB in 1 key');
+  await ui.open('load');
+  await ui.sees('alice@127.0.0.1', ui.region('Clients'));
+  assert.doesNotMatch(await page.innerText('main'), /onerror|bold/);
+});
