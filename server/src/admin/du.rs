@@ -112,7 +112,7 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
     let mut first = view.oldest.max(hidden + 1);
     let stride = (view.revision - first).max(0) / HISTORY_SAMPLES + 1;
     let mut sample = HistoryQuery::new(prefix_range(&query.prefix), HistoryPosition::new(0, 0));
-    sample.bytes_max = SAMPLE_BYTES_MAX;
+    (sample.bytes_max, sample.omits_values) = (SAMPLE_BYTES_MAX, true);
     let (mut sums, mut is_estimate) = (BTreeMap::<Value, (u64, u64, usize)>::new(), false);
     while first <= view.revision {
         let last = (first + stride - 1).min(view.revision);
@@ -125,10 +125,10 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
         let read = (page.next).map_or(revisions, |next| next.revision.abs_diff(first).max(1));
         let scaled = |amount: usize| (amount as u64).saturating_mul(revisions) / read;
         let mut sampled = BTreeMap::<Value, (usize, usize)>::new();
-        for change in page.events.into_iter().map(|event| event.change) {
+        for event in page.events {
+            let change = event.change;
             if permissions.can_read(&change.kv.key, b"") {
-                let old = change.prev_kv.map_or(0, |kv| kv.value.len());
-                let bytes = change.kv.key.len() + change.kv.value.len() + old;
+                let bytes = change.kv.key.len() + event.value_bytes;
                 let sum = sampled.entry(change.kv.key).or_default();
                 *sum = (sum.0 + 1, sum.1 + bytes);
             }
