@@ -82,7 +82,9 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
         let mut last = Meters::read(&app.node);
         loop {
             sleep(FRAME).await;
-            let peers = app.node.diagnostics().await.ok()?.peers.into_values();
+            // An overloaded member may refuse this, and its frames matter most then.
+            let diagnostics = app.node.diagnostics().await.into_iter();
+            let peers = diagnostics.flat_map(|it| it.peers.into_values());
             let round_trips = peers.filter_map(|peer| Some((peer.name, peer.round_trip?)));
             let (app, budget) = (Arc::clone(&app), Arc::clone(&budget));
             let close = move || {
