@@ -25,7 +25,8 @@ pub(crate) struct Du {
     /// Count only the keys that start with this
     prefix: Option<OsString>,
     /// List the prefixes down to this many levels below PREFIX
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u8).range(..=64))]
+    #[arg(long, value_name = "N", default_value_t = 2)]
+    #[arg(value_parser = value_parser!(u8).range(..=64))]
     depth: u8,
     /// List this many prefixes
     #[arg(long, value_name = "N", default_value_t = 20)]

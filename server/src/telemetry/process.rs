@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -30,7 +31,7 @@ pub struct ProcessMetrics {
     pub(crate) activity: Arc<Activity>,
     /// For `/admin/traffic`: the client for the peer URLs, and the last response with its time.
     pub(crate) peers: OnceLock<JsonClient>,
-    pub(crate) traffic: Mutex<Option<(Instant, Bytes)>>,
+    pub(crate) traffic: AssertUnwindSafe<Mutex<Option<(Instant, Bytes)>>>,
     data_dir: PathBuf,
     cpu_seconds: Counter<f64, AtomicU64>,
     resident: Gauge,
@@ -48,7 +49,7 @@ impl ProcessMetrics {
             health: HealthInputs::new(&data_dir),
             activity: Arc::new(Activity::new()),
             peers: OnceLock::new(),
-            traffic: Mutex::default(),
+            traffic: AssertUnwindSafe::default(),
             data_dir,
             cpu_seconds: Counter::default(),
             resident: Gauge::default(),

@@ -15,8 +15,8 @@ const SYNC_MS_MAX: f64 = 64.0;
 /// The share of its time from which a thread that runs or waits for a CPU delays requests.
 const SATURATION_MAX: f64 = 0.7;
 
-/// A client is named from this share of a member's load on, if that load saturates the CPU, or is at
-/// least this heavy in a second or in one call.
+/// A client is named from this share of a member's load on, if that load saturates the CPU, or is
+/// at least this heavy in a second or in one call.
 const CLIENT_SHARE_MAX: f64 = 0.5;
 const CLIENT_LOAD_MIN: f64 = (4 << 20) as f64;
 const CALL_LOAD_MIN: f64 = (256 << 10) as f64;
