@@ -70,7 +70,9 @@ async fn a_boot_with_every_clock_a_month_ahead_expires_no_backup() {
     set_clock(&cluster, 0, 30 * 24 * 3600);
     cluster.run(0);
     let mut ahead = Command::new("/usr/bin/env");
-    for (name, file) in [("LD_PRELOAD", "clock.so"), ("CLOCK_OFFSET", "offset0")] {
+    for (name, file) in [("LD_PRELOAD", "shim.so"), ("CLOCK_OFFSET", "offset0")] {
+        // The loader would skip a missing library, and the clock would then be correct.
+        assert!(cluster.path(file).exists(), "{file}");
         ahead.arg(format!("{name}={}", cluster.path(file).display()));
     }
     ahead.arg(env!("CARGO_BIN_EXE_quoratectl"));
