@@ -170,6 +170,22 @@ impl Cluster {
         self.until("a member exits", exits).await.code()
     }
 
+    /// Waits until a member logs `text` after the offset `since`, or exits. Returns if it runs.
+    pub(crate) async fn logs_or_exits(&mut self, index: usize, since: usize, text: &str) -> bool {
+        let mut process = self.members[index]
+            .process
+            .take()
+            .expect("the process runs");
+        let outcome = || {
+            let has_exited = process.try_wait().expect("a child").is_some();
+            let has_logged = self.log(index)[since..].contains(text);
+            std::future::ready((has_exited || has_logged).then_some(!has_exited))
+        };
+        let is_running = self.until(text, outcome).await;
+        self.members[index].process = is_running.then_some(process);
+        is_running
+    }
+
     /// Pauses a member with SIGSTOP.
     pub(crate) async fn pause(&self, index: usize) {
         let process = self.signal(index, Signal::STOP);

@@ -1,99 +1,141 @@
 //! Provokes errors, follows the advice in their messages, and checks the data and the clients.
+//! The table is `testdata/advice.txt`, which describes its own syntax.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 
-use super::Lab;
+use tokio::process::Command;
 
-/// A mistake, the advice that it must print, and the commands that the advice stands for.
-struct Row {
-    before: &'static [&'static str],
-    mistake: &'static str,
-    advice: &'static str,
-    then: &'static [&'static str],
+use super::super::{PROGRAM, Running};
+use super::{Lab, Service};
+use crate::support::authority::Authority;
+use crate::support::cluster::Cluster;
+
+const SERVER: &str = env!("CARGO_BIN_EXE_quorate");
+const TESTDATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata");
+
+/// What a server logs once it takes requests.
+const READY: &str = "ready to serve";
+
+/// Runs the commands of the table.
+struct Operator {
+    lab: Lab,
+    /// The member that `quorate` starts.
+    other: Cluster,
+    is_other_running: bool,
+    /// Shell commands that set the directory and the variables.
+    prelude: String,
 }
 
-/// The rows run in order on one cluster. `@name` is a file, `>name` saves the output in one, and
-/// `<name` is its text. After each row, the data must be back, and clients must be served.
-const ROWS: &[Row] = &[
-    Row {
-        before: &[],
-        mistake: "backup",
-        advice: "use `quoratectl snapshot save FILE`",
-        then: &["snapshot save @saved", "snapshot status @saved"],
-    },
-    Row {
-        before: &[],
-        mistake: "snapshot restore @saved --data-dir @m0",
-        advice: "choose a new --data-dir",
-        then: &[
-            "snapshot restore @saved --data-dir @new",
-            "snapshot save --data-dir @new @copy",
-        ],
-    },
-    Row {
-        before: &["export / >json", "rm /data"],
-        mistake: "snapshot restore @json --data-dir @unused",
-        advice: "for JSON, use `quoratectl import`",
-        then: &["import @json"],
-    },
-    Row {
-        before: &["set /data wrong"],
-        mistake: "import @json",
-        advice: "pass --overwrite",
-        then: &["import @json --overwrite"],
-    },
-    Row {
-        before: &["rm /data"],
-        mistake: "undo /data --to 2020-01-01T00:00:00Z -y",
-        advice: "use --from with a backup",
-        then: &["undo /data --from @copy -y --settle=0s"],
-    },
-    Row {
-        before: &[
-            "backup keygen @key >public",
-            "backup full --to @secret --recipient <public",
-        ],
-        mistake: "backup full --to @secret",
-        advice: "pass its public key with --recipient",
-        then: &["backup full --to @secret --recipient <public"],
-    },
-    Row {
-        before: &["rm /data"],
-        mistake: "backup extract @extracted --from @secret --at latest",
-        advice: "pass the private key with --identity FILE",
-        then: &[
-            "backup extract @extracted --from @secret --at latest --identity @key",
-            "undo /data --from @extracted -y --settle=0s",
-        ],
-    },
-    Row {
-        before: &["put /v3 secret", "user add root:pw"],
-        mistake: "--json auth enable",
-        advice: "--api v2 to admit them",
-        then: &["auth enable --api v2"],
-    },
-];
-
-impl Lab {
-    /// Runs a line of [`ROWS`], and returns its standard error if it fails.
-    async fn run_row(&self, line: &str) -> Result<(), String> {
-        let (line, output) = line.split_once(" >").unwrap_or((line, "output"));
-        let expand = |word: &str| match word.split_at(1) {
-            ("@", name) => self.path(name),
-            ("<", name) => fs::read_to_string(self.path(name)).expect("saved output"),
-            _ => word.to_owned(),
-        };
-        let words: Vec<_> = line
-            .split(' ')
-            .map(|it| expand(it).trim().to_owned())
-            .collect();
-        let finished = self.ctl_at(&self.endpoints, &words.join(" ")).await;
-        fs::write(self.path(output), finished.stdout).expect("a file");
-        (finished.code == Some(0))
-            .then_some(())
-            .ok_or(finished.stderr)
+impl Operator {
+    async fn start() -> Self {
+        let (lab, other) = (Lab::start(1, &[]).await, Cluster::new(1, &[]));
+        fs::create_dir(lab.path("bin")).expect("a directory");
+        for name in ["quoratectl", "etcdctl", "etcdutl"] {
+            symlink(PROGRAM, lab.path(&format!("bin/{name}"))).expect("a link");
+        }
+        let authority = Authority::new("CA");
+        let (cert, key) = authority.sign("app", |_| {});
+        for (name, pem) in [
+            ("ca.pem", authority.pem()),
+            ("cert.pem", cert),
+            ("key.pem", key),
+        ] {
+            fs::write(lab.path(name), pem).expect("a file");
+        }
+        let prelude = format!(
+            "cd {}; PATH=$PWD/bin:$PATH TESTDATA={TESTDATA} MAIN={} MAIN_PEER={} OTHER={} \
+             OTHER_PEER={}; \
+             SERVER={SERVER} HTTPS=\"--listen-client-urls https://$OTHER --advertise-client-urls \
+             https://$OTHER\" PEER_HTTPS=\"--listen-peer-urls https://$OTHER_PEER \
+             --initial-advertise-peer-urls https://$OTHER_PEER \
+             --initial-cluster m0=https://$OTHER_PEER\"; \
+             other() {{ ETCDCTL_ENDPOINTS=http://$OTHER quoratectl \"$@\"; }}\n",
+            lab.path(""),
+            lab.cluster.addresses()[0],
+            lab.cluster.peer_address(0),
+            other.addresses()[0],
+            other.peer_address(0),
+        );
+        Self {
+            lab,
+            other,
+            is_other_running: false,
+            prelude,
+        }
     }
 
+    async fn follow(&mut self, row: &[&str]) -> Result<(), String> {
+        let mut output = String::new();
+        for line in row {
+            let is_expected = if let Some(text) = line.strip_prefix("> ") {
+                output.contains(text)
+            } else {
+                let mistake = line.strip_prefix("! ");
+                let succeeded;
+                (succeeded, output) = self.run(mistake.unwrap_or(line)).await;
+                succeeded == mistake.is_none()
+            };
+            if !is_expected {
+                return Err(format!("{line}\n{output}"));
+            }
+        }
+        match self.lab.measure_service().await {
+            Service::Full => Ok(()),
+            service @ (Service::Unjoined
+            | Service::Partial
+            | Service::None
+            | Service::Split
+            | Service::Reverted) => Err(format!("{row:?} leaves {service:?}")),
+        }
+    }
+
+    /// Returns whether the command succeeded, and its output.
+    async fn run(&mut self, line: &str) -> (bool, String) {
+        if line == "stop" {
+            self.stop().await;
+            return (true, String::new());
+        }
+        if let Some(flags) = line.strip_prefix("quorate ") {
+            return self.serve(flags).await;
+        }
+        let mut shell = Command::new("sh");
+        shell
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        shell.args([
+            "-ec",
+            &format!(
+                "{}export ETCDCTL_ENDPOINTS=http://$MAIN; {line}",
+                self.prelude
+            ),
+        ]);
+        let finished = Running::start(&mut shell).finish().await;
+        (finished.code == Some(0), finished.stdout + &finished.stderr)
+    }
+
+    async fn stop(&mut self) {
+        if std::mem::take(&mut self.is_other_running) {
+            self.other.stop(0).await;
+        }
+    }
+
+    /// Starts the other member, and waits until it serves or exits.
+    async fn serve(&mut self, flags: &str) -> (bool, String) {
+        self.stop().await;
+        let wrapper = self.other.path("wrapper");
+        let script = format!("#!/bin/sh\n{}exec $SERVER \"$@\" {flags}\n", self.prelude);
+        fs::write(&wrapper, script).expect("a file");
+        fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).expect("a file");
+        let since = self.other.log(0).len();
+        self.other.set_program(0, Some(wrapper));
+        self.other.run(0);
+        self.is_other_running = self.other.logs_or_exits(0, since, READY).await;
+        (self.is_other_running, self.other.log(0).split_off(since))
+    }
+}
+
+impl Lab {
     /// Starts a member, which must exit and print `advice`.
     async fn expect_refusal(&mut self, member: usize, flags: &[&str], advice: &str) {
         let since = self.cluster.log(member).len();
@@ -107,24 +149,19 @@ impl Lab {
 
 #[tokio::test]
 #[ignore = "the gate `health` runs it"]
-async fn the_advice_of_quoratectl_works() {
-    let lab = Lab::start(1, &["access", "backup"]).await;
-    for row in ROWS {
-        for line in row.before {
-            assert_eq!(lab.run_row(line).await, Ok(()), "{line}");
-        }
-        let error = lab.run_row(row.mistake).await.expect_err(row.mistake);
-        assert!(error.contains(row.advice), "{}: {error}", row.mistake);
-        for line in row.then {
-            assert_eq!(lab.run_row(line).await, Ok(()), "{line}");
-        }
-        assert_eq!(
-            lab.measure_service().await,
-            super::Service::Full,
-            "{}",
-            row.mistake
+async fn the_advice_in_errors_works() {
+    let table = fs::read_to_string(format!("{TESTDATA}/advice.txt")).expect("the table");
+    let lines: Vec<_> = table.lines().filter(|it| !it.starts_with('#')).collect();
+    let (mut operator, mut failures) = (Operator::start().await, Vec::new());
+    for row in lines.split(|it| it.is_empty()).filter(|it| !it.is_empty()) {
+        let advice = row.iter().position(|it| it.starts_with("> "));
+        assert!(
+            advice.is_some_and(|at| at + 1 < row.len()),
+            "{row:?} follows no advice"
         );
+        failures.extend(operator.follow(row).await.err());
     }
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
 #[tokio::test]
@@ -169,10 +206,7 @@ async fn the_advice_of_a_member_that_cannot_start_works() {
     lab.run(2, &[&format!("--wal-dir={}", lab.path("mount"))]);
     lab.expect("healthy").await;
 
-    let refusal = lab
-        .run_row("member replace m2")
-        .await
-        .expect_err("it is healthy");
+    let refusal = lab.ctl_at(&lab.endpoints, "member replace m2").await.stderr;
     assert!(refusal.contains("use --force"), "{refusal}");
     lab.ok("member replace m2 --force").await;
     lab.destroy(2);
