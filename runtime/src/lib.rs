@@ -97,7 +97,7 @@ pub use storage::directory::state::{
     DirectoryState, bootstrap_token, is_formatted, is_initialized,
 };
 #[doc(hidden)]
-pub use storage::force_new::skip_log_entries;
+pub use storage::force_new::{forced_from, skip_log_entries};
 pub use storage::local_state::LocalState;
 pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 #[doc(hidden)]

@@ -71,6 +71,7 @@ impl Driver {
                 history_bytes: replica.store().history_bytes(),
                 available_bytes: None,
                 total_bytes: None,
+                wal_space: None,
             },
             is_quorum_full: replica.is_quorum_full(),
             recent_hashes: self.recent_hashes.iter().copied().collect(),

@@ -1,6 +1,8 @@
 //! Cluster administration through a [`Node`]: membership, leadership and diagnostics.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -8,6 +10,7 @@ use std::time::Duration;
 use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::{Impairment, Input};
 use quorate_core::{NodeId, RequestError};
+use quorate_storage::layout::WAL;
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -149,11 +152,22 @@ impl Node {
             .map_err(request_error)?;
         let mut report = response.await.map_err(|_| RequestError::Stopping)?;
         let path = self.shared.data_dir.clone();
-        let query = spawn_blocking(move || rustix::fs::statvfs(path));
-        if let Ok(Ok(Ok(sizes))) = timeout(STATVFS_TIMEOUT, query).await {
-            report.disk.available_bytes = sizes.f_bavail.checked_mul(sizes.f_frsize);
-            report.disk.total_bytes = sizes.f_blocks.checked_mul(sizes.f_frsize);
+        let query = spawn_blocking(move || {
+            let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+            let wal = Some(path.join(WAL)).filter(|wal| device(wal) != device(&path));
+            (space(&path), wal.as_deref().and_then(space))
+        });
+        if let Ok(Ok((own, wal))) = timeout(STATVFS_TIMEOUT, query).await {
+            (report.disk.available_bytes, report.disk.total_bytes) = own.unzip();
+            report.disk.wal_space = wal;
         }
         Ok(report)
     }
+}
+
+/// The free and the total bytes of a file system.
+fn space(path: &Path) -> Option<(u64, u64)> {
+    let sizes = rustix::fs::statvfs(path).ok()?;
+    let bytes = |blocks: u64| blocks.checked_mul(sizes.f_frsize);
+    bytes(sizes.f_bavail).zip(bytes(sizes.f_blocks))
 }

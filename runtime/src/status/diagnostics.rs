@@ -79,4 +79,6 @@ pub struct DiskStatus {
     pub available_bytes: Option<u64>,
     /// Size of the file system, likewise.
     pub total_bytes: Option<u64>,
+    /// The free space and the size of the WAL's file system, if that is another one.
+    pub wal_space: Option<(u64, u64)>,
 }

@@ -12,6 +12,7 @@
 //! split the regrown cluster into two that both accept writes.
 
 use std::io;
+use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_core::raft::{Entry, Payload};
@@ -21,6 +22,7 @@ use quorate_storage::history;
 use quorate_storage::layout::wal_error;
 use tracing::{info, warn};
 
+use super::directory::state::bootstrap_token;
 use super::directory::{DataDir, FORCE_NEW, FORCED, TICKET};
 use super::enrollment::Enrollment;
 use super::local_state::last_write;
@@ -46,7 +48,7 @@ pub(crate) fn record_flag(data_dir: &DataDir, is_set: bool) -> Result<(), StartE
 /// Makes `me` the only member of a restored directory's cluster, whichever members the restore or
 /// the flags list. The restore has already chosen the index.
 pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(), StartError> {
-    let record = new_record(me);
+    let record = new_record(me, "");
     let cluster = format!("{:x}", record.cluster_id());
     data_dir.set_bootstrap(&BootstrapState {
         record: Some(record),
@@ -109,7 +111,10 @@ pub(crate) fn force_new_cluster(
                 cause,
             ));
         }
-        data_dir.store(FORCE_NEW, &new_record(me))?;
+        let opening = &mut state.opening;
+        opening.store.replay_log(&opening.entries);
+        let (cluster, index) = (opening.birth.cluster_id(), opening.store.revision().0);
+        data_dir.store(FORCE_NEW, &new_record(me, &format!("-{cluster:x}-{index}")))?;
     }
     let record: BootstrapRecord = data_dir.load(FORCE_NEW)?;
     let cluster = format!("{:x}", record.cluster_id());
@@ -131,8 +136,22 @@ pub(crate) fn force_new_cluster(
     Ok(())
 }
 
-fn new_record(me: MemberIdentity) -> BootstrapRecord {
-    BootstrapRecord::new(format!("forced-{:016x}{:016x}", seed(), seed()), vec![me])
+/// The token ends with `origin`, for [`forced_from`].
+fn new_record(me: MemberIdentity, origin: &str) -> BootstrapRecord {
+    let token = format!("forced-{:016x}{:016x}{origin}", seed(), seed());
+    BootstrapRecord::new(token, vec![me])
+}
+
+/// If the cluster of this data directory was forced from a survivor: the ID of the cluster that it
+/// has replaced, in hexadecimal, and the v2 index up to which it has that cluster's writes.
+#[doc(hidden)]
+#[must_use]
+pub fn forced_from(data_dir: &Path) -> Option<(String, u64)> {
+    let token = bootstrap_token(data_dir)?;
+    let ["forced", _, cluster, index] = token.split('-').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    Some((cluster.to_owned(), index.parse().ok()?))
 }
 
 /// Durably appends an entry, and drops the log that holds it.

@@ -4,24 +4,27 @@ use std::io;
 
 use clap::Args;
 use futures_util::future::{join, join_all};
+use http::StatusCode;
 use quorate::admin::findings::{
-    Advice, Archive, Finding, RestoreTest, Severity, Survey, Timeline, assess,
+    Advice, Archive, Finding, Lag, RestoreTest, Severity, Survey, Timeline, assess,
 };
 use quorate_backup::archive::{self, Location, Point, Restored};
-use quorate_backup::feed::position_text;
+use quorate_backup::feed::{APPLIED, CURRENT_AT, Mark, now_ms, parse_position, position_text};
 use quorate_client::parse_bytes;
-use quorate_runtime::{LogBatch, LogPosition};
+use quorate_core::raft::Payload;
+use quorate_runtime::LogBatch;
 use serde_json::json;
 
 use crate::archive_flags::ReadOptions;
-use crate::client::{Client, Request, Response};
+use crate::client::{Client, Request};
 use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, outln, printable};
 use crate::{survey, timelines};
 
-const STARTING_FIX: &str = "start every member of --initial-cluster. If all are running, allow UDP \
-    as well as TCP on the peer ports (default 2380); the member's log names the missing peers";
+const STARTING_FIX: &str = "start every member of --initial-cluster, and after a restore, restore \
+    the same file on each. If all are running, allow UDP as well as TCP on the peer ports (default \
+    2380); the member's log names the missing peers and the cause";
 
 #[derive(Args)]
 pub(crate) struct Doctor {
@@ -126,12 +129,14 @@ async fn test_restore(
     let name = Timeline::to_test(survey, timelines)?.name.clone();
     let restored = archive::state_at(location, Some(name), Point::Latest, io::sink()).await;
     Some(match restored {
+        Ok(Restored { mark, .. }) if survey.leader().is_none() => {
+            RestoreTest::Passed(mark.describe(), Lag::None)
+        }
         Ok(Restored { mark, .. }) => {
-            if survey.leader().is_some() && has_other_entry(client, mark.position).await {
-                RestoreTest::Diverged(mark.describe())
-            } else {
-                RestoreTest::Passed(mark.describe())
-            }
+            let compared = compare_with_log(client, survey, mark).await;
+            compared.unwrap_or_else(|error| {
+                RestoreTest::Undecided(format!("cannot compare it with the cluster's log: {error}"))
+            })
         }
         Err(error @ (archive::Error::Damaged { .. } | archive::Error::Unreachable(_))) => {
             RestoreTest::Failed(error.to_string())
@@ -140,15 +145,36 @@ async fn test_restore(
     })
 }
 
-/// Whether the cluster's log has another entry at the index of `position`, as after a rollback. The
-/// members can tell only while they retain that part of the log.
-async fn has_other_entry(client: &Client, position: LogPosition) -> bool {
+/// Compares a restored state with the cluster's log, which tells most while it has the next entry.
+async fn compare_with_log(client: &Client, survey: &Survey, mark: Mark) -> Result<RestoreTest> {
+    let (position, state) = (mark.position, mark.describe());
     let request = Request::get("/admin/log").query("after", position_text(position));
-    let Ok(response) = client.send(request).await.and_then(Response::success) else {
-        return false;
-    };
-    let batch = LogBatch::read(&mut &response.body[..]).ok().flatten();
-    batch.is_some_and(|mut it| !it.skip_to(position) && it.after.index == position.index)
+    let response = client.send(request).await?;
+    let header = |name| response.headers.get(name)?.to_str().ok();
+    if response.status == StatusCode::GONE {
+        let applied = header(APPLIED).and_then(parse_position);
+        let is_behind = applied.is_some_and(|it| it.index > position.index);
+        let lag = if is_behind { Lag::BeyondLog } else { Lag::None };
+        return Ok(RestoreTest::Passed(state, lag));
+    }
+    // Entries are dated by the member's clock, which may differ from this machine's.
+    let member_ms = header(CURRENT_AT).and_then(|it| it.parse().ok());
+    let since_survey_ms = now_ms().saturating_sub(survey.now * 1000);
+    let surveyed_ms = (member_ms.unwrap_or_else(now_ms)).saturating_sub(since_survey_ms);
+    let frames = response.success()?.body;
+    let mut frames = &frames[..];
+    while let Ok(Some(mut batch)) = LogBatch::read(&mut frames) {
+        // After a rollback, the log has another entry at that index.
+        if !batch.skip_to(position) && batch.after.index == position.index {
+            return Ok(RestoreTest::Diverged(state));
+        }
+        let mut entries = batch.entries.iter();
+        if let Some((time_ms, _)) = entries.find(|it| matches!(it.1.payload, Payload::Command(_))) {
+            let seconds = surveyed_ms.saturating_sub(*time_ms) / 1000;
+            return Ok(RestoreTest::Passed(state, Lag::Seconds(seconds)));
+        }
+    }
+    Ok(RestoreTest::Passed(state, Lag::None))
 }
 
 async fn closed_endpoints(client: &Client) -> Vec<String> {

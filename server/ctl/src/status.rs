@@ -43,7 +43,17 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         // The table does not show these.
         let is_hidden = |it: &&Finding| !matches!(it.check, "member" | "peers" | "leader");
         findings.iter().filter(is_hidden).for_each(doctor::print);
-        let leader = printable(leader.map_or("none", |member| member.label()));
+        let is_unchecked = |report: &Report| matches!(report.state, State::Unsupported);
+        if reports.iter().all(is_unchecked) {
+            outln!("Leader and health are unknown: no member serves quorate's /admin/status.");
+            return Err(Error::silent(exit::UNHEALTHY));
+        }
+        let leader = match leader {
+            _ if survey.clusters.len() > 1 => "not unique",
+            Some(member) => member.label(),
+            None => "none",
+        };
+        let leader = printable(leader);
         let hint = if serving < total {
             " Run `quoratectl doctor` for the cause."
         } else {
@@ -62,6 +72,7 @@ fn row(survey: &Survey, report: &Report) -> Vec<String> {
     let role = match &report.state {
         State::Unstarted => "unstarted",
         State::Unsupported | State::NotQueried => "unknown",
+        State::Unreachable { .. } if survey.cluster_at(member).is_some() => "other cluster",
         State::Unreachable { .. } => "unreachable",
         State::Running { status, .. } => match &status.leader {
             None => "no leader",

@@ -26,15 +26,19 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
             None => survey.silent_endpoints.push(url.clone()),
         }
     }
+    if survey.clusters.len() > 1 {
+        for url in survey.clusters.values().flatten() {
+            let origin = status(client, url).await.and_then(|it| it.forced_from);
+            (survey.replaced_clusters).extend(origin.map(|(cluster_id, _)| cluster_id));
+        }
+    }
     if survey.leader().is_none() && survey.cluster_id().is_some() {
         // A member that has restarted without a quorum lists the members of its last checkpoint.
         // A survivor that it omits may have the most complete log.
         let listed = lists.into_iter().flatten().flat_map(|(_, list)| list);
         let mut omitted: Vec<Member> = listed.collect();
         for url in client.seeds() {
-            if let Ok(Ok(status)) = (client.send_to(url, status_request()).await)
-                .map(|response| response.json::<MemberStatus>())
-            {
+            if let Some(status) = status(client, url).await {
                 omitted.push(Member {
                     id: status.id,
                     client_urls: vec![url.clone()],
@@ -111,6 +115,15 @@ async fn report(client: &Client, mut member: Member, depth: Depth) -> Result<Rep
         member.name.clone_from(&status.name);
     }
     Ok(Report { member, state })
+}
+
+async fn status(client: &Client, url: &str) -> Option<MemberStatus> {
+    client
+        .send_to(url, status_request())
+        .await
+        .ok()?
+        .json()
+        .ok()
 }
 
 fn status_request() -> Request {

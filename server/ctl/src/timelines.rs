@@ -36,6 +36,7 @@ pub(crate) fn describe(
                 lacks_if_running: (catalog.setback_if_running(&ends))
                     .map(|it| it.end.timeline.to_string()),
                 last_entry: (mark.position.term, mark.position.index),
+                v2_index: mark.v2_index,
                 last_time_ms: mark.time_ms,
             }
         }));

@@ -90,6 +90,11 @@ pub struct MemberStatus {
     /// The last minute's totals and, if requests were slow, its heaviest client and that client's
     /// heaviest request. `None` in 0.2.0 and earlier.
     pub load: Option<Report>,
+    /// The free and the total bytes of the file system of `--wal-dir`, if that is another one.
+    pub wal_disk_bytes: Option<(u64, u64)>,
+    /// After a forced recovery: the ID of the replaced cluster, and the v2 index of the last write
+    /// that was kept.
+    pub forced_from: Option<(String, u64)>,
 }
 
 /// The state of the connection to one peer.
@@ -179,6 +184,8 @@ pub(super) async fn describe(
         disk_free_bytes: disk.available_bytes,
         disk_total_bytes: disk.total_bytes,
         disk_full: disk.is_full,
+        wal_disk_bytes: disk.wal_space,
+        forced_from: inputs.forced_from().cloned(),
         quota_exceeded: node.is_quota_exceeded(),
         backup_expected: retention != Ok(Duration::ZERO),
         lost_timeline: inputs.lost_timeline().clone(),

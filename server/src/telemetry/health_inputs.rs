@@ -5,10 +5,10 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_runtime::{BackupKind, Node};
+use quorate_runtime::{BackupKind, Node, forced_from};
 use tracing::warn;
 
 use crate::config::{Listen, Options};
@@ -22,6 +22,7 @@ pub(crate) struct HealthInputs {
     snapshot_file: PathBuf,
     requires_certificates: AtomicBool,
     lost_timeline: Mutex<Option<String>>,
+    forced_from: OnceLock<(String, u64)>,
 }
 
 impl HealthInputs {
@@ -30,10 +31,11 @@ impl HealthInputs {
             snapshot_file: data_dir.join(SNAPSHOT_FILE),
             requires_certificates: AtomicBool::default(),
             lost_timeline: Mutex::default(),
+            forced_from: OnceLock::new(),
         }
     }
 
-    /// Reads the flags, and the record of the last snapshot.
+    /// Reads the flags, and the records of the last snapshot and of a forced recovery.
     pub(crate) fn load(&self, node: &Node, options: &Options) {
         // Without its own CA, a member accepts certificates that anyone can obtain.
         let has_ca = (options.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
@@ -42,6 +44,14 @@ impl HealthInputs {
         if let Some(age) = self.recorded_snapshot_age(node.cluster_id()) {
             node.set_backup_age(BackupKind::Snapshot, Some(age));
         }
+        if let Some(origin) = self.snapshot_file.parent().and_then(forced_from) {
+            self.forced_from.get_or_init(|| origin);
+        }
+    }
+
+    /// See [`forced_from`].
+    pub(crate) fn forced_from(&self) -> Option<&(String, u64)> {
+        self.forced_from.get()
     }
 
     /// Whether every client URL requires a certificate of `--trusted-ca-file`.

@@ -56,7 +56,7 @@ scenario('shows refused writes as an outage', async ({ page, db, ui }) => {
   await db.put('/key', 'stored');
   await assert.rejects(db.put('/large', 'x'.repeat(200_000)));
   await ui.open('keys');
-  await ui.sees('refuses writes (NOSPACE)', page.locator('.banner .notice.bad'));
+  await ui.sees('has refused a write', page.locator('.banner .notice.bad'));
   await db.v3('kv/deleterange', { key: btoa('/key') });
   await page.locator('.banner .notice').waitFor({ state: 'detached' });
 }, { flags: ['--quota-backend-bytes', '100000'] });

@@ -44,7 +44,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
 }
 
 /// The lowest age in seconds that any member reports.
-fn age(survey: &Survey, kind: &str) -> Option<u64> {
+pub(super) fn age(survey: &Survey, kind: &str) -> Option<u64> {
     let metrics = survey.reports.iter().filter_map(Report::metrics);
     let ages = metrics.flat_map(|text| samples(text, "quorate_backup_age_seconds"));
     ages.filter(|(it, _)| *it == kind).map(|(_, age)| age).min()

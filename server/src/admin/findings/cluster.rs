@@ -22,7 +22,8 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     }
     findings.extend(corruption_alarm(survey).or_else(|| state_hashes(survey)));
     if let Some((_, newest)) = survey.running().max_by_key(|(_, status)| status.applied) {
-        findings.push(leader(survey));
+        // Several clusters have no common leader.
+        findings.extend((survey.clusters.len() <= 1).then(|| leader(survey)));
         // Without a leader, the applied format may be that of an old checkpoint.
         findings.extend(survey.leader().map(|_| cluster_format(survey, newest)));
     }
@@ -41,7 +42,11 @@ fn identity(survey: &Survey) -> Vec<Finding> {
     let mut findings: Vec<_> = silent.collect();
     if survey.clusters.len() > 1 {
         let clusters = survey.clusters.iter();
-        let clusters = clusters.map(|(id, urls)| format!("{id} at {}", urls.join(", ")));
+        let clusters = clusters.map(|(id, urls)| {
+            let note = survey.replaced_clusters.get(id);
+            let note = note.map_or("", |_| " (the old one, replaced by a forced recovery)");
+            format!("{id}{note} at {}", urls.join(", "))
+        });
         let cause = format!(
             "the endpoints serve {} clusters, which do not share their writes: {}",
             survey.clusters.len(),
@@ -144,6 +149,9 @@ fn unreachable_member(
     }
     // Repairing the cluster would be wrong if it is the obsolete one.
     if survey.clusters.len() > 1 {
+        let cause = survey.cluster_at(member).map_or(cause, |id| {
+            format!("the client URL of {name} now belongs to a member of cluster {id}")
+        });
         return Finding::failure("member", cause, stop_one_cluster());
     }
     let (advice, restart) = if survey.has_majority() {

@@ -19,7 +19,7 @@ mod text;
 use std::cmp::Reverse;
 
 pub use finding::{Advice, Finding, Fix, Severity};
-pub use recovery::{Archive, RestoreTest, Timeline};
+pub use recovery::{Archive, Lag, RestoreTest, Timeline};
 pub use survey::{Member, Report, State, Survey};
 
 /// All findings, the most severe first.
@@ -33,9 +33,14 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
             .flat_map(|it| resources::check(survey, it)),
     );
     findings.extend(access::check(survey));
-    findings.extend(backup::check(survey));
     findings.extend(bottleneck::check(survey));
-    findings.extend(recovery::check(survey));
+    let (mut backup, recovery) = (backup::check(survey), recovery::check(survey));
+    // The members only repeat what the backup process has told them.
+    let is_refuted = |it: &Finding| it.check == "restore" && it.severity >= Severity::Warning;
+    if recovery.iter().any(is_refuted) {
+        backup.retain(|it| it.severity != Severity::Ok);
+    }
+    findings.extend(backup.into_iter().chain(recovery));
     findings.sort_by_key(|finding| (Reverse(finding.severity), finding.check));
     findings
 }

@@ -7,10 +7,17 @@
 
 use std::cmp::Reverse;
 
-use super::backup::REPAIR;
+use super::backup::{REPAIR, age};
 use super::finding::{Advice, Finding, Fix};
 use super::survey::{Member, Survey};
+use super::text::duration;
 use crate::admin::status::MemberStatus;
+
+/// How long a write may be missing from the backup: five times its default `--interval`.
+const LAG_SECONDS_MAX: u64 = 10;
+
+/// The age of the backup is rounded to seconds twice, and the times of log entries are approximate.
+const ROUNDING_SECONDS: u64 = 3;
 
 /// What `doctor --from` found in a continuous backup.
 #[derive(Debug)]
@@ -25,13 +32,24 @@ pub enum Archive {
 
 #[derive(Debug)]
 pub enum RestoreTest {
-    /// A description of the restored state.
-    Passed(String),
+    /// A description of the restored state, and what it lacks.
+    Passed(String, Lag),
     /// It passed, but the cluster's log contradicts that state.
     Diverged(String),
     Failed(String),
     /// The store or a private key was not available.
     Undecided(String),
+}
+
+/// The cluster's writes that a restored state lacks.
+#[derive(Clone, Copy, Debug)]
+pub enum Lag {
+    /// There are none, or no leader to compare with.
+    None,
+    /// The age of the oldest one when the members were surveyed.
+    Seconds(u64),
+    /// The members no longer have that part of the log.
+    BeyondLog,
 }
 
 /// The restorable part of one timeline.
@@ -48,6 +66,8 @@ pub struct Timeline {
     pub lacks_if_running: Option<String>,
     /// The term and the log index of its last entry.
     pub last_entry: (u64, u64),
+    /// The v2 index after that entry.
+    pub v2_index: u64,
     /// The Unix time of its end, in milliseconds.
     pub last_time_ms: u64,
 }
@@ -81,13 +101,14 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     if !survey.has_majority() {
         let best = replaced(survey, timelines).or_else(|| best_copy(survey, timelines, restore));
         findings.extend(best.map(|best| unranked_member(survey).unwrap_or(best)));
-        let test = restore.map(|_| restorable(&[], restore));
+        let test = restore.map(|_| restorable(survey, &[], restore));
         findings.extend(test.filter(|it| it.fix.is_some()));
         return findings;
     }
     findings.extend(lost_data(survey, timelines.unwrap_or_default(), restore));
     if let Some(timelines) = timelines.filter(|_| survey.leader().is_some()) {
-        findings.push(restorable(timelines, restore));
+        findings.extend(abandoned_writes(survey, timelines));
+        findings.push(restorable(survey, timelines, restore));
     }
     findings
 }
@@ -148,19 +169,71 @@ fn lost_data(
     Some(Finding::failure("data", cause, fix).unhealthy())
 }
 
-fn restorable(timelines: &[Timeline], restore: Option<&RestoreTest>) -> Finding {
+/// Finds writes of the cluster that a forced recovery has replaced. The jump of the revision hides
+/// that they are missing. It is only a warning, because the operator may have accepted the loss.
+fn abandoned_writes(survey: &Survey, timelines: &[Timeline]) -> Option<Finding> {
+    let (cluster_id, kept) = survey
+        .running()
+        .find_map(|(_, it)| it.forced_from.as_ref())?;
+    let old = timelines.iter().filter(|it| it.cluster_id == *cluster_id);
+    let Timeline { name, v2_index, .. } = old.max_by_key(|it| it.v2_index)?;
+    (v2_index > kept).then(|| {
+        let cause = format!(
+            "the forced recovery kept the writes up to v2 index {kept}, but the backup's timeline \
+             {name} goes on to {v2_index}: the survivor was behind, or the old members ran again"
+        );
+        let fix = restore_fix(
+            "if those writes matter more than all since the recovery",
+            name,
+            ". Otherwise move that timeline out of the destination",
+        );
+        Finding::warning("data", cause, fix)
+    })
+}
+
+/// Judges a backup that restores `state` by what it lacks.
+fn completeness(survey: &Survey, state: &str, lag: Lag) -> Finding {
+    let (restores, repair) = (
+        format!("the backup restores {state}"),
+        Advice::RepairBackup.with(REPAIR),
+    );
+    let seconds = match lag {
+        Lag::None => return Finding::ok("restore", restores),
+        Lag::Seconds(seconds) => seconds,
+        Lag::BeyondLog => {
+            let cause = format!("{restores}, and is further behind than the members' logs reach");
+            return Finding::warning("restore", cause, repair);
+        }
+    };
+    let message = format!(
+        "{restores}, and lacks the writes of the last {}",
+        duration(seconds)
+    );
+    if age(survey, "continuous").is_some_and(|age| seconds > age.saturating_add(ROUNDING_SECONDS)) {
+        let cause = format!(
+            "{message}, although a backup process has stored some of them: the newest objects are \
+             gone, or it writes to another destination"
+        );
+        Finding::failure("restore", cause, repair)
+    } else if seconds > LAG_SECONDS_MAX {
+        Finding::warning("restore", message, repair)
+    } else {
+        Finding::ok("restore", message)
+    }
+}
+
+fn restorable(survey: &Survey, timelines: &[Timeline], restore: Option<&RestoreTest>) -> Finding {
     let repair = Advice::RepairBackup.with(REPAIR);
     match restore {
-        Some(RestoreTest::Passed(state) | RestoreTest::Diverged(state)) => {
-            Finding::ok("restore", format!("the backup restores {state}"))
-        }
+        Some(RestoreTest::Passed(state, lag)) => completeness(survey, state, *lag),
+        Some(RestoreTest::Diverged(state)) => completeness(survey, state, Lag::None),
         Some(RestoreTest::Failed(error)) => {
             let cause = format!("the backup cannot restore its latest state: {error}");
             Finding::failure("restore", cause, repair)
         }
         Some(RestoreTest::Undecided(error)) => Finding::unknown(
             "restore",
-            format!("the backup was not restored: {error}"),
+            format!("the backup was not tested: {error}"),
             Advice::RepairBackup.with("correct --identity and the store's credentials"),
         ),
         None => {
@@ -270,7 +343,10 @@ fn best_copy(
         (Some(_), Some(_)) => "",
     };
     let cause = format!("{name} has the most complete log: {logs}{unchecked}");
-    let fix = format!("{CONDITION}, stop all members and start {name} with --force-new-cluster");
+    let fix = format!(
+        "{CONDITION}, stop all members and start {name} with --force-new-cluster. If it has that \
+         flag already, first delete the file `forced` in its data directory"
+    );
     Some(Finding::warning("recovery", cause, Advice::ForceSurvivor.with(fix)).about(member))
 }
 

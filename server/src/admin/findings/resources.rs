@@ -12,6 +12,9 @@ const FULL_BELOW_BYTES: u64 = 1 << 20;
 /// A slower 99th percentile delays writes noticeably.
 const FSYNC_SECONDS_MAX: f64 = 0.064;
 
+/// Fewer slow fsyncs are outliers, even if a member that has just started has made no others.
+const SLOW_FSYNCS_MIN: u64 = 5;
+
 const CERTIFICATE_WARNING_DAYS: u64 = 30;
 const DAY_SECONDS: u64 = 24 * 3600;
 
@@ -46,19 +49,26 @@ fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
         "enlarge the volume, or delete files outside the data directory; deleting keys or \
          lowering --history-bytes also helps",
     );
+    let threshold = |total: u64| free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30));
+    let own = status.disk_free_bytes.zip(status.disk_total_bytes);
+    // Of two disks, the one that is closer to failing.
+    let urgency = |(free, total)| (free >= threshold(total), free);
+    let wal =
+        (status.wal_disk_bytes).filter(|&wal| own.is_none_or(|it| urgency(wal) < urgency(it)));
+    let disk = wal.map_or("disk", |_| "--wal-dir disk");
     if status.disk_full {
-        let cause = format!("the disk of {name} is full, so it refuses writes");
+        let cause = format!("the {disk} of {name} is full, so it refuses writes");
         return Finding::failure("disk", cause, fix).unhealthy();
     }
-    let Some((free, total)) = status.disk_free_bytes.zip(status.disk_total_bytes) else {
+    let Some((free, total)) = wal.or(own) else {
         let cause = format!("the file system of {name} did not report its free space");
         return Finding::unknown("disk", cause, Advice::ChangeDisk.with("check that disk"));
     };
     let space = format!("{} of {} free", bytes(free), bytes(total));
-    let cause = format!("the disk of {name} is nearly full: {space}");
+    let cause = format!("the {disk} of {name} is nearly full: {space}");
     if free < FULL_BELOW_BYTES {
         Finding::failure("disk", cause, fix).unhealthy()
-    } else if free < free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30)) {
+    } else if free < threshold(total) {
         Finding::failure("disk", cause, fix)
     } else {
         Finding::ok("disk", format!("{name} has {space}"))
@@ -73,12 +83,16 @@ fn quota(name: &str, status: &MemberStatus, metrics: &str) -> Option<Finding> {
     let fix = "delete keys, or raise --quota-backend-bytes";
     let is_nearly_full = quota > 0 && used >= quota / 10 * 9;
     if status.quota_exceeded || quota > 0 && used > quota {
-        let fix = if is_nearly_full {
-            fix.to_owned()
+        let (effect, fix) = if is_nearly_full {
+            ("and refuses writes (NOSPACE)", fix.to_owned())
         } else {
-            format!("{fix}. If one write was too large, run `quoratectl --api v3 alarm disarm`")
+            let disarm = "run `quoratectl --api v3 alarm disarm`";
+            (
+                "but has refused a write, and fails /health while it lists the alarm NOSPACE",
+                format!("{fix}. If one write was too large, {disarm}"),
+            )
         };
-        let cause = format!("{usage}, and refuses writes (NOSPACE)");
+        let cause = format!("{usage}, {effect}");
         return Some(Finding::failure("quota", cause, Advice::FreeQuota.with(fix)).unhealthy());
     }
     is_nearly_full.then(|| Finding::failure("quota", usage, Advice::FreeQuota.with(fix)))
@@ -98,6 +112,12 @@ fn fsync(name: &str, metrics: &str) -> Option<Finding> {
     let (_, total) = buckets().last().filter(|&(_, total)| total > 0)?;
     let (bound, _) = buckets().find(|&(_, count)| count >= total - total / 100)?;
     let seconds: f64 = bound.parse().ok()?;
+    let is_fast = |bound: &str| bound.parse().is_ok_and(|it: f64| it <= FSYNC_SECONDS_MAX);
+    let fast = buckets().take_while(|(bound, _)| is_fast(bound)).last();
+    let slow = total.saturating_sub(fast.map_or(0, |(_, count)| count));
+    if seconds > FSYNC_SECONDS_MAX && slow < SLOW_FSYNCS_MIN {
+        return None;
+    }
     let message = format!(
         "99% of {} on {name} took up to {} ms",
         counted(total, "fsync"),
@@ -180,15 +200,17 @@ mod tests {
 
     #[test]
     fn fsync_latency_is_judged_by_its_99th_percentile() {
-        for (fast, expected) in [(990, Severity::Ok), (989, Severity::Warning)] {
-            let metrics =
-                [("0.008", fast), ("0.256", 1000), ("+Inf", 1000)].map(|(bound, count)| {
-                    format!(
-                        "etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} {count}\n"
-                    )
-                });
+        for (fast, all, expected) in [
+            (990, 1000, Some(Severity::Ok)),
+            (989, 1000, Some(Severity::Warning)),
+            (0, 1, None),
+            (0, 5, Some(Severity::Warning)),
+        ] {
+            let metrics = [("0.008", fast), ("0.256", all), ("+Inf", all)].map(|(bound, count)| {
+                format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} {count}\n")
+            });
             assert_eq!(
-                fsync("a", &metrics.concat()).expect("a finding").severity,
+                fsync("a", &metrics.concat()).map(|it| it.severity),
                 expected
             );
         }

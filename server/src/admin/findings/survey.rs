@@ -1,6 +1,6 @@
 //! What was observed of a cluster: the input of [`assess`](super::assess).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,8 @@ pub struct Survey {
     pub reports: Vec<Report>,
     /// The endpoints and client URLs that responded, by the ID of their cluster.
     pub clusters: BTreeMap<String, Vec<String>>,
+    /// If there are several clusters: those that a forced recovery has replaced with another.
+    pub replaced_clusters: BTreeSet<String>,
     /// The endpoints that belong to no member and did not name their cluster.
     pub silent_endpoints: Vec<String>,
     /// The endpoints whose member was starting when the survey began, or failed the TLS handshake.
@@ -98,6 +100,15 @@ impl Survey {
     pub fn cluster_id(&self) -> Option<&str> {
         let mut ids = self.clusters.keys();
         ids.next().filter(|_| ids.next().is_none()).map(|id| &**id)
+    }
+
+    /// If there are several clusters: the one that responds at a member's client URL.
+    #[must_use]
+    pub fn cluster_at(&self, member: &Member) -> Option<&str> {
+        let mut clusters = self.clusters.iter().filter(|_| self.clusters.len() > 1);
+        let found =
+            clusters.find(|(_, urls)| urls.iter().any(|it| member.client_urls.contains(it)));
+        found.map(|(id, _)| &**id)
     }
 
     /// Each running member's connection to `target`.

@@ -32,6 +32,7 @@ const DATA: &str = "precious";
 struct Finding {
     check: String,
     severity: Severity,
+    message: String,
     advice: Option<Advice>,
     #[serde(default)]
     fix: String,

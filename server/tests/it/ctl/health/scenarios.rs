@@ -10,10 +10,12 @@ use quorate::admin::findings::Advice;
 use quorate_core::store::Path;
 use quorate_core::store::backup::{Node, Record};
 use quorate_runtime::{RestoreOptions, restore};
-use serde_json::Value;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpListener;
 
 use super::super::doctor::start_behind_firewall;
-use super::{DATA, Findings, Lab};
+use super::{Ctl, DATA, Findings, Lab};
 use crate::support::authority::{Authority, replace};
 use crate::support::cluster::Cluster;
 
@@ -41,6 +43,15 @@ fn copy_disk(lab: &Lab) {
     let mut cp = Command::new("cp");
     let copied = cp.args(["-a", &lab.path("m0"), &lab.path("copy")]).status();
     assert!(copied.expect("cp runs").success());
+}
+
+async fn until_second_voter(lab: &Lab) {
+    let votes = || async {
+        let status = lab.cluster.ask(0, "GET", "/admin/status", "").await;
+        let status: Value = serde_json::from_str(&status.body).expect("JSON");
+        status["lastVoters"].get(1).map(drop)
+    };
+    lab.cluster.until("a second voter", votes).await;
 }
 
 /// The findings of `doctor --from`, which must fail, for one check.
@@ -144,6 +155,19 @@ async fn the_old_majority_returns_after_a_forced_recovery() {
     };
     lab.cluster.until("the old cluster serves", written).await;
     lab.expect("the old majority is back").await;
+    // Even through an old member, the reports show which cluster to stop.
+    let status = lab.ctl_at(&[1], "status").await.stdout;
+    let old = format!(
+        "by a forced recovery) at http://{}",
+        lab.cluster.addresses()[1..]
+            .iter()
+            .map(ToString::to_string)
+            .min()
+            .expect("a member")
+    );
+    for text in [&old, "other cluster", "Leader: not unique"] {
+        assert!(status.contains(text), "no {text:?} in {status}");
+    }
     lab.doctor_flags.clear();
     let save = format!("--no-sync snapshot save {}", lab.path("old"));
     assert_eq!(lab.ctl_at(&[1], &save).await.code, Some(0));
@@ -185,6 +209,91 @@ async fn the_backup_is_newer_than_the_survivor() {
 
 #[tokio::test]
 #[ignore = "the gate `health` runs it"]
+async fn a_survivor_is_forced_although_the_backup_is_newer() {
+    let mut lab = Lab::start(3, OPEN).await;
+    lab.cluster.wait_for_agreement().await;
+    lab.stop(0).await;
+    lab.eventually_ok("set /late only-there").await;
+    lab.ok(&format!("backup full --to {}", lab.path("archive")))
+        .await;
+    lab.kill(1);
+    lab.kill(2);
+    lab.run(0, &["--force-new-cluster"]);
+    lab.endpoints = vec![0];
+    lab.start_backup();
+    lab.name_backup();
+    let findings = lab.expect("the forced member was behind the backup").await;
+    lab.endpoints = vec![0, 1, 2];
+    lab.restore(&findings).await;
+    lab.expect("restored").await;
+    assert_eq!(lab.ok("get /late").await.trim(), "only-there");
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn a_restore_omits_a_member() {
+    let mut lab = Lab::start(2, UNPROTECTED).await;
+    let file = lab.path("snapshot");
+    lab.ok(&format!("snapshot save {file}")).await;
+    let restore = async |lab: &mut Lab, member| {
+        lab.destroy(member);
+        let directory = lab.cluster.data_dir(member).display();
+        lab.ok(&format!("snapshot restore {file} --data-dir {directory}"))
+            .await;
+        lab.run(member, &[]);
+    };
+    lab.destroy(1);
+    restore(&mut lab, 0).await;
+    lab.run(1, &[]);
+    let findings = lab.expect("a member was not restored").await;
+    let advice = &findings.with(Advice::StartInitialMembers).fix;
+    assert!(advice.contains("restore the same file on each"), "{advice}");
+    restore(&mut lab, 1).await;
+    lab.expect("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
+async fn a_stopped_backup_falls_behind_and_loses_objects() {
+    let mut lab = Lab::start(1, OPEN).await;
+    lab.start_backup();
+    lab.name_backup();
+    lab.expect("the backup runs").await;
+    lab.ok("set /data outdated").await;
+    lab.runner().catch_up();
+    lab.runner = None;
+    let objects = |lab: &Lab| -> Vec<_> {
+        let entries = |path| fs::read_dir(path).into_iter().flatten().flatten();
+        let kinds = entries(lab.cluster.path("archive")).flat_map(|it| entries(it.path()));
+        kinds
+            .flat_map(|it| entries(it.path()))
+            .map(|it| it.path())
+            .collect()
+    };
+    let older = objects(&lab);
+    lab.store_data().await;
+    lab.expect("the stopped backup is behind").await;
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+
+    let has_reported = || async {
+        let reply = lab.cluster.ask(0, "GET", "/admin/log", "").await;
+        let log: Value = serde_json::from_str(&reply.body).expect("JSON");
+        log["restorableAgeSeconds"].as_u64().filter(|&age| age < 5)
+    };
+    lab.cluster.until("a report", has_reported).await;
+    lab.runner = None;
+    for object in objects(&lab).iter().filter(|it| !older.contains(it)) {
+        fs::remove_file(object).expect("an object");
+    }
+    let findings = lab.expect("the newest objects are gone").await;
+    assert!(findings.0.iter().all(|it| it.check != "backup"));
+    lab.start_backup();
+    lab.expect("the backup runs").await;
+}
+
+#[tokio::test]
+#[ignore = "the gate `health` runs it"]
 async fn members_were_added_after_the_last_checkpoint() {
     let mut lab = Lab::start(1, &["access", "backup", "member", "peers"]).await;
     lab.stop(0).await;
@@ -194,12 +303,7 @@ async fn members_were_added_after_the_last_checkpoint() {
     lab.eventually_ok(&add).await;
     lab.run(new, &[JOIN]);
     lab.endpoints.push(new);
-    let votes = || async {
-        let status = lab.cluster.ask(0, "GET", "/admin/status", "").await;
-        let status: Value = serde_json::from_str(&status.body).expect("JSON");
-        status["lastVoters"].get(1).map(drop)
-    };
-    lab.cluster.until("a second voter", votes).await;
+    until_second_voter(&lab).await;
     lab.expect("healthy").await;
     lab.kill(0);
     lab.destroy(new);
@@ -208,6 +312,18 @@ async fn members_were_added_after_the_last_checkpoint() {
     lab.stop(0).await;
     lab.run(0, &["--force-new-cluster"]);
     lab.endpoints.pop();
+    lab.expect("healthy").await;
+
+    // The same again, while the member still has the flag.
+    lab.ok(&add).await;
+    lab.run(new, &[JOIN]);
+    until_second_voter(&lab).await;
+    lab.destroy(new);
+    let findings = lab.expect("a forced member has lost its majority").await;
+    lab.stop(0).await;
+    let file = findings.argument(Advice::ForceSurvivor, "file");
+    fs::remove_file(lab.cluster.data_dir(0).join(file.trim_matches('`'))).expect("a file");
+    lab.run(0, &["--force-new-cluster"]);
     lab.expect("healthy").await;
 }
 
@@ -392,6 +508,21 @@ async fn the_destination_is_damaged() {
 #[tokio::test]
 #[ignore = "the gate `health` runs it"]
 async fn the_disk_fills() {
+    let (lab, filler) = fill_volume("--data-dir").await;
+    lab.expect("the disk is full").await;
+    fs::remove_file(filler).expect("a file");
+    lab.expect("healthy").await;
+
+    let (lab, filler) = fill_volume("--wal-dir").await;
+    let findings = lab.expect("the disk of the log is full").await;
+    let message = &findings.with(Advice::FreeDisk).message;
+    assert!(message.contains("--wal-dir"), "{message}");
+    fs::remove_file(filler).expect("a file");
+    lab.expect("healthy").await;
+}
+
+/// Starts a member with `flag` on a small volume, and returns the file that fills that.
+async fn fill_volume(flag: &str) -> (Lab, String) {
     let mut lab = Lab::new(Cluster::new(1, &[]), UNPROTECTED);
     let [volume, pid, wrapper] = ["volume", "pid", "wrapper"].map(|it| lab.path(it));
     // The volume exists only in the member's mount namespace.
@@ -403,7 +534,7 @@ async fn the_disk_fills() {
     fs::write(&wrapper, script).expect("a file");
     fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).expect("a file");
     lab.cluster.set_program(0, Some(wrapper.into()));
-    lab.run(0, &[&format!("--data-dir={volume}/m0")]);
+    lab.run(0, &[&format!("{flag}={volume}/m0")]);
     lab.store_data().await;
 
     let pid = fs::read_to_string(pid).expect("a process ID");
@@ -419,9 +550,7 @@ async fn the_disk_fills() {
         (reply.status != 201).then_some(())
     };
     lab.cluster.until("a refused write", is_refused).await;
-    lab.expect("the disk is full").await;
-    fs::remove_file(filler).expect("a file");
-    lab.expect("healthy").await;
+    (lab, filler)
 }
 
 #[tokio::test]
@@ -432,7 +561,9 @@ async fn the_disk_is_slow() {
     lab.cluster.preload(0);
     lab.cluster.set_variable(0, "SLOW_DIRECTORY", slow.clone());
     lab.run(0, &[]);
-    lab.store_data().await;
+    for _ in 0..5 {
+        lab.store_data().await;
+    }
     lab.expect("the disk is slow").await;
     lab.stop(0).await;
     fs::rename(slow, &fast).expect("a data directory");
@@ -465,7 +596,14 @@ async fn the_quota_fills() {
     let status = lab.ctl_at(&[0], "--json status").await;
     assert_eq!(status.code, Some(5));
     let findings = Findings::of(&serde_json::from_str(&status.stdout).expect("JSON"));
-    assert!(findings.with(Advice::FreeQuota).unhealthy);
+    let alarm = findings.with(Advice::FreeQuota);
+    assert!(
+        alarm.unhealthy
+            && alarm
+                .message
+                .contains("has refused a write, and fails /health")
+    );
+    assert_eq!(lab.cluster.ask(0, "GET", "/health", "").await.status, 503);
     lab.follow(findings.with(Advice::FreeQuota)).await;
     lab.expect("healthy").await;
 }
@@ -633,4 +771,27 @@ async fn a_member_diverges() {
     lab.follow(&advice).await;
     lab.run(2, &[JOIN]);
     lab.expect("healthy").await;
+}
+
+#[tokio::test]
+async fn the_health_of_etcd_is_unknown() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let members = json!({"members": [{"id": "1", "clientURLs": [format!("http://{address}")]}]});
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let (mut lines, mut reply) = (BufReader::new(stream).lines(), "404 Not Found");
+            while let Ok(Some(line)) = lines.next_line().await
+                && !line.is_empty()
+            {
+                if line.starts_with("GET /v2/members") {
+                    reply = "200 OK";
+                }
+            }
+            let reply = format!("HTTP/1.1 {reply}\r\nConnection: close\r\n\r\n{members}");
+            let _ = lines.into_inner().write_all(reply.as_bytes()).await;
+        }
+    });
+    let status = Ctl::new(&[address]).spawn("status").exits(5).await.stdout;
+    assert!(status.contains("Leader and health are unknown"), "{status}");
 }

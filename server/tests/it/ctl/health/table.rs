@@ -95,6 +95,10 @@ pub(super) const STATES: &[State] = &[
         .seen(&["leader", "peers"]),
     state("the survivor lists only itself", Service::None,
         &[NO_LEADER, ("recovery", Warning, ForceSurvivor)]).seen(&["leader"]),
+    state("a forced member has lost its majority", Service::None,
+        &[NO_LEADER, ("recovery", Warning, ForceSurvivor)]).seen(&["leader"]),
+    state("the forced member was behind the backup", Service::Full,
+        &[("data", Warning, RestoreBackup)]).backup(Backup::Continuous),
     state("the survivor is behind the backup", Service::None,
         &[NO_LEADER, MAJORITY_DOWN, ("recovery", Warning, RestoreBackup)])
         .seen(&["leader", "peers"]).backup(Backup::Continuous),
@@ -114,6 +118,8 @@ pub(super) const STATES: &[State] = &[
 
     state("an initial member is missing", Service::None,
         &[("peers", Failure, StartInitialMembers), NO_ENDPOINT]).not_serving(),
+    state("a member was not restored", Service::None,
+        &[("peers", Failure, StartInitialMembers)]).not_serving(),
     state("UDP is blocked", Service::None, &[NO_LEADER, ("peers", Failure, AllowUdp)])
         .seen(&["leader", "peers"]),
     state("a member refuses its peers", Service::Partial,
@@ -122,6 +128,7 @@ pub(super) const STATES: &[State] = &[
     state("an upgrade is unfinished", Service::Full, &[("format", Warning, Upgrade)]),
 
     state("the disk is full", Service::None, &[("disk", Failure, FreeDisk)]),
+    state("the disk of the log is full", Service::None, &[("disk", Failure, FreeDisk)]),
     state("the disk is slow", Service::Full, &[("fsync", Warning, ChangeDisk)]),
     state("the audit log is full", Service::None, &[("audit", Failure, RepairAuditLog)])
         .seen(&["audit"]),
@@ -135,6 +142,9 @@ pub(super) const STATES: &[State] = &[
     state("the backup runs", Service::Full, &[]).backup(Backup::Continuous),
     state("the backup is broken beside a snapshot", Service::Full,
         &[("backup", Unknown, RepairBackup)]).backup(Backup::Snapshot),
+    state("the stopped backup is behind", Service::Full, &[("restore", Warning, RepairBackup)])
+        .backup(Backup::Useless),
+    state("the newest objects are gone", Service::Full, &[NO_RESTORE]).backup(Backup::Useless),
     state("the destination is empty", Service::Full, &[NO_RESTORE]).backup(Backup::Useless),
     state("the full backups are corrupt", Service::Full, &[NO_RESTORE]).backup(Backup::Useless),
     state("the destination is misspelled", Service::Full, &[("restore", Unknown, RepairBackup)]),
