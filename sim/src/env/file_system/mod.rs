@@ -108,6 +108,9 @@ struct State {
     process: u64,
     /// The number of changes after which the process dies.
     changes_left: Option<u64>,
+    /// The number of changes after which `copied` is taken.
+    changes_until_copy: Option<u64>,
+    copied: Option<Box<Self>>,
     failure: Option<Failure>,
     /// The operations so far, and those that failed with `EIO`.
     operations: u64,
@@ -134,6 +137,8 @@ impl SimFileSystem {
             now: Time(0),
             process: 0,
             changes_left: None,
+            changes_until_copy: None,
+            copied: None,
             failure: None,
             operations: 0,
             failures: 0,
@@ -174,6 +179,24 @@ impl SimFileSystem {
     /// Makes all operations of this process fail after `changes` more have changed something.
     pub(crate) fn die_after(&self, changes: u64) {
         self.lock().changes_left = Some(changes);
+    }
+
+    /// Keeps a copy of the volume as it is after `changes` more changes.
+    pub(crate) fn copy_after(&self, changes: u64) {
+        self.lock().changes_until_copy = Some(changes);
+    }
+
+    /// Takes that copy, or cancels it if there were fewer changes.
+    pub(crate) fn take_copy(&self) -> Option<Self> {
+        let mut state = self.lock();
+        state.changes_until_copy = None;
+        state.copied.take().map(|copied| Self::with(*copied))
+    }
+
+    /// Leaves no free space for the log, until the fullness is next set.
+    pub(crate) fn fill_log(&self) {
+        self.set_fullness(Fullness::AllBut(AMPLE_BYTES));
+        self.lock().free[1] = 0;
     }
 
     pub(crate) fn set_time(&self, now: Time) {
@@ -268,6 +291,14 @@ impl SimFileSystem {
         let mut state = self.inspect()?;
         state.operations += 1;
         if operation != Operation::Read {
+            if state
+                .changes_until_copy
+                .take_if(|left| *left == 0)
+                .is_some()
+            {
+                state.copied = Some(Box::new(state.clone()));
+            }
+            state.changes_until_copy = state.changes_until_copy.map(|left| left - 1);
             state.changes_left = state.changes_left.map(|left| left - 1);
         }
         let applies = |it: &Failure| it.kind == kind && it.operation == operation;

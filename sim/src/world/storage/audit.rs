@@ -43,7 +43,7 @@ pub(super) struct PurgeStart {
 }
 
 /// A member that was recovered from a copy of its volume.
-struct Recovered {
+pub(super) struct Recovered {
     volume: SimFileSystem,
     state: RecoveredState,
     files: OpenFiles,
@@ -57,8 +57,16 @@ impl Simulation {
         node_index: usize,
         draw: Option<&mut Draw>,
     ) -> Result<Recovered, Violation> {
-        let storage = &self.storages[node_index];
-        let mut volume = storage.files.copy();
+        self.recover_copy_of(node_index, &self.storages[node_index].files, draw)
+    }
+
+    fn recover_copy_of(
+        &self,
+        node_index: usize,
+        files: &SimFileSystem,
+        draw: Option<&mut Draw>,
+    ) -> Result<Recovered, Violation> {
+        let (storage, mut volume) = (&self.storages[node_index], files.copy());
         volume.end_process(draw);
         self.undo_fatal_damage(node_index, &volume, &storage.damage)?;
         let (state, files) = self.recover_from(node_index, &volume, 0).map_err(|error| {
@@ -233,7 +241,44 @@ impl Simulation {
         if !self.checks.is_enabled() || !draw.percent(percent) {
             return Ok(());
         }
-        let copy = self.recover_copy(node_index, Some(&mut draw))?;
+        let copy = self.audit(node_index, &self.storages[node_index].files, &mut draw)?;
+        self.checks.check_stored(node_index, &copy.state.store)?;
+        self.check_backup_log(node_index, &copy)
+    }
+
+    /// In some steps that write a checkpoint, prepares to check a power cut in the middle.
+    pub(super) fn plan_midway_audit(&self, node_index: usize) -> Draw {
+        let stream = STREAM | 2 << 32 | node_index as u64;
+        let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, stream, self.now.0);
+        let node = &self.nodes[node_index];
+        if let Some(checkpoint) = node
+            .running()
+            .checkpoint
+            .as_ref()
+            .filter(|_| self.checks.is_enabled())
+        {
+            // One that trims history also deletes files.
+            let first = checkpoint.changes.slices.first().map(|slice| &slice.id);
+            let trims = node
+                .tables
+                .slices
+                .first()
+                .is_some_and(|it| Some(it) != first);
+            if draw.percent(if trims { 20 } else { 2 }) {
+                self.storages[node_index].files.copy_after(draw.below(32));
+            }
+        }
+        draw
+    }
+
+    /// Checks a power cut at a node whose volume is `files`.
+    pub(super) fn audit(
+        &self,
+        node_index: usize,
+        files: &SimFileSystem,
+        draw: &mut Draw,
+    ) -> Result<Recovered, Violation> {
+        let copy = self.recover_copy_of(node_index, files, Some(draw))?;
         let (found, acknowledged) = (
             copy.state.store.applied(),
             self.nodes[node_index].tables.applied,
@@ -243,9 +288,8 @@ impl Simulation {
                 "after a power cut, n{node_index} has the checkpoint {found}, not {acknowledged}"
             )
         })?;
-        self.checks.check_stored(node_index, &copy.state.store)?;
         self.check_history_files(node_index, &copy, self.may_lose_history)?;
-        self.check_backup_log(node_index, &copy)
+        Ok(copy)
     }
 
     fn check_history_files(

@@ -95,7 +95,17 @@ impl Simulation {
     /// Takes the WAL thread's step, whose latency has passed.
     pub(in crate::world) fn finish_log_step(&mut self, node_index: usize, job: &WalJob) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
+        // A snapshot has just taken much space, so the log is likely to find none.
+        let mut draw = self
+            .seed
+            .draw(Purpose::Fault, super::STREAM | 3 << 32, self.now.0);
+        let is_filled = job.writes.iter().any(|write| write.install.is_some())
+            && self.is_fault_phase()
+            && draw.percent(self.faults.scale(Fault::FULL_DISK, 60));
         let storage = self.storage_now(node_index);
+        if is_filled {
+            storage.files.fill_log();
+        }
         let failures = storage.files.failures();
         let running = storage.running_mut();
         if let Err(error) = running.workers.log.step(&mut running.log_batch) {
@@ -222,6 +232,7 @@ impl Simulation {
 
     pub(in crate::world) fn step_checkpointer(&mut self, node_index: usize) -> Verdict {
         let now = self.nodes[node_index].clock.read(self.now);
+        let mut draw = self.plan_midway_audit(node_index);
         let running = self.storage_now(node_index).running_mut();
         let (checkpointer, repairs) = (
             &mut running.workers.checkpoints,
@@ -239,6 +250,9 @@ impl Simulation {
             .model
             .marks
             .add_if(has_repaired, CoverageMark::ValuesRepaired);
+        if let Some(midway) = self.storages[node_index].files.take_copy() {
+            self.audit(node_index, &midway, &mut draw)?;
+        }
         self.wake_checkpointer(node_index, interval);
         let incarnation = self.nodes[node_index].incarnation;
         let has_reports = !self.storages[node_index].running().reports().is_empty();
@@ -368,10 +382,7 @@ impl Simulation {
                 node.tables.applied = *applied;
                 return self.maybe_audit(node_index, 4);
             }
-            Input::CheckpointFailed { .. } => {
-                node.running_mut().checkpoint = None;
-                return self.maybe_audit(node_index, 50);
-            }
+            Input::CheckpointFailed { .. } => node.running_mut().checkpoint = None,
             Input::CheckpointNow => self.checks.allow_early_checkpoint(node_index),
             Input::Purged { index } => return self.check_purged_files(node_index, *index),
             _ => {}
