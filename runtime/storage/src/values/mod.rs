@@ -123,16 +123,24 @@ impl Values {
     /// Opens the value files of the tables in `tables`, and removes unfinished ones.
     pub(crate) fn open(disk: &Disk, tables: &Path) -> io::Result<Self> {
         let values = Self::open_read_only(disk, tables)?;
-        let names = values.names()?;
-        for name in names.iter().filter(|name| name.ends_with(file::UNFINISHED)) {
-            disk.remove_file(&values.directory.join(name))?;
-        }
+        values.remove_unfinished()?;
         // The previous process may have been killed before it synced a name.
         if disk.exists(&values.directory)? {
-            disk.sync_directory(&values.directory)?;
             disk.sync_directory(tables)?;
         }
         Ok(values)
+    }
+
+    /// Durably removes the files that a crashed or failed writer has left. No writer may be open.
+    pub(crate) fn remove_unfinished(&self) -> io::Result<()> {
+        let names = self.names()?;
+        for name in names.iter().filter(|name| name.ends_with(file::UNFINISHED)) {
+            self.disk.remove_file(&self.directory.join(name))?;
+        }
+        if self.disk.exists(&self.directory)? {
+            self.disk.sync_directory(&self.directory)?;
+        }
+        Ok(())
     }
 
     /// Like `open`, but changes nothing. The result is only for reading. The values

@@ -178,6 +178,8 @@ impl Checkpointer {
                     self.reopen_uncounted();
                     self.publish_table_metrics();
                     self.maintenance.cancel();
+                    let removed = self.shared.history.values.load().remove_unfinished();
+                    removed.map_err(|error| format!("cannot remove a value file: {error}"))?;
                     self.start_collection(collection)?;
                     Step::Collecting
                 }
