@@ -246,7 +246,8 @@ impl Exchange<'_> {
             warn!(
                 cause = self.errors.get(id),
                 "waiting for {}, which may have etcd's newest writes. Start quorate there; if it \
-                 is lost, remove it in etcd, or pass --force-new-cluster on one member",
+                 is lost, remove it in etcd, or pass --force-new-cluster on the member that \
+                 logged the highest last_term, then last_index; any other may lack writes",
                 self.describe(*id)
             );
         }

@@ -253,7 +253,7 @@ fn compare_without_receipt(
     }
     warn!(
         "ignoring etcd's data in {}, which was copied or restored after the conversion. To use it \
-         instead of quorate's, move `{CONVERTED}` away on every member",
+         instead of quorate's, move `{CONVERTED}` and `{RECEIPT}` away on every member",
         etcd_dir.join("member").display()
     );
     Ok(EtcdData::Same)

@@ -274,7 +274,8 @@ impl Follower<'_> {
         let header = self.source.header(self.prefix).await?;
         if header.cluster_id != self.source_id || header.revision < self.mirror.revision {
             return Err(Error::new(
-                "the source was replaced or restored; import again with --overwrite --prune",
+                "the source was replaced or restored; import again with --overwrite --prune \
+                 --prefix TEXT, where '' stands for everything",
             ));
         }
         Ok(header.revision)
