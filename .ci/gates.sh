@@ -111,6 +111,9 @@ gate_stress() {
 
 # Not run by default: the rest of the table of health states, and 20 forced recoveries.
 gate_health() {
+    need etcd etcd-server
+    need etcdctl etcd-client
+    need curl curl
     isolate
     ignored_tests server it ctl::health
 }
