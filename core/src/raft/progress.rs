@@ -11,6 +11,10 @@ use crate::time::{Duration, Instant};
 /// The size that a probe's batch counts as while it is in flight, which fills any window.
 const PROBE_BYTES: usize = usize::MAX / 2;
 
+/// A peer confirms a snapshot before it installs it, and rejects appends until then. A second
+/// snapshot would discard the log that was retained for the first, so the leader waits this long.
+const INSTALL_HEARTBEATS: u8 = 10;
+
 /// The leader's view of one peer.
 ///
 /// Invariants: `matched < next`, except while the peer is under repair or needs a snapshot; the
@@ -30,6 +34,8 @@ pub(super) struct Progress {
     slot_used: Instant,
     /// The last index of a delivered snapshot, until all later entries have been sent.
     catching_up: Option<Index>,
+    /// For this many more heartbeats, a rejection may predate the installation of that snapshot.
+    install_heartbeats: u8,
     /// The bytes of log that the peer has acknowledged since its last snapshot began.
     replayed_bytes: usize,
     /// The peer lost synced entries, and does not count toward a quorum until it is repaired.
@@ -108,6 +114,7 @@ impl Progress {
             pace: Pace::default(),
             slot_used: last_contact,
             catching_up: None,
+            install_heartbeats: 0,
             replayed_bytes: 0,
             repairing: false,
             last_contact,
@@ -162,7 +169,7 @@ impl Progress {
             return false;
         }
         let Some(agreement) = agreement else {
-            return self.request_snapshot();
+            return self.install_heartbeats == 0 && self.request_snapshot();
         };
         assert!(
             agreement < refused,
@@ -205,6 +212,7 @@ impl Progress {
 
     /// Records that a heartbeat is due.
     pub(super) fn on_heartbeat(&mut self) {
+        self.install_heartbeats = self.install_heartbeats.saturating_sub(1);
         self.append_due = true;
         self.heartbeat_due = true;
     }
@@ -265,6 +273,7 @@ impl Progress {
             self.next = last.next();
             self.state = State::Probe { sent: false };
             self.catching_up = Some(last);
+            self.install_heartbeats = INSTALL_HEARTBEATS;
         } else {
             self.state = State::Snapshot(Sending::Due);
         }
@@ -417,6 +426,7 @@ impl Progress {
             // A stale reply from before the log was trimmed. The peer still needs a snapshot.
             return;
         }
+        self.install_heartbeats = 0;
         self.next = self.next.max(through.next());
         let acknowledged = self.in_flight.partition_point(|it| it.through <= through);
         let sizes = self.in_flight.drain(..acknowledged).map(|it| it.bytes);

@@ -373,6 +373,18 @@ fn a_late_response_causes_no_second_snapshot() {
 }
 
 #[test]
+fn a_rejection_right_after_a_delivery_causes_no_second_snapshot() {
+    let mut leader = leader_with_lagging_follower();
+    start_transfer(&mut leader);
+    complete_transfer(&mut leader);
+    for (heartbeats, snapshots) in [(0, 1), (5, 1), (6, 2)] {
+        (0..heartbeats).for_each(|_| heartbeat(&mut leader));
+        report_lag(&mut leader);
+        assert_eq!(snapshots_requested(&leader), snapshots);
+    }
+}
+
+#[test]
 fn replication_continues_after_a_snapshot() {
     let mut leader = leader_with_lagging_follower();
     start_transfer(&mut leader);
