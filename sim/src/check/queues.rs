@@ -44,13 +44,18 @@ pub fn check_limits(
         .uncommitted_bytes_max
         .max(inherited_bytes)
         .max(last_entry_bytes);
+    // So may a single write.
+    let forwarded_max = match queues.writes {
+        1 => usize::MAX,
+        _ => 2 * config.uncommitted_bytes_max + WRITE_BYTES,
+    };
     let limits = [
         ("B1", "writes", queues.writes, config.proposals_max),
         (
             "B1",
             "bytes to forward",
             queues.forwarded_bytes,
-            2 * config.uncommitted_bytes_max + WRITE_BYTES,
+            forwarded_max,
         ),
         (
             "B1",

@@ -79,7 +79,10 @@ impl Simulation {
         let (leader, member, voters) = (rejoin.leader, rejoin.member, self.voters());
         let timeout_max = self.options.election_timeout_max();
         let is_full = self.nodes[leader].running().disk_full;
-        let is_steady = rejoin.snapshots.len() <= 2 && !rejoin.snapshots.contains(&false);
+        // The member refuses the second one while it is installing the first.
+        let is_steady = [&[true, true][..], &[true, false, true]]
+            .iter()
+            .any(|allowed| allowed.starts_with(&rejoin.snapshots));
         ensure(is_steady && !is_full, "V13", &[leader, member], || {
             format!(
                 "n{member} does not catch up under writes: snapshots delivered: {:?}; the disk of \

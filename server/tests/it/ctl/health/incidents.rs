@@ -53,7 +53,7 @@ async fn each_incident_is_diagnosed_in_two_commands() {
                         "" => lines.any(is_cause),
                         _ => lines.nth(1).is_some_and(is_cause),
                     };
-                    is_named.then(|| println!("{incident:?}: {command}\n{text}"))
+                    is_named.then_some(())
                 };
                 cluster
                     .until(&format!("{command} names {incident:?}"), names_cause)
