@@ -164,13 +164,17 @@ class Store:
         return self.settle()
 
     def join(self) -> int:
-        """Adds a learner, which gets a snapshot as a member does after a long absence."""
+        """Adds a learner, which gets a snapshot as a member does after a long absence.
+
+        Its directory stands for the bytes sent.
+        """
         peers = {"a": self.member.peer, "b": free_url()}
         added = self.member.call("cluster/member/add", peerURLs=[peers["b"]], isLearner=True)
         with Member(self.options.server, "b", peers, "--initial-cluster-state=existing") as new:
             local = {"key": self.key, "serializable": True}
             new.until("the snapshot", lambda: new.call("kv/range", **local).get("kvs"), TIMEOUT)
-            received = sum(it.stat().st_size for it in new.data_dir.rglob("*") if it.is_file())
+        received = sum(it.stat().st_blocks * 512 for it in new.data_dir.rglob("*"))
+        run("rm", "-r", new.data_dir)
         self.member.call("cluster/member/remove", ID=added["member"]["ID"])
         return received
 
