@@ -242,6 +242,8 @@ struct NodeRecord {
     is_lagging: bool,
     /// Whether it was notified that disk space is short.
     is_under_pressure: bool,
+    /// Pressure began in this step, and may have ended again.
+    just_had_pressure: bool,
     /// Whether a snapshot is replacing its tables.
     is_installing: bool,
     v3: v3::Member,
@@ -499,7 +501,14 @@ impl Checks {
                 record.has_written_with_space &= !full;
             }
             Input::HistoryEvicted { .. } => self.has_evicted = true,
-            Input::DiskPressure(is_short) => record.is_under_pressure = *is_short,
+            // Its sender may have evicted or lost history.
+            Input::SnapshotReceived { store } => {
+                self.has_evicted |= store.oldest_available() > store.oldest();
+            }
+            Input::DiskPressure(is_short) => {
+                record.is_under_pressure = *is_short;
+                record.just_had_pressure |= is_short;
+            }
             Input::Propose { request, command } => {
                 if self.enabled {
                     record.quota.admit(*request, command, replica, &self.model);

@@ -249,6 +249,7 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
             .retain(|(leader, _), _| *leader != node_index);
     }
     let is_new_transfer = std::mem::take(&mut checks.records[node_index].just_began_transfer);
+    let had_pressure = std::mem::take(&mut checks.records[node_index].just_had_pressure);
     let (record, start) = (&checks.records[node_index], raft.log_start().index);
     let has_trimmed = record.log_start != start && !record.just_loaded && !record.just_installed;
     if !has_trimmed || step.leader_term != step.previous_leader_term {
@@ -276,7 +277,8 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     // More is retained for a peer that is receiving a snapshot.
     let is_sending_snapshot = raft.sending().values().any(|last| last.next() >= start);
     // A member that is short of space may keep only an eighth of the usual limit.
-    let limit = checks.config.log_bytes_max / if record.is_under_pressure { 8 } else { 1 };
+    let is_short = record.is_under_pressure || had_pressure;
+    let limit = checks.config.log_bytes_max / if is_short { 8 } else { 1 };
     let retention_min = if is_sending_snapshot && !is_new_transfer {
         limit.saturating_add(limit / 8)
     } else {

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use quorate_core::membership::ClusterFormat;
+use quorate_core::space::SpaceLimits;
 use quorate_core::store::{Command, Content, Operation, Path, Put, Value, When};
 
 use crate::check::linearizability::Invocation;
@@ -83,7 +84,10 @@ impl Simulation {
         let is_steady = [&[true, true][..], &[true, false, true]]
             .iter()
             .any(|allowed| allowed.starts_with(&rejoin.snapshots));
-        ensure(is_steady && !is_full, "V13", &[leader, member], || {
+        // History may fill the disk up to the headroom, which in production holds several writes.
+        let headroom = SpaceLimits::new(&self.options.config, &self.limits, 0).headroom_bytes;
+        let is_right = is_steady && !is_full || headroom < 2 * VALUE_BYTES;
+        ensure(is_right, "V13", &[leader, member], || {
             format!(
                 "n{member} does not catch up under writes: snapshots delivered: {:?}; the disk of \
                  the leader n{leader} is full: {is_full}",
