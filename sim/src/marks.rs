@@ -68,8 +68,6 @@ marks! {
     LargeRevision "v3-large-revision" "a watch delivers several events of one revision",
     ProgressDelayed "v3-progress-delayed" "a progress request waits for a lagging watch",
     ColdRead "v3-cold-read" "a range at a past revision reads history from disk",
-    SliceSkipped "slice-skipped" "it skips a slice that changes only other keys",
-    ValueResolved "value-resolved" "it reads single values from the value files",
     ReadCompacted "v3-read-compacted" "a request names a compacted revision",
     Replayed "v3-replayed" "a retry gets its stored response",
     SharedLeaseExpired "v3-shared-lease-expired" "a lease with several keys expires",
@@ -83,12 +81,14 @@ marks! {
     FollowerCommitted "follower-committed" "a follower commits an entry before its leader does",
     LongGrace "long-grace" "a key expires five election timeouts late, after an outage",
     ValuesCollected "values-collected" "a collection deletes a value file",
-    Defragmented "defragmented" "a member finishes a defragmentation",
     CollectedWhileSending "collected-while-sending" "it does so while a snapshot is being sent",
     ValuesRepaired "values-repaired" "a running member replaces a corrupt value file",
     StartedWithoutHistory "started-without-history" "a start drops history that is corrupt",
     PackedSliceReused "packed-slice-reused" "a snapshot leaves out a slice with large values",
     RejoinedUnderLoad "rejoined-under-load" "a slow snapshot from a small disk outlasts writes",
+    SliceSkipped "slice-skipped" "a read skips a slice that changes only other keys",
+    ValueResolved "value-resolved" "a read of the past fetches single values from their files",
+    Defragmented "defragmented" "a member finishes a defragmentation",
 }
 
 /// The marks that one run has reached.
