@@ -13,7 +13,7 @@ use super::table::{Counts, Grouping, Key};
 /// The rows of each grouping in a report.
 const ROWS_MAX: usize = 50;
 
-/// What loaded a member during a period. Each list has the heaviest rows first.
+/// A member's load during a period. Each list has the heaviest rows first.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 #[non_exhaustive]

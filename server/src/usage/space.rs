@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::names::escape;
 
-/// What the quota charges for a key besides its name and value.
+/// The bytes that the quota charges for a key besides its name and value.
 const KEY_OVERHEAD_BYTES: usize = 128;
 
 /// A longer prefix counts only toward its parents, which bounds the size of a report.

@@ -194,7 +194,7 @@ impl Table {
         }
     }
 
-    /// What a served key request adds to its rows, if anything.
+    /// The counts that a served key request adds to its rows, if anything.
     pub(super) fn sample(&mut self, counts: &Counts) -> Option<Counts> {
         let is_fast = counts.micros < FIRST_BUCKET_MICROS << (SLOW_BUCKET - 1);
         let is_small = is_fast && counts.load() <= SMALL_LOAD_MAX && counts.refused == 0;

@@ -1,4 +1,4 @@
-//! What is known about one request, until it has been counted.
+//! The client, keys and timings of one request, until it has been counted.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -50,7 +50,7 @@ pub(crate) struct Trace {
     /// The keys that were read or changed.
     pub(crate) count: Option<usize>,
     pub(crate) is_write: bool,
-    /// What has not been counted yet.
+    /// The counts that are not in the tables yet.
     pub(crate) counts: Counts,
     /// The received and sent bytes that have been counted.
     counted_bytes: (u64, u64),
@@ -62,7 +62,7 @@ pub(crate) struct Trace {
     pub(crate) submitted: Option<Instant>,
     pub(crate) replied: Option<Instant>,
     pub(crate) watches: usize,
-    /// What the keys of all watches that the stream has had start with.
+    /// The common prefix of all keys that the stream has watched.
     watched: Option<Name>,
     /// The revision through which the latest response of a v3 watch reaches.
     delivered: Option<i64>,

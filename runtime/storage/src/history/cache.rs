@@ -1,4 +1,4 @@
-//! What reads of history remember: which keys each slice changes, and the last outlines.
+//! Caches the key spans of each slice, and the outlines that reads have used last.
 //!
 //! Clients tend to read several keys or pages at one revision, and decoding a slice costs far more
 //! than searching it. A slice's ID determines its events on every member.

@@ -26,7 +26,7 @@ fn column<'a>(rows: &'a Value, name: &str) -> Vec<&'a str> {
     rows.map(|row| row[name].as_str().unwrap_or("")).collect()
 }
 
-/// What `du` must list, from a listing of the keys.
+/// The expected output of `du`, from a listing of the keys.
 fn expected_space(listing: &[pb::KeyValue], prefix: &[u8], depth: usize, limit: usize) -> Value {
     let (mut prefixes, mut keys) = (BTreeMap::new(), BTreeMap::new());
     for kv in listing.iter().filter(|kv| kv.key.starts_with(prefix)) {

@@ -14,7 +14,7 @@ use crate::support::cluster::Cluster;
 const SERVER: &str = env!("CARGO_BIN_EXE_quorate");
 const TESTDATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata");
 
-/// What a server logs once it takes requests.
+/// The line that a server logs once it takes requests.
 const READY: &str = "ready to serve";
 
 /// Runs the commands of the table.
