@@ -378,6 +378,7 @@ impl Replica {
             Input::SetPolicy(policy) => self.on_policy(policy),
             Input::HistoryEvicted { through } => self.store.history_evicted(through),
             Input::CheckpointNow => self.schedule.expedite(),
+            Input::CheckpointAwaitsSpace => self.schedule.on_awaiting_space(),
             Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
             Input::Unreachable { peer } => self.on_unreachable(peer),
             Input::PeersDown(peers) => self.on_peers_down(now, peers),

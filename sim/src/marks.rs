@@ -89,6 +89,7 @@ marks! {
     SliceSkipped "slice-skipped" "a read skips a slice that changes only other keys",
     ValueResolved "value-resolved" "a read of the past fetches single values from their files",
     Defragmented "defragmented" "a member finishes a defragmentation",
+    CheckpointAwaitedSpace "checkpoint-awaited-space" "a checkpoint waits for a collection",
 }
 
 /// The marks that one run has reached.

@@ -39,6 +39,7 @@ struct InFlight {
     applied: LogId,
     bytes: usize,
     changed_at: Option<Instant>,
+    awaits_space: bool,
 }
 
 impl Schedule {
@@ -122,7 +123,19 @@ impl Schedule {
             applied,
             bytes,
             changed_at: self.changed_at.take(),
+            awaits_space: false,
         });
+    }
+
+    /// Records that the checkpoint in flight waits for disk space.
+    pub(super) const fn on_awaiting_space(&mut self) {
+        if let Some(taken) = &mut self.in_flight {
+            taken.awaits_space = true;
+        }
+    }
+
+    pub(super) fn awaits_space(&self) -> bool {
+        self.in_flight.as_ref().is_some_and(|it| it.awaits_space)
     }
 
     /// Records that the checkpoint in flight is durable.

@@ -277,6 +277,10 @@ pub enum Input {
         /// The entry of the purge.
         index: Index,
     },
+    /// The checkpoint in flight waits for disk space that is being freed. New data waits too until
+    /// that checkpoint ends, or the log would fill the disk meanwhile.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    CheckpointAwaitsSpace,
 }
 
 impl Input {

@@ -168,14 +168,14 @@ impl Replica {
     }
 
     /// Throttles writes that arrive faster than this member can apply and checkpoint them, because
-    /// they stay in memory until then.
+    /// they stay in memory until then, and on disk too.
     pub(super) fn update_throttle(&mut self, now: Instant) {
         let excess =
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
         let unsaved = excess(self.schedule.backlog(), self.policy.checkpoint_backlog_max);
         let unapplied = excess(self.raft.unapplied_bytes(), self.policy.apply_backlog_max);
         let throttle = match unsaved.max(unapplied) {
-            0 => Throttle::Off,
+            0 if !self.schedule.awaits_space() => Throttle::Off,
             bytes if excess(bytes, self.policy.apply_backlog_max) == 0 => Throttle::NewData,
             _ => Throttle::AllWrites,
         };

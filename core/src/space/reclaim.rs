@@ -68,6 +68,7 @@ pub struct Reclaimer {
     can_compact: bool,
     is_short: bool,
     shortage_bytes: u64,
+    pending_bytes: u64,
     /// Space has been short since a rewrite was last considered.
     was_short: bool,
     /// The tables were rewritten since the last checkpoint, so they hold no dead rows.
@@ -85,6 +86,7 @@ impl Reclaimer {
             can_compact: true,
             is_short: false,
             shortage_bytes: 0,
+            pending_bytes: 0,
             was_short: false,
             is_rewritten: false,
         }
@@ -160,6 +162,7 @@ impl Reclaimer {
 
         self.is_short = usage.is_full || usage.available_bytes < wanted;
         self.shortage_bytes = wanted.saturating_sub(usage.available_bytes);
+        self.pending_bytes = pending;
         self.was_short |= usage.available_bytes < wanted;
         self.can_compact = free >= wanted;
         self.is_under_pressure = usage.is_full || free < needed;
@@ -192,6 +195,13 @@ impl Reclaimer {
     #[must_use]
     pub const fn shortage_bytes(&self) -> u64 {
         self.shortage_bytes
+    }
+
+    /// Whether the checkpoint of the last call must wait for space that is being freed. Evicted
+    /// history and garbage count as free, but their values leave the disk only with a collection.
+    #[must_use]
+    pub const fn delays_checkpoint(&self, available_bytes: u64) -> bool {
+        available_bytes < self.pending_bytes
     }
 
     /// Whether space is short even without history. The driver reports changes as `DiskPressure`.

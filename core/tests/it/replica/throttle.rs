@@ -1,6 +1,6 @@
 //! Tests members whose checkpoint hangs, so that they throttle writes for as long as it does.
 
-use quorate_core::replica::Impairment;
+use quorate_core::replica::{Impairment, Input};
 use quorate_core::store::v3::Request;
 use quorate_core::{Config, NodeId, RequestError};
 
@@ -53,6 +53,20 @@ fn a_throttled_leader_hands_over_and_steps_aside_until_its_checkpoint_ends() {
     assert_eq!(cluster.result(waiting), Ok(()));
     cluster.run_for(seconds(2));
     assert_eq!(cluster.write(throttled, set("/k")), Ok(()));
+}
+
+#[test]
+fn new_data_waits_while_a_checkpoint_waits_for_disk_space() {
+    let mut cluster = start(1);
+    let leader = cluster.leader();
+    cluster.member(leader).checkpoint_completion = Completion::Manual;
+    cluster.write(leader, set_sized("/big", 2 * LIMIT)).unwrap();
+    cluster.input(leader, Input::CheckpointAwaitsSpace);
+    let waiting = cluster.submit(leader, |it| it.propose(set("/waiting")));
+    cluster.run_for(millis(500));
+    assert!(cluster.store(leader).get(&path("/waiting"), false).is_err());
+    recover(&mut cluster, leader);
+    assert_eq!(cluster.result(waiting), Ok(()));
 }
 
 #[test]

@@ -40,6 +40,7 @@ pub(super) struct Rejoin {
     /// Whether each snapshot since the member's return was delivered.
     snapshots: Vec<bool>,
     has_returned: bool,
+    pub(super) starves_collections: bool,
 }
 
 impl Rejoin {
@@ -73,6 +74,7 @@ impl Simulation {
             duration: None,
             snapshots: Vec::new(),
             has_returned: false,
+            starves_collections: draw.percent(50),
         })
     }
 

@@ -74,6 +74,12 @@ impl Simulation {
         self.rejoin()?.take_duration()
     }
 
+    /// Whether a collection makes hardly any progress unless a checkpoint waits for it.
+    pub(in crate::world) fn starves_collections(&self) -> bool {
+        let scenario = self.heal.as_ref().and_then(|heal| heal.scenario.as_ref());
+        matches!(scenario, Some(Scenario::Rejoin(rejoin)) if rejoin.starves_collections)
+    }
+
     fn rejoin(&mut self) -> Option<&mut Rejoin> {
         let Scenario::Rejoin(rejoin) = self.heal.as_mut()?.scenario.as_mut()? else {
             return None;

@@ -170,9 +170,11 @@ impl Simulation {
             self.now.0,
         );
         // Slow collections let checkpoints and snapshots come in between.
-        let mean = match wake_up.is_none() && self.is_fault_phase() && draw.one_in(8) {
-            true => self.options.election_timeout_max() / 4,
-            false => Duration::from_micros(200),
+        let timeout_max = self.options.election_timeout_max();
+        let mean = match wake_up {
+            None if self.is_fault_phase() && draw.one_in(8) => timeout_max / 4,
+            None if self.starves_collections() => timeout_max * 100,
+            None | Some(_) => Duration::from_micros(200),
         };
         let at = self.now + after + draw.duration_around(mean);
         self.queue.push(at, Scheduled::Storage(event));
@@ -384,6 +386,10 @@ impl Simulation {
             }
             Input::CheckpointFailed { .. } => node.running_mut().checkpoint = None,
             Input::CheckpointNow => self.checks.allow_early_checkpoint(node_index),
+            Input::CheckpointAwaitsSpace => {
+                let marks = &mut self.checks.model.marks;
+                marks.add(CoverageMark::CheckpointAwaitedSpace);
+            }
             Input::Purged { index } => return self.check_purged_files(node_index, *index),
             _ => {}
         }

@@ -313,8 +313,7 @@ impl Checkpointer {
     /// listed.
     fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
         let begun = std::time::Instant::now();
-        self.reclaimer
-            .make_room(self.summary.slices(), Some(changes));
+        self.make_room_for(changes);
         if let Some(lost) = self.lost_slice
             && changes.slices.last().is_some_and(|slice| slice.id >= lost)
             && !self.reclaimer.evict_through(&changes.slices, lost)

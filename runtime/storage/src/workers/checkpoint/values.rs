@@ -1,9 +1,13 @@
 //! Maintains the value files between checkpoints: scrubs them, starts collections of their garbage,
 //! and packs the rows that were stored before cluster format 5, or by a restore.
 
+use std::thread;
+use std::time::Duration;
+
 use quorate_core::Instant;
 use quorate_core::replica::Input;
 use quorate_core::space::Collection;
+use quorate_core::store::Changes;
 use tracing::{debug, info, warn};
 
 use super::Checkpointer;
@@ -15,6 +19,13 @@ use crate::tables::Tables;
 
 /// Packing needs this much disk space besides a second copy of the tables.
 const PACK_SPARE_BYTES: u64 = 1 << 30;
+
+/// A checkpoint waits for at most this many steps that free space: the collection in progress, the
+/// abort of snapshots, and a collection after each of two evictions.
+const FREEING_STEPS_MAX: usize = 4;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Senders drop their snapshots within a fraction of this many polls.
+const ABORT_POLLS_MAX: usize = 500;
 
 /// The work in progress on the value files.
 #[derive(Default)]
@@ -38,7 +49,8 @@ impl Maintenance {
 }
 
 impl Checkpointer {
-    /// Whether a collection without a thread waits for [`step_collection`](Self::step_collection).
+    /// Whether a collection is running. One without a thread waits for
+    /// [`step_collection`](Self::step_collection).
     #[must_use]
     pub fn has_collection_work(&self) -> bool {
         let collector = self.maintenance.collector.as_ref();
@@ -49,6 +61,46 @@ impl Checkpointer {
     pub fn step_collection(&mut self, lookup: &Lookup<'_>) {
         if let Some(collector) = &mut self.maintenance.collector {
             collector.step(lookup);
+        }
+    }
+
+    /// Evicts history for a checkpoint. If that does not fit yet, waits until it does or nothing
+    /// more can be freed, because a checkpoint that fails for lack of space refuses all writes.
+    pub(super) fn make_room_for(&mut self, changes: &Changes) {
+        (self.reclaimer).make_room(self.summary.slices(), Some(changes));
+        for _ in 0..FREEING_STEPS_MAX {
+            if !self.lacks_space() {
+                return;
+            }
+            self.maintain_values(self.reclaimer.now);
+            self.await_space();
+            (self.reclaimer).make_room(self.summary.slices(), Some(changes));
+        }
+    }
+
+    fn lacks_space(&self) -> bool {
+        (self.reclaimer.policy).delays_checkpoint(self.available_bytes())
+    }
+
+    /// Waits for the collection while space is lacking, and for aborted snapshots to end.
+    fn await_space(&mut self) {
+        let uses_threads = self.shared.layout.disk().limits().uses_threads;
+        let is_aborting = |it: &Self| {
+            let tables = it.tables.as_ref();
+            uses_threads && tables.is_some_and(|it| it.is_closing() && it.has_views())
+        };
+        if self.has_collection_work() || is_aborting(self) {
+            self.shared.notify(Input::CheckpointAwaitsSpace);
+        }
+        while self.has_collection_work() && self.lacks_space() {
+            if uses_threads {
+                thread::sleep(POLL_INTERVAL);
+            } else {
+                self.step_collection(&|_| None);
+            }
+        }
+        for _ in (0..ABORT_POLLS_MAX).take_while(|_| is_aborting(self)) {
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
