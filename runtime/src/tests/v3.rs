@@ -25,6 +25,15 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
     for (key, text) in [("/a/1", "1"), ("/a/2", "2"), ("/a/1", "3"), ("/a/2", "4")] {
         put(&node, key, &large(text)).await.expect("written");
     }
+    let expiring = Put {
+        path: path("/a"),
+        content: Content::Directory,
+        when: When::Exists,
+        ttl: Some(Duration::from_secs(3600)),
+    };
+    propose(&node, Operation::Put(expiring))
+        .await
+        .expect("updated");
     for n in 0..OTHERS {
         put(&node, &format!("/b/{}", n % 7), &large("b"))
             .await
@@ -52,6 +61,13 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
     let page = page.expect("running").expect("retained");
     let previous = page.events[0].change.prev_kv.as_ref().expect("overwritten");
     assert_eq!((&*previous.value, page.next), (large("2").as_bytes(), None));
+
+    let mut query = HistoryQuery::new(keys.clone(), HistoryPosition::new(1, 0));
+    query.lists_directories = true;
+    let page = node.read_history(move |history| history.page(&query)).await;
+    let page = page.expect("running").expect("retained");
+    let paths = Vec::from_iter(page.events.iter().map(|it| &*it.change.kv.key));
+    assert_eq!((paths, page.next), (vec![&b"/a"[..]], None));
 
     let mut stream = node.watch_stream();
     let watch = Watch {

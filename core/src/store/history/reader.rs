@@ -25,6 +25,12 @@ pub trait SliceReader {
     /// Whether the slice may have an event for one of `keys`. This reads nothing.
     fn may_change(&mut self, slice: SliceId, keys: &KeyRange) -> bool;
 
+    /// Whether the slice may have an event that [changes a TTL](crate::store::Event::changes_ttl).
+    /// This reads nothing.
+    fn may_change_ttl(&mut self, _slice: SliceId) -> bool {
+        true
+    }
+
     /// Reads the events of a slice.
     ///
     /// # Errors

@@ -158,14 +158,29 @@ impl HistoryQuery {
         if !self.lists_directories {
             return row.effect() != Effect::None && self.keys.contains(&row.path);
         }
-        let had_ttl = row.previous.as_ref().is_some_and(|it| it.lease.is_some());
-        if row.node.value.is_some() {
-            let gains_ttl = !had_ttl && row.node.lease.is_some();
-            return gains_ttl && row.effect() == Effect::None && self.keys.contains(&row.path);
-        }
         let below = self.keys.key.strip_prefix(&row.path[..]);
-        had_ttl != row.node.lease.is_some()
-            && (self.keys.contains(&row.path) || below.is_some_and(|it| it.starts_with(b"/")))
+        let is_above = row.node.value.is_none() && below.is_some_and(|it| it.starts_with(b"/"));
+        row.changes_ttl() && (is_above || self.keys.contains(&row.path))
+    }
+
+    fn may_select(&self, segment: &Segment, reader: &mut dyn SliceReader) -> bool {
+        match &segment.rows {
+            _ if !self.lists_directories => segment.may_change(&self.keys, reader),
+            SegmentRows::Hot(_) => true,
+            SegmentRows::Cold(info) => reader.may_change_ttl(info.id),
+        }
+    }
+}
+
+impl Event {
+    /// Whether a v2 directory gains or loses a TTL, or a v2 refresh gives a key one.
+    #[must_use]
+    pub fn changes_ttl(&self) -> bool {
+        let had_ttl = self.previous.as_ref().is_some_and(|it| it.lease.is_some());
+        match self.node.value {
+            Some(_) => !had_ttl && self.node.lease.is_some() && self.effect() == Effect::None,
+            None => had_ttl != self.node.lease.is_some(),
+        }
     }
 }
 
@@ -232,7 +247,7 @@ impl HistoryView {
         let mut passed = from - 1;
         for segment in &self.segments[self.segments.partition_point(|it| it.last < from)..] {
             let first = core::mem::replace(&mut passed, segment.last).saturating_add(1);
-            if !query.lists_directories && !segment.may_change(&query.keys, reader) {
+            if !query.may_select(segment, reader) {
                 continue;
             }
             // Slices end between revisions, and all those on disk precede the open one.

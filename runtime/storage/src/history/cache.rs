@@ -1,4 +1,4 @@
-//! Caches the key spans of each slice, and the outlines that reads have used last.
+//! Caches a summary of each slice, and the outlines that reads have used last.
 //!
 //! Clients tend to read several keys or pages at one revision, and decoding a slice costs far more
 //! than searching it. A slice's ID determines its events on every member.
@@ -24,9 +24,15 @@ pub(crate) struct SliceCache(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    spans: BTreeMap<SliceId, KeySpans>,
+    summaries: BTreeMap<SliceId, Summary>,
     /// Least recently used first.
     outlines: VecDeque<Cached>,
+}
+
+#[derive(Debug)]
+struct Summary {
+    spans: KeySpans,
+    changes_ttl: bool,
 }
 
 #[derive(Debug)]
@@ -40,17 +46,27 @@ struct Cached {
 impl SliceCache {
     pub(super) fn may_change(&self, id: SliceId, keys: &KeyRange) -> bool {
         self.lock()
-            .spans
+            .summaries
             .get(&id)
-            .is_none_or(|it| it.overlaps(keys))
+            .is_none_or(|it| it.spans.overlaps(keys))
+    }
+
+    pub(super) fn may_change_ttl(&self, id: SliceId) -> bool {
+        self.lock()
+            .summaries
+            .get(&id)
+            .is_none_or(|it| it.changes_ttl)
     }
 
     /// Notes the keys of a slice, unless they are known.
     pub(crate) fn summarize(&self, id: SliceId, events: &[Arc<Event>]) {
-        let is_known = self.lock().spans.contains_key(&id);
+        let is_known = self.lock().summaries.contains_key(&id);
         if !is_known {
-            let spans = KeySpans::of(events);
-            self.lock().spans.insert(id, spans);
+            let summary = Summary {
+                spans: KeySpans::of(events),
+                changes_ttl: events.iter().any(|event| event.changes_ttl()),
+            };
+            self.lock().summaries.insert(id, summary);
         }
     }
 
@@ -113,7 +129,7 @@ impl SliceCache {
     pub(crate) fn trim(&self, slices: &[Arc<SliceInfo>]) {
         let is_kept = |id: SliceId| slices.first().is_some_and(|first| id >= first.id);
         let mut state = self.lock();
-        state.spans.retain(|id, _| is_kept(*id));
+        state.summaries.retain(|id, _| is_kept(*id));
         let (kept, trimmed): (_, VecDeque<_>) =
             state.outlines.drain(..).partition(|it| is_kept(it.id));
         state.outlines = kept;

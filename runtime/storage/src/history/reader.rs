@@ -54,6 +54,10 @@ impl SliceReader for Request<'_> {
         self.files.cache.may_change(slice, keys)
     }
 
+    fn may_change_ttl(&mut self, slice: SliceId) -> bool {
+        self.files.cache.may_change_ttl(slice)
+    }
+
     fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
         (self.is_wanted)().then_some(()).ok_or(HistoryLost)?;
         let outline = self
