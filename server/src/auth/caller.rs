@@ -17,6 +17,7 @@ use super::driver::{Verifier, admit};
 use super::jwt::{Claims, UnverifiedJwt, Verdict};
 use super::passwords::Passwords;
 use super::token::Token;
+use crate::http::grpc_metadata;
 use crate::tls::CommonName;
 
 /// The credentials of one call or stream.
@@ -254,7 +255,7 @@ const fn needs_current_revision(need: Need<'_>, is_root: bool) -> bool {
 }
 
 fn token_header(head: &Parts) -> Option<&str> {
-    let value = ["token", "authorization"]
+    let value = [&grpc_metadata::TOKEN, &header::AUTHORIZATION]
         .into_iter()
         .find_map(|name| head.headers.get(name).filter(|value| !value.is_empty()))?;
     Some(value.to_str().unwrap_or_default())

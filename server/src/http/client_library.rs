@@ -5,10 +5,12 @@ use http::header::{ACCEPT, HeaderMap, USER_AGENT, VIA};
 use quorate_client::headers::FAILOVER;
 use quorate_core::Failover;
 
+use super::grpc_metadata;
+
 /// The class of a v3 client.
 pub(crate) fn v3_failover(headers: &HeaderMap) -> Failover {
     requested(headers).unwrap_or_else(|| {
-        if is_grpc_go(headers) && headers.contains_key("client-api-version") {
+        if is_grpc_go(headers) && headers.contains_key(&grpc_metadata::API_VERSION) {
             // clientv3, unlike a bare stub, retries for long and resumes its streams.
             Failover::Immediate
         } else if user_agent(headers).contains("grpc-node") {

@@ -10,6 +10,7 @@ mod connection;
 pub(crate) mod cross_site;
 mod exchange;
 pub mod fuzzing;
+pub(crate) mod grpc_metadata;
 mod handle;
 pub(crate) mod http3;
 mod input;

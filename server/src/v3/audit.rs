@@ -70,8 +70,7 @@ impl PendingRecord {
         let request = || self.request.clone().unwrap_or_default();
         // Scanning is avoided where the result would not be logged anyway.
         let is_logged = self.call.api.security_log.audits_writes() && outcome != Outcome::Denied;
-        let [_, name, _] = METHODS[self.call.method].labels();
-        match name {
+        match METHODS[self.call.method].name() {
             "Range" | "RangeStream" | "Watch" | "LeaseKeepAlive" | "LeaseTimeToLive"
             | "LeaseLeases" | "MemberList" | "Status" | "Hash" | "HashKV" | "AuthStatus"
             | "UserGet" | "UserList" | "RoleGet" | "RoleList" | "Leader" | "Observe" | "Check" => {

@@ -18,7 +18,7 @@ use super::{error, grpc, json};
 use crate::admission::{Account, Charge};
 use crate::auth::caller::{AuthError, Caller};
 use crate::auth::owner;
-use crate::http::Connection;
+use crate::http::{Connection, grpc_metadata};
 use crate::state::App;
 
 /// Larger messages are processed on a worker thread.
@@ -150,7 +150,7 @@ impl Call {
 }
 
 pub(super) fn requires_leader(head: &Parts) -> bool {
-    let value = head.headers.get("hasleader");
+    let value = head.headers.get(&grpc_metadata::HAS_LEADER);
     value.is_some_and(|value| value == "true")
 }
 

@@ -1,6 +1,7 @@
 //! Routes a gRPC or gateway request to its handler, and applies the checks common to all methods.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -148,10 +149,9 @@ async fn begin(
     let account = Account::of(&head).unwrap_or(connection.account()).clone();
     let (needs_login, kind) = METHODS[method].admission();
     let owner = |caller: &Caller| owner::of_caller(node, caller, None).filter(|_| needs_login);
-    if let (Ok(Some(timeout)), Handler::Unary(_)) =
-        (grpc::timeout(&head.headers), METHODS[method].handler)
-    {
-        account.set_timeout(timeout);
+    let timeout = grpc::timeout(&head.headers);
+    if let (Ok(Some(timeout)), Handler::Unary(_)) = (&timeout, METHODS[method].handler) {
+        account.set_timeout(*timeout);
     }
     account.trust(|| owner(&caller));
     let path = METHODS[method].path;
@@ -183,11 +183,15 @@ async fn begin(
         kv_result: OnceLock::new(),
         stale_age_ms: OnceLock::new(),
     });
-    serve(call, body).await
+    serve(call, body, timeout).await
 }
 
 /// Runs a call under its deadline, and records its outcome.
-async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
+async fn serve(
+    call: Arc<Call>,
+    body: impl RequestBody,
+    timeout: Result<Option<Duration>, Status>,
+) -> Reply {
     let mut metrics = call.api.metrics.begin(call.method, &call.head.headers);
     let method = &METHODS[call.method];
     let mut record = PendingRecord::begin(&call);
@@ -195,7 +199,7 @@ async fn serve(call: Arc<Call>, body: impl RequestBody) -> Reply {
     let impairment = call.node().impairment();
     let output = {
         let invocation = std::pin::pin!(invoke(&call, method, body, &metrics.method, &mut record));
-        match grpc::timeout(&call.head.headers) {
+        match timeout {
             Ok(None) => invocation.await,
             Ok(Some(timeout)) => {
                 let deadline = *deadline.insert(Instant::from_std(metrics.started + timeout));

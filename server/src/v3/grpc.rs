@@ -18,6 +18,7 @@ use tonic::Status;
 
 use super::error;
 use crate::http::body::Body;
+use crate::http::grpc_metadata;
 use crate::http::reply::Reply;
 use crate::parse_work;
 
@@ -54,7 +55,7 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     };
     let malformed = || Status::invalid_argument("malformed grpc-timeout");
     headers
-        .get("grpc-timeout")
+        .get(&grpc_metadata::TIMEOUT)
         .map(|value| parse(value).ok_or_else(malformed))
         .transpose()
 }
@@ -74,7 +75,10 @@ pub(super) enum Payload {
 
 impl Encoding {
     pub(super) fn of(headers: &HeaderMap) -> Result<Self, Status> {
-        match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
+        match headers
+            .get(&grpc_metadata::ENCODING)
+            .map(HeaderValue::as_bytes)
+        {
             None | Some(b"identity") => Ok(Self::Identity),
             Some(b"gzip") => Ok(Self::Gzip),
             Some(other) => Err(Status::unimplemented(format!(

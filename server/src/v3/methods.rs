@@ -168,12 +168,18 @@ pub(super) static METHOD_DESCRIPTORS: LazyLock<Vec<MethodDescriptor>> = LazyLock
 impl Method {
     /// Whether a call shows that its connection has a login, and how long it holds its memory.
     pub(super) fn admission(&self) -> (bool, ChargeKind) {
-        match self.labels() {
-            [_, "Authenticate" | "Check", _] => (false, ChargeKind::Brief),
-            [_, "LeaseKeepAlive", _] => (true, ChargeKind::Keepalive),
-            [_, "Lock" | "Campaign" | "Observe" | "Watch", _] => (true, ChargeKind::Lasting),
+        match self.name() {
+            "Authenticate" | "Check" => (false, ChargeKind::Brief),
+            "LeaseKeepAlive" => (true, ChargeKind::Keepalive),
+            "Lock" | "Campaign" | "Observe" | "Watch" => (true, ChargeKind::Lasting),
             _ => (true, ChargeKind::Brief),
         }
+    }
+
+    /// Every call needs this, and the name is short, so it is searched from the end.
+    pub(super) fn name(&self) -> &'static str {
+        let slash = self.path.bytes().rposition(|byte| byte == b'/');
+        &self.path[slash.map_or(0, |at| at + 1)..]
     }
 
     /// The service, the method's name and its streaming type.

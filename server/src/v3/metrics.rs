@@ -13,6 +13,7 @@ use quorate_core::store::v3::{Op, Request};
 use tonic::Code;
 
 use super::error::code_name;
+use crate::http::grpc_metadata;
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -250,7 +251,7 @@ impl Metrics {
     pub(super) fn begin(&self, method: usize, headers: &HeaderMap) -> CallMetrics {
         let method = Arc::clone(&self.methods[method]);
         method.started.inc();
-        let sent = headers.get("client-api-version");
+        let sent = headers.get(&grpc_metadata::API_VERSION);
         let version = sent.and_then(|sent| API_VERSIONS.iter().position(|&known| sent == known));
         let version = version.unwrap_or(0);
         let labels = [

@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use super::call::{Call, Format, INLINE_BYTES_MAX, Messages};
 use super::grpc::Payload;
 use super::json_stream::JsonScanner;
+use super::methods::METHODS;
 use super::wake_filter::WakeFilter;
 use super::{error, grpc, import, json};
 use crate::admission::{Charge, ChargeKind};
@@ -77,8 +78,10 @@ pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
         return Err(error::oversized(Some(message.len()), limit));
     }
     // A list of peer URLs takes twenty times its size once it is decoded.
-    let path = call.head.uri.path();
-    let bytes_max = match path.contains(".Cluster/") || path.contains("/cluster/") {
+    let bytes_max = match METHODS[call.method]
+        .path
+        .starts_with("/etcdserverpb.Cluster/")
+    {
         true => call.app().value_bytes_max.min(INLINE_BYTES_MAX),
         false => call.app().value_bytes_max + import::extra_bytes(call),
     };
