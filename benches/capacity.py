@@ -34,7 +34,7 @@ def metric(member: Member, name: str) -> float:
 
 
 def process_field(member: Member, file: str, name: str) -> int:
-    text = Path(f"/proc/{member.child.pid}/{file}").read_text()
+    text = "\n" + Path(f"/proc/{member.child.pid}/{file}").read_text()
     return int(text.partition(f"\n{name}:")[2].split()[0])
 
 
@@ -115,6 +115,8 @@ class Benchmark:
         member.until("a read", lambda: member.call("kv/range", key=b64("/capacity/0")), TIMEOUT)
         took = time.monotonic() - began
         print(f"restart after kill -9: {took:.1f} s, {took / self.options.gib:.2f} s per GiB")
+        read = process_field(member, "io", "rchar")
+        print(f"  {member.name}: read {read / (self.options.gib * GIB):.2f} times the values")
 
     def replace(self, rate: float) -> None:
         leader, old = self.cluster.leader(), self.follower()
