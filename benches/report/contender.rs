@@ -94,11 +94,23 @@ impl Contender {
         self.generator(api)?.fill(plan).map_err(about(&self.name))
     }
 
-    /// Runs `plan`. Refused requests are logged and do not count; more than 1% of them is an error.
+    pub(crate) fn follower(&self) -> io::Result<&Server> {
+        let leader = self.cluster.leader()?;
+        let mut members = self.cluster.members.iter();
+        Ok(members
+            .find(|it| it.address != leader.address)
+            .unwrap_or(leader))
+    }
+
     pub(crate) fn measure(&self, api: Api, plan: &Plan) -> io::Result<Sample> {
+        self.measure_at(self.cluster.leader()?, api, plan)
+    }
+
+    /// Runs `plan`. Refused requests are logged and do not count; more than 1% of them is an error.
+    pub(crate) fn measure_at(&self, member: &Server, api: Api, plan: &Plan) -> io::Result<Sample> {
         let mut cpu = Vec::new();
         let mut read_cpu = || cpu.push(self.cluster.processor_time());
-        let report = self.generator(api)?.run_sampling(plan, &mut read_cpu);
+        let report = generator(&[member.address], api)?.run_sampling(plan, &mut read_cpu);
         let report = report.map_err(about(&self.name))?;
         if let Err(error) = report.check().map_err(about(&self.name)) {
             if report.refused * 100 > report.service_time.len() {

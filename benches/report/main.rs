@@ -8,6 +8,8 @@ mod backup;
 mod chart;
 mod contender;
 mod events;
+#[cfg(target_os = "linux")]
+mod headline;
 mod keepalives;
 mod kubernetes;
 #[cfg(target_os = "linux")]
@@ -40,8 +42,13 @@ fn main() -> io::Result<ExitCode> {
     }
     let settings = Settings::parse();
     #[cfg(target_os = "linux")]
-    if std::env::var_os(network::ISOLATED).is_some() {
-        let result = page::update(&settings, "network", || network::run(&settings));
+    if let Ok(name) = std::env::var(network::ISOLATED) {
+        let measure = if name == "headline" {
+            headline::run
+        } else {
+            network::run
+        };
+        let result = page::update(&settings, &name, || measure(&settings));
         return result.map(|()| ExitCode::SUCCESS);
     }
     let sections = match settings.sections.as_slice() {
@@ -71,7 +78,7 @@ fn main() -> io::Result<ExitCode> {
 fn update(section: Section, name: &str, settings: &Settings) -> io::Result<()> {
     let measure = match section {
         #[cfg(target_os = "linux")]
-        Section::Network => return network::isolate(),
+        Section::Headline | Section::Network => return network::isolate(name),
         Section::Kubernetes => kubernetes::run,
         Section::Events => events::run,
         Section::Values => values::run,

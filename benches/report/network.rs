@@ -5,7 +5,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_benches::cluster::Site;
-use quorate_benches::server::Server;
 
 use crate::contender::{Contender, etcd_name};
 use crate::link::{FAR, Link, NEAR};
@@ -15,7 +14,7 @@ use crate::sample::{Sample, interleave};
 use crate::settings::Settings;
 use crate::tool;
 
-/// Set for the copy of this program that runs in a network namespace.
+/// Names the section for the copy of this program that runs in a network namespace.
 pub(crate) const ISOLATED: &str = "QUORATE_REPORT_ISOLATED";
 
 /// A name, the number of clients, the size of a put or 0 for a get, and whether it goes to a
@@ -44,13 +43,13 @@ const SITES: [(u64, u64, u64, &[Load]); 4] = [
     (0, 8, 0, &[PUT, MANY_PUTS]),
 ];
 
-/// Runs this section in a copy of the program, which has a network namespace of its own.
-pub(crate) fn isolate() -> io::Result<()> {
+/// Runs a section in a copy of the program, which has a network namespace of its own.
+pub(crate) fn isolate(section: &str) -> io::Result<()> {
     let status = Command::new("unshare")
         .args(["--map-root-user", "--net"])
         .arg(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
-        .env(ISOLATED, "1")
+        .env(ISOLATED, section)
         .status()?;
     match status.success() {
         true => Ok(()),
@@ -96,9 +95,10 @@ fn measure(
     (_, clients, bytes, is_at_follower): Load,
     latency_millis: u64,
 ) -> io::Result<Sample> {
-    let leader = contender.cluster.leader()?;
-    let is_wanted = |member: &&Server| (member.address != leader.address) == is_at_follower;
-    let member = contender.cluster.members.iter().find(is_wanted);
+    let member = match is_at_follower {
+        true => contender.follower()?,
+        false => contender.cluster.leader()?,
+    };
     let (command, total_max) = match bytes {
         0 => ("range /key".to_owned(), settings.v3_requests),
         _ => (
@@ -109,11 +109,5 @@ fn measure(
     // About a second for a server that needs one round trip and one sync.
     let total = (clients * 1000 / latency_millis).min(total_max);
     let command = format!("{command} --conns=4 --clients={clients} --total={total}");
-    tool::run(
-        settings,
-        contender,
-        member.unwrap_or(leader),
-        &command,
-        total,
-    )
+    tool::run(settings, contender, member, &command, total)
 }

@@ -9,6 +9,9 @@ use quorate::load::{Plan, Workload};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Section {
+    /// The README's figures, in runs of at least 30 s
+    #[cfg(target_os = "linux")]
+    Headline,
     /// Throughput, latency and CPU time of the v2 API
     V2,
     /// The same for v3, under etcd's benchmark tool
