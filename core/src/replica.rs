@@ -24,6 +24,7 @@ mod member_requests;
 mod outage;
 mod output;
 mod policy;
+mod priority;
 mod purge;
 mod queues;
 mod read_index;
@@ -129,6 +130,7 @@ pub struct Replica {
     expiry: Expiry,
     /// Decides whether this member sends its clients to other members.
     fitness: Fitness,
+    announced: priority::Announced,
     /// Decides when to checkpoint.
     schedule: Schedule,
     purger: Purger,
@@ -226,6 +228,7 @@ impl Replica {
             arrived: None,
             drain_until: None,
             fitness: Fitness::default(),
+            announced: priority::Announced::default(),
             expiry: Expiry::new(&config, now),
             schedule: Schedule::new(&config, now),
             purger: Purger::default(),

@@ -132,4 +132,6 @@ pub struct ExtendedOptions {
     /// `--wal-dir`: where to keep the log instead of in the data directory, which then has a link
     /// to it. An existing log is moved there.
     pub wal_dir: Option<PathBuf>,
+    /// `--leader-priority`: leadership moves to the healthy member for which this is highest.
+    pub leader_priority: u16,
 }

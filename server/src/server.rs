@@ -668,6 +668,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.steps_aside = true;
     extended.scales_checkpoints = options.extended().scales_checkpoints;
     extended.wal_dir.clone_from(&options.extended().wal_dir);
+    extended.leader_priority = options.extended().leader_priority;
     extended.backup_log_bytes = Some(options.extended().backup_log_bytes);
     if options.history_bytes.is_none() {
         extended.snapshot_history_bytes = Some(history_size::SNAPSHOT_BYTES_MAX);

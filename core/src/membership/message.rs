@@ -1,5 +1,5 @@
-//! Messages that forward membership requests, announce removals, reveal rollbacks and let
-//! followers count a majority.
+//! Messages that forward membership requests, announce removals and priorities, reveal rollbacks
+//! and let followers count a majority.
 
 use core::fmt;
 
@@ -48,6 +48,13 @@ pub enum MembershipMessage {
         /// The last durable index.
         through: Index,
     },
+    /// A follower's priority to lead. The transport drops it for peers whose protocol version
+    /// predates it.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Priority {
+        /// Zero while the follower is unhealthy.
+        priority: u16,
+    },
 }
 
 /// What one member remembers of another's disk, so that the other can detect a rollback.
@@ -71,6 +78,7 @@ impl fmt::Display for MembershipMessage {
             Self::Removed => f.write_str("removed"),
             Self::Reminder(it) => write!(f, "you had term {} and {}", it.term, it.acknowledged),
             Self::Synced { through } => write!(f, "synced {through}"),
+            Self::Priority { priority } => write!(f, "priority {priority}"),
         }
     }
 }

@@ -4,6 +4,7 @@ use alloc::vec::Vec;
 
 use crate::ids::{Index, NodeId};
 use crate::membership::MemberProgress;
+use crate::raft::priority::Candidacy;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 use crate::raft::{Configuration, Raft, quorum};
@@ -17,6 +18,7 @@ pub(super) struct Health {
     /// Whether it has responded since [`Raft::begin_health_check`].
     passed_check: bool,
     pub(super) disk_full: bool,
+    pub(super) candidacy: Option<Candidacy>,
     /// Catching up is measured in rounds (thesis §4.2.1). A round ends when the peer has stored
     /// the entry that was last when the round began.
     round_target: Index,
@@ -31,6 +33,7 @@ impl Health {
             last_response: None,
             passed_check: false,
             disk_full: false,
+            candidacy: None,
             round_target: last,
             round_start: now,
             last_round: Duration::MAX,
@@ -49,6 +52,11 @@ impl Health {
         }
     }
 
+    /// How long the peer takes to store an entry.
+    pub(super) fn lag(&self, now: Instant) -> Duration {
+        self.last_round.max(now.since(self.round_start))
+    }
+
     /// How long this leader has been waiting for a response.
     pub(super) fn silence(&self, now: Instant) -> Duration {
         now.since(self.last_response.unwrap_or(self.tracked_since))
@@ -61,12 +69,11 @@ impl Raft {
         let progress = self.progress(peer)?;
         let (health, timeout) = (&progress.health, self.config.election_timeout);
         let last_heard = health.last_response.map(|at| now.since(at));
-        let lag = health.last_round.max(now.since(health.round_start));
         Some(MemberProgress {
             matched: progress.matched(),
             last_heard,
             is_active: last_heard.is_some_and(|age| age < timeout),
-            is_caught_up: lag < timeout && !progress.is_repairing(),
+            is_caught_up: health.lag(now) < timeout && !progress.is_repairing(),
             needs_snapshot: progress.needs_snapshot(),
             is_repairing: progress.is_repairing(),
             disk_full: health.disk_full,

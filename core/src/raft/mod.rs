@@ -24,6 +24,7 @@ mod membership;
 mod opening;
 mod output;
 mod pipeline;
+mod priority;
 mod progress;
 mod quorum;
 mod read;
@@ -119,6 +120,7 @@ pub struct Raft {
     pub(crate) throttle: Throttle,
     throttled_since: Option<Instant>,
     write_slots: catch_up::WriteSlots,
+    priority_backoff: priority::Backoff,
     applied: LogId,
     /// The repair target: the highest index that the log held before entries were lost. The member
     /// is under repair while this is set. Cleared when the log is durable through it again.

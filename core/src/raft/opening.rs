@@ -125,6 +125,7 @@ impl Raft {
             delivery_paused: false,
             throttle: Throttle::Off,
             throttled_since: None,
+            priority_backoff: Default::default(),
             write_slots: Default::default(),
             applied: opening.applied,
             held: opening.held.filter(|&held| held > persisted),

@@ -133,7 +133,7 @@ impl Raft {
     }
 
     /// Whether a peer is receiving or catching up from a snapshot whose next entry is retained.
-    fn is_sending_snapshot(&self) -> bool {
+    pub(super) fn is_sending_snapshot(&self) -> bool {
         let start = self.log.start().index;
         match &self.role {
             RoleState::Leader(leadership) => {

@@ -168,9 +168,10 @@ impl Raft {
                 .fits_in_bytes(self.committed, last, self.thresholds.leftover_bytes_max)
     }
 
-    /// If this member is leader, starts a transfer to the most up-to-date active voter. On a full
-    /// disk, the attempt is repeated. Ties rotate by ID so that every voter gets a turn, because a
-    /// target whose disk is also full transfers leadership again.
+    /// If this member is leader, starts a transfer to the active voter with the highest priority,
+    /// or else to the most up-to-date one. On a full disk, the attempt is repeated. Ties rotate by
+    /// ID so that every voter gets a turn, because a target whose disk is also full transfers
+    /// leadership again.
     pub(super) fn transfer_to_best_voter(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &self.role else {
             return;
@@ -191,7 +192,13 @@ impl Raft {
                     .0
                     .wrapping_sub(leadership.last_transfer_target.0)
                     .wrapping_sub(1);
-                (progress.quorum_index(), Reverse(steps))
+                let is_untried = **node != leadership.last_transfer_target;
+                let priority = if is_untried {
+                    self.priority_of(now, **node)
+                } else {
+                    0
+                };
+                (priority, progress.quorum_index(), Reverse(steps))
             });
         if let Some((&to, _)) = best {
             self.transfer(now, to);

@@ -181,7 +181,7 @@ impl Replica {
             if !Arc::ptr_eq(&before, self.raft.membership()) {
                 self.update_directory();
             }
-            return;
+            return self.announce_priority(now);
         }
         if let Err(fault) = self.raft.admit(from, &message) {
             return self.outbox.push_back(Output::Fault { peer: from, fault });
@@ -205,6 +205,10 @@ impl Replica {
                     self.on_change_refused(now, token, error);
                 }
                 MembershipMessage::Synced { through } => self.raft.on_leader_synced(from, through),
+                MembershipMessage::Priority { priority } => {
+                    let own = self.policy.leader_priority;
+                    self.raft.on_priority(now, from, priority, own);
+                }
                 MembershipMessage::Query
                 | MembershipMessage::Removed
                 | MembershipMessage::Reminder(_) => {}

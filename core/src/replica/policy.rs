@@ -82,6 +82,9 @@ pub struct Policy {
     /// large store's tables need fewer merges.
     #[serde(default)]
     pub scales_checkpoints: bool,
+    /// Leadership moves to the healthy member for which this is highest. Elections ignore it.
+    #[serde(default)]
+    pub leader_priority: u16,
     /// The sizes at which the member switches to another code path.
     #[serde(default)]
     pub thresholds: Thresholds,

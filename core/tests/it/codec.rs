@@ -187,6 +187,10 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
             MessageBody::Membership(MembershipMessage::Synced { through: Index(9) }),
         ),
         (
+            "Membership Priority",
+            MessageBody::Membership(MembershipMessage::Priority { priority: 300 }),
+        ),
+        (
             "Append Membership",
             append_message(Payload::Membership(membership.into())).body,
         ),

@@ -21,6 +21,7 @@ pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
     policy.reserve_first_indexes = extended.reserve_first_indexes;
     policy.steps_aside = extended.steps_aside;
     policy.scales_checkpoints = extended.scales_checkpoints;
+    policy.leader_priority = extended.leader_priority;
     policy
 }
 

@@ -19,7 +19,7 @@ use super::refusal::{Failure, Reason};
 use crate::identity::Identity;
 
 /// The newest version of the peer protocol, which covers the streams and the hello.
-const PROTOCOL: u8 = 4;
+const PROTOCOL: u8 = 5;
 
 /// The first version whose members can decode a reminder, the message by which a member detects
 /// that its disk was rolled back.
@@ -30,6 +30,9 @@ const PROTOCOL_HASHES: u8 = 3;
 
 /// The first version whose members exchange the times of history.
 const PROTOCOL_TIMES: u8 = 4;
+
+/// The first version whose members can decode a follower's priority to lead.
+const PROTOCOL_PRIORITIES: u8 = 5;
 
 /// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.
 const HELLO_BYTES_MAX: usize = 64 << 10;
@@ -94,6 +97,10 @@ impl Hello {
 
     pub(super) const fn supports_times(&self) -> bool {
         self.protocol.highest >= PROTOCOL_TIMES
+    }
+
+    pub(super) const fn supports_priorities(&self) -> bool {
+        self.protocol.highest >= PROTOCOL_PRIORITIES
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {

@@ -159,6 +159,7 @@ pub(super) struct Link {
     /// Whether the peer's hello had the extension.
     is_extended: bool,
     supports_reminders: bool,
+    supports_priorities: bool,
     /// An older peer would close the connection on [`Control::Hashes`].
     pub(super) supports_hashes: bool,
     /// The same for [`Control::Times`].
@@ -208,6 +209,7 @@ impl Link {
             format_max: ClusterFormat(hello.formats.highest),
             is_extended: hello.extension.is_some(),
             supports_reminders: hello.supports_reminders(),
+            supports_priorities: hello.supports_priorities(),
             supports_hashes: hello.supports_hashes(),
             supports_times: hello.supports_times(),
             priority: channel(),
@@ -234,8 +236,9 @@ impl Link {
     pub(super) fn send(&self, message: PeerMessage) {
         // An older peer would close the connection on a message that it cannot decode.
         if let PeerMessage::Raft(message) = &message
-            && let MessageBody::Membership(MembershipMessage::Reminder(_)) = message.body
-            && !self.supports_reminders
+            && let MessageBody::Membership(body) = &message.body
+            && (matches!(body, MembershipMessage::Reminder(_)) && !self.supports_reminders
+                || matches!(body, MembershipMessage::Priority { .. }) && !self.supports_priorities)
         {
             return;
         }

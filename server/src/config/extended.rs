@@ -51,6 +51,7 @@ pub struct Extended {
     /// The file that records every write, if any.
     pub audit_log_file: Option<PathBuf>,
     pub(crate) backup_log_bytes: u64,
+    pub(crate) leader_priority: u16,
     pub(crate) wal_dir: Option<PathBuf>,
     /// Whether checkpoints grow with the store, because no flag has fixed their size.
     pub(crate) scales_checkpoints: bool,
@@ -98,6 +99,7 @@ impl Extended {
             audit_log_file: flags.path("audit-log-file"),
             wal_dir: (flags.path("wal-dir")).filter(|it| !it.as_os_str().is_empty()),
             backup_log_bytes: flags.read("backup-log-bytes", values::bytes)?,
+            leader_priority: flags.number("leader-priority", values::count, 0..=u16::MAX.into())?,
             logs: LogOptions::check(flags, warnings)?,
             hash_check: HashCheckOptions::check(flags, warnings)?,
             http2: Http2Options::check(flags)?,

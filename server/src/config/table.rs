@@ -144,6 +144,8 @@ const MEMBER: &[Flag] = &[
     flag(Supported, "heartbeat-interval", "MS", "100", "Milliseconds between heartbeats."),
     flag(Supported, "election-timeout", "MS", "1000",
         "Milliseconds without a leader before an election."),
+    flag(Own, "leader-priority", "N", "0",
+        "Leadership moves to the healthy member with the highest priority, up to 65535."),
     flag(Supported, "max-request-bytes", "BYTES", "1572864",
         "Maximum size of a v2 value or a v3 request, up to 10 MiB."),
     flag(Own, "local-reads", "asked|never", "asked",

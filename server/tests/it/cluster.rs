@@ -65,3 +65,16 @@ async fn a_bootstrapping_member_names_missing_peers_and_can_be_stopped() {
         "the member stops promptly"
     );
 }
+
+#[tokio::test]
+async fn leadership_moves_to_the_member_with_the_highest_priority() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let preferred = (cluster.leader().await + 1) % 3;
+    assert_eq!(cluster.stop(preferred).await, Some(0));
+    write(&cluster, "one").await;
+    cluster.set_flags(preferred, vec!["--leader-priority=1".to_owned()]);
+    cluster.run(preferred);
+    wait_for_value(&cluster, preferred, "one").await;
+    let leads = || async { (cluster.leader().await == preferred).then_some(()) };
+    cluster.until("the transfer", leads).await;
+}

@@ -46,7 +46,9 @@ fn old_format() -> u8 {
 fn start(cluster: &mut Cluster, member: usize, version: Version) {
     cluster.set_program(member, (version == Version::Old).then(old_binary));
     let pin = (version == Version::Pinned).then(|| format!("--cluster-format={}", old_format()));
-    cluster.set_flags(member, Vec::from_iter(pin));
+    // An old leader cannot decode the announcement of a priority.
+    let priority = (version != Version::Old).then(|| "--leader-priority=1".to_owned());
+    cluster.set_flags(member, pin.into_iter().chain(priority).collect());
     cluster.run(member);
 }
 

@@ -46,7 +46,7 @@ pub(super) struct Member {
     pub(super) checkpoint_time: Duration,
     /// By time of arrival, then in order.
     inbox: BTreeMap<(Instant, u64), Input>,
-    busy_until: Instant,
+    pub(super) busy_until: Instant,
 }
 
 /// Production's policy, scaled down like the members' speed.

@@ -56,7 +56,7 @@ fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdi
     Ok(())
 }
 
-fn call(request: RequestId, is_write: bool) -> Input {
+pub(super) fn call(request: RequestId, is_write: bool) -> Input {
     let operation = if is_write {
         Op::Put(v3::Put {
             key: "/key".into(),

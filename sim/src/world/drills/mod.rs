@@ -5,7 +5,7 @@
 //! overload, corrupt members, and distant members on a network without jitter.
 //!
 //! One seed in four runs the greedy client (B8, B9), and one in three the overload (B10). The
-//! drills for latency (V12) and state hashes (E7) each run in one seed in eight.
+//! drills for latency (V12), priorities (V14) and state hashes (E7) each run in one seed in eight.
 
 mod admission;
 mod cluster;
@@ -14,6 +14,7 @@ mod hashes;
 mod latency;
 mod memory;
 mod overload;
+mod priority;
 mod space;
 mod transfer;
 
@@ -32,5 +33,6 @@ pub(super) fn run(seed: Seed) -> Verdict {
     overload::run(&mut draw(10))?;
     memory::run(&mut draw(11))?;
     hashes::run(draw(12))?;
+    priority::run(&mut draw(13))?;
     latency::run(&mut draw(4))
 }

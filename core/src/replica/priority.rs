@@ -1,0 +1,47 @@
+//! Announces a follower's [priority](super::Policy::leader_priority) to its leader.
+
+use super::Replica;
+use crate::ids::Index;
+use crate::membership::MembershipMessage;
+use crate::raft::{MessageBody, Throttle};
+use crate::time::Instant;
+
+/// The last announcement.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Announced {
+    next_at: Instant,
+    /// The commit index then. A member that has not applied it by the next one is too slow to lead.
+    committed: Index,
+}
+
+impl Replica {
+    /// Announces the priority if that is due, or zero while this member should not lead. It needs
+    /// no timer, because it follows each message, and a leader sends heartbeats.
+    pub(super) fn announce_priority(&mut self, now: Instant) {
+        if self.policy.leader_priority == 0 || now < self.announced.next_at {
+            return;
+        }
+        let leader = self.raft.leader_to_ask();
+        let Some(leader) = leader.filter(|&it| self.supports_membership(it)) else {
+            return;
+        };
+        let is_healthy = self.impairment().is_none()
+            && !self.stopping
+            && self.raft.is_promotable()
+            && self.raft.throttle == Throttle::Off
+            && !self.raft.is_disk_full()
+            && !self.schedule.is_failing()
+            && self.store.applied().index >= self.announced.committed;
+        self.announced = Announced {
+            next_at: now + self.config.election_timeout / 2,
+            committed: self.raft.committed(),
+        };
+        let priority = if is_healthy {
+            self.policy.leader_priority
+        } else {
+            0
+        };
+        let announcement = MembershipMessage::Priority { priority };
+        self.send_message(leader, MessageBody::Membership(announcement));
+    }
+}
