@@ -2,18 +2,21 @@
 //! charts. A page may call only its own member, so that one collects the others' totals from their
 //! peer URLs.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::request::Parts;
 use http::{Method, StatusCode};
+use quorate_runtime::Node;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::history::uncached;
-use crate::http::reply::{self, Reply};
+use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
+use crate::telemetry::process::ProcessMetrics;
 use crate::usage::{FRAME, Interval, KEPT, Latencies};
 
 /// Where a member serves its own totals on its peer URLs.
@@ -32,24 +35,29 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
     if head.method != Method::GET {
         return reply::not_allowed("GET");
     }
-    let mut cached = app.process.traffic.lock().await;
+    let mut cached = Arc::clone(&app.process.traffic).lock_owned().await;
     cached.take_if(|(at, _)| at.elapsed() > CACHED_FOR);
-    let document = match &*cached {
-        Some((_, document)) => document.clone(),
-        None => {
-            let document = Bytes::from(collect(app).await.to_string());
-            cached.insert((Instant::now(), document)).1.clone()
-        }
-    };
-    uncached(reply::json(StatusCode::OK, document))
+    if let Some((_, document)) = &*cached {
+        return uncached(reply::json(StatusCode::OK, document.clone()));
+    }
+    let (node, process) = (app.node.clone(), Arc::clone(&app.process));
+    // The task keeps the lock and fills the cache even if the caller leaves.
+    let task = tokio::spawn(async move {
+        let document = Bytes::from(collect(&node, &process).await.to_string());
+        cached.insert((Instant::now(), document)).1.clone()
+    });
+    match task.await {
+        Ok(document) => uncached(reply::json(StatusCode::OK, document)),
+        Err(_) => Failure::busy("the member is stopping").reply(),
+    }
 }
 
-async fn collect(app: &App) -> Value {
-    let membership = app.node.membership();
+async fn collect(node: &Node, process: &ProcessMetrics) -> Value {
+    let membership = node.membership();
     let peers = membership.members().iter();
-    let peers = peers.filter(|&(&id, _)| id != app.node.id());
+    let peers = peers.filter(|&(&id, _)| id != node.id());
     let responses = join_all(peers.map(|(id, peer)| async move {
-        let client = app.process.peers.get().ok_or(id)?;
+        let client = process.peers.get().ok_or(id)?;
         for url in &peer.peer_urls {
             let url = format!("{}{PEER_PATH}", url.trim_end_matches('/'));
             if let Ok(Ok(intervals)) = timeout(PEER_TIMEOUT, client.get(&url, None)).await {
@@ -58,7 +66,7 @@ async fn collect(app: &App) -> Value {
         }
         Err(id)
     }));
-    let (mut members, mut missing) = (vec![app.process.activity.intervals()], Vec::new());
+    let (mut members, mut missing) = (vec![process.activity.intervals()], Vec::new());
     for response in responses.await {
         match response {
             Ok(intervals) => members.push(intervals),

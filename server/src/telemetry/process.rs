@@ -22,6 +22,8 @@ use super::scrape::Scraper;
 use crate::net::json_client::JsonClient;
 use crate::usage::Activity;
 
+type CachedTraffic = Option<(Instant, Bytes)>;
+
 /// Process metrics, read at each scrape. One that cannot be read keeps its last value.
 #[derive(Debug)]
 pub struct ProcessMetrics {
@@ -31,7 +33,7 @@ pub struct ProcessMetrics {
     pub(crate) activity: Arc<Activity>,
     /// For `/admin/traffic`: the client for the peer URLs, and the last response with its time.
     pub(crate) peers: OnceLock<JsonClient>,
-    pub(crate) traffic: AssertUnwindSafe<Mutex<Option<(Instant, Bytes)>>>,
+    pub(crate) traffic: AssertUnwindSafe<Arc<Mutex<CachedTraffic>>>,
     data_dir: PathBuf,
     cpu_seconds: Counter<f64, AtomicU64>,
     resident: Gauge,
