@@ -13,6 +13,7 @@
 //! | [`WatchSession`] | The responses of one v3 Watch call: IDs, order and revocation |
 //! | [`Renewal`] | The request for the keepalives that arrive together |
 //! | [`Admission`] | When a client gets memory, and which clients lose theirs |
+//! | [`Quotas`], [`Rates`] | Whether a write fits its prefix, and when a request may start |
 //! | [`Contender`], [`Observer`] | Locks and elections |
 //! | [`Credit`], [`Outbox`], [`Pacer`] | Flow control and pacing of the events of both APIs |
 
@@ -32,8 +33,8 @@ mod watch_set;
 mod windows;
 
 pub use admission::{
-    AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Eviction, Measure,
-    OpenAccount, QueuePlace, Vacancy,
+    AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Demand, Eviction,
+    Measure, OpenAccount, QueuePlace, Quotas, Rates, Reservation, RuleCounts, Vacancy, WaitId,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]

@@ -8,6 +8,7 @@
 mod permissions;
 mod ranges;
 mod requests;
+mod rules;
 mod v3_state;
 
 use alloc::collections::BTreeMap;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use permissions::{NodeKinds, Permissions};
 pub(super) use ranges::End;
+pub use rules::{Allowance, Rule, RuleError, Subject};
 
 use super::row::{Row, RowKey};
 use super::tracker::ChangeTracker;
@@ -61,6 +63,8 @@ pub struct Auth {
     v3: V3State,
     /// Derived from the roles and their grants.
     coverage: BTreeMap<String, Arc<Coverage>>,
+    /// Derived from the grants that hold them.
+    rules: Arc<[Rule]>,
 }
 
 /// The global authentication state.
@@ -181,6 +185,9 @@ impl Auth {
     }
 
     fn index_role(&mut self, name: &str) {
+        if name == rules::HOLDER {
+            self.index_rules();
+        }
         let role = self.roles.get(name);
         let coverage = role.map(|role| Arc::new(Coverage::new(role, self.grants(name))));
         replace(&mut self.coverage, name, coverage);

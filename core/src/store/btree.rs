@@ -155,6 +155,28 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         }
     }
 
+    /// The total size of the entries with ranks below `rank`.
+    pub(super) fn bytes_before(&self, mut rank: usize) -> u64 {
+        let (mut node, mut bytes) = (&*self.root.node, 0);
+        loop {
+            let children = match node {
+                Node::Leaf(entries, _) => {
+                    let sizes = entries.iter().map(|(k, v)| k.byte_size() + v.byte_size());
+                    return bytes + sizes.take(rank).sum::<u64>();
+                }
+                Node::Branch(children, _) => children,
+            };
+            let mut children = children.iter().map(|child| &child.1);
+            node = loop {
+                match children.next() {
+                    None => return bytes,
+                    Some(child) if rank < child.len => break &child.node,
+                    Some(child) => (rank, bytes) = (rank - child.len, bytes + child.bytes),
+                }
+            };
+        }
+    }
+
     /// The entry with this rank.
     pub(super) fn nth(&self, rank: usize) -> Option<&(K, V)> {
         self.root.leaf_from(rank).first()
@@ -592,6 +614,12 @@ mod tests {
             assert_eq!(tree.nth(rank), Some(&(key.clone(), *value)));
         }
         assert_eq!(tree.nth(model.len()), None);
+        let mut bytes = 0;
+        for (rank, (key, value)) in model.iter().enumerate() {
+            assert_eq!(tree.bytes_before(rank), bytes);
+            bytes += key.byte_size() + value.byte_size();
+        }
+        assert_eq!(tree.bytes_before(model.len()), bytes);
     }
 
     proptest! {

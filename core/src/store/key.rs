@@ -261,7 +261,7 @@ impl Keys {
     }
 }
 
-fn ranks(tree: &BTree<Value, Key>, range: &KeyRange) -> Range<usize> {
+pub(super) fn ranks<V: Clone + ByteSize>(tree: &BTree<Value, V>, range: &KeyRange) -> Range<usize> {
     let start = tree.rank(&range.key);
     match &*range.end {
         [] => start..start + usize::from(tree.nth(start).is_some_and(|it| it.0 == range.key)),

@@ -56,7 +56,9 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-pub use auth::{Access, Auth, AuthHead, NodeKinds, Permissions};
+pub use auth::{
+    Access, Allowance, Auth, AuthHead, NodeKinds, Permissions, Rule, RuleError, Subject,
+};
 pub use changes::{Changes, ClosedSlice};
 pub use event::{Action, Audience, Event, Lease, NodeState};
 pub use history::{
@@ -71,7 +73,7 @@ pub use request::{CachedResponse, RequestKey, Session};
 pub use reserved::SystemTable;
 pub use row::{Head, Row, RowKey};
 pub use snapshot::Snapshot;
-pub use space::slices_to_evict;
+pub use space::{Usage, slices_to_evict};
 pub use stats::{Count, LeaseStats, StoreStats};
 pub use tag::RevisionTag;
 pub use watch::{Filter, WatchOutput};

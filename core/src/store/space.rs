@@ -5,12 +5,16 @@
 //! shorten the others' history.
 
 use alloc::vec::Vec;
+use core::ops::{Add, Sub};
 
 use super::Store;
+use super::btree::{BTree, ByteSize};
 use super::history::SliceEvents;
+use super::key::ranks;
 use super::keyspace::NODE_OVERHEAD;
 use crate::ids::V2Index;
-use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, When};
+use crate::protocol::v3::KeyRange;
+use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, Value, When};
 
 /// The length of a slash and the name of an in-order key.
 const APPENDED_NAME_BYTES: u64 = 21;
@@ -20,6 +24,79 @@ const KEPT_SLICES: u64 = 8;
 
 /// The key through which API servers agree on who compacts next.
 const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
+
+/// What the quota of a prefix counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// The size of its keys and directories, as in [`Store::live_bytes`].
+    pub bytes: u64,
+    /// The number of its keys.
+    pub keys: u64,
+}
+
+impl Usage {
+    /// The bytes that a key or directory counts besides its name and value.
+    pub const OVERHEAD_BYTES: u64 = NODE_OVERHEAD;
+
+    fn of<V: Clone + ByteSize>(tree: &BTree<Value, V>, range: &KeyRange) -> Self {
+        let ranks = ranks(tree, range);
+        Self {
+            bytes: tree.bytes_before(ranks.end) - tree.bytes_before(ranks.start),
+            keys: ranks.len() as u64,
+        }
+    }
+}
+
+impl Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes + other.bytes,
+            keys: self.keys + other.keys,
+        }
+    }
+}
+
+impl Sub for Usage {
+    type Output = Self;
+
+    /// Saturates at zero.
+    fn sub(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes.saturating_sub(other.bytes),
+            keys: self.keys.saturating_sub(other.keys),
+        }
+    }
+}
+
+impl Operation {
+    /// The node that a v2 write may create or enlarge, and the length of its value unless it is a
+    /// directory. The name of an in-order key is not known yet, so zeros stand for it.
+    pub(crate) fn written(&self) -> Option<(Value, Option<usize>)> {
+        if let Self::Append(append) = self {
+            let path = append.directory.try_child(&[b'0'; 20])?;
+            let length = append.value.as_ref().map(|value| value.len());
+            return Some((path.as_key().clone(), length));
+        }
+        let (Self::Put(put)
+        | Self::Guarded {
+            write: GuardedWrite::Put(put),
+            ..
+        }) = self
+        else {
+            return None;
+        };
+        let length = match &put.content {
+            Content::Value(value) => Some(value.len()),
+            Content::Kept if put.when != When::Missing => return None,
+            Content::Kept => Some(0),
+            Content::Directory => None,
+        };
+        Some((put.path.as_key().clone(), length))
+    }
+}
 
 /// How many history slices to evict so that `free` bytes grow to `wanted`, given the sizes of the
 /// slices from oldest to newest. All of them if that is not enough.
@@ -38,6 +115,34 @@ impl Store {
     #[must_use]
     pub const fn live_bytes(&self) -> u64 {
         self.keyspace.bytes()
+    }
+
+    /// What is stored under a prefix, in O(log n).
+    #[must_use]
+    pub fn usage(&self, prefix: &[u8]) -> Usage {
+        let (range, keys) = (KeyRange::of_prefix(prefix), self.keyspace.all());
+        let mut usage = Usage::of(&keys.paths, &range) + Usage::of(&keys.others, &range);
+        usage.bytes += Usage::of(self.keyspace.directories(), &range).bytes;
+        usage
+    }
+
+    /// How much the [`usage`](Self::usage) of `prefix` would grow by a key below it with a value of
+    /// `length` bytes, or else by a directory.
+    pub(crate) fn growth_below(&self, prefix: &[u8], name: &Value, length: Option<usize>) -> Usage {
+        let (keys, bytes) = match (length, self.keyspace.all().get(name)) {
+            (Some(length), Some(old)) => (0, length.saturating_sub(old.value.len()) as u64),
+            (Some(length), None) => (1, (name.len() + length) as u64 + NODE_OVERHEAD),
+            (None, _) if self.keyspace.is_directory(name) => (0, 0),
+            (None, _) => (0, name.len() as u64 + NODE_OVERHEAD),
+        };
+        let path = Path::from_key(name.clone());
+        let is_missing = |it: &Path| it.starts_with(prefix) && !self.keyspace.is_directory(it);
+        let parents = path.iter().flat_map(Path::ancestors).take_while(is_missing);
+        let bytes = bytes
+            + parents
+                .map(|it| it.len() as u64 + NODE_OVERHEAD)
+                .sum::<u64>();
+        Usage { bytes, keys }
     }
 
     /// The encoded size of all table rows: about what the tables take on disk when compacted.

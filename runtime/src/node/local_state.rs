@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use quorate_core::raft::Entry;
-use quorate_core::store::Auth;
+use quorate_core::store::{Auth, Store};
 use quorate_core::{Index, Instant, Replica, RequestError};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -46,6 +46,18 @@ impl Node {
     pub async fn local_auth(&self) -> Result<Arc<Auth>, RequestError> {
         self.inspect(|replica, _| replica.store().auth().after_log(unapplied(replica)))
             .await
+    }
+
+    /// Runs `read` on the applied state, between two steps of the member. It delays all other
+    /// requests, so it must be brief.
+    ///
+    /// # Errors
+    /// The member is overloaded or stopping.
+    pub async fn inspect_store<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Store) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        self.inspect(|replica, _| read(replica.store())).await
     }
 
     pub(super) async fn inspect<T: Send + 'static>(

@@ -122,6 +122,16 @@ impl KeyRange {
         Self::new(b"\0", b"\0")
     }
 
+    /// The keys that start with `prefix`.
+    #[must_use]
+    pub fn of_prefix(prefix: &[u8]) -> Self {
+        let end = match prefix.iter().rposition(|&byte| byte < 0xff) {
+            Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+            None => alloc::vec![0],
+        };
+        Self::new(prefix.max(b"\0"), &end)
+    }
+
     /// Whether `key` is in the range.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {

@@ -24,6 +24,8 @@
 
 mod backstop;
 mod eviction;
+mod quotas;
+mod rates;
 mod slab;
 
 use alloc::collections::{BTreeMap, VecDeque};
@@ -32,6 +34,8 @@ use alloc::vec::Vec;
 use core::ops::Bound;
 
 pub use eviction::{Cause, Eviction, Measure, Vacancy};
+pub use quotas::{Quotas, Reservation};
+pub use rates::{Demand, Rates, RuleCounts, WaitId};
 use slab::Slab;
 
 use crate::time::{Duration, Instant};

@@ -4,6 +4,7 @@
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
+use super::rules::HOLDER;
 use super::{Auth, AuthEdit, Grant, record};
 use crate::encoding;
 use crate::store::reserved::row;
@@ -63,7 +64,9 @@ impl Auth {
     /// Whether any role has a v3 grant.
     #[must_use]
     pub fn has_grants(&self) -> bool {
-        self.v3.0.keys().any(|name| name.starts_with(GRANTS_PREFIX))
+        let names = self.v3.0.keys();
+        let mut roles = names.filter_map(|name| name.strip_prefix(GRANTS_PREFIX));
+        roles.any(|role| role != HOLDER.as_bytes())
     }
 
     /// Whether v2 requests without credentials have the guest role.

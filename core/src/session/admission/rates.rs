@@ -1,0 +1,438 @@
+//! Decides when a request may start under the rates of its user and prefixes.
+//!
+//! A rule admits a request while it is less than a second ahead of its rate, and then charges the
+//! whole request. So a request of any size passes, and the later ones wait for it to be paid off.
+//! A response is charged when its size is known.
+//!
+//! Each rule has its own queue. A request waits for its slowest rule first, and costs its other
+//! rules nothing meanwhile. A flood on one prefix therefore cannot use up the rate of an enclosing
+//! prefix, or of a user that it shares with other requests.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use crate::ids::Index;
+use crate::protocol::v3::{Call, Delete, KeyRange, Op, Range, Request};
+use crate::protocol::{Command, Content, GuardedWrite, Operation, Path};
+use crate::store::{Auth, Rule, Subject};
+use crate::time::{Duration, Instant};
+
+/// How far a rule may run ahead of its rate.
+const BURST: Duration = Duration::from_secs(1);
+
+/// Recent rates are measured over one to two of these.
+const WINDOW: Duration = Duration::from_secs(5);
+
+/// The rates that apply to a request, and its size.
+#[derive(Clone, Debug, Default)]
+pub struct Demand {
+    rules: Vec<u32>,
+    bytes: u64,
+}
+
+/// A waiting request. Earlier ones compare lower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WaitId(u64);
+
+/// What one rule has done at this member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RuleCounts {
+    /// The calls that its rate has admitted.
+    pub calls: u64,
+    /// The bytes of those calls and their responses.
+    pub bytes: u64,
+    /// The calls that had to wait.
+    pub delayed: u64,
+    /// The calls that its rate or its quota has refused.
+    pub refused: u64,
+    /// The calls that wait now.
+    pub waiting: u64,
+}
+
+/// The rates and counters of all rules at one member. `W` is the driver's handle to a waiter.
+#[derive(Debug)]
+pub struct Rates<W> {
+    version: Index,
+    rules: Arc<[Rule]>,
+    meters: BTreeMap<u32, Meter>,
+    waiters: BTreeMap<WaitId, Waiter<W>>,
+    deadlines: BTreeSet<(Instant, WaitId)>,
+    /// The sum of [`Waiter::memory`].
+    memory: usize,
+    sequence: u64,
+    outputs: Vec<(W, Result<(), Rule>)>,
+}
+
+#[derive(Debug)]
+struct Meter {
+    rule: Rule,
+    /// When the calls, and the bytes, that were admitted so far are paid off.
+    paid_at: [Instant; 2],
+    queue: BTreeSet<WaitId>,
+    /// The memory of the waiters that began in this queue.
+    memory: usize,
+    counts: RuleCounts,
+    /// The counts at the start of the previous window and of the current one.
+    marks: [(Instant, RuleCounts); 2],
+}
+
+#[derive(Debug)]
+struct Waiter<W> {
+    handle: W,
+    /// Only the rules that it has yet to pass.
+    demand: Demand,
+    deadline: Instant,
+    memory: usize,
+    /// The rules in whose queue it began, and waits now.
+    first: u32,
+    current: u32,
+}
+
+impl Demand {
+    /// The demand of an authorized v3 call. Without authentication, `certificate` is its user.
+    #[must_use]
+    pub fn of_call(auth: &Auth, certificate: Option<&str>, call: &Call) -> Self {
+        let is_root = auth.is_enabled() && call.user.is_none();
+        if is_root || matches!(call.request, Request::KeepAlive(_) | Request::Renew(_)) {
+            return Self::default();
+        }
+        let user = call.user.as_deref().or(certificate);
+        Self::new(auth, user, call.weight(), |it| uses(&call.request, it))
+    }
+
+    /// The demand of an authorized v2 request by a verified `user`. A read has no `command`.
+    #[must_use]
+    pub fn of_path(
+        auth: &Auth,
+        user: Option<&str>,
+        path: &Path,
+        command: Option<&Command>,
+    ) -> Self {
+        let operation = command.map(|it| &it.operation);
+        let put = match operation {
+            Some(
+                Operation::Put(put)
+                | Operation::Guarded {
+                    write: GuardedWrite::Put(put),
+                    ..
+                },
+            ) => Some(put),
+            Some(_) | None => None,
+        };
+        let is_root = auth.is_enabled() && user.is_some_and(|name| auth.is_root(name));
+        if is_root || put.is_some_and(|put| put.content == Content::Kept) {
+            return Self::default();
+        }
+        let is_directory_of = |prefix: &[u8]| prefix.strip_suffix(b"/") == Some(&**path);
+        let bytes = command.map_or(path.len(), Command::weight);
+        Self::new(auth, user, bytes, |prefix| {
+            path.starts_with(prefix) || put.is_none() && is_directory_of(prefix)
+        })
+    }
+
+    /// Whether no rate applies.
+    #[must_use]
+    pub const fn is_free(&self) -> bool {
+        self.rules.is_empty()
+    }
+
+    /// The size of the request's keys and values.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn new(auth: &Auth, user: Option<&str>, bytes: usize, uses: impl Fn(&[u8]) -> bool) -> Self {
+        let applies = |rule: &&Rule| match &rule.subject {
+            _ if !rule.allowance.has_rate() => false,
+            Subject::Prefix(prefix) => uses(prefix),
+            Subject::User(name) => user == Some(name),
+        };
+        let rules = auth.rules().iter().filter(applies);
+        Self {
+            rules: rules.map(|rule| rule.id).collect(),
+            bytes: bytes as u64,
+        }
+    }
+}
+
+/// Whether a request has a key or range within `prefix`. A wider range does not count, or a flood
+/// on one prefix would delay the clients that list all keys.
+fn uses(request: &Request, prefix: &[u8]) -> bool {
+    let is_within =
+        |keys: &KeyRange| keys.key.starts_with(prefix) && KeyRange::of_prefix(prefix).covers(keys);
+    let mut is_found = false;
+    if let Request::Kv(op) = request {
+        op.visit(&mut |op| {
+            is_found |= match op {
+                Op::Put(put) => put.key.starts_with(prefix),
+                Op::Range(Range { keys, .. }) | Op::Delete(Delete { keys, .. }) => is_within(keys),
+                Op::Txn(txn) => txn.compare.iter().any(|it| is_within(&it.keys)),
+            };
+        });
+    } else if let Request::Import { kvs, .. } = request {
+        is_found = kvs.iter().any(|kv| kv.key.starts_with(prefix));
+    }
+    is_found
+}
+
+impl<W> Default for Rates<W> {
+    fn default() -> Self {
+        Self {
+            version: Index::ZERO,
+            rules: Arc::default(),
+            meters: BTreeMap::new(),
+            waiters: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            memory: 0,
+            sequence: 0,
+            outputs: Vec::new(),
+        }
+    }
+}
+
+impl<W> Rates<W> {
+    /// Adopts the rules of `auth`, unless they are outdated. A changed rule forgets its debt.
+    pub fn configure(&mut self, now: Instant, auth: &Auth) {
+        if auth.changed() < self.version || Arc::ptr_eq(&self.rules, auth.rules()) {
+            return;
+        }
+        (self.version, self.rules) = (auth.changed(), Arc::clone(auth.rules()));
+        let mut old = core::mem::take(&mut self.meters);
+        for rule in &*self.rules {
+            let is_same = old.get(&rule.id).map(|it| &it.rule.subject) == Some(&rule.subject);
+            let kept = if is_same { old.remove(&rule.id) } else { None };
+            let mut meter = kept.unwrap_or_else(|| Meter::new(now, rule));
+            if meter.rule != *rule {
+                (meter.rule, meter.paid_at) = (rule.clone(), [now; 2]);
+            }
+            self.meters.insert(rule.id, meter);
+        }
+        // The ID of a removed rule may belong to a new one.
+        for waiter in self.waiters.values_mut() {
+            waiter.demand.rules.retain(|id| !old.contains_key(id));
+        }
+        for id in old.into_values().flat_map(|meter| meter.queue) {
+            self.advance(now, id);
+        }
+    }
+
+    /// Charges a request if it may start now.
+    #[must_use]
+    pub fn take(&mut self, now: Instant, demand: &Demand) -> bool {
+        let is_free = self.slowest(now, demand).is_none();
+        if is_free {
+            self.charge(now, &demand.rules, [1, demand.bytes]);
+        }
+        is_free
+    }
+
+    /// Queues a request that [`take`](Self::take) did not admit. It holds `memory` bytes.
+    ///
+    /// One rule's waiters get at most what all waiters leave of `memory_max`, so that a flood
+    /// leaves room for the other rules. Its first waiter is always accepted, whatever its size.
+    ///
+    /// # Errors
+    /// The rule whose queue is full.
+    pub fn wait(
+        &mut self,
+        now: Instant,
+        demand: Demand,
+        deadline: Instant,
+        (memory, memory_max): (usize, usize),
+        handle: W,
+    ) -> Result<WaitId, Rule> {
+        let first = self.slowest(now, &demand).unwrap_or_default();
+        if let Some(meter) = self.meters.get_mut(&first) {
+            if meter.memory > 0 && meter.memory + self.memory + 2 * memory > memory_max {
+                meter.counts.refused += 1;
+                return Err(meter.rule.clone());
+            }
+            meter.memory += memory;
+            meter.counts.delayed += 1;
+        }
+        self.sequence += 1;
+        self.memory += memory;
+        let id = WaitId(self.sequence);
+        let waiter = Waiter {
+            handle,
+            demand,
+            deadline,
+            memory,
+            first,
+            current: first,
+        };
+        self.waiters.insert(id, waiter);
+        self.deadlines.insert((deadline, id));
+        self.advance(now, id);
+        Ok(id)
+    }
+
+    /// Removes a waiter. Returns its handle unless it has left the queue already.
+    pub fn cancel(&mut self, id: WaitId) -> Option<W> {
+        let waiter = self.waiters.remove(&id)?;
+        self.deadlines.remove(&(waiter.deadline, id));
+        self.memory -= waiter.memory;
+        if let Some(meter) = self.meters.get_mut(&waiter.first) {
+            meter.memory = meter.memory.saturating_sub(waiter.memory);
+        }
+        if let Some(meter) = self.meters.get_mut(&waiter.current) {
+            meter.queue.remove(&id);
+        }
+        Some(waiter.handle)
+    }
+
+    /// Charges the response to an admitted request.
+    pub fn on_response(&mut self, now: Instant, demand: &Demand, bytes: u64) {
+        self.charge(now, &demand.rules, [0, bytes]);
+    }
+
+    /// Counts a write that the quota of `rule` has refused.
+    pub fn on_quota_exceeded(&mut self, rule: &Rule) {
+        if let Some(meter) = self.meters.get_mut(&rule.id) {
+            meter.counts.refused += 1;
+        }
+    }
+
+    /// Returns the waiters that may start, and those that a rule has kept until their deadline.
+    pub fn poll(&mut self, now: Instant) -> Vec<(W, Result<(), Rule>)> {
+        while let Some((rule, id)) = self.next_ready(now)
+            && let Some(waiter) = self.waiters.get_mut(&id)
+        {
+            waiter.demand.rules.retain(|it| *it != rule);
+            let bytes = waiter.demand.bytes;
+            self.charge(now, &[rule], [1, bytes]);
+            self.advance(now, id);
+        }
+        while let Some(&(deadline, id)) = self.deadlines.first()
+            && deadline <= now
+        {
+            let meter = self.meters.get_mut(&self.waiters[&id].current);
+            let meter = meter.expect("a waiter is in the queue of a rule");
+            meter.counts.refused += 1;
+            let refusal = Err(meter.rule.clone());
+            let handle = self.cancel(id);
+            self.outputs.extend(handle.map(|it| (it, refusal)));
+        }
+        core::mem::take(&mut self.outputs)
+    }
+
+    /// When to poll next. `None` if no request waits.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Instant> {
+        let queued = self.meters.values().filter(|it| !it.queue.is_empty());
+        let refusal = self.deadlines.first().map(|it| it.0);
+        let output = (!self.outputs.is_empty()).then(Instant::default);
+        queued
+            .map(Meter::ready_at)
+            .chain(refusal)
+            .chain(output)
+            .min()
+    }
+
+    /// The counters of a rule, and its recent calls and bytes a second.
+    pub fn counts(&mut self, now: Instant, rule: &Rule) -> (RuleCounts, [f64; 2]) {
+        let Some(meter) = self.meters.get_mut(&rule.id) else {
+            return Default::default();
+        };
+        meter.move_window(now);
+        meter.counts.waiting = meter.queue.len() as u64;
+        let ((since, before), counts) = (meter.marks[0], meter.counts);
+        let seconds = now.since(since).max(BURST).as_secs_f64();
+        let recent = [counts.calls - before.calls, counts.bytes - before.bytes];
+        (counts, recent.map(|it| it as f64 / seconds))
+    }
+
+    fn next_ready(&mut self, now: Instant) -> Option<(u32, WaitId)> {
+        let mut ready = self
+            .meters
+            .iter_mut()
+            .filter(|(_, it)| it.ready_at() <= now);
+        ready.find_map(|(rule, meter)| Some((*rule, meter.queue.pop_first()?)))
+    }
+
+    /// Moves a waiter that is in no queue to that of its slowest rule, or else admits it.
+    fn advance(&mut self, now: Instant, id: WaitId) {
+        let demand = self.waiters[&id].demand.clone();
+        let slowest = self.slowest(now, &demand);
+        let meter = slowest.and_then(|rule| self.meters.get_mut(&rule));
+        if let (Some(meter), Some(waiter)) = (meter, self.waiters.get_mut(&id)) {
+            meter.queue.insert(id);
+            waiter.current = meter.rule.id;
+        } else {
+            self.charge(now, &demand.rules, [1, demand.bytes]);
+            let handle = self.cancel(id);
+            self.outputs.extend(handle.map(|it| (it, Ok(()))));
+        }
+    }
+
+    /// The rule that would delay a request longest, if any would.
+    fn slowest(&self, now: Instant, demand: &Demand) -> Option<u32> {
+        let meters = demand.rules.iter().filter_map(|id| self.meters.get(id));
+        let busy = meters.filter(|it| it.ready_at() > now || !it.queue.is_empty());
+        let turn = |meter: &&Meter| {
+            let ahead = meter.queue.len() as u64;
+            let [calls, bytes] = meter.costs([ahead, ahead.saturating_mul(demand.bytes)]);
+            meter.ready_at().max(now) + calls.max(bytes)
+        };
+        busy.max_by_key(turn).map(|meter| meter.rule.id)
+    }
+
+    fn charge(&mut self, now: Instant, rules: &[u32], [calls, bytes]: [u64; 2]) {
+        for id in rules {
+            let Some(meter) = self.meters.get_mut(id) else {
+                continue;
+            };
+            let costs = meter.costs([calls, bytes]);
+            for (paid_at, cost) in meter.paid_at.iter_mut().zip(costs) {
+                *paid_at = now.max(*paid_at) + cost;
+            }
+            meter.move_window(now);
+            meter.counts.calls += calls;
+            meter.counts.bytes += bytes;
+        }
+    }
+}
+
+impl Meter {
+    fn new(now: Instant, rule: &Rule) -> Self {
+        Self {
+            rule: rule.clone(),
+            paid_at: [now; 2],
+            queue: BTreeSet::new(),
+            memory: 0,
+            counts: RuleCounts::default(),
+            marks: [(now, RuleCounts::default()); 2],
+        }
+    }
+
+    fn ready_at(&self) -> Instant {
+        let ahead = self.paid_at[0].max(self.paid_at[1]);
+        Instant::default() + ahead.since(Instant::default() + BURST)
+    }
+
+    /// How long the rates take to pay for these calls, and for these bytes.
+    fn costs(&self, [calls, bytes]: [u64; 2]) -> [Duration; 2] {
+        let cost = |amount: u64, rate: Option<u64>| {
+            let nanos =
+                |rate: u64| (u128::from(amount) * 1_000_000_000).div_ceil(rate.max(1).into());
+            Duration::from_nanos(rate.map_or(0, nanos).try_into().unwrap_or(u64::MAX))
+        };
+        let allowance = self.rule.allowance;
+        [
+            cost(calls, allowance.calls_per_second),
+            cost(bytes, allowance.bytes_per_second),
+        ]
+    }
+
+    fn move_window(&mut self, now: Instant) {
+        let (age, mark) = (now.since(self.marks[1].0), (now, self.counts));
+        if age >= 2 * WINDOW {
+            self.marks = [mark; 2];
+        } else if age >= WINDOW {
+            self.marks = [self.marks[1], mark];
+        }
+    }
+}
