@@ -5,7 +5,8 @@
 //! overload, corrupt members, and distant members on a network without jitter.
 //!
 //! One seed in four runs the greedy client (B8, B9), and one in three the overload (B10). The
-//! drills for latency (V12), priorities (V14) and state hashes (E7) each run in one seed in eight.
+//! drills for latency (V12), priorities (V14), state hashes (E7) and rules (B13, B14) each run in
+//! one seed in eight.
 
 mod admission;
 mod cluster;
@@ -15,6 +16,7 @@ mod latency;
 mod memory;
 mod overload;
 mod priority;
+mod rules;
 mod space;
 mod transfer;
 
@@ -34,5 +36,6 @@ pub(super) fn run(seed: Seed) -> Verdict {
     memory::run(&mut draw(11))?;
     hashes::run(draw(12))?;
     priority::run(&mut draw(13))?;
+    rules::run(draw(14))?;
     latency::run(&mut draw(4))
 }
