@@ -52,7 +52,7 @@ SECTIONS = {
     "Peers": "_peers?_|_peers$|_snapshot_send_|_follower_",
     "Storage": "_disk_|_wal_|_checkpoint|_table|_history_|_quota_|_live_|_db_|_backup_|_scrub_"
     "|_value_file",
-    "Requests": "^grpc_|_(http|client|duration|health|streamed|logins|denied|audit|busy)_",
+    "Requests": "^grpc_|_(http|client|duration|health|streamed|logins|denied|audit|busy|rule)_",
     "Keys, leases and watches": "_mvcc_|_store_|_lease|_auth_|_v[23]_",
     "Raft and state": "",
 }
@@ -109,6 +109,7 @@ def start_leader(program: Path) -> Member:
     leader.wait_ready()
     leader.send("PUT", "/v2/keys/present?value=1").ok()
     leader.send("GET", "/v2/keys/missing")
+    leader.send("PUT", "/admin/limits?prefix=YQ%3D%3D", {"keys": 1}).ok()
     return leader
 
 

@@ -4,8 +4,8 @@ use clap::{Parser, Subcommand};
 
 use crate::options::Options;
 use crate::{
-    auth, backup, bench, dev, doctor, du, export, health, history, import, keys, lock, member,
-    purge, rollout, snapshot, top, tree, undo, watch,
+    auth, backup, bench, dev, doctor, du, export, health, history, import, keys, limit, lock,
+    member, purge, rollout, snapshot, top, tree, undo, watch,
 };
 
 /// Command-line client for quorate and etcd
@@ -47,6 +47,9 @@ pub(crate) enum Command {
     Top(top::Top),
     /// Show which prefixes and keys fill the store and its history
     Du(du::Du),
+    /// Manage the quotas and rates of prefixes and users
+    #[command(subcommand)]
+    Limit(limit::Command),
     /// Check the health of every member
     ClusterHealth(health::ClusterHealth),
     /// List, add, remove and replace members

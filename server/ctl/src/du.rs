@@ -13,6 +13,7 @@ use quorate_core::store::backup::Record;
 use crate::atomic_file::in_file;
 use crate::client::{Client, Request};
 use crate::error::Result;
+use crate::limit;
 use crate::options::Options;
 use crate::output::{self, counted, errln, outln, printable};
 use crate::snapshot::input::Input;
@@ -94,6 +95,10 @@ fn print(space: &Space) {
         None => outln!("Keys: {size} in {keys}"),
     }
     print_tables(&space.keys, "KEYS", "LARGEST KEYS");
+    if !space.limits.is_empty() {
+        outln!("");
+        limit::print(&space.limits);
+    }
     if let Some(history) = &space.history {
         let about = if history.is_estimate { "about " } else { "" };
         let (changes, size) = (history.changes.count, output::bytes(history.changes.bytes));

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Common commands", "put get del watch txn lease lock elect"),
     (
         "Cluster commands",
-        "status doctor top du endpoint member move-leader alarm compaction defrag",
+        "status doctor top du limit endpoint member move-leader alarm compaction defrag",
     ),
     ("Access control commands", "user role auth"),
     (

@@ -34,6 +34,7 @@ mod history;
 mod import;
 mod job;
 mod keys;
+mod limit;
 mod lock;
 mod member;
 mod options;
@@ -87,6 +88,7 @@ impl Command {
             Self::Doctor(command) => command.run(options).await,
             Self::Top(command) => command.run(options).await,
             Self::Du(command) => command.run(options).await,
+            Self::Limit(command) => command.run(options).await,
             Self::ClusterHealth(command) => command.run(options).await,
             Self::Member(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::User(command) => command.run(options).await.map_err(Error::unprefixed),

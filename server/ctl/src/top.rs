@@ -1,17 +1,19 @@
 //! `top`: adds up what each member has counted by client, prefix, method and request.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
-use quorate::usage::{Report, Row, Summary};
+use quorate::usage::{Report, Row, RuleUse, Summary};
 use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::client::{Client, Member, Request};
 use crate::error::{Error, Result, exit};
+use crate::limit;
 use crate::options::Options;
 use crate::output::{self, counted, outln, printable};
 
@@ -69,6 +71,7 @@ struct Cluster {
     methods: Vec<Row>,
     requests: Vec<Row>,
     refusals: BTreeMap<String, u64>,
+    limits: Vec<RuleUse>,
 }
 
 #[derive(Serialize)]
@@ -130,6 +133,7 @@ impl Top {
                 cluster.prefixes.extend(report.prefixes);
                 cluster.methods.extend(report.methods);
                 cluster.requests.extend(report.requests);
+                limit::merge(&mut cluster.limits, report.limits);
                 for (limit, count) in report.refusals {
                     *cluster.refusals.entry(limit).or_default() += count;
                 }
@@ -216,6 +220,13 @@ impl Top {
                 outln!("");
                 print_rows(heading, &rows[..rows.len().min(limit)]);
             }
+        }
+        if self.by.is_none() && !cluster.limits.is_empty() {
+            // The rules that hold requests back come first.
+            let mut rules = cluster.limits.clone();
+            rules.sort_by_key(|it| Reverse((it.waiting, it.refused)));
+            outln!("");
+            limit::print(&rules[..rules.len().min(limit)]);
         }
     }
 }

@@ -8,18 +8,19 @@ use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::session::{Need, Permit};
-use quorate_core::store::Value;
-use quorate_core::store::v3::{HistoryPosition, HistoryQuery};
+use quorate_core::store::v3::{HistoryPosition, HistoryQuery, KeyRange};
+use quorate_core::store::{Rule, Value};
 use quorate_runtime::History;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::history::{number, parameter, uncached};
+use super::limits;
 use crate::admission::Account;
 use crate::auth::owner;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
-use crate::usage::{HistorySpace, Space, SpaceQuery, Tally, prefix_range};
+use crate::usage::{HistorySpace, Space, SpaceQuery, Tally};
 
 const DEPTH_MAX: usize = 64;
 const LIMIT_MAX: usize = 1000;
@@ -55,7 +56,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let (reader, wanted) = (permit.clone(), query.clone());
     let count = app.intake.streamer.offload_for(owner.clone(), move || {
         let permissions = reader.auth().permissions(reader.user());
-        let (range, mut tally) = (prefix_range(&wanted.prefix), Tally::new(wanted));
+        let (range, mut tally) = (KeyRange::of_prefix(&wanted.prefix), Tally::new(wanted));
         let may_read_all = permissions.can_read(&range.key, &range.end);
         for (key, length) in snapshot.value_lengths(&range) {
             if may_read_all || permissions.can_read(key, b"") {
@@ -64,9 +65,12 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
         }
         tally.finish()
     });
+    let overlaps = |it: &Value| it.starts_with(&query.prefix) || query.prefix.starts_with(it);
+    let is_wanted = |it: &Rule| it.allowance.has_quota() && it.prefix().is_some_and(overlaps);
     let mut space = Space {
         keys: (count.await).ok_or_else(|| Failure::busy("the member is stopping"))?,
         quota_bytes: node.quota_bytes(),
+        limits: limits::visible(app, &permit, is_wanted).await,
         ..Space::default()
     };
     if has_history == Some(true) && !has_quorum {
@@ -111,7 +115,10 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
     };
     let mut first = view.oldest.max(hidden + 1);
     let stride = (view.revision - first).max(0) / HISTORY_SAMPLES + 1;
-    let mut sample = HistoryQuery::new(prefix_range(&query.prefix), HistoryPosition::new(0, 0));
+    let mut sample = HistoryQuery::new(
+        KeyRange::of_prefix(&query.prefix),
+        HistoryPosition::new(0, 0),
+    );
     (sample.bytes_max, sample.omits_values) = (SAMPLE_BYTES_MAX, true);
     let (mut sums, mut is_estimate) = (BTreeMap::<Value, (u64, u64, usize)>::new(), false);
     while first <= view.revision {

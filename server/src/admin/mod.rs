@@ -8,6 +8,7 @@ pub(crate) mod du;
 pub mod findings;
 pub mod health;
 pub(crate) mod history;
+pub(crate) mod limits;
 pub mod metrics;
 mod own_health;
 pub mod purge;

@@ -14,9 +14,10 @@ use serde_json::json;
 
 use super::findings::{Finding, Member, Report, Severity, State, Survey, assess};
 use super::health::{ReadCheck, failed_checks};
-use super::{status, top};
+use super::{limits, status, top};
 use crate::http::reply::{self, Reply};
 use crate::state::App;
+use crate::usage::RuleUse;
 
 /// What a survey may reveal.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +55,9 @@ impl OwnSurvey {
             for link in &mut status.peers {
                 link.error = link.error_kind.clone();
             }
+        }
+        if !is_root && status.auth_enabled {
+            status.limits.iter_mut().for_each(RuleUse::hide_name);
         }
         let mut own = Some(State::Running {
             status: Box::new(status),
@@ -119,7 +123,7 @@ impl OwnSurvey {
         reply::json(StatusCode::OK, format!("{document}\n"))
     }
 
-    /// The lines of the metric, to be appended to the other `metrics`.
+    /// The lines of the metric and those of the rules, to be appended to the other `metrics`.
     pub(super) fn encode(mut self, metrics: &str) -> String {
         let mut worst = BTreeMap::new();
         // The findings are sorted, so the first of each check is its most severe.
@@ -143,6 +147,9 @@ impl OwnSurvey {
             "Result of a check of doctor on this member: 0 ok, 1 unknown, 2 warning, 3 failure",
             family,
         );
+        for (_, status) in self.survey.running() {
+            limits::register_metrics(&mut registry, &status.limits);
+        }
         encode_metrics(&registry)
     }
 }

@@ -15,7 +15,7 @@ use crate::admin::top;
 use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
-use crate::usage::Report;
+use crate::usage::{Report, RuleUse};
 
 /// A slow disk must not delay the status, or the metrics that include it.
 const RETENTION_TIMEOUT: Duration = Duration::from_millis(200);
@@ -95,6 +95,8 @@ pub struct MemberStatus {
     /// After a forced recovery: the ID of the replaced cluster, and the v2 index of the last write
     /// that was kept.
     pub forced_from: Option<(String, u64)>,
+    /// The quotas and rates of prefixes and users, as in `/admin/limits`.
+    pub limits: Vec<RuleUse>,
 }
 
 /// The state of the connection to one peer.
@@ -148,6 +150,7 @@ pub(super) async fn describe(
     let retention = timeout(RETENTION_TIMEOUT, node.backup_log_remaining()).await;
     let (raft, disk) = (&view.status, &diagnostics.disk);
     let auth = node.auth();
+    let limits = app.process.rules.report(node, &auth, |_| true).await;
     let guest = if serves_v2 {
         GuestRights::of(&auth)
     } else {
@@ -191,6 +194,7 @@ pub(super) async fn describe(
         lost_timeline: inputs.lost_timeline().clone(),
         client_certificates_required: Some(inputs.requires_certificates()),
         load: None,
+        limits,
         auth_enabled: auth.is_enabled(),
         guest_read: guest.read,
         guest_write: guest.write,

@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::history::{number, parameter, uncached};
+use super::limits;
 use crate::admission::{Account, Budget};
 use crate::auth::owner;
 use crate::http::reply::{self, Failure, Reply};
@@ -41,6 +42,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let permit = app.authorizer(head).admit_any(Need::User).await?;
     let view = app.node.view().await;
     let view = view.map_err(|error| Failure::busy(error.to_string()))?;
+    let limits = limits::visible(app, &permit, |_| true).await;
     let owner = owner::of_permit(&permit, Account::of(head).and_then(Account::client));
     let budget = Account::of(head).map(|account| Arc::clone(account.budget()));
     let (activity, node) = (Arc::clone(&app.process.activity), app.node.clone());
@@ -51,6 +53,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
         let reader = (permit.user()).map(|user| (user, permit.auth().permissions(Some(user))));
         let mut report = activity.report(ago, length, reader);
         report.summary.leases = view.counts.1 as u64 + node.metrics().v3_leases();
+        report.limits = limits;
         format!("{}\n", json!(report))
     });
     let document = (document.await).ok_or_else(|| Failure::busy("the member is stopping"))?;

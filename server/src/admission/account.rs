@@ -9,13 +9,15 @@ use bytes::Bytes;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use http::request::Parts;
 use quorate_core::session::{AccountId, ChargeKind, Measure, QueuePlace};
+use quorate_core::store::Rule;
 use quorate_runtime::{Owner, UnreadMeter};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::budget::{Budget, Core, address_key, address_name};
 use super::report::{Action, Limit};
-use crate::usage::{Activity, Trace};
+use super::rules::Metered;
+use crate::usage::{Activity, Trace, rule_label};
 
 /// The memory of a request's or stream's handler, without its body and its transport's charge.
 const HANDLER_BYTES: usize = 12 << 10;
@@ -64,6 +66,9 @@ struct State {
     deadline: OnceLock<Instant>,
     /// The first limit that has refused or ended it.
     limit: OnceLock<Limit>,
+    /// The rule that has refused it, and the rates that have admitted it. Few requests have either.
+    rule: OnceLock<Box<HeaderValue>>,
+    metered: OnceLock<Box<Metered>>,
     trace: Mutex<Trace>,
 }
 
@@ -131,6 +136,8 @@ impl Account {
             covered_bytes: AtomicUsize::new(0),
             deadline: OnceLock::new(),
             limit: OnceLock::new(),
+            rule: OnceLock::new(),
+            metered: OnceLock::new(),
             trace: Mutex::default(),
         }))
     }
@@ -340,6 +347,28 @@ impl Account {
         self.record(limit, Action::Refused);
     }
 
+    /// Like [`Self::refuse`], and also names the rule.
+    pub(super) fn refuse_by(&self, limit: Limit, rule: &Rule) {
+        if let Ok(label) = HeaderValue::try_from(rule_label(rule)) {
+            let _ = self.0.rule.set(Box::new(label));
+        }
+        self.refuse(limit);
+    }
+
+    /// The rule to name in the response.
+    pub(crate) fn rule(&self) -> Option<&HeaderValue> {
+        self.0.rule.get().map(Box::as_ref)
+    }
+
+    pub(super) fn is_metered(&self) -> bool {
+        self.0.metered.get().is_some()
+    }
+
+    /// Charges the response to its rates when this account closes.
+    pub(super) fn set_metered(&self, metered: Metered) {
+        let _ = self.0.metered.set(Box::new(metered));
+    }
+
     /// Ends this request, even if its client no longer reads.
     pub(crate) fn end(&self, limit: Limit) {
         self.record(limit, Action::Ended);
@@ -392,6 +421,9 @@ impl Drop for State {
         self.budget.update(|core, now| core.close(now, self.id));
         let trace = self.trace.get_mut().unwrap_or_else(PoisonError::into_inner);
         trace.counts.refused += u64::from(self.limit.get().is_some());
+        if let Some(metered) = self.metered.get() {
+            metered.on_response(trace.bytes().1);
+        }
         trace.finish(self.budget.activity());
     }
 }

@@ -7,9 +7,11 @@
 //! | 1 | `Connections` | Sockets | An idle connection gets GOAWAY, or a guest is closed |
 //! | 2 | `Memory` | The bytes of connections, requests and responses | The charge waits |
 //! | 3 | `Passwords` | One hash at a time, in `auth::passwords` | The login waits |
-//! | 4 | `WriteWindow` | The changes in flight from large transactions | The write waits |
-//! | 4 | `Backups` | The snapshots in progress | The request waits |
-//! | 5 | `Pending` | The member's own queues, in core | The request is refused |
+//! | 4 | `Rate` | The calls and bytes a second of a user or prefix | The request waits |
+//! | 5 | `WriteWindow` | The changes in flight from large transactions | The write waits |
+//! | 5 | `Backups` | The snapshots in progress | The request waits |
+//! | 6 | `Quota` | The bytes and keys under a prefix | The write is refused |
+//! | 7 | `Pending` | The member's own queues, in core | The request is refused |
 //! | | `Backstop` | The measured memory of the process | Suspects are closed |
 //!
 //! - A request waits in a fair order until its deadline. It is refused sooner only if waiting would
@@ -20,12 +22,14 @@
 //!   the limit's name in `LIMIT_HEADER`.
 //!
 //! Core's [`Admission`](quorate_core::session::Admission) makes the decisions about memory and
-//! connections. `Budget` drives it, and each connection and request has an `Account` there.
+//! connections. `Budget` drives it, and each connection and request has an `Account` there. `Rules`
+//! drives the machines for rates and quotas.
 
 mod account;
 mod budget;
 mod report;
 mod resident;
+mod rules;
 pub(crate) mod write_window;
 
 #[doc(hidden)]
@@ -33,4 +37,5 @@ pub use crate::compat::authorization::*;
 pub(crate) use account::{Account, Charge, Refused, User, Victim};
 pub(crate) use budget::{Budget, address_key};
 pub(crate) use quorate_core::session::{BODY_COPIES, ChargeKind, Measure};
-pub(crate) use report::{Action, LIMIT_HEADER, Limit};
+pub(crate) use report::{Action, LIMIT_HEADER, Limit, RULE_HEADER};
+pub(crate) use rules::{Rules, Stopped};

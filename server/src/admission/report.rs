@@ -13,6 +13,9 @@ use tracing::warn;
 /// The header or trailer that tells a client which limit it has met.
 pub(crate) const LIMIT_HEADER: HeaderName = HeaderName::from_static("quorate-limit");
 
+/// Names the rule, if that limit is a quota or a rate.
+pub(crate) const RULE_HEADER: HeaderName = HeaderName::from_static("quorate-rule");
+
 /// The reason for refusing a request, or for ending a stream or connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Limit {
@@ -28,6 +31,8 @@ pub(crate) enum Limit {
     Silence,
     Streams,
     Protocol,
+    Quota,
+    Rate,
 }
 
 /// The effect of a limit on a client.
@@ -44,7 +49,7 @@ pub(crate) enum Action {
 
 /// Each limit in the order of [`Limit`], with its name, its usual actions and the advice to log.
 #[rustfmt::skip]
-const LIMITS: [(&str, &[Action], &str); 12] = {
+const LIMITS: [(&str, &[Action], &str); 14] = {
     use Action::{Closed, Drained, Ended, Refused};
     [
         ("max-connections", &[Refused, Drained, Closed],
@@ -71,6 +76,10 @@ const LIMITS: [(&str, &[Action], &str); 12] = {
             "a client exceeded --max-concurrent-streams"),
         ("protocol", &[Ended, Closed],
             "a client sent malformed or excessive HTTP"),
+        ("prefix-quota", &[Refused],
+            "a write would exceed the quota of its prefix; see `quoratectl limit list`"),
+        ("rate", &[Refused],
+            "a request exceeded the rate of its user or prefix; see `quoratectl limit list`"),
     ]
 };
 

@@ -6,7 +6,7 @@ use http::{Method, Request, StatusCode, Version, header};
 use http_body::Body as _;
 
 use crate::admin::{
-    backup, backup_log, debug, du, health, history, metrics, purge, status, top, traffic,
+    backup, backup_log, debug, du, health, history, limits, metrics, purge, status, top, traffic,
 };
 use crate::config::EtcdVersion;
 use crate::console;
@@ -165,6 +165,9 @@ impl App {
                 .await
                 .unwrap_or_else(|it| it.reply()),
             b"/admin/top" => Box::pin(top::serve(self, head))
+                .await
+                .unwrap_or_else(|it| it.reply()),
+            b"/admin/limits" => Box::pin(limits::serve(self, head, body))
                 .await
                 .unwrap_or_else(|it| it.reply()),
             b"/admin/traffic" => Box::pin(traffic::serve(self, head)).await,

@@ -19,6 +19,7 @@ use tokio::sync::Mutex;
 
 use super::health_inputs::HealthInputs;
 use super::scrape::Scraper;
+use crate::admission::Rules;
 use crate::net::json_client::JsonClient;
 use crate::usage::Activity;
 
@@ -31,6 +32,7 @@ pub struct ProcessMetrics {
     pub(crate) scraper: Scraper,
     pub(crate) health: HealthInputs,
     pub(crate) activity: Arc<Activity>,
+    pub(crate) rules: Arc<Rules>,
     /// For `/admin/traffic`: the client for the peer URLs, and the last response with its time.
     pub(crate) peers: OnceLock<JsonClient>,
     pub(crate) traffic: AssertUnwindSafe<Arc<Mutex<CachedTraffic>>>,
@@ -50,6 +52,7 @@ impl ProcessMetrics {
             scraper: Scraper::default(),
             health: HealthInputs::new(&data_dir),
             activity: Arc::new(Activity::new()),
+            rules: Rules::new(),
             peers: OnceLock::new(),
             traffic: AssertUnwindSafe::default(),
             data_dir,

@@ -5,13 +5,15 @@
 mod activity;
 mod names;
 mod report;
+mod rules;
 mod space;
 mod table;
 mod trace;
 
 pub(crate) use activity::{Activity, FRAME, Interval, KEPT, Vitals};
-pub(crate) use names::{escape, prefix_range};
+pub(crate) use names::{escape, rule_label};
 pub use report::{Report, Row, Summary};
+pub use rules::RuleUse;
 pub use space::{Breakdown, Entry, HistorySpace, Space, SpaceQuery, Tally};
 pub(crate) use table::Latencies;
 pub(crate) use trace::{Name, Trace};

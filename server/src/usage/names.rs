@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use quorate_core::store::v3::KeyRange;
+use quorate_core::store::Rule;
 
 /// Writes invalid UTF-8 and invisible characters as `\xNN`, and doubles backslashes. The result
 /// cannot drive a terminal or break a line, and the console can reverse it.
@@ -28,13 +28,19 @@ pub(crate) fn escape(name: &[u8]) -> String {
     text
 }
 
-/// The keys that start with `prefix`.
-pub(crate) fn prefix_range(prefix: &[u8]) -> KeyRange {
-    let end = match prefix.iter().rposition(|&byte| byte < 0xff) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
-        None => vec![0],
-    };
-    KeyRange::new(prefix.max(b"\0"), &end)
+/// Names a rule in a header, a metric's label or the log, such as `prefix /app/`. Percent-encoding
+/// leaves nothing that one of them would have to escape.
+pub(crate) fn rule_label(rule: &Rule) -> String {
+    let kind = rule.user().map_or("prefix", |_| "user");
+    let mut label = format!("{kind} ");
+    for &byte in rule.name() {
+        if byte.is_ascii_alphanumeric() || b"/-_.:@~".contains(&byte) {
+            label.push(byte.into());
+        } else {
+            let _ = write!(label, "%{byte:02X}");
+        }
+    }
+    label
 }
 
 #[cfg(test)]

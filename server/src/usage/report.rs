@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::store::Permissions;
+use quorate_core::store::v3::KeyRange;
 use serde::{Deserialize, Serialize};
 
 use super::activity::{Activity, Frame};
-use super::names::{escape, prefix_range};
+use super::names::escape;
+use super::rules::RuleUse;
 use super::table::{Counts, Grouping, Key};
 
 /// The rows of each grouping in a report.
@@ -30,6 +32,8 @@ pub struct Report {
     pub requests: Vec<Row>,
     /// How often each limit refused or ended a request, stream or connection.
     pub refusals: BTreeMap<String, u64>,
+    /// The rules and their use now, whatever the period.
+    pub limits: Vec<RuleUse>,
 }
 
 /// A member's totals. They reveal no more than its metrics do.
@@ -135,7 +139,7 @@ impl Activity {
 fn is_visible(key: &Key, (user, permissions): (&str, Permissions<'_>)) -> bool {
     let is_own = (key.client.as_ref()).is_none_or(|it| it.user.as_deref() == Some(user));
     let is_readable = key.name.is_none_or(|name| {
-        let all = prefix_range(name.bytes());
+        let all = KeyRange::of_prefix(name.bytes());
         let is_one_key = key.grouping == Grouping::Request && !name.may_be_cut();
         permissions.can_read(&all.key, if is_one_key { b"" } else { &all.end })
     });

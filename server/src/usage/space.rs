@@ -3,12 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
+use quorate_core::store::Usage;
 use serde::{Deserialize, Serialize};
 
 use super::names::escape;
-
-/// The bytes that the quota charges for a key besides its name and value.
-const KEY_OVERHEAD_BYTES: usize = 128;
+use super::rules::RuleUse;
 
 /// A longer prefix counts only toward its parents, which bounds the size of a report.
 const PREFIX_BYTES_MAX: usize = 512;
@@ -35,6 +34,8 @@ pub struct Space {
     pub keys: Breakdown,
     /// The member's quota, if it has one.
     pub quota_bytes: Option<u64>,
+    /// The quotas of the prefixes that overlap the requested one.
+    pub limits: Vec<RuleUse>,
     /// The retained changes, if they were requested and could be read.
     pub history: Option<HistorySpace>,
     /// Why they could not be read.
@@ -121,9 +122,9 @@ impl Tally {
     /// Counts a key as the quota does, unless it lacks the query's prefix.
     pub fn add_key(&mut self, key: &[u8], value_length: usize) {
         if key.starts_with(&self.query.prefix) {
-            let bytes = key.len() + value_length + KEY_OVERHEAD_BYTES;
-            self.add_to_prefixes(key, 1, bytes as u64);
-            self.rank(key, 1, bytes as u64);
+            let bytes = (key.len() + value_length) as u64 + Usage::OVERHEAD_BYTES;
+            self.add_to_prefixes(key, 1, bytes);
+            self.rank(key, 1, bytes);
         }
     }
 

@@ -58,6 +58,8 @@ pub(crate) struct Trace {
     pub(super) latency: Option<Duration>,
     pub(crate) admission: Duration,
     first_wait: Option<Instant>,
+    /// Whether it has waited for a rate. Its latency then says nothing about the member.
+    is_paced: bool,
     /// When the request went to the replica, and when that replied.
     pub(crate) submitted: Option<Instant>,
     pub(crate) replied: Option<Instant>,
@@ -109,11 +111,16 @@ impl Trace {
         }
     }
 
+    pub(crate) fn on_rate_wait(&mut self, since: Instant) {
+        self.is_paced = true;
+        self.on_wait(since);
+    }
+
     /// Records the time that a handler took, and returns it with the wait before the handler.
     pub(crate) fn on_response(&mut self, handling: Duration, is_served: bool) -> Duration {
         let took = (self.first_wait).map_or(handling, |since| since.elapsed().max(handling));
         self.counts.time(took);
-        self.latency = Some(took).filter(|_| is_served && self.key.is_some());
+        self.latency = Some(took).filter(|_| is_served && self.key.is_some() && !self.is_paced);
         took
     }
 

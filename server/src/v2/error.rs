@@ -5,9 +5,11 @@ use quorate_core::store::{Path, Refusal, StoreError};
 use quorate_core::{RequestError, V2Index};
 
 use super::json;
+use crate::admission::Stopped;
 use crate::auth::authorize::{DENIED, Denied};
 use crate::auth::passwords::PasswordError;
 use crate::http::body_reader::BodyError;
+use crate::usage::rule_label;
 
 /// An etcd v2 error code. Clients rely on the number, which determines the message and the status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,6 +221,18 @@ impl From<RequestError> for Error {
             }
             RequestError::Stopping => Self::new(Code::RaftInternal, "etcdserver: server stopped"),
         }
+    }
+}
+
+impl From<Stopped> for Error {
+    fn from(stopped: Stopped) -> Self {
+        let (limit, rule) = match stopped {
+            Stopped::Quota(rule) => ("quota", rule),
+            Stopped::Rate(rule) => ("rate", rule),
+            Stopped::Request(error) => return error.into(),
+        };
+        let cause = format!("quorate: the {limit} of {} is exceeded", rule_label(&rule));
+        Self::new(Code::Busy, cause)
     }
 }
 

@@ -3,26 +3,28 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::future::Either;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
-use quorate_core::session::{Authorization, Completion, Need, Permit, WatchGuard};
+use quorate_core::session::{Authorization, Completion, Demand, Need, Permit, Quotas, WatchGuard};
 use quorate_core::store::{
-    Access, Action, Append, Body, ClientRequest, Compare, Consistency, Content, Delete, Event,
-    Operation, Path, Put, Query, Response, Scope, Value, When,
+    Access, Action, Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete,
+    Event, Operation, Path, Put, Query, Response, Scope, Value, When,
 };
-use quorate_runtime::LazyRead;
+use quorate_runtime::{LazyRead, Node};
 use ring::digest;
 
 use super::error::{Code, Error};
 use super::params::{self, Params};
 use super::{event_stream, headers, json, listing, watch};
-use crate::admission::{Account, Limit};
+use crate::admission::{Account, Limit, Stopped};
 use crate::auth::authorize::{self, Denied};
+use crate::auth::caller::certificate_name;
 use crate::auth::driver::{proposed, run_with};
 use crate::auth::revocation::WatchAccess;
 use crate::config::LocalReads;
@@ -192,7 +194,7 @@ async fn write(
     params: &Params,
     timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
-    let operation = &operation(&head.method, path, params);
+    let (operation, path) = (&operation(&head.method, path.clone(), params), &path);
     // A malformed ID is reported only to a client that may write.
     let client = &client_request(head);
     let need = Need::Write {
@@ -203,7 +205,11 @@ async fn write(
     let node = &app.node_for(&head.headers);
     let propose = |permit: Permit| async move {
         let command = permit.write(client.clone()?, operation.clone());
-        Ok::<_, Error>(node.propose(command.ok_or(Denied::Credentials)?).await)
+        let command = command.ok_or(Denied::Credentials)?;
+        if permit.auth().rules().is_empty() {
+            return Ok(node.propose(command).await);
+        }
+        Box::pin(propose_under_rules(app, head, node, &permit, path, command)).await
     };
     let (mut state, authorizer) = (Authorization::default(), app.authorizer(head));
     let result = run_with(&mut state, &app.node, &authorizer, need, propose, proposed).await;
@@ -220,6 +226,44 @@ async fn write(
     };
     app.calendar.observe(response.header.now);
     Ok(write_reply(app, params, &response))
+}
+
+/// Waits for the write's rates, and then proposes it within its quotas.
+async fn propose_under_rules(
+    app: &App,
+    head: &Parts,
+    node: &Node,
+    permit: &Permit,
+    path: &Path,
+    command: Command,
+) -> Result<Result<Response, RequestError>, Error> {
+    pace(app, head, permit, path, Some(&command)).await?;
+    if !Quotas::apply_to_command(permit.auth().rules(), &command) {
+        return Ok(node.propose(command).await);
+    }
+    let rules = &app.process.rules;
+    Ok(rules.write_v2(node, Account::of(head), command).await?)
+}
+
+/// Waits for the rates of an authorized request.
+async fn pace(
+    app: &App,
+    head: &Parts,
+    permit: &Permit,
+    path: &Path,
+    command: Option<&Command>,
+) -> Result<(), Stopped> {
+    let Some(account) = Account::of(head) else {
+        return Ok(());
+    };
+    // A password is checked only while authentication is on.
+    let user = if permit.auth().is_enabled() {
+        authorize::claimed(head)
+    } else {
+        certificate_name(head)
+    };
+    let demand = Demand::of_path(permit.auth(), user.as_deref(), path, command);
+    app.process.rules.pace(&app.node, account, demand).await
 }
 
 async fn read_params<B>(app: &App, head: &Parts, body: B) -> Result<Params, Error>
@@ -377,12 +421,20 @@ async fn get(
             Consistency::Linearizable
         },
     };
-    let node = app.node_for(&head.headers);
-    let read = |_| node.read_lazy(query());
+    let node = &app.node_for(&head.headers);
+    let read = |permit: Permit| {
+        if permit.auth().rules().is_empty() {
+            return Either::Left(node.read_lazy(query()).map(Ok::<_, Stopped>));
+        }
+        Either::Right(Box::pin(async move {
+            pace(app, head, &permit, path, None).await?;
+            Ok(node.read_lazy(query()).await)
+        }))
+    };
     let authorizer = app.authorizer(head);
     let result = authorizer
         .run(Need::Read(access), read, read_completion)
-        .await?;
+        .await??;
     timer.answered();
     app.counts.read(params.recursive, result.is_ok());
     let read = result?;
@@ -407,12 +459,16 @@ async fn get(
     Ok(reply)
 }
 
-fn read_completion(result: &Result<LazyRead, RequestError>) -> Completion<'_> {
-    result
-        .as_ref()
-        .map_or_else(Completion::Failed, |read| Completion::Found {
+const fn read_completion(
+    result: &Result<Result<LazyRead, RequestError>, Stopped>,
+) -> Completion<'_> {
+    match result {
+        Ok(Ok(read)) => Completion::Found {
             is_directory: read.listing.is_some(),
-        })
+        },
+        Ok(Err(error)) => Completion::Failed(error),
+        Err(_) => Completion::Done,
+    }
 }
 
 /// The response to a successful write.

@@ -1,19 +1,25 @@
 //! Validates and authorizes a request, and submits it to the member.
 
+use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::future::Either;
-use quorate_core::session::{Completion, Need, Permit};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Either};
+use quorate_core::RequestError;
+use quorate_core::session::{Completion, Demand, Need, Permit, Quotas};
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Delete, Op, OpResult, Range, Reply, Request};
-use quorate_runtime::{V3Error, V3Response};
+use quorate_runtime::{Owner, V3Error, V3Response};
 use tonic::Status;
 
 use super::call::Call;
 use super::error;
 use crate::admission::{Charge, ChargeKind, write_window};
+use crate::auth::caller::certificate_name;
 use crate::auth::driver;
 use crate::usage::{Name, Trace};
+
+type Submitted = Result<(V3Response, Option<Charge>), V3Error>;
 
 pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response, Status> {
     Ok(execute_charged(call, request).await?.0)
@@ -31,34 +37,17 @@ pub(super) async fn execute_charged(
     let changes = write_window::changes(&request);
     call.account.trace(|trace| describe(trace, &request));
     let submit = |permit: Permit| {
+        if !permit.auth().rules().is_empty() {
+            return Either::Right(submit_under_rules(call, permit, &request, changes).boxed());
+        }
         let (attempt, admitted) = permit.into_call(request.clone());
-        let reader = || {
-            let account = call.account.clone();
-            // A large result waits for a thread from now until `reserve` is called.
-            let queued = changes.is_none().then(Instant::now);
-            account.trace(|trace| trace.replied = queued);
-            let reserve = move |bytes| async move {
-                if let Some(queued) = queued {
-                    account.trace(|trace| trace.on_wait(queued));
-                }
-                account.reserve(ChargeKind::Brief, bytes).await.ok()
-            };
-            (call.owner(), reserve)
-        };
         let Some(changes) = changes else {
+            let reader = || reader(call, true);
             return Either::Left(call.node().v3_reserving(reader, attempt, admitted));
         };
-        let (node, reader) = (call.node().clone(), reader());
+        let (node, reader) = (call.node().clone(), reader(call, false));
         let write = async move { node.v3_reserving(|| reader, attempt, admitted).await };
-        let window = &call.api.write_window;
-        let has_leader = || call.api.has_leader();
-        Either::Right(Box::pin(window.run(
-            &call.account,
-            call.owner(),
-            changes,
-            has_leader,
-            write,
-        )))
+        Either::Right(run_in_window(call, changes, write).boxed())
     };
     let need = Need::Call(&request);
     let result = driver::run(call.node(), &call.caller, need, submit, completion).await?;
@@ -78,6 +67,73 @@ pub(super) async fn execute_charged(
     timer.succeeded = result.is_ok();
     drop(timer);
     result.map_err(error::from_v3)
+}
+
+/// Waits for the request's rates, and then submits it within its quotas.
+async fn submit_under_rules(
+    call: &Call,
+    permit: Permit,
+    request: &Request,
+    changes: Option<usize>,
+) -> Submitted {
+    let (auth, rules) = (Arc::clone(permit.auth()), &call.app().process.rules);
+    let (attempt, admitted) = permit.into_call(request.clone());
+    let demand = Demand::of_call(&auth, certificate_name(&call.head).as_deref(), &attempt);
+    rules.pace(call.node(), &call.account, demand).await?;
+    let has_quota = Quotas::apply_to_call(auth.rules(), request);
+    if changes.is_none() && !has_quota {
+        let reader = || reader(call, true);
+        return call.node().v3_reserving(reader, attempt, admitted).await;
+    }
+    let reader = reader(call, false);
+    let (node, account, rules) = (call.node().clone(), call.account.clone(), Arc::clone(rules));
+    let submission = async move {
+        let submit = |attempt| node.v3_reserving(|| reader, attempt, admitted);
+        if has_quota {
+            rules.write_v3(&node, &account, attempt, submit).await
+        } else {
+            submit(attempt).await
+        }
+    };
+    match changes {
+        Some(changes) => run_in_window(call, changes, submission).await,
+        // The write keeps its reservation even if the client leaves.
+        None => (tokio::spawn(submission).await).or(Err(RequestError::Dropped))?,
+    }
+}
+
+async fn run_in_window(
+    call: &Call,
+    changes: usize,
+    write: impl Future<Output = Submitted> + Send + 'static,
+) -> Submitted {
+    let (window, has_leader) = (&call.api.write_window, || call.api.has_leader());
+    (window.run(&call.account, call.owner(), changes, has_leader, write)).await
+}
+
+/// The owner of a large result, and the function that reserves its memory. `is_lazy` if this is
+/// called only once the member has replied.
+fn reader(
+    call: &Call,
+    is_lazy: bool,
+) -> (
+    Owner,
+    impl FnOnce(usize) -> BoxFuture<'static, Option<Charge>> + Send + use<>,
+) {
+    let account = call.account.clone();
+    // A large result waits for a thread from now until `reserve` is called.
+    let queued = is_lazy.then(Instant::now);
+    account.trace(|trace| trace.replied = queued);
+    let reserve = move |bytes| {
+        let charge = async move {
+            if let Some(queued) = queued {
+                account.trace(|trace| trace.on_wait(queued));
+            }
+            account.reserve(ChargeKind::Brief, bytes).await.ok()
+        };
+        charge.boxed()
+    };
+    (call.owner(), reserve)
 }
 
 /// Notes a request that is about to be submitted. A transaction counts under its first key.

@@ -51,7 +51,11 @@ pub(super) fn indeterminate(status: Status) -> Status {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        let message = printable(status.message());
+        let mut message = printable(status.message());
+        let rule = status.metadata().get("quorate-rule");
+        if let Some(rule) = rule.and_then(|it| it.to_str().ok()) {
+            message += &format!(" (the limit of {rule}; see `quoratectl limit list`)");
+        }
         match is_temporary(&status) {
             true => Self::unavailable(message).with_exit(exit::FAILURE),
             false => Self::new(message),

@@ -11,6 +11,7 @@ mod backup;
 mod bottleneck;
 mod cluster;
 mod finding;
+mod limits;
 mod recovery;
 mod resources;
 mod survey;
@@ -33,6 +34,7 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
             .flat_map(|it| resources::check(survey, it)),
     );
     findings.extend(access::check(survey));
+    findings.extend(limits::check(survey));
     findings.extend(bottleneck::check(survey));
     let (mut backup, recovery) = (backup::check(survey), recovery::check(survey));
     // The members only repeat what the backup process has told them.

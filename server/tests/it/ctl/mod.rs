@@ -7,6 +7,7 @@ mod doctor;
 mod failover;
 mod health;
 mod history;
+mod limits;
 mod locks;
 mod members;
 pub(crate) mod purge;

@@ -9,6 +9,7 @@ mod faults;
 mod health;
 mod operation;
 mod resources;
+mod rules;
 mod stores;
 
 use std::collections::BTreeMap;

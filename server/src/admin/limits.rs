@@ -1,0 +1,222 @@
+//! `/admin/limits`: lists, sets and removes the quotas and rates of prefixes and users. Also their
+//! metrics.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, StatusCode};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use quorate_core::session::{Need, Permit};
+use quorate_core::store::v3::KeyRange;
+use quorate_core::store::{Allowance, Auth, AuthEdit, Rule, Subject};
+use serde_json::{Map, Value, json};
+
+use super::history::{parameter, uncached};
+use crate::auth::driver::{proposed, try_catch_up};
+use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
+use crate::http::reply::{self, Failure, Reply};
+use crate::state::App;
+use crate::usage::RuleUse;
+
+pub(crate) async fn serve<B>(app: &App, head: &Parts, body: B) -> Result<Reply, Failure>
+where
+    B: http_body::Body<Data = Bytes> + Unpin,
+{
+    let rules = match head.method {
+        Method::GET => {
+            let authorizer = app.authorizer(head);
+            authorizer.admit_any(Need::User).await?;
+            try_catch_up(&app.node).await;
+            // Catching up may have enabled authentication or revoked a permission.
+            visible(app, &authorizer.admit_any(Need::User).await?, |_| true).await
+        }
+        Method::PUT => {
+            app.admit_root(head).await?;
+            let body = (app.intake).read_document(head, body, SMALL_DOCUMENT_BYTES_MAX);
+            let body = body.await.map_err(|it| Failure::bad(it.to_string()))?;
+            set(app, head, &body).await?
+        }
+        Method::DELETE => {
+            app.admit_root(head).await?;
+            let subject = parse_subject(head)?;
+            // The audit log has the response but not the query, so the response names the rule.
+            try_catch_up(&app.node).await;
+            let removed = describe(app, &subject).await;
+            let missing = || Failure::missing("there is no rule for exactly this prefix or user");
+            change(app, head, &|it| {
+                it.remove_rule(&subject).ok_or_else(missing)
+            })
+            .await?;
+            removed
+        }
+        _ => return Ok(reply::not_allowed("GET,PUT,DELETE")),
+    };
+    let document = format!("{}\n", json!({ "limits": rules }));
+    Ok(uncached(reply::json(StatusCode::OK, document)))
+}
+
+/// The wanted rules that a user may see: its own, and those of the prefixes that it may read.
+pub(super) async fn visible(
+    app: &App,
+    permit: &Permit,
+    is_wanted: impl Fn(&Rule) -> bool,
+) -> Vec<RuleUse> {
+    let permissions = permit.auth().permissions(permit.user());
+    let may_see = |rule: &Rule| match rule.prefix().map(|it| KeyRange::of_prefix(it)) {
+        Some(keys) => permissions.can_read(&keys.key, &keys.end),
+        None => permissions.is_root() || rule.user() == permit.user(),
+    };
+    let is_shown = |rule: &Rule| is_wanted(rule) && may_see(rule);
+    let rules = &app.process.rules;
+    rules.report(&app.node, permit.auth(), is_shown).await
+}
+
+async fn set(app: &App, head: &Parts, body: &[u8]) -> Result<Vec<RuleUse>, Failure> {
+    let subject = parse_subject(head)?;
+    let fields: Map<String, Value> = serde_json::from_slice(body)
+        .map_err(|_| Failure::bad("the body must be a JSON object, such as {\"keys\": 1000}"))?;
+    let decide = |auth: &Auth| {
+        let old = auth.rule(&subject).map(|rule| rule.allowance);
+        let allowance = merge(old.unwrap_or_default(), &fields)?;
+        let edit = auth.set_rule(subject.clone(), allowance);
+        edit.map_err(|error| Failure::bad(error.to_string()))
+    };
+    change(app, head, &decide).await?;
+    Ok(describe(app, &subject).await)
+}
+
+async fn describe(app: &App, subject: &Subject) -> Vec<RuleUse> {
+    let (auth, rules) = (app.node.auth(), &app.process.rules);
+    let is_named = |rule: &Rule| rule.subject == *subject;
+    rules.report(&app.node, &auth, is_named).await
+}
+
+fn parse_subject(head: &Parts) -> Result<Subject, Failure> {
+    // A `+` that the client did not escape arrives as a space.
+    let base64 = |text: &str| STANDARD.decode(text.replace(' ', "+")).ok();
+    let prefix = parameter(head, "prefix", "URL-encoded base64", base64)?;
+    let user = parameter(head, "user", "a name", |it| Some(it.to_owned()))?;
+    match (prefix, user) {
+        (Some(prefix), None) => Ok(Subject::Prefix(prefix.into())),
+        (None, Some(user)) => Ok(Subject::User(user)),
+        _ => Err(Failure::bad("name either ?prefix=BASE64 or ?user=NAME")),
+    }
+}
+
+/// A number sets a limit, and `null` lifts it. The limits that are not named stay.
+fn merge(mut allowance: Allowance, fields: &Map<String, Value>) -> Result<Allowance, Failure> {
+    for (name, value) in fields {
+        let limit = match name.as_str() {
+            "bytes" => &mut allowance.bytes,
+            "keys" => &mut allowance.keys,
+            "callsPerSecond" => &mut allowance.calls_per_second,
+            "bytesPerSecond" => &mut allowance.bytes_per_second,
+            _ => {
+                return Err(Failure::bad(format!(
+                    "unknown field {name:.100}; use bytes, keys, callsPerSecond or bytesPerSecond"
+                )));
+            }
+        };
+        *limit = value.as_u64();
+        if limit.is_none() && !value.is_null() {
+            let message = format!("{name} must be a whole number from 0, or null for no limit");
+            return Err(Failure::bad(message));
+        }
+    }
+    Ok(allowance)
+}
+
+/// Commits the edit that `decide` computes, again if users, roles or rules change first. One
+/// without an effect is not logged, because it would raise the auth revision.
+async fn change(
+    app: &App,
+    head: &Parts,
+    decide: &(dyn Fn(&Auth) -> Result<AuthEdit, Failure> + Sync),
+) -> Result<(), Failure> {
+    let (node, authorizer) = (&app.node, app.authorizer(head));
+    let failed = |error| Failure::busy(format!("cannot change the rule: {error}"));
+    node.catch_up().await.map_err(failed)?;
+    node.v3_ready().await.map_err(|error| {
+        let message = format!("rules need cluster format 3, so upgrade every member: {error}");
+        Failure::new(StatusCode::CONFLICT, message)
+    })?;
+    let _turn = node.auth_turn().await.map_err(failed)?;
+    let propose = |permit: Permit| async move {
+        let edit = decide(permit.auth())?;
+        if matches!(&edit, AuthEdit::Grants(role, new) if permit.auth().grants(role) == new) {
+            return Ok(Ok(()));
+        }
+        Ok::<_, Failure>(node.propose(permit.edit(vec![edit])).await.map(drop))
+    };
+    let result = authorizer.run(Need::Root, propose, proposed).await??;
+    result.map_err(failed)
+}
+
+/// Adds the metrics of these rules to the registry of one scrape.
+pub(super) fn register_metrics(registry: &mut Registry, rules: &[RuleUse]) {
+    type Labels = Vec<(&'static str, String)>;
+    if rules.is_empty() {
+        return;
+    }
+    let [allowed, used, waiting] = [(); 3].map(|()| Family::<Labels, Gauge>::default());
+    let [admitted, delayed, refused] = [(); 3].map(|()| Family::<Labels, Counter>::default());
+    for rule in rules {
+        let labels = vec![("id", rule.id.to_string()), ("rule", rule.label.clone())];
+        let with_unit = |unit: &str| [labels.clone(), vec![("unit", unit.to_owned())]].concat();
+        for (family, labels, value) in [
+            (&allowed, with_unit("bytes"), rule.bytes),
+            (&allowed, with_unit("keys"), rule.keys),
+            (&allowed, with_unit("calls/s"), rule.calls_per_second),
+            (&allowed, with_unit("bytes/s"), rule.bytes_per_second),
+            (&used, with_unit("bytes"), rule.used_bytes),
+            (&used, with_unit("keys"), rule.used_keys),
+            (&waiting, labels.clone(), Some(rule.waiting)),
+        ] {
+            if let Some(value) = value {
+                (family.get_or_create(&labels)).set(value.try_into().unwrap_or(i64::MAX));
+            }
+        }
+        for (family, labels, value) in [
+            (&admitted, with_unit("calls"), rule.admitted),
+            (&admitted, with_unit("bytes"), rule.admitted_bytes),
+            (&delayed, labels.clone(), rule.delayed),
+            (&refused, labels.clone(), rule.refused),
+        ] {
+            family.get_or_create(&labels).inc_by(value);
+        }
+    }
+    for (name, help, family) in [
+        ("quorate_rule_limit", "Quota or rate of a rule", allowed),
+        ("quorate_rule_used", "Use of a rule's quota", used),
+        (
+            "quorate_rule_waiting",
+            "Calls that wait for a rule's rate",
+            waiting,
+        ),
+    ] {
+        registry.register(name, help, family);
+    }
+    for (name, help, family) in [
+        (
+            "quorate_rule_admitted",
+            "Calls and bytes that a rule's rate admitted",
+            admitted,
+        ),
+        (
+            "quorate_rule_delayed",
+            "Calls that waited for a rule's rate",
+            delayed,
+        ),
+        (
+            "quorate_rule_refused",
+            "Calls that a rule's quota or rate refused",
+            refused,
+        ),
+    ] {
+        registry.register(name, help, family);
+    }
+}

@@ -1,0 +1,307 @@
+//! Drives core's [`Quotas`] and [`Rates`], which enforce the rules of `quoratectl limit`.
+//!
+//! A request gets here after it is authorized, so that no client can use up the rate of a prefix
+//! that it may not access, and only if the cluster has a rule.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_core::session::{BODY_COPIES, Demand, Quotas, Rates, Reservation, WaitId};
+use quorate_core::store::v3::Call;
+use quorate_core::store::{Auth, Command, Response, Rule, Store};
+use quorate_core::{Instant as CoreInstant, RequestError};
+use quorate_runtime::{Node, V3Error};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, timeout};
+
+use super::account::Account;
+use super::report::Limit;
+use crate::usage::RuleUse;
+
+/// The requests that wait for a rate hold at most this fraction of the client budget. That is half
+/// of the part in which uploads take turns, and far from where memory is scarce.
+const WAITING_DIVISOR: usize = 8;
+
+/// The memory of a waiting request, without its keys and values.
+const WAITER_BYTES: usize = 20 << 10;
+
+/// While requests wait, a changed rule takes effect within this time.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// After this long without a quorum, a write is refused by the member's own state.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Verdict = Result<(), Rule>;
+
+/// The state of the rules at one member.
+#[derive(Debug)]
+pub(crate) struct Rules {
+    started: Instant,
+    quotas: Mutex<Quotas>,
+    pacing: Mutex<Pacing>,
+    queued: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Pacing {
+    rates: Rates<oneshot::Sender<Verdict>>,
+    has_timer: bool,
+}
+
+/// Why a rule has stopped a request, which had no effect.
+#[derive(Debug)]
+pub(crate) enum Stopped {
+    Quota(Rule),
+    Rate(Rule),
+    /// The member could not check it.
+    Request(RequestError),
+}
+
+/// A request that its rates have admitted, and whose response is yet to be charged.
+#[derive(Debug)]
+pub(super) struct Metered(Arc<Rules>, Demand);
+
+/// Releases a reservation when it is dropped.
+struct Reserved(Arc<Rules>, Reservation);
+
+/// Leaves the queue when it is dropped.
+struct Queued<'a>(&'a Rules, WaitId);
+
+impl Rules {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            started: Instant::now(),
+            quotas: Mutex::default(),
+            pacing: Mutex::default(),
+            queued: Notify::new(),
+        })
+    }
+
+    /// Waits until the rates of a request admit it. A request counts once, even if it is submitted
+    /// again or, like a lock, in several parts.
+    pub(crate) async fn pace(
+        self: &Arc<Self>,
+        node: &Node,
+        account: &Account,
+        demand: Demand,
+    ) -> Result<(), Stopped> {
+        if demand.is_free() || account.is_metered() {
+            return Ok(());
+        }
+        if let Some((_queued, verdict)) = self.enqueue(node, account, &demand)? {
+            let (since, mut changes) = (std::time::Instant::now(), node.member_changes());
+            let shutdown = async { while changes.changed().await.is_ok() {} };
+            let verdict = tokio::select! {
+                Ok(verdict) = verdict => verdict,
+                () = shutdown => return Err(Stopped::Request(RequestError::Stopping)),
+            };
+            account.trace(|trace| trace.on_rate_wait(since));
+            verdict.map_err(|rule| refuse_by_rate(account, rule))?;
+        }
+        account.set_metered(Metered(Arc::clone(self), demand));
+        Ok(())
+    }
+
+    /// Runs a v3 write within its quotas. The future must not be dropped before it is complete,
+    /// because the write would stay in the log without its reservation.
+    pub(crate) async fn write_v3<T, F: Future<Output = Result<T, V3Error>>>(
+        self: Arc<Self>,
+        node: &Node,
+        account: &Account,
+        call: Call,
+        write: impl FnOnce(Call) -> F,
+    ) -> Result<T, V3Error> {
+        let reserve = |quotas: &mut Quotas, store: &Store, call: &mut Call| {
+            quotas.reserve_call(store, &mut call.request)
+        };
+        let (call, reserved) = self.reserve(node, Some(account), call, reserve).await?;
+        let result = write(call).await;
+        if let Err(V3Error::Rejected(error)) = &result
+            && let Some(rule) = reserved.1.refusal(error)
+        {
+            return Err(self.refuse_by_quota(node, Some(account), rule).into());
+        }
+        result
+    }
+
+    /// Proposes a v2 write within its quotas.
+    pub(crate) async fn write_v2(
+        self: &Arc<Self>,
+        node: &Node,
+        account: Option<&Account>,
+        command: Command,
+    ) -> Result<Result<Response, RequestError>, Stopped> {
+        let reserve = |quotas: &mut Quotas, store: &Store, command: &mut Command| {
+            quotas.reserve_command(store, command)
+        };
+        let (command, reserved) = self.reserve(node, account, command, reserve).await?;
+        let node = node.clone();
+        // The write keeps its reservation even if the client leaves.
+        let task = tokio::spawn(async move {
+            let _reserved = reserved;
+            node.propose(command).await
+        });
+        Ok(task.await.unwrap_or(Err(RequestError::Dropped)))
+    }
+
+    /// The rules of `auth` that `is_shown` selects, each with its use.
+    pub(crate) async fn report(
+        &self,
+        node: &Node,
+        auth: &Auth,
+        is_shown: impl Fn(&Rule) -> bool,
+    ) -> Vec<RuleUse> {
+        let rules = Vec::from_iter(auth.rules().iter().filter(|it| is_shown(it)));
+        if rules.is_empty() {
+            return Vec::new();
+        }
+        let prefix = |rule: &&Rule| {
+            rule.prefix()
+                .filter(|_| rule.allowance.has_quota())
+                .cloned()
+        };
+        let prefixes = Vec::from_iter(rules.iter().map(prefix));
+        let measure = move |store: &Store| {
+            Vec::from_iter(prefixes.iter().map(|it| Some(store.usage(it.as_ref()?))))
+        };
+        // An overloaded member still shows its rules and counters.
+        let mut usages = node.inspect_store(measure).await.into_iter().flatten();
+        let (mut pacing, now) = self.pacing(node);
+        let describe = |rule: &Rule| {
+            RuleUse::new(
+                rule,
+                usages.next().flatten(),
+                pacing.rates.counts(now, rule),
+            )
+        };
+        rules.into_iter().map(describe).collect()
+    }
+
+    /// Returns `None` if the request may start at once.
+    fn enqueue(
+        self: &Arc<Self>,
+        node: &Node,
+        account: &Account,
+        demand: &Demand,
+    ) -> Result<Option<(Queued<'_>, oneshot::Receiver<Verdict>)>, Stopped> {
+        let (mut pacing, now) = self.pacing(node);
+        if pacing.rates.take(now, demand) {
+            return Ok(None);
+        }
+        let bytes = usize::try_from(demand.bytes()).unwrap_or_default();
+        let memory_max = account.budget().total() / WAITING_DIVISOR;
+        let memory = (WAITER_BYTES + BODY_COPIES * bytes, memory_max);
+        let deadline = CoreInstant::default() + (account.deadline() - self.started);
+        let (sender, receiver) = oneshot::channel();
+        let place = (pacing.rates).wait(now, demand.clone(), deadline, memory, sender);
+        if std::mem::replace(&mut pacing.has_timer, true) {
+            self.queued.notify_one();
+        } else {
+            tokio::spawn(Arc::clone(self).run_timer(node.clone()));
+        }
+        drop(pacing);
+        let place = place.map_err(|rule| refuse_by_rate(account, rule))?;
+        Ok(Some((Queued(self, place), receiver)))
+    }
+
+    /// Polls the rates for as long as a request waits.
+    async fn run_timer(self: Arc<Self>, node: Node) {
+        while let Some(pause) = self.poll(&node) {
+            let _ = timeout(pause.min(POLL_INTERVAL_MAX), self.queued.notified()).await;
+        }
+    }
+
+    fn poll(&self, node: &Node) -> Option<Duration> {
+        let (mut pacing, now) = self.pacing(node);
+        for (sender, verdict) in pacing.rates.poll(now) {
+            let _ = sender.send(verdict);
+        }
+        let deadline = pacing.rates.deadline();
+        pacing.has_timer = deadline.is_some();
+        deadline.map(|it| it.since(now))
+    }
+
+    /// Reserves on the member's thread, where no write can be applied between the measurement and
+    /// the reservation. Returns the write as `reserve` has changed it.
+    async fn reserve<W: Clone + Send + 'static>(
+        self: &Arc<Self>,
+        node: &Node,
+        account: Option<&Account>,
+        write: W,
+        reserve: fn(&mut Quotas, &Store, &mut W) -> Result<Reservation, Rule>,
+    ) -> Result<(W, Reserved), Stopped> {
+        let attempt = |mut write: W| {
+            let this = Arc::clone(self);
+            node.inspect_store(move |store| {
+                let reservation = reserve(&mut lock(&this.quotas), store, &mut write)?;
+                Ok::<_, Rule>((write, Reserved(this, reservation)))
+            })
+        };
+        let first = attempt(write.clone()).await.map_err(Stopped::Request)?;
+        if let Some(fitting) = first.ok().filter(|(_, reserved)| !reserved.1.has_fence()) {
+            return Ok(fitting);
+        }
+        // The client may just have deleted keys through another member.
+        let _ = timeout(CATCH_UP_TIMEOUT, node.catch_up()).await;
+        let second = attempt(write).await.map_err(Stopped::Request)?;
+        second.map_err(|rule| self.refuse_by_quota(node, account, &rule))
+    }
+
+    fn refuse_by_quota(&self, node: &Node, account: Option<&Account>, rule: &Rule) -> Stopped {
+        self.pacing(node).0.rates.on_quota_exceeded(rule);
+        if let Some(account) = account {
+            account.refuse_by(Limit::Quota, rule);
+        }
+        Stopped::Quota(rule.clone())
+    }
+
+    /// The rates under the member's current rules, and the time.
+    fn pacing(&self, node: &Node) -> (MutexGuard<'_, Pacing>, CoreInstant) {
+        let (mut pacing, now) = (lock(&self.pacing), self.now());
+        pacing.rates.configure(now, &node.auth());
+        (pacing, now)
+    }
+
+    fn now(&self) -> CoreInstant {
+        CoreInstant::default() + self.started.elapsed()
+    }
+}
+
+fn refuse_by_rate(account: &Account, rule: Rule) -> Stopped {
+    account.refuse_by(Limit::Rate, &rule);
+    Stopped::Rate(rule)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Clients match etcd's exact texts, so the rule is named in a header instead.
+impl From<Stopped> for V3Error {
+    fn from(stopped: Stopped) -> Self {
+        Self::Request(match stopped {
+            Stopped::Quota(_) => RequestError::DiskFull,
+            Stopped::Rate(_) => RequestError::Busy,
+            Stopped::Request(error) => error,
+        })
+    }
+}
+
+impl Metered {
+    pub(super) fn on_response(&self, bytes: u64) {
+        let Self(rules, demand) = self;
+        (lock(&rules.pacing).rates).on_response(rules.now(), demand, bytes);
+    }
+}
+
+impl Drop for Reserved {
+    fn drop(&mut self) {
+        lock(&self.0.quotas).release(std::mem::take(&mut self.1));
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.pacing).rates.cancel(self.1);
+    }
+}

@@ -1,0 +1,41 @@
+//! The rules of `quoratectl limit` are part of the replicated state, so they outlive a member.
+
+use super::{succeeds, text};
+use crate::support::backup::Runner;
+use crate::support::cluster::Cluster;
+use crate::support::process::Process;
+
+#[tokio::test]
+async fn rules_survive_a_restart_and_both_kinds_of_restore() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    succeeds(&cluster, "limit set /in-full-backup/ --keys 0");
+    let runner = Runner::start(&cluster, "--to=archive");
+    runner.catch_up();
+    succeeds(&cluster, "limit set /in-log/ --keys 0");
+    succeeds(&cluster, "set /last value");
+    runner.catch_up();
+    assert_eq!(runner.stop(), Some(0));
+    succeeds(&cluster, "snapshot save saved");
+    succeeds(&cluster, "snapshot restore saved --data-dir=from-file");
+    succeeds(
+        &cluster,
+        "snapshot restore --from=archive --at=latest --data-dir=from-archive",
+    );
+    assert_eq!(cluster.stop(0).await, Some(0));
+    cluster.run(0);
+    cluster.wait_until_serving(0).await;
+    let restored = ["from-file", "from-archive"].map(|it| Process::start(&cluster.path(it), &[]));
+    for address in [
+        cluster.addresses()[0],
+        restored[0].address,
+        restored[1].address,
+    ] {
+        for prefix in ["/in-full-backup/", "/in-log/"] {
+            let line = format!("--endpoints={address} --api v3 put {prefix}key value");
+            let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+            let output = command.env_clear().args(line.split(' ')).output();
+            let output = text(&output.expect("quoratectl runs"));
+            assert!(output.contains(&format!("prefix {prefix}")), "{output}");
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! `limit`: quotas and rates through each API, who may see and set them, and bad input.
+
+use futures_util::future::join_all;
+use quorate::client::GrpcClient;
+use quorate::proto as pb;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use super::Ctl;
+use crate::support::cluster::Cluster;
+use crate::support::exposition::Exposition;
+use crate::support::wait::eventually;
+use crate::v3::{
+    assert_fails, b64, bytes, connect, get, post, put, put_op, put_request, range_request,
+    txn_request,
+};
+
+const NO_SPACE: &str = "mvcc: database space exceeded";
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T, Status>, message: &str, rule: &str) {
+    let status = result.map(drop).expect_err(message);
+    assert_eq!(status.metadata().get("quorate-rule").expect("a rule"), rule);
+    assert_fails::<()>(Err(status), 8, message);
+}
+
+/// Runs `success` if `key` exists.
+fn if_exists(key: &str, success: pb::RequestOp, failure: pb::RequestOp) -> pb::TxnRequest {
+    pb::TxnRequest {
+        compare: vec![pb::Compare {
+            key: bytes(key),
+            result: pb::compare::CompareResult::Greater.into(),
+            target_union: Some(pb::compare::TargetUnion::Version(0)),
+            ..Default::default()
+        }],
+        success: vec![success],
+        failure: vec![failure],
+    }
+}
+
+async fn start(commands: &[&str]) -> (Cluster, Ctl, GrpcClient) {
+    let cluster = Cluster::start(1, &["--client-memory-bytes=64MiB"]).await;
+    let (ctl, client) = (Ctl::new(&cluster.addresses()), cluster.addresses()[0]);
+    for command in commands {
+        ctl.ok(command).await;
+    }
+    (cluster, ctl, connect(client))
+}
+
+async fn first_rule(ctl: &Ctl) -> Value {
+    ctl.json("limit list").await["limits"][0].take()
+}
+
+#[tokio::test]
+async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
+    let (cluster, ctl, client) = start(&["limit set /q/ --keys 10"]).await;
+    let puts = (0..50).map(|n| client.put(put_request(&format!("/q/{n}"), "value")));
+    let stored = join_all(puts).await.iter().flatten().count();
+    assert!((1..=10).contains(&stored), "{stored}");
+    ctl.ok("--api v3 del --prefix /q/").await;
+    for n in 0..10 {
+        put(&client, &format!("/q/{n}"), "value").await;
+    }
+    let rule = "prefix /q/";
+    assert_refused(client.put(put_request("/q/new", "")).await, NO_SPACE, rule);
+    let op = |request| pb::RequestOp {
+        request: Some(request),
+    };
+    for (compared, is_refused) in [("/q/0", true), ("/missing", false)] {
+        let read = op(pb::request_op::Request::RequestRange(range_request(
+            "/q/0", "",
+        )));
+        for other in [read, put_op("/q/1", "other")] {
+            let inner = if_exists(compared, put_op("/q/new", ""), other);
+            let nested = op(pb::request_op::Request::RequestTxn(inner.clone()));
+            for txn in [inner, txn_request([put_op("/beside", compared), nested])] {
+                let result = client.txn(txn).await;
+                if is_refused {
+                    assert_refused(result, NO_SPACE, rule);
+                    assert_eq!(get(&client, "/beside").await, None);
+                } else {
+                    result.expect("the branch that fits");
+                }
+            }
+        }
+    }
+    let ttl = pb::LeaseGrantRequest { ttl: 600, id: 7 };
+    client.lease_grant(ttl).await.expect("a lease");
+    let name = b64("/q/name");
+    for (path, request) in [
+        ("kv/put", json!({"key": name})),
+        ("lock/lock", json!({"name": name, "lease": 7})),
+        ("election/campaign", json!({"name": name, "lease": 7})),
+    ] {
+        let (status, error) = post(cluster.addresses()[0], path, &[], request).await;
+        assert!(
+            status == 429 && error.to_string().contains(NO_SPACE),
+            "{path}: {error}"
+        );
+    }
+    let import = pb::ImportRequest {
+        revision: 1000,
+        kvs: vec![pb::KeyValue {
+            key: bytes("/q/new"),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            ..Default::default()
+        }],
+    };
+    let imported = client.unary::<_, pb::ImportResponse>("/quoratepb.Migration/Import", import);
+    assert_refused(imported.await, NO_SPACE, rule);
+    let mut http = cluster.client(0).await;
+    for (method, target) in [("PUT", "/v2/keys/q/new"), ("POST", "/v2/keys/q")] {
+        let response = http.ask(method, target, "value=1").await;
+        assert_eq!(response.status, 503, "{method}");
+        assert!(response.body.contains("the quota of prefix /q/"));
+        assert_eq!(response.header("quorate-limit"), Some("prefix-quota"));
+    }
+    ctl.fails("--api v3 put /q/new 1", 1, "the limit of prefix /q/")
+        .await;
+
+    // An enclosing rule applies too, and counts directories.
+    let outer = ctl.json("limit set /q --bytes 1").await;
+    assert_eq!(
+        outer["limits"][0]["usedBytes"],
+        10 * (4 + 5 + 128) + 2 + 128
+    );
+    assert_refused(
+        client.put(put_request("/q/0", "longer")).await,
+        NO_SPACE,
+        "prefix /q",
+    );
+    assert_eq!(
+        http.ask("PUT", "/v2/keys/q/dir", "dir=true").await.status,
+        503
+    );
+    put(&client, "/q/0", "equal").await;
+    assert_eq!(
+        http.ask("PUT", "/v2/keys/q/1", "value=less").await.status,
+        200
+    );
+    let removed = ctl.json("limit remove /q").await;
+    assert_eq!(removed["limits"][0]["prefix"], "/q");
+
+    assert_eq!(http.ask("GET", "/health", "").await.status, 200);
+    assert_eq!(ctl.ok("--api v3 alarm list").await, "");
+    ctl.ok("status").await;
+    let doctor = ctl.json("doctor").await.to_string();
+    assert!(
+        doctor.contains("prefix /q/ uses 10 of its 10 keys"),
+        "{doctor}"
+    );
+    for command in ["du", "du /q/0", "top", "limit list"] {
+        assert!(ctl.ok(command).await.contains("10 / 10"), "{command}");
+    }
+    let metrics = Exposition::parse(&http.ask("GET", "/metrics", "").await.body);
+    let labels = [("rule", rule), ("unit", "keys")];
+    assert_eq!(metrics.values("quorate_rule_used", &labels), [10.0]);
+
+    let everything = pb::DeleteRangeRequest {
+        key: bytes("\0"),
+        range_end: bytes("\0"),
+        prev_kv: false,
+    };
+    client.delete_range(everything).await.expect("a delete");
+    put(&client, "/q/new", "value").await;
+    assert_eq!(first_rule(&ctl).await["usedKeys"], 1);
+}
+
+#[tokio::test]
+async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
+    let (cluster, ctl, client) = start(&[]).await;
+    put(&client, "/slow/large", &"v".repeat(100_000)).await;
+    ctl.ok("limit set /slow/ --bytes-per-second 100").await;
+    // The response is worth 1,000 seconds.
+    get(&client, "/slow/large").await.expect("a key");
+    let is_charged = async || first_rule(&ctl).await["admittedBytes"].as_u64() > Some(100_000);
+    eventually("the response to be charged", is_charged).await;
+
+    let within = |time| {
+        client
+            .with_metadata("grpc-timeout", time)
+            .expect("a header")
+    };
+    let (hasty, patient) = (within("2500m"), within("600S"));
+    let began = std::time::Instant::now();
+    let refused = hasty.put(put_request("/slow/refused", "")).await;
+    // On a busy machine, the deadline itself may come first.
+    assert!(
+        refused.is_err() && began.elapsed().as_secs() >= 2,
+        "{refused:?}"
+    );
+
+    let mut http = cluster.client(0).await;
+    let (key, value) = ("/slow/late", "v".repeat(1000));
+    let waiting = async { tokio::join!(put(&patient, key, &value), get(&patient, "/slow/large")) };
+    let meanwhile = async {
+        eventually("two waiters", async || {
+            first_rule(&ctl).await["waiting"] == 2
+        })
+        .await;
+        put(&client, "/fast", "on the same connection").await;
+        let too_much = patient.put(put_request(key, &"v".repeat(1_500_000))).await;
+        assert_refused(too_much, "too many requests", "prefix /slow/");
+        assert_eq!(get(&client, "/slower").await, None);
+        let refresh = http.ask("PUT", "/v2/keys/slow/large", "refresh=true&ttl=600");
+        assert_eq!(refresh.await.status, 200);
+        assert_eq!(first_rule(&ctl).await["waiting"], 2);
+        ctl.ok("limit remove /slow/").await;
+    };
+    tokio::join!(waiting, meanwhile);
+    assert_eq!(get(&client, "/slow/refused").await, None);
+
+    ctl.ok("limit set /v2/ --calls-per-second 2").await;
+    let began = std::time::Instant::now();
+    for method in ["PUT", "GET", "DELETE", "PUT", "GET"] {
+        assert!(http.ask(method, "/v2/keys/v2/key", "").await.status < 300);
+    }
+    assert!(began.elapsed().as_millis() >= 1000);
+    assert_eq!(first_rule(&ctl).await["admitted"], 5);
+}
+
+#[tokio::test]
+async fn only_root_sets_rules_and_a_user_sees_and_meets_only_its_own() {
+    let (cluster, ctl, _) = start(&[
+        "--api v3 user add root:secret",
+        "--api v3 user add app:secret",
+        "--api v3 role add app",
+        "--api v3 role grant-permission app readwrite /app/ --prefix",
+        "--api v3 user grant-role app app",
+        "limit set /app/ --calls-per-second 1000",
+        "limit set /hidden/ --keys 1 --calls-per-second 1000",
+        "limit set --for-user app --calls-per-second 1000",
+        "limit set --for-user hidden --calls-per-second 1000",
+        "--api v3 auth enable",
+        "--api v3 --user root:secret put /hidden/key value",
+        "--api v3 --user root:secret put /app/key value",
+        "--api v2 -u root:secret set /app/key value",
+        "--api v3 --user app:secret put /app/key value",
+        "--api v2 -u app:secret get /app/key",
+    ])
+    .await;
+    ctl.fails(
+        "--api v3 --user app:secret put /hidden/a 1",
+        1,
+        "permission denied",
+    )
+    .await;
+    for command in ["limit list", "-u app:secret limit remove /app/"] {
+        ctl.fails(command, 4, "Insufficient credentials").await;
+    }
+    ctl.fails("-u app:secret limit set /app/ --keys 1", 4, "Insufficient")
+        .await;
+    let exempt = "-u root:secret limit set --for-user root --calls-per-second 1";
+    ctl.fails(exempt, 4, "exempt").await;
+    for (user, expected) in [("root", json!([2, 0, 2, 0])), ("app", json!([2, 2]))] {
+        let rules = ctl.json(&format!("-u {user}:secret limit list")).await;
+        let rules = rules["limits"].as_array().expect("rules").iter();
+        assert_eq!(
+            Value::from_iter(rules.map(|it| it["admitted"].clone())),
+            expected
+        );
+    }
+    let mut shown = ctl.ok("-u app:secret top").await + &ctl.ok("-u app:secret du").await;
+    for target in ["/metrics", "/admin/health"] {
+        shown += &cluster.client(0).await.ask("GET", target, "").await.body;
+    }
+    assert!(shown.contains("rule 2 uses 1 of its 1 key"), "{shown}");
+    assert!(!shown.contains("hidden"), "{shown}");
+    assert_eq!(
+        ctl.ok("--api v3 --user root:secret role list").await,
+        "app\nroot\n"
+    );
+}
+
+#[tokio::test]
+async fn bad_rules_are_explained_and_names_stay_text() {
+    let (cluster, ctl, _) = start(&["limit set /\x1b[2J\"\n\\/ --keys 0 --bytes 1MiB"]).await;
+    assert!(
+        ctl.ok("limit list")
+            .await
+            .contains(r#"prefix /\x1b[2J"\x0a\\/"#)
+    );
+    let mut http = cluster.client(0).await;
+    let metrics = http.ask("GET", "/metrics", "").await.body;
+    assert!(metrics.contains(r#"rule="prefix /%1B%5B2J%22%0A%5C/""#));
+    let changed = ctl.json("limit set /\x1b[2J\"\n\\/ --keys none").await;
+    let rule = &changed["limits"][0];
+    assert_eq!(
+        (&rule["keys"], &rule["bytes"]),
+        (&json!(null), &json!(1 << 20))
+    );
+    let long = format!("limit set {} --keys 1", "k".repeat(513));
+    for (command, message) in [
+        ("limit set  --keys 1", "1 to 512 bytes"),
+        (&long, "1 to 512 bytes"),
+        ("limit set /a --keys none", "needs a quota or a rate"),
+        ("limit set /a --calls-per-second 0", "at least 1"),
+        ("limit set --for-user a --keys 1", "only have a rate"),
+        ("limit remove /a", "there is no rule"),
+    ] {
+        ctl.fails(command, 4, message).await;
+    }
+    for (query, body) in [
+        ("user=a", r#"{"callsPerSecond": -1}"#),
+        ("user=a", r#"{"calls": 1}"#),
+        ("user=a", "[]"),
+        ("user=a&prefix=YQ==", r#"{"callsPerSecond": 1}"#),
+        ("prefix=*", r#"{"keys": 1}"#),
+    ] {
+        let response = http
+            .ask("PUT", &format!("/admin/limits?{query}"), body)
+            .await;
+        assert_eq!(response.status, 400, "{query} {body}");
+    }
+    let most = format!(r#"{{"bytesPerSecond": {}}}"#, u64::MAX);
+    for n in 2..=129 {
+        let response = http
+            .ask("PUT", &format!("/admin/limits?user={n}"), &most)
+            .await;
+        assert_eq!(response.status, if n <= 128 { 200 } else { 400 }, "{n}");
+    }
+}
