@@ -19,7 +19,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use super::body::{Aborted, Body};
 use super::meter::Meter;
 use super::reply::{self, Reply};
-use crate::admission::{Account, LIMIT_HEADER, Limit, Measure, Victim};
+use crate::admission::{Account, LIMIT_HEADER, Limit, Measure, RULE_HEADER, Victim};
 
 /// The part of a request's memory that the transport allocates before any handler can refuse it.
 const STREAM_BYTES: usize = 4 << 10;
@@ -158,6 +158,7 @@ impl Exchange {
     fn name_limit(&self, headers: &mut HeaderMap) {
         if let Some(limit) = self.account().limit() {
             headers.insert(LIMIT_HEADER, HeaderValue::from_static(limit.name()));
+            headers.extend(self.account().rule().map(|it| (RULE_HEADER, it.clone())));
         }
     }
 
