@@ -70,6 +70,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "/views/history.js",
     "/views/keys.js",
     "/views/leases.js",
+    "/views/limits.js",
     "/views/list.js",
     "/views/load.js",
     "/views/locks.js",

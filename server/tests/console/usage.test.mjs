@@ -31,3 +31,33 @@ scenario('shows what fills and loads a member, as text', async ({ page, db, ui }
   await ui.sees('alice@127.0.0.1', ui.region('Clients'));
   assert.doesNotMatch(await page.innerText('main'), /onerror|bold/);
 });
+
+scenario('sets, edits and removes a limit', async ({ page, db, ui }) => {
+  const press = (name, scope) => scope.getByRole('button', { name, exact: true }).click();
+  const fill = (name, text) => ui.dialog.getByLabel(name, { exact: true }).fill(text);
+  await db.put(`/${MARKUP}/key`, 'value');
+  await ui.open('load');
+  await press('New limit', page);
+  await fill('Name', `/${MARKUP}/`);
+  await fill('Size', 'much');
+  await press('Save', ui.dialog);
+  await ui.sees('Size must be a number', ui.dialog);
+  await fill('Size', '1.5 MiB');
+  await fill('Keys', '1');
+  await press('Save', ui.dialog);
+  await ui.sees(`prefix /${MARKUP}/`, ui.region('Limits'));
+  await assert.rejects(db.put(`/${MARKUP}/second`, 'value'));
+  await ui.assertContained();
+  await ui.open('space');
+  await ui.sees('1 / 1', ui.region('Limits'));
+  await press('Edit', ui.region('Limits'));
+  assert.equal(await ui.dialog.getByLabel('Size', { exact: true }).inputValue(), '1536 KiB');
+  await fill('Keys', '');
+  await fill('Calls/s', '500');
+  await press('Save', ui.dialog);
+  await ui.sees('0 / 500', ui.region('Limits'));
+  await db.put(`/${MARKUP}/second`, 'value');
+  await press('Remove', ui.region('Limits'));
+  await press('Remove', ui.dialog);
+  await ui.region('Limits').getByRole('table').waitFor({ state: 'detached' });
+});

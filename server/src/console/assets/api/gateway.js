@@ -87,10 +87,10 @@ export function plainRequest(path, init = {}) {
   return send(path, { ...init, headers: basic ? { Authorization: `Basic ${basic}` } : {} });
 }
 
-/** Reads an `/admin` route with the v3 token. @param {string} path */
-export async function adminRequest(path) {
-  const attempt = () =>
-    send(`admin/${path}`, { headers: credentials ? { Authorization: credentials.token } : {} });
+/** Calls an `/admin` route with the v3 token. @param {string} path @param {RequestInit} init */
+export async function adminRequest(path, init = {}) {
+  const attempt = () => send(`admin/${path}`,
+    { ...init, headers: credentials ? { Authorization: credentials.token } : {} });
   const response = await attempt();
   if (response.status !== 401) return response;
   await renewToken(new ApiError(UNKNOWN, 'invalid auth token'));

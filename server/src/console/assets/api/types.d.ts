@@ -106,7 +106,15 @@ export interface Breakdown {
   largest: SpaceEntry[];
 }
 
+export type Subject = { prefix: string } | { user: string };
+export type LimitField = 'bytes' | 'keys' | 'callsPerSecond' | 'bytesPerSecond';
+export type LimitUse = `used${Capitalize<LimitField>}`;
+
+export type Limit = Record<LimitField | LimitUse, number | null>
+  & { prefix?: string; user?: string; waiting: number; refused: number };
+
 export interface Space {
+  limits: Limit[];
   keys: Breakdown;
   quotaBytes: number | null;
   history: (Breakdown & { isEstimate: boolean }) | null;
@@ -120,7 +128,7 @@ export type LoadRow = Record<LoadColumn, number | null>
   & Partial<Record<'user' | 'address' | 'library' | 'method' | 'key', string>>;
 
 export type Load = Record<'clients' | 'prefixes' | 'methods' | 'requests', LoadRow[]>
-  & { refusals: Record<string, number> };
+  & { refusals: Record<string, number>; limits: Limit[] };
 
 export interface Traffic {
   points: ({ ago: number } & Record<'v2' | 'v3' | 'p50' | 'p99', number | null>)[];

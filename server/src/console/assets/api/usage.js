@@ -1,13 +1,17 @@
-// What fills the store, and who loads this member. Names in these responses are already escaped.
+// What fills the store, who loads this member, and the limits on both. Names in these responses
+// are already escaped.
 
 import { ApiError, adminRequest } from './gateway.js';
 
-/** @import { Load, Space } from './types.js' */
+/** @import { Load, Space, Subject } from './types.js' */
 
-/** @param {string} route @param {Record<string, string | number | boolean>} parameters */
-async function read(route, parameters) {
+/**
+ * @param {string} route @param {Record<string, string | number | boolean>} parameters
+ * @param {RequestInit} init
+ */
+async function call(route, parameters, init = {}) {
   const query = Object.entries(parameters).map(([name, value]) => [name, `${value}`]);
-  const response = await adminRequest(`${route}?${new URLSearchParams(query)}`);
+  const response = await adminRequest(`${route}?${new URLSearchParams(query)}`, init);
   const document = await response.json().catch(() => ({}));
   if (response.ok) return document;
   throw new ApiError(response.status, document.message ?? 'this server does not report usage');
@@ -18,7 +22,14 @@ async function read(route, parameters) {
  * @returns {Promise<Space>}
  */
 export const readSpace = (prefix, depth, limit, history = false) =>
-  read('du', { prefix: btoa(prefix), depth, limit, history });
+  call('du', { prefix: btoa(prefix), depth, limit, history });
 
 /** @param {number} seconds @returns {Promise<Load>} */
-export const readLoad = seconds => read('top', { seconds });
+export const readLoad = seconds => call('top', { seconds });
+
+/** `null` lifts a limit. @param {Subject} subject @param {Record<string, number | null>} limits */
+export const setLimit = (subject, limits) =>
+  call('limits', subject, { method: 'PUT', body: JSON.stringify(limits) });
+
+/** @param {Subject} subject */
+export const removeLimit = subject => call('limits', subject, { method: 'DELETE' });

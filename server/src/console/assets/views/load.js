@@ -4,6 +4,7 @@ import { readLoad } from '../api/usage.js';
 import { h, notice, patch } from '../lib/dom.js';
 import { duration, message, number, size } from '../lib/format.js';
 import { repeat } from '../lib/tasks.js';
+import { limitTable } from './limits.js';
 import { row, table } from './panel.js';
 
 /** @import { LoadColumn, LoadRow } from '../api/types.js' */
@@ -28,16 +29,19 @@ export function loadView(signal) {
     h('option', { value: '10' }, 'Last 10 seconds'), h('option', { value: '60' }, 'Last minute'),
     h('option', { value: '600' }, 'Last 10 minutes'));
   const [errors, tables] = [h('div'), h('div', 'stack')];
-  period.onchange = repeat(() => readLoad(Number(period.value)).then(load => {
+  const limits = h('div');
+  const refresh = repeat(() => readLoad(Number(period.value)).then(load => {
     const refusals = Object.entries(load.refusals).map(([limit, count]) => `${count} by ${limit}`);
     patch(errors, refusals.length > 0 && notice('warn', `Refused: ${refusals.join(', ')}.`));
+    patch(limits, limitTable(load.limits, refresh));
     patch(tables,
       rowTable('Clients', load.clients), rowTable('Prefixes', load.prefixes),
       rowTable('Requests', load.requests), rowTable('Methods', load.methods));
   }, error => patch(errors, notice('warn', message(error)))), 2000, signal);
+  period.onchange = refresh;
   const scope = h('p', 'muted', 'The clients of this member. For those of all members, run ',
     h('code', {}, 'quoratectl top'), '.');
-  return { element: h('div', 'stack', h('header', {}, scope, period), errors, tables) };
+  return { element: h('div', 'stack', h('header', {}, scope, period), errors, limits, tables) };
 }
 
 /** Leaves out the columns that are empty. @param {string} title @param {LoadRow[]} all */

@@ -1,12 +1,13 @@
 // The Space view: a treemap of the prefixes, the largest keys, and what fills the history.
 
 import { readSpace } from '../api/usage.js';
-import { keyLabel, unescapeBytes } from '../lib/bytes.js';
+import { escapeBytes, keyLabel, unescapeBytes } from '../lib/bytes.js';
 import { button, emptyState, fill, h, notice } from '../lib/dom.js';
 import { message, number, plural, size } from '../lib/format.js';
 import { link } from '../lib/route.js';
 import { latestOnly } from '../lib/tasks.js';
 import { treemap } from '../lib/treemap.js';
+import { limitTable } from './limits.js';
 import { row, table } from './panel.js';
 
 /** @import { Breakdown, SpaceEntry } from '../api/types.js' */
@@ -36,6 +37,7 @@ export function spaceView(signal) {
             h('span', 'muted', `${size(keys.bytes)} in ${plural(keys.count, 'key')}${quota}`),
             button('Refresh', () => load(prefix))),
           keys.count ? drawTree(prefix, keys) : emptyState('No keys', 'None that you can read.')),
+        limitTable(space.limits, () => load(prefix), escapeBytes(prefix)),
         h('div', 'charts',
           entryTable('Prefixes', 'Keys', keys.prefixes, 'space'),
           entryTable('Largest keys', 'Keys', keys.largest, 'keys'),
