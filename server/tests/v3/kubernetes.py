@@ -2,15 +2,18 @@
 """Runs kube-apiserver 1.34 on three members, with and without its watch cache."""
 
 import itertools
+import json
 import re
 import sys
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 from apiserver import ApiServer, config_map, name_of, version_of
 from kubernetes_undo import undo_deleted_namespace
-from launcher import Cluster, argument_parser, b64, equal, eventually, run_cases
+from launcher import Cluster, argument_parser, b64, equal, eventually, run, run_cases
 
 
 def in_parallel(function, items):
@@ -160,6 +163,58 @@ def event_expiry(api, scale):
     equal(api.call("GET", path)["items"], [])
 
 
+def event_flood(api, scale):
+    """A quota and a rate on Events keep their flood from the writes of Pods and Leases."""
+    api.config_maps("flood")
+    core = "/api/v1/namespaces/flood"
+    leases = "/apis/coordination.k8s.io/v1/namespaces/flood/leases"
+    api.call("POST", f"{core}/serviceaccounts", {"metadata": {"name": "default"}})
+    api.call("POST", leases, {"metadata": {"name": "node"}})
+    pod = {"metadata": {"generateName": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}}
+    subject = {"kind": "Pod", "namespace": "flood", "name": "pod"}
+    event = {"metadata": {"generateName": "e"}, "involvedObject": subject, "message": "x" * 1000}
+    ends, statuses, names = threading.Event(), [], itertools.count()
+
+    def limit(*arguments):
+        program = Path(api.cluster.binary).with_name("quoratectl")
+        command = [program, f"--endpoints={api.cluster.endpoints}", "--json", "limit", *arguments]
+        return json.loads(run(*command).stdout)["limits"]
+
+    def write_pods_and_leases():
+        """Returns the p99 in milliseconds. A write that fails raises."""
+        times, stop = [], time.monotonic() + 3 + scale
+        while time.monotonic() < stop:
+            renewal = {"spec": {"holderIdentity": str(next(names))}}
+            for request in [("POST", f"{core}/pods", pod), ("PATCH", f"{leases}/node", renewal)]:
+                began = time.monotonic()
+                api.call(*request)
+                times.append(1000 * (time.monotonic() - began))
+        return sorted(times)[len(times) * 99 // 100]
+
+    def flood():
+        while not ends.is_set():
+            with api.open("POST", f"{core}/events", event) as response:
+                statuses.append((response.status, b"database space exceeded" in response.read()))
+
+    limit("set", "/registry/events/", "--keys=3", "--bytes=1MiB", "--calls-per-second=2")
+    idle = write_pods_and_leases()
+    with ThreadPoolExecutor(32) as pool:
+        floods = [pool.submit(flood) for _ in range(32)]
+        try:
+            eventually("Events to wait", lambda: limit("list")[0]["waiting"] > len(floods) / 2)
+            flooded = write_pods_and_leases()
+            eventually("a full quota", lambda: (500, True) in statuses)
+            assert limit("list")[0]["usedKeys"] <= 3 + len(floods)
+        finally:
+            ends.set()
+            limit("remove", "/registry/events/")
+    for it in floods:
+        it.result()
+    # Other Events fail because their lease, of 4 s here, has expired while they waited.
+    assert (201, False) in statuses
+    print(f"p99 of Pods and Leases: {idle:.0f} ms idle, {flooded:.0f} ms in a flood of Events")
+
+
 def gone_after_compaction(api, _scale):
     maps = api.config_maps("compaction")
     for name in "abc":
@@ -239,6 +294,8 @@ def main():
         if cache == "true":
             cases.append(consistent_list_from_cache)
         cases += [event_expiry, killed_leader, gone_after_compaction, undo_deleted_namespace]
+        if cache == "true":
+            cases.append(event_flood)
         if not arguments.short:
             cases.append(restart_with_periodic_compaction)
         flags = [f"--watch-cache={cache}", "--event-ttl=4s", "--etcd-compaction-interval=1h"]
