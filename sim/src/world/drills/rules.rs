@@ -85,7 +85,7 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
     }
     // New keys through one member never exceed a quota.
     let is_exact = draw.one_in(2);
-    let excess = if is_exact { 0 } else { IN_FLIGHT_MAX as u64 };
+    let (mut in_flight, mut peaks) = ([0_u64; MEMBERS], [0; MEMBERS]);
     let mut quotas = [(); MEMBERS].map(|()| Quotas::default());
     let (mut pending, mut sent) = (BTreeMap::<RequestId, Reservation>::new(), 0);
     while sent < WRITES || !pending.is_empty() {
@@ -115,11 +115,14 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
                     admitted,
                 };
                 cluster.send(member, input);
+                in_flight[member] += 1;
+                peaks[member] = peaks[member].max(in_flight[member]);
             }
             continue;
         }
         let (member, outputs) = cluster.step()?;
         let used = measure(cluster.members[member].replica.store());
+        let excess = if is_exact { 0 } else { peaks.iter().sum() };
         let is_within = used[0] <= bytes + excess * WRITE_BYTES_MAX && used[1] <= keys + excess;
         ensure(is_within, "B13", &[member], || {
             format!("{used:?} are used of {bytes} bytes and {keys} keys")
@@ -139,6 +142,7 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
                     format!("{request} fails with {error:?}")
                 })?;
                 quotas[member].release(reservation);
+                in_flight[member] -= 1;
             }
         }
     }
