@@ -74,7 +74,25 @@ excludes() {
     ! grep -E "^($2) v" "$scratch/tree" || fail "$1 must not depend on these crates"
 }
 
+# Checks licenses, duplicate crates, sources and, if their database can be fetched, advisories.
+check_with_cargo_deny() {
+    local version=0.19.0
+    local deny=("${tools:?}/cargo-deny-$version/bin/cargo-deny" --locked --workspace)
+    if command -v micromamba >/dev/null; then
+        cached "cargo-deny-$version" from_conda "cargo-deny=$version"
+    else
+        cached "cargo-deny-$version" from_crates_io "cargo-deny@$version"
+    fi
+    "${deny[@]}" check licenses bans sources
+    if timeout 30 "${deny[@]}" fetch db; then
+        "${deny[@]}" check --disable-fetch advisories
+    else
+        echo "not checked: advisories, because their database could not be fetched"
+    fi
+}
+
 gate_dependencies() {
+    check_with_cargo_deny
     program_with quorate server
     excludes quorate 'age|age-core|object_store|zstd|quorate-load|clap_complete|indicatif|rpassword'
     program_with quorate-client server/client

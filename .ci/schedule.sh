@@ -36,7 +36,7 @@ has_passed() {
 }
 
 # report GATE...: prints the output of the failed gates, then the first errors and the time of each.
-# A gate without a result has failed too.
+# A gate without a result has failed too. A line `not checked: …` is shown even if its gate passed.
 report() {
     local gate failed=()
     for gate in "$@"; do
@@ -48,6 +48,7 @@ report() {
         tail -n 150 "$scratch/$gate.gate/log"
     done
     echo
+    grep -sh '^not checked: ' "$scratch"/*.gate/log || true
     for gate in "${failed[@]}"; do
         grep -sE -A 2 '^(thread .* panicked at|error(\[.*\])?: |FAIL )' "$scratch/$gate.gate/log" |
             cut -c -200 | head -n 15 || true
