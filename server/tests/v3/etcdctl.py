@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs every command group of the etcdctl 3.5 on PATH against three members."""
+"""Runs every command group of the etcdctl 3.5 on PATH, and etcd's proxy, against three members."""
 
 import json
 import shlex
@@ -181,6 +181,23 @@ def make_mirror(ctl):
             eventually("the changes", lambda: copy("get copy/ --prefix") == "copy/b 2")
 
 
+def grpc_proxy(ctl):
+    address = free_url().removeprefix("http://")
+    flags = [f"--endpoints={ctl.cluster.endpoints}", f"--data-dir={new_directory()}"]
+    with Process("etcd", "grpc-proxy", "start", f"--listen-addr={address}", *flags) as proxy:
+        front = Etcdctl(ctl.cluster, address)
+        proxy.until("a read", lambda: front.run("get any", succeeds=None).returncode == 0)
+        lease = front("lease grant 600").split()[1]
+        equal(front(f"put proxied 1 --lease {lease}"), "OK")
+        equal((front("get proxied"), ctl("get proxied")), ("proxied 1", "proxied 1"))
+        with front.spawn(f"watch proxied --rev {front.revision()}") as watch:
+            watch.expect("PUT\nproxied\n1\n")
+            assert "keepalived with TTL(600)" in front(f"lease keep-alive --once {lease}")
+            front(f"lease revoke {lease}")
+            watch.expect("DELETE\nproxied\n")
+        equal(front("get proxied"), "")
+
+
 def move_leader(ctl):
     leader = ctl.cluster.leader()
     target = next(member for member in ctl.cluster.members if member is not leader)
@@ -273,7 +290,7 @@ def main():
     parser.add_argument("--short", action="store_true", help="skip `check`, a load test")
     arguments = parser.parse_args()
     cases = [keys, transactions, watch_and_compaction, leases, lock_and_elect, endpoints, alarms]
-    cases += [snapshot, make_mirror, move_leader, members, users_and_roles]
+    cases += [snapshot, make_mirror, grpc_proxy, move_leader, members, users_and_roles]
     with Cluster(arguments.server) as cluster:
         run_cases("etcdctl", cases if arguments.short else [*cases, check], Etcdctl(cluster))
 
