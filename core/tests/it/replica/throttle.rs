@@ -62,6 +62,7 @@ fn new_data_waits_while_a_checkpoint_waits_for_disk_space() {
     cluster.member(leader).checkpoint_completion = Completion::Manual;
     cluster.write(leader, set_sized("/big", 2 * LIMIT)).unwrap();
     cluster.input(leader, Input::CheckpointAwaitsSpace);
+    cluster.run_for(millis(10));
     let waiting = cluster.submit(leader, |it| it.propose(set("/waiting")));
     cluster.run_for(millis(500));
     assert!(cluster.store(leader).get(&path("/waiting"), false).is_err());
