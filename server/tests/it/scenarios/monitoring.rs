@@ -14,6 +14,8 @@ pub(super) async fn a_vanished_service_is_noticed(store: Store) {
     while !nodes.values.is_empty() {
         changes.push(nodes.next_change().await);
     }
+    // On a busy machine, the key may expire before the other is deleted.
+    changes[1..].sort();
     let changes = changes.iter().map(|(action, name)| (&**action, &**name));
     let expected = [("set", "dies"), ("delete", "leaves"), ("expire", "dies")];
     assert!(changes.eq(expected));
