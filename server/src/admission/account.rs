@@ -11,7 +11,7 @@ use http::request::Parts;
 use quorate_core::session::{AccountId, ChargeKind, Measure, QueuePlace};
 use quorate_core::store::Rule;
 use quorate_runtime::{Owner, UnreadMeter};
-use tokio::sync::oneshot;
+use tokio::sync::{SetOnce, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::budget::{Budget, Core, address_key, address_name};
@@ -61,6 +61,8 @@ struct State {
     victim: Weak<dyn Victim>,
     /// Of a connection: whether it is no longer a guest.
     is_trusted: AtomicBool,
+    /// Of a connection: set once its client has closed its side.
+    input_end: SetOnce<()>,
     /// The longest chunk of the response that needs no charge of its own.
     covered_bytes: AtomicUsize,
     deadline: OnceLock<Instant>,
@@ -133,6 +135,7 @@ impl Account {
             client,
             victim,
             is_trusted: AtomicBool::new(false),
+            input_end: SetOnce::new(),
             covered_bytes: AtomicUsize::new(0),
             deadline: OnceLock::new(),
             limit: OnceLock::new(),
@@ -330,6 +333,17 @@ impl Account {
     pub(crate) fn pauses_input(&self) -> bool {
         let is_guest = !self.0.is_trusted.load(Ordering::Relaxed);
         self.0.budget.pauses_input(is_guest)
+    }
+
+    /// Records that the client of this connection has closed its side.
+    pub(crate) fn on_input_end(&self) {
+        let _ = self.0.input_end.set(());
+    }
+
+    /// Waits for that. An HTTP/1 request continues then, in case its client still reads.
+    pub(super) async fn input_end(&self) {
+        let connection = self.0.connection.as_ref().unwrap_or(self);
+        connection.0.input_end.wait().await;
     }
 
     /// The limit to name in the response.

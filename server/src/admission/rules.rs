@@ -94,6 +94,8 @@ impl Rules {
             let verdict = tokio::select! {
                 Ok(verdict) = verdict => verdict,
                 () = shutdown => return Err(Stopped::Request(RequestError::Stopping)),
+                // Most likely the client has given up, and must not take a later one's turn.
+                () = account.input_end() => return Err(Stopped::Request(RequestError::Busy)),
             };
             account.trace(|trace| trace.on_rate_wait(since));
             verdict.map_err(|rule| refuse_by_rate(account, rule))?;

@@ -215,6 +215,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         let (input, free, meter) = (&buffer.filled()[before..], buffer.remaining(), &self.meter);
         if !input.is_empty() {
             meter.is_heard.store(true, Relaxed);
+        } else if polled.is_ready() && free > 0 {
+            meter.connection.account().on_input_end();
         }
         let is_idle = meter.open.load(Relaxed) == 0;
         let checked = meter.update(|it| it.input.on_read(input, free, is_idle));

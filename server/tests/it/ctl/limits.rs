@@ -4,6 +4,8 @@ use futures_util::future::join_all;
 use quorate::client::GrpcClient;
 use quorate::proto as pb;
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tonic::Status;
 
 use super::Ctl;
@@ -200,6 +202,20 @@ async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
             first_rule(&ctl).await["waiting"] == 2
         })
         .await;
+        let mut leaving = TcpStream::connect(cluster.addresses()[0])
+            .await
+            .expect("a socket");
+        let request = b"PUT /v2/keys/slow/refused HTTP/1.1\r\nHost: a\r\n\r\n";
+        leaving.write_all(request).await.expect("sent");
+        let waiters = async |count| first_rule(&ctl).await["waiting"] == count;
+        eventually("a third waiter", async || waiters(3).await).await;
+        leaving.shutdown().await.expect("half closed");
+        let mut response = String::new();
+        leaving
+            .read_to_string(&mut response)
+            .await
+            .expect("a response");
+        assert!(response.starts_with("HTTP/1.1 503") && !response.contains("quorate: the rate"));
         put(&client, "/fast", "on the same connection").await;
         let too_much = patient.put(put_request(key, &"v".repeat(1_500_000))).await;
         assert_refused(too_much, "too many requests", "prefix /slow/");
