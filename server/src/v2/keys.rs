@@ -66,7 +66,13 @@ where
         Ok(reply) => reply,
         Err(error) => {
             let is_read = matches!(head.method, Method::GET | Method::HEAD);
-            if error.code == Code::Busy || is_read && error == RequestError::Dropped.into() {
+            if Account::of(head).and_then(Account::limit) == Some(Limit::Quota) {
+                // After a 5xx, clients try every member and then report an outage.
+                let mut reply = refusal(&error);
+                *reply.status_mut() = StatusCode::FORBIDDEN;
+                reply.headers_mut().remove(header::RETRY_AFTER);
+                reply
+            } else if error.code == Code::Busy || is_read && error == RequestError::Dropped.into() {
                 send_away(app, head, error)
             } else {
                 refusal(&error)

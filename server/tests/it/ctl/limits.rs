@@ -115,12 +115,17 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
     let mut http = cluster.client(0).await;
     for (method, target) in [("PUT", "/v2/keys/q/new"), ("POST", "/v2/keys/q")] {
         let response = http.ask(method, target, "value=1").await;
-        assert_eq!(response.status, 503, "{method}");
+        assert_eq!(response.status, 403, "{method}");
         assert!(response.body.contains("the quota of prefix /q/"));
         assert_eq!(response.header("quorate-limit"), Some("prefix-quota"));
     }
     ctl.fails("--api v3 put /q/new 1", 1, "the limit of prefix /q/")
         .await;
+
+    let refused = first_rule(&ctl).await["refused"].as_u64().expect("a count");
+    ctl.fails("--api v2 set /q/new 1", 4, "quota of prefix /q/")
+        .await;
+    assert_eq!(first_rule(&ctl).await["refused"], refused + 1);
 
     // An enclosing rule applies too, and counts directories.
     let outer = ctl.json("limit set /q --bytes 1").await;
@@ -135,7 +140,7 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
     );
     assert_eq!(
         http.ask("PUT", "/v2/keys/q/dir", "dir=true").await.status,
-        503
+        403
     );
     put(&client, "/q/0", "equal").await;
     assert_eq!(
