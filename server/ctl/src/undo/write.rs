@@ -85,7 +85,7 @@ pub(super) async fn apply<'a>(
     let grants = stream::iter(ttls.collect::<BTreeSet<_>>()).map(grant);
     let leases: BTreeMap<_, _> = grants.buffered(REQUESTS_MAX).try_collect().await?;
 
-    let writes = stream::iter(steps).map(|&step| {
+    let attempt = |step: &'a Step| {
         let lease = match step.difference.target.as_ref().map(|it| it.expiry) {
             Some(Expiry::Lease(id)) => Some(id),
             // The TTL may have ended while the user was reading the plan.
@@ -98,10 +98,23 @@ pub(super) async fn apply<'a>(
                 None => (step, Ok(Outcome::Expired)),
             }
         }
-    });
-    let mut writes = writes.buffered(requests_max(steps.iter().copied()));
-    while let Some((step, outcome)) = writes.next().await {
-        report(step, outcome?);
+    };
+    let (mut done, mut in_flight) = (0, requests_max(steps.iter().copied()));
+    while done < steps.len() {
+        let mut writes = stream::iter(steps[done..].iter().copied())
+            .map(&attempt)
+            .buffered(in_flight);
+        while let Some((step, outcome)) = writes.next().await {
+            match outcome {
+                // Under a low rate, the writes time out behind each other.
+                Err(status) if in_flight > 1 && status.code() == Code::DeadlineExceeded => {
+                    in_flight = 1;
+                    break;
+                }
+                outcome => report(step, outcome?),
+            }
+            done += 1;
+        }
     }
     Ok(())
 }

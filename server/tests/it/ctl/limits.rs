@@ -243,6 +243,20 @@ async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
 }
 
 #[tokio::test]
+async fn undo_slows_down_under_a_rate() {
+    let (_cluster, ctl, client) = start(&[]).await;
+    for n in 0..32 {
+        put(&client, &format!("/u/{n}"), "value").await;
+    }
+    let deleted = ctl.json("--api v3 del --prefix /u/").await;
+    let before = deleted["header"]["revision"].as_u64().expect("a revision") - 1;
+    ctl.ok("limit set /u/ --calls-per-second 6").await;
+    ctl.ok(&format!("--total-timeout 3s undo /u/ --to {before} --yes"))
+        .await;
+    assert_eq!(ctl.json("du /u/").await["keys"]["count"], 32);
+}
+
+#[tokio::test]
 async fn only_root_sets_rules_and_a_user_sees_and_meets_only_its_own() {
     let (cluster, ctl, _) = start(&[
         "--api v3 user add root:secret",
