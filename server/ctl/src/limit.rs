@@ -135,7 +135,10 @@ async fn list(client: &Client) -> Result<Rules> {
         match response {
             Ok(own) => merge(&mut merged, own.limits),
             Err(error) => {
-                let warning = format!("{} is not counted: {error}", member.label());
+                let warning = format!(
+                    "{} is not counted, and may enforce no rule: {error}",
+                    member.label()
+                );
                 errln!("Warning: {}", printable(&warning));
             }
         }

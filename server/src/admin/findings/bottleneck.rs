@@ -1,7 +1,9 @@
-//! Names what has made a cluster slow in the last minute: a disk, a client, the CPU or a link.
+//! Names what has made a cluster slow in the last minute: a disk, a client, the CPU, a link or a
+//! rate.
 
-use super::finding::{Advice, Finding};
+use super::finding::{Advice, Finding, Severity};
 use super::survey::{Member, Survey};
+use super::text::counted;
 use crate::usage::{Report, Row, Summary};
 
 /// A member is slow if this many of its key requests were, and at least one in twenty.
@@ -27,7 +29,18 @@ const ROUND_TRIP_MS_MAX: f64 = 32.0;
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let loads = survey.running();
     let loads = loads.filter_map(|(member, status)| Some((member, status.load.as_ref()?)));
-    assess(&Vec::from_iter(loads))
+    let mut findings = assess(&Vec::from_iter(loads));
+    for (member, status) in survey.running() {
+        for rule in status.limits.iter().filter(|rule| rule.waiting > 0) {
+            let (name, calls) = (member.label(), counted(rule.waiting, "call"));
+            let cause = format!("the rate of {} delays {calls} on {name}", rule.name());
+            let fix = "raise it with `quoratectl limit set`, unless that is intended";
+            let fix = Advice::RelieveBottleneck.with(fix);
+            findings.retain(|it| it.severity != Severity::Ok);
+            findings.push(Finding::warning("bottleneck", cause, fix).about(member));
+        }
+    }
+    findings
 }
 
 fn assess(loads: &[(&Member, &Report)]) -> Vec<Finding> {

@@ -9,7 +9,21 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let statuses = survey.running().map(|(_, status)| status);
     let newest = statuses.max_by_key(|it| (!it.limits.is_empty(), it.applied));
     let rules = newest.iter().flat_map(|status| &status.limits);
-    rules.filter_map(nearly_full).collect()
+    let mut findings = Vec::from_iter(rules.clone().filter_map(nearly_full));
+    // A release without rules reports no load either.
+    let ignoring = survey
+        .running()
+        .filter(|(_, it)| it.load.is_none() && it.limits.is_empty());
+    findings.extend(
+        ignoring
+            .filter(|_| rules.clone().next().is_some())
+            .map(|(member, _)| {
+                let cause = format!("{} enforces no quota or rate", member.label());
+                let fix = Advice::Upgrade.with("upgrade it to this version of quorate");
+                Finding::warning("limits", cause, fix).about(member)
+            }),
+    );
+    findings
 }
 
 fn nearly_full(rule: &RuleUse) -> Option<Finding> {
@@ -26,7 +40,7 @@ fn nearly_full(rule: &RuleUse) -> Option<Finding> {
         "{} uses {usage}; writes beyond that get NOSPACE",
         rule.name()
     );
-    let fix = "delete keys there, or raise its quota with `quoratectl limit set`";
+    let fix = "delete keys or v2 directories there, or raise its quota with `quoratectl limit set`";
     Some(Finding::warning(
         "limits",
         cause,

@@ -228,6 +228,8 @@ async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
         let refresh = http.ask("PUT", "/v2/keys/slow/large", "refresh=true&ttl=600");
         assert_eq!(refresh.await.status, 200);
         assert_eq!(first_rule(&ctl).await["waiting"], 2);
+        let doctor = ctl.json("doctor").await.to_string();
+        assert!(doctor.contains("prefix /slow/ delays 2 calls"), "{doctor}");
         ctl.ok("limit remove /slow/").await;
     };
     tokio::join!(waiting, meanwhile);
