@@ -31,6 +31,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The history is divided into this many parts, and the first page of each stands for all of it.
 const HISTORY_SAMPLES: i64 = 8;
 const SAMPLE_BYTES_MAX: usize = 4 << 20;
+/// More small changes would often reach into a second slice, and decoding one is most of the cost.
+const SAMPLE_CHANGES_MAX: usize = 2048;
 
 /// The memory that is set aside for the sums, and for the samples of history.
 const WORKING_BYTES: usize = 4 << 20;
@@ -120,6 +122,7 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
         HistoryPosition::new(0, 0),
     );
     (sample.bytes_max, sample.omits_values) = (SAMPLE_BYTES_MAX, true);
+    sample.limit = SAMPLE_CHANGES_MAX;
     let (mut sums, mut is_estimate) = (BTreeMap::<Value, (u64, u64, usize)>::new(), false);
     while first <= view.revision {
         let last = (first + stride - 1).min(view.revision);
