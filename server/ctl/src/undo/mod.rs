@@ -5,6 +5,7 @@
 
 mod directories;
 mod kubernetes;
+mod pipeline;
 mod plan;
 mod report;
 mod settle;

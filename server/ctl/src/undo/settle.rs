@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_proto as pb;
 use tonic::Status;
 
 use super::kubernetes::{Controllers, is_terminating};
+use super::pipeline;
 use super::plan::Step;
 use super::write::{Outcome, Written, requests_max};
 use crate::v3_client::{Client, KeyRange};
@@ -27,16 +27,14 @@ pub(super) async fn check(
     restored: &[(&Step, Written)],
     mut report: impl FnMut(&Step, Outcome),
 ) -> Result<(), Status> {
-    let checks = stream::iter(restored).map(|&(step, written)| async move {
-        Ok::<_, Status>((step, check_key(client, step, written).await?))
-    });
-    let mut checks = checks.buffered(requests_max(restored.iter().map(|it| it.0)));
-    while let Some((step, outcome)) = checks.try_next().await? {
+    let in_flight = requests_max(restored.iter().map(|it| it.0));
+    let check = |(step, written)| check_key(client, step, written);
+    pipeline::run(restored, in_flight, check, |(step, _), outcome| {
         if let Some(outcome) = outcome {
             report(step, outcome);
         }
-    }
-    Ok(())
+    })
+    .await
 }
 
 async fn check_key(

@@ -9,9 +9,9 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, StatusCode};
 
+use super::pipeline;
 use super::plan::{Expiry, Origin, State, Step};
 use super::write::requests_max;
 use crate::client::Client;
@@ -83,9 +83,8 @@ impl<'a> V2Keys<'a> {
     }
 
     pub(super) async fn refresh(&self) -> Result<()> {
-        let refreshes =
-            stream::iter(&self.puts).map(|(path, target)| self.refresh_key(path, target));
-        refreshes.buffered(self.requests_max).try_collect().await
+        let refresh = |(path, target)| self.refresh_key(path, target);
+        pipeline::run(&self.puts, self.requests_max, refresh, |_, ()| {}).await
     }
 
     /// Does nothing if another client has changed the key.

@@ -12,6 +12,7 @@ use quorate_proto::compare::{CompareTarget, TargetUnion};
 use quorate_proto::request_op::Request;
 use tonic::{Code, Status};
 
+use super::pipeline;
 use super::plan::{Differences, Expiry, State, Step, is_restored};
 use crate::v3_client::{Client, KeyRange, operation};
 
@@ -67,7 +68,7 @@ pub(super) async fn live_leases(
 pub(super) async fn apply<'a>(
     client: &Client,
     steps: &[&'a Step],
-    mut report: impl FnMut(&'a Step, Outcome),
+    report: impl FnMut(&'a Step, Outcome),
 ) -> Result<(), Status> {
     let targets = || steps.iter().filter_map(|it| it.difference.target.as_ref());
     // Keys whose TTLs end in the same second share a new lease.
@@ -94,29 +95,12 @@ pub(super) async fn apply<'a>(
         };
         async move {
             match lease {
-                Some(lease) => (step, write(client, step, lease).await),
-                None => (step, Ok(Outcome::Expired)),
+                Some(lease) => write(client, step, lease).await,
+                None => Ok(Outcome::Expired),
             }
         }
     };
-    let (mut done, mut in_flight) = (0, requests_max(steps.iter().copied()));
-    while done < steps.len() {
-        let mut writes = stream::iter(steps[done..].iter().copied())
-            .map(&attempt)
-            .buffered(in_flight);
-        while let Some((step, outcome)) = writes.next().await {
-            match outcome {
-                // Under a low rate, the writes time out behind each other.
-                Err(status) if in_flight > 1 && status.code() == Code::DeadlineExceeded => {
-                    in_flight = 1;
-                    break;
-                }
-                outcome => report(step, outcome?),
-            }
-            done += 1;
-        }
-    }
-    Ok(())
+    pipeline::run(steps, requests_max(steps.iter().copied()), attempt, report).await
 }
 
 async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Status> {

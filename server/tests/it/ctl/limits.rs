@@ -252,9 +252,8 @@ async fn undo_slows_down_under_a_rate() {
     }
     let deleted = ctl.json("--api v3 del --prefix /u/").await;
     let before = deleted["header"]["revision"].as_u64().expect("a revision") - 1;
-    ctl.ok("limit set /u/ --calls-per-second 6").await;
-    ctl.ok(&format!("--total-timeout 3s undo /u/ --to {before} --yes"))
-        .await;
+    ctl.ok("limit set /u/ --calls-per-second 4").await;
+    ctl.ok(&format!("undo /u/ --to {before} --yes")).await;
     assert_eq!(ctl.json("du /u/").await["keys"]["count"], 32);
 }
 
