@@ -37,7 +37,7 @@ class Cost(NamedTuple):
 
 
 # A cost may exceed its expected value by this factor plus this amount.
-FACTORS = Cost(read=1.5, sent=1.5, memory=1.25, cpu=2)
+FACTORS = Cost(read=1.5, sent=1.5, memory=1.1, cpu=2)
 NOISE = Cost(read=8, sent=1, memory=24, cpu=0.5)
 # A restart may read this multiple of the live data, besides the latest history, which it verifies.
 RESTART_RATIO, LATEST_HISTORY_MIB = 1.3, 48
