@@ -196,7 +196,7 @@ def event_flood(api, scale):
             with api.open("POST", f"{core}/events", event) as response:
                 statuses.append((response.status, b"database space exceeded" in response.read()))
 
-    limit("set", "/registry/events/", "--keys=3", "--bytes=1MiB", "--calls-per-second=2")
+    limit("set", "/registry/events/", "--keys=2", "--bytes=1MiB", "--calls-per-second=2")
     idle = write_pods_and_leases()
     with ThreadPoolExecutor(32) as pool:
         floods = [pool.submit(flood) for _ in range(32)]
@@ -204,7 +204,7 @@ def event_flood(api, scale):
             eventually("Events to wait", lambda: limit("list")[0]["waiting"] > len(floods) / 2)
             flooded = write_pods_and_leases()
             eventually("a full quota", lambda: (500, True) in statuses)
-            assert limit("list")[0]["usedKeys"] <= 3 + len(floods)
+            assert limit("list")[0]["usedKeys"] <= 2 + len(floods)
         finally:
             ends.set()
             limit("remove", "/registry/events/")
