@@ -8,14 +8,14 @@ use super::store::{DirectoryCache, Store};
 pub(super) async fn a_vanished_service_is_noticed(store: Store) {
     store.put("/nodes/leaves", "value=up").await;
     let mut nodes = DirectoryCache::read(&store, "/nodes").await;
-    store.put("/nodes/dies", "value=up&ttl=1").await;
+    store.put("/nodes/dies", "value=up&ttl=600").await;
     store.delete("/nodes/leaves").await;
+    // A refresh causes no event, and the key cannot expire before the delete.
+    store.put("/nodes/dies", "refresh=true&ttl=1").await;
     let mut changes = Vec::new();
     while !nodes.values.is_empty() {
         changes.push(nodes.next_change().await);
     }
-    // On a busy machine, the key may expire before the other is deleted.
-    changes[1..].sort();
     let changes = changes.iter().map(|(action, name)| (&**action, &**name));
     let expected = [("set", "dies"), ("delete", "leaves"), ("expire", "dies")];
     assert!(changes.eq(expected));
