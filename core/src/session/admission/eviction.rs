@@ -249,19 +249,7 @@ impl<H: Clone, W> Admission<H, W> {
             self.take_from(now, &candidates, &mut usage, excess, |_, _| true);
         }
         if self.is_overdrawn(now, usage) {
-            let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.level(15));
-            // Small clients did not cause this, and would only come back.
-            let is_large = |this: &mut Self, it: &Candidate| match it.tier {
-                Tier::Waiting => true,
-                Tier::SmallStalled | Tier::Busy => it.bytes > this.small_bytes(),
-                Tier::Guest
-                | Tier::Stalled
-                | Tier::Idle
-                | Tier::Unread
-                | Tier::ServedGuest
-                | Tier::Active => it.bytes > LARGE_BYTES,
-            };
-            self.take_from(now, &candidates, &mut usage, excess, is_large);
+            self.take_large(now, &candidates, &mut usage);
             let excess = |this: &Self, it: Usage| it.all().saturating_sub(this.total);
             let takes =
                 |_: &mut Self, it: &Candidate| it.tier < Tier::Active || it.bytes > LARGE_BYTES;
@@ -270,6 +258,35 @@ impl<H: Clone, W> Admission<H, W> {
         for head in self.lane_heads().collect::<Vec<_>>() {
             self.reclaim_for(now, head, &candidates, &mut usage);
         }
+    }
+
+    /// Evicts large candidates for an overdraft. Small ones did not cause it, and would only come
+    /// back.
+    fn take_large(&mut self, now: Instant, candidates: &[Candidate], usage: &mut Usage) {
+        let is_large = |it: &Candidate| match it.tier {
+            Tier::Waiting => true,
+            Tier::SmallStalled | Tier::Busy => it.bytes > self.small_bytes(),
+            Tier::Guest
+            | Tier::Stalled
+            | Tier::Idle
+            | Tier::Unread
+            | Tier::ServedGuest
+            | Tier::Active => it.bytes > LARGE_BYTES,
+        };
+        let large: Vec<_> = candidates.iter().copied().filter(is_large).collect();
+        let excess_without = |bytes: usize| {
+            move |this: &Self, it: Usage| it.all().saturating_sub(this.level(15) + bytes)
+        };
+        // A candidate goes first if all those before it hold too little. They may then be spared:
+        // a scrape of the metrics is not closed for a response that must be ended anyway.
+        let mut earlier_bytes: usize = large.iter().map(|it| it.bytes).sum();
+        for &candidate in large.iter().rev() {
+            earlier_bytes -= candidate.bytes;
+            let excess = excess_without(earlier_bytes);
+            self.take_from(now, &[candidate], usage, excess, |_, _| true);
+        }
+        // That sum counts a request again in its connection, so an excess may remain.
+        self.take_from(now, &large, usage, excess_without(0), |_, _| true);
     }
 
     /// Whether the total has been exceeded by too much, or for too long.

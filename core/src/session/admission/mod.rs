@@ -756,4 +756,27 @@ mod tests {
         let is_granted = |output: &_| matches!(output, AdmissionOutput::Granted(()));
         assert!(admission.poll(now).iter().any(is_granted));
     }
+
+    #[test]
+    fn a_guest_is_closed_for_an_overdraft_only_if_that_spares_the_response() {
+        let (now, total) = (Instant::default(), 16 << 20);
+        for (guest_bytes, response_bytes, victim) in [
+            (128 << 10, 24 << 20, "response"),
+            (10 << 20, 12 << 20, "guest"),
+        ] {
+            let mut admission = Admission::<&str, ()>::new(total, Duration::from_secs(1));
+            let guest = admission.open_connection(now, &"guest".into(), "guest");
+            let scrape = admission.open_request(guest, "scrape");
+            admission.force(scrape, guest_bytes);
+            let reader = admission.open_connection(now, &"reader".into(), "reader");
+            admission.trust(reader, None);
+            let response = admission.open_request(reader, "response");
+            admission.force(response, response_bytes);
+            let victims = admission.poll(now).into_iter().map(|output| match output {
+                AdmissionOutput::Evict(eviction) => eviction.handle,
+                AdmissionOutput::Granted(()) | AdmissionOutput::Refused(()) => "no eviction",
+            });
+            assert_eq!(Vec::from_iter(victims), [victim]);
+        }
+    }
 }
