@@ -6,8 +6,9 @@
 //! many messages, the next delivery therefore pauses for a few times the duration of that one.
 //! Requests run meanwhile, and the events that they cause share one message per watch.
 //!
-//! A pause helps only while further events arrive. It ends early when they stop. After a pause that
-//! batched no events, the next few deliveries are immediate.
+//! A pause helps only while further events arrive. It ends early when they stop, but not while the
+//! delivery itself still delays the writers' requests. After a pause that batched no events, the
+//! next few deliveries are immediate.
 
 use alloc::vec::{Drain, Vec};
 use core::mem;
@@ -20,6 +21,8 @@ const PAUSE_PER_MESSAGE: Duration = Duration::from_micros(50);
 /// Shorter pauses, for fewer than a hundred messages, are skipped.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// A delivery keeps the client threads busy for about this fraction of its pause.
+const BUSY_DIVISOR: u32 = 3;
 /// A pause ends when no event has arrived for this fraction of its length, or for the minimum.
 const QUIET_DIVISOR: u32 = 8;
 const QUIET_MIN: Duration = Duration::from_millis(2);
@@ -99,7 +102,9 @@ pub struct Pacer<K> {
     listed: Vec<K>,
     gathered: Gathered,
     paused_until: Instant,
-    /// The current pause ends early when no event has arrived for this long.
+    /// When the last delivery is expected to have left the client threads.
+    busy_until: Instant,
+    /// The current pause ends early when no event has arrived for this long after that.
     quiet: Duration,
     /// The number of pauses that are still to be skipped.
     skips: u32,
@@ -135,6 +140,7 @@ impl<K> Pacer<K> {
             listed: Vec::new(),
             gathered: Gathered::default(),
             paused_until: Instant::default(),
+            busy_until: Instant::default(),
             quiet: Duration::ZERO,
             skips: 0,
             backoff: 0,
@@ -187,6 +193,7 @@ impl<K> Pacer<K> {
                 self.skips = self.backoff;
             }
             self.paused_until = if self.skips == 0 { now + pause } else { now };
+            self.busy_until = now + pause / BUSY_DIVISOR;
             self.quiet = QUIET_MIN.max(pause / QUIET_DIVISOR);
             self.skips = self.skips.saturating_sub(1);
         }
@@ -196,8 +203,8 @@ impl<K> Pacer<K> {
     /// When to call [`poll`](Self::poll) next.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        (!self.listed.is_empty())
-            .then(|| self.paused_until.min(self.gathered.latest.1 + self.quiet))
+        let quiet_since = self.gathered.latest.1.max(self.busy_until);
+        (!self.listed.is_empty()).then(|| self.paused_until.min(quiet_since + self.quiet))
     }
 }
 
@@ -262,6 +269,21 @@ mod tests {
     }
 
     #[test]
+    fn a_writer_that_is_delayed_by_the_delivery_does_not_end_the_pause() {
+        let (mut pacer, mut outboxes) = (Pacer::default(), alloc::vec![Outbox::new(64); 500]);
+        let start = Instant(1);
+        publish(&mut pacer, &mut outboxes, start, 0);
+        deliver(&mut pacer, &mut outboxes, start);
+        // The reply to the first of these writes is queued behind the 500 messages.
+        for (change, millis) in [(1, 1), (2, 8), (3, 9)] {
+            let now = start + Duration::from_millis(millis);
+            assert!(pacer.poll(now).is_none());
+            publish(&mut pacer, &mut outboxes, now, change);
+        }
+        assert_eq!(deliver(&mut pacer, &mut outboxes, start).1, 3);
+    }
+
+    #[test]
     fn a_writer_that_waits_for_each_delivery_is_rarely_delayed() {
         let (mut pacer, mut outboxes) = (Pacer::default(), alloc::vec![Outbox::new(64); 100]);
         let (mut now, mut delays) = (Instant(1), 0);
@@ -270,7 +292,7 @@ mod tests {
             let (due, _) = deliver(&mut pacer, &mut outboxes, now);
             assert!(due.since(now) <= QUIET_MIN);
             delays += u32::from(due > now);
-            now = due + PAUSE_MIN / 10;
+            now = due + PAUSE_MIN / BUSY_DIVISOR;
         }
         assert!(delays < 40, "{delays} of 1000 deliveries were delayed");
     }
