@@ -56,7 +56,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.seconds < 5 or options.workers < 1:
         parser.error("--seconds must be at least 5, and --workers at least 1")
-    # With one worker, the main thread serves clients, and the peer thread runs the driver.
+    # With one worker, the peer thread runs the driver. In 0.2.0, the main thread is that worker.
     kinds = dict(THREADS)
     if options.workers == 1:
         kinds |= {"quorate": "Serving", "quorate-peers": "Driver"}

@@ -88,12 +88,12 @@ fn serve(mut options: Options, log_level: LogLevel) -> Result<(), ServeError> {
     }
     options.connections_max = server::room_for_connections(&options)?;
     options.worker_threads = worker_threads(&options);
-    let mut builder = match options.worker_threads {
-        1 => tokio::runtime::Builder::new_current_thread(),
-        _ => tokio::runtime::Builder::new_multi_thread(),
-    };
-    builder.worker_threads(options.worker_threads);
-    let runtime = builder.enable_all().build()?;
+    // Also for one thread: a `current_thread` runtime makes a system call for each task that
+    // another thread wakes, and the driver wakes one for every response.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(options.worker_threads)
+        .enable_all()
+        .build()?;
     let served = runtime.block_on(async {
         let mut stop = std::pin::pin!(stop_signal()?);
         let server = tokio::select! {

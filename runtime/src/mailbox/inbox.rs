@@ -2,9 +2,12 @@
 
 use std::fmt;
 use std::mem;
+use std::pin::pin;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
+
+use tokio::task::yield_now;
 
 /// The most payload bytes that clients can have waiting. A larger item is accepted on its own.
 const BYTES_MAX: usize = 64 << 20;
@@ -61,13 +64,25 @@ impl<T> Inbox<T> {
     }
 
     /// Adds an item with `bytes` of payload, unless that exceeds a limit.
+    ///
+    /// A reader that is a task wakes only after the caller's thread has run its other ready tasks.
+    /// Their requests then share one round, and so one sync and one message to each peer.
     pub(crate) fn offer(&self, item: T, bytes: usize) -> Result<(), Refused> {
-        self.add(item, bytes, self.limit)
+        // The waker stays in place, so that `send` does not depend on a busy client thread.
+        let waker = self.add(item, bytes, self.limit, |waker| waker.clone())?;
+        if let Some(waker) = waker {
+            // `yield_now` hands the waker to the scheduler, or wakes it at once outside of one.
+            let _ = pin!(yield_now()).poll(&mut Context::from_waker(&waker));
+        }
+        Ok(())
     }
 
     /// Adds an item regardless of the limits. Fails only if the queue is closed.
     pub(crate) fn send(&self, item: T) -> Result<(), Refused> {
-        self.add(item, 0, usize::MAX)
+        if let Some(waker) = self.add(item, 0, usize::MAX, Option::take)? {
+            waker.wake();
+        }
+        Ok(())
     }
 
     /// Waits for items, at most until `until` if given, and moves them all to the end of `into`.
@@ -136,7 +151,15 @@ impl<T> Inbox<T> {
         self.lock().items.len()
     }
 
-    fn add(&self, item: T, bytes: usize, limit: usize) -> Result<(), Refused> {
+    /// Wakes a reader that is a thread. Returns the waker of a task, which `get_waker` clones or
+    /// takes.
+    fn add(
+        &self,
+        item: T,
+        bytes: usize,
+        limit: usize,
+        get_waker: fn(&mut Option<Waker>) -> Option<Waker>,
+    ) -> Result<Option<Waker>, Refused> {
         let mut state = self.lock();
         if state.closed {
             return Err(Refused::Closed);
@@ -147,15 +170,12 @@ impl<T> Inbox<T> {
         }
         state.bytes += bytes;
         state.items.push(item);
-        let (is_asleep, waker) = (mem::take(&mut state.asleep), state.waker.take());
+        let (is_asleep, waker) = (mem::take(&mut state.asleep), get_waker(&mut state.waker));
         drop(state);
         if is_asleep {
             self.arrived.notify_one();
         }
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-        Ok(())
+        Ok(waker)
     }
 
     /// Ignores poisoning: no operation under this lock can leave the state half updated.
@@ -186,6 +206,8 @@ impl<T> fmt::Debug for Inbox<T> {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+    use std::task::Wake;
     use std::thread;
     use std::time::Duration;
 
@@ -246,10 +268,31 @@ mod tests {
                 batch
             }
         });
-        tokio::task::yield_now().await;
+        yield_now().await;
         assert!(!reader.is_finished());
         inbox.offer(7, 0).expect("room");
         assert_eq!(reader.await.expect("the reader ends"), [7]);
+    }
+
+    #[tokio::test]
+    async fn offers_of_ready_tasks_wake_the_reader_once_and_a_send_wakes_it_at_once() {
+        struct Wakes(AtomicUsize);
+        impl Wake for Wakes {
+            fn wake(self: Arc<Self>) {
+                self.0.fetch_add(1, Relaxed);
+            }
+        }
+        let (inbox, wakes) = (Inbox::new(9), Arc::new(Wakes(AtomicUsize::new(0))));
+        let waker = Waker::from(Arc::clone(&wakes));
+        assert!(inbox.poll_ready(&Context::from_waker(&waker)).is_pending());
+        for item in 0..3 {
+            inbox.offer(item, 0).expect("room");
+        }
+        assert_eq!(wakes.0.load(Relaxed), 0);
+        inbox.send(3).expect("open");
+        assert_eq!(wakes.0.load(Relaxed), 1);
+        yield_now().await;
+        assert_eq!(wakes.0.load(Relaxed), 2);
     }
 
     #[test]
