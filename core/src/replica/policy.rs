@@ -171,7 +171,8 @@ impl Replica {
     }
 
     /// Throttles writes that arrive faster than this member can apply and checkpoint them, because
-    /// they stay in memory until then, and on disk too.
+    /// they stay in memory and in the WAL until then. New data also waits while a checkpoint waits
+    /// for disk space.
     pub(super) fn update_throttle(&mut self, now: Instant) {
         let excess =
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));

@@ -25,7 +25,7 @@ const KEPT_SLICES: u64 = 8;
 /// The key through which API servers agree on who compacts next.
 const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
 
-/// What the quota of a prefix counts.
+/// The keys and bytes under a prefix, as its quota counts them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usage {
@@ -117,7 +117,7 @@ impl Store {
         self.keyspace.bytes()
     }
 
-    /// What is stored under a prefix, in O(log n).
+    /// Counts the keys and bytes under a prefix, in O(log n).
     #[must_use]
     pub fn usage(&self, prefix: &[u8]) -> Usage {
         let (range, keys) = (KeyRange::of_prefix(prefix), self.keyspace.all());

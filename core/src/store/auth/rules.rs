@@ -1,9 +1,9 @@
 //! Rules: the quotas and rates that an operator sets for a prefix or a user.
 //!
-//! They are stored as the grants of the role with the empty name, which no API can create. Every
-//! release with v3 therefore replicates, backs up and restores them, and none shows them to a
-//! client. The grants allow nothing. Rules are enforced before a request enters the log, so members
-//! that ignore them still compute the same state.
+//! They are stored as the grants of the role with the empty name, which no API can create. A
+//! member of 0.2.0 therefore replicates, backs up and restores them, and shows them to no client.
+//! The grants allow nothing. Rules are enforced before a request enters the log, so members that
+//! ignore them still compute the same state.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -25,13 +25,13 @@ pub(super) const HOLDER: &str = "";
 pub struct Rule {
     /// The lowest positive number that was free when the rule was created.
     pub id: u32,
-    /// What it applies to.
+    /// The prefix or user that it limits.
     pub subject: Subject,
-    /// What it allows.
+    /// Its quota and rates.
     pub allowance: Allowance,
 }
 
-/// What a rule applies to. Variants are stored, so they are only appended.
+/// The prefix or user of a rule. Variants are stored, so they are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Subject {
@@ -41,7 +41,7 @@ pub enum Subject {
     User(String),
 }
 
-/// What a rule allows. `None` is unlimited.
+/// The quota and rates of a rule. `None` is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Allowance {

@@ -22,7 +22,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(35);
 const RELAPSE_TIME: Duration = Duration::from_secs(200);
 const RELAPSE_TERMS_MAX: u64 = 16;
 
-/// What happens to the member that leads once leadership has settled.
+/// The fault that is injected into the leader once leadership has settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trouble {
     None,
