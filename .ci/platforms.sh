@@ -61,3 +61,14 @@ gate_macos() {
     cross_cargo "$target" check --all-targets "${overrides[@]}" \
         --workspace --exclude quorate-fuzz --exclude quorate-benches
 }
+
+# Not run by default: type-checks the programs with the oldest Rust that the packages claim.
+gate_oldest_rust() {
+    local version host
+    version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+    host=$(rustc --print host-tuple)
+    cached "rust-$version" from_conda "rust=$version" "rust-std-$host=$version"
+    PATH=${tools:?}/rust-$version/bin:$PATH
+    [[ $(rustc --version) == "rustc $version."* ]] || fail "rustc is not $version"
+    cargo check --locked --package quorate --package quorate-sim --target-dir target/oldest-rust
+}
