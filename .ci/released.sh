@@ -1,10 +1,11 @@
 # shellcheck shell=bash
 # Gates that check compatibility with the last release.
 
-release=b0e18c17
+release=31e47ec0
 published=(quorate-core quorate-runtime quorate-sim quorate)
 # Published because those depend on them. Only what they re-export is stable.
-inner_crates=(quorate-{util,tls,storage,proto,client,backup,load})
+released_inner_crates=(quorate-{util,tls,proto,client,backup,load})
+inner_crates=("${released_inner_crates[@]}" quorate-storage)
 # Hidden modules of the server that only quoratectl, the tests and the benchmarks use.
 internal=(backup client load proto v3)
 
@@ -46,9 +47,18 @@ END
     RUSTDOC=$scratch/rustdoc RUSTDOCFLAGS=$flags "$@" --lib --no-deps "${published[@]/#/--package=}"
 }
 
+# with_inner_crates DIRECTORY CRATE INNER...: prints a crate's JSON with that of the inner crates.
+with_inner_crates() {
+    local files=("${@:2}")
+    files=("${files[@]//-/_}")
+    files=("${files[@]/%/.json}")
+    files=("${files[@]/#/$1/}")
+    python3 .ci/inline_crates.py "${files[@]:1}" <"${files[0]}"
+}
+
 describe_released_api() {
     unpack_release
-    describe_api old_cargo doc
+    describe_api old_cargo doc "${released_inner_crates[@]/#/--package=}"
     mkdir "$1"
     cp "$scratch"/old/target/doc/*.json "$1"
 }
@@ -61,18 +71,16 @@ from_crates_io() {
 
 gate_semver() {
     # This version must read the JSON format of the toolchain's rustdoc.
-    local version=0.47.0 baseline crate file status=0
+    local version=0.47.0 baseline crate status=0
     baseline=api-$release-$(rustc --version | cut -d ' ' -f 2)
     cached "cargo-semver-checks-$version" from_crates_io "cargo-semver-checks@$version"
     cached "$baseline" describe_released_api
     describe_api cargo doc --locked "${inner_crates[@]/#/--package=}"
-    local inner=("${inner_crates[@]//-/_}")
-    inner=("${inner[@]/#/target/doc/}")
     for crate in "${published[@]}"; do
         echo "$crate"
-        file=${crate//-/_}.json
-        python3 .ci/unhide.py "${internal[@]}" <"${tools:?}/$baseline/$file" >"$scratch/old.json"
-        python3 .ci/inline_crates.py "${inner[@]/%/.json}" <"target/doc/$file" |
+        with_inner_crates "${tools:?}/$baseline" "$crate" "${released_inner_crates[@]}" |
+            python3 .ci/unhide.py "${internal[@]}" >"$scratch/old.json"
+        with_inner_crates target/doc "$crate" "${inner_crates[@]}" |
             python3 .ci/unhide.py >"$scratch/new.json"
         "$tools/cargo-semver-checks-$version/bin/cargo-semver-checks" semver-checks \
             --release-type minor --baseline-rustdoc "$scratch/old.json" \
@@ -100,15 +108,19 @@ gate_upgrade() {
     process_faults --seconds 45 --old-server "$old"
 }
 
-# upgrade_from RELEASE: tests the upgrade from a release that has no purge.
+# upgrade_from RELEASE ARGUMENT...: tests the upgrade from an earlier release.
 upgrade_from() {
     local release=$1
     cached "quorate-$release" build_released_server
     isolate
-    QUORATE_OLD_BINARY=$tools/quorate-$release/quorate ignored_tests server it upgrade::
+    QUORATE_OLD_BINARY=$tools/quorate-$release/quorate ignored_tests server it upgrade:: "${@:2}"
 }
 
 # Not run by default: the upgrades from the earlier releases.
+gate_upgrade_from_b0e18c17() {
+    upgrade_from b0e18c17 --skip a_purge_is_refused
+}
+
 gate_upgrade_from_0c427947() {
     upgrade_from 0c427947
 }

@@ -39,6 +39,16 @@ async fn opens_a_killed_b0e18c17_directory_after_a_purge() {
     check("b0e18c17-killed.tar.gz").await;
 }
 
+#[tokio::test]
+async fn opens_a_cleanly_stopped_31e47ec0_directory() {
+    check("31e47ec0-stopped.tar.gz").await;
+}
+
+#[tokio::test]
+async fn opens_a_killed_31e47ec0_directory() {
+    check("31e47ec0-killed.tar.gz").await;
+}
+
 async fn check(archive: &str) {
     let scratch = Scratch::new();
     let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/data-dirs");

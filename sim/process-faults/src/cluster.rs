@@ -138,7 +138,12 @@ impl Cluster {
         let mut command = Command::new(server);
         command.env_clear().args(FLAGS);
         // An old member must be able to join even after the last one has been removed.
-        command.args(old_server.map(|_| "--cluster-format=3"));
+        if let Some(old_server) = old_server
+            && (Command::new(old_server).arg("--version").output()?.stdout)
+                .starts_with(b"quorate 0.1.")
+        {
+            command.arg("--cluster-format=3");
+        }
         match &self.setup.sync_skipper {
             // A member would refuse to start with a checkpoint that is newer than its log.
             Some(library) => command.env("LD_PRELOAD", library),

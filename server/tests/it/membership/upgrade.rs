@@ -1,4 +1,4 @@
-//! Tests of rolling upgrades from, and rollbacks to, a release: db3e498, 0c427947 or b0e18c17.
+//! Tests of rolling upgrades from, and rollbacks to, any release.
 //!
 //! The cluster format is the version of the replicated data and protocol. A cluster activates a new
 //! format once all members support it, and cannot be rolled back after that.
@@ -34,9 +34,13 @@ fn old_binary() -> PathBuf {
 
 /// The cluster format that the old binary activates by itself. db3e498 has no flag for it.
 fn old_format() -> u8 {
-    let help = Command::new(old_binary()).arg("--help").output();
-    let help = String::from_utf8(help.expect("the old binary runs").stdout).expect("UTF-8");
-    if help.contains("--cluster-format") {
+    let output = |flag| {
+        let output = Command::new(old_binary()).arg(flag).output();
+        String::from_utf8(output.expect("the old binary runs").stdout).expect("UTF-8")
+    };
+    if !output("--version").contains(" 0.1.") {
+        5
+    } else if output("--help").contains("--cluster-format") {
         3
     } else {
         1
@@ -120,9 +124,14 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
 
     cluster.kill(1);
     start(&mut cluster, 1, Version::Old);
-    // After activation, the old binary refuses the directory and leaves it usable.
-    assert_eq!(cluster.wait_for_exit(1).await, Some(1));
-    assert!(cluster.log(1).lines().last().unwrap().contains("format"));
+    if old_format() == ClusterFormat::LATEST.0 {
+        cluster.wait_for_health(1).await;
+        cluster.kill(1);
+    } else {
+        // After activation, the old binary refuses the directory and leaves it usable.
+        assert_eq!(cluster.wait_for_exit(1).await, Some(1));
+        assert!(cluster.log(1).lines().last().unwrap().contains("format"));
+    }
     start(&mut cluster, 1, Version::New);
     cluster.wait_for_health(1).await;
 
