@@ -313,6 +313,15 @@ impl Raft {
 
     /// Appends an entry that this leader created.
     pub(super) fn append_as_leader(&mut self, now: Instant, entry: Entry) {
+        // In both cases the successor must have the whole log, and could never catch up.
+        assert!(
+            !self.is_handing_over(),
+            "appends while it transfers leadership"
+        );
+        assert!(
+            !(self.is_leaving() && matches!(entry.payload, Payload::Command(_))),
+            "accepts a write after its own removal"
+        );
         assert!(self.is_leader(), "only a leader appends by itself");
         let is_change = entry.payload.configuration().is_some();
         let index = entry.id.index;

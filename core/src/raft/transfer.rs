@@ -129,6 +129,10 @@ impl Raft {
         if leadership.progress.get(&transfer.to)?.quorum_index() < last {
             return None;
         }
+        assert!(
+            self.configurations.in_force().is_voter(transfer.to),
+            "transfers leadership to a member that cannot lead"
+        );
         transfer.is_notified = true;
         Some((transfer.to, MessageBody::TimeoutNow))
     }

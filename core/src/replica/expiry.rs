@@ -153,6 +153,12 @@ impl Expiry {
         let until = self.before_inherited(now, until, store);
         let until = self.before_grace(now, until, store);
         if next <= until {
+            assert!(until <= now, "expires beyond cluster time");
+            assert_eq!(
+                store.applied().term,
+                raft.hard_state().term,
+                "expires before its first entry can restart the inherited TTLs"
+            );
             let limit = self.limit_max;
             return Some(Payload::Expire { limit, until });
         }

@@ -12,6 +12,7 @@ mod golden;
 mod harness;
 mod raft;
 mod replica;
+mod space;
 mod store;
 mod structure;
 mod tidy;

@@ -1,10 +1,7 @@
-//! Checks which peer connections a member admits (I1), and which member ID a joining process claims
-//! (I2).
+//! Checks which peer connections a member admits.
 //!
 //! * **I1.** A peer is admitted exactly if no reason to refuse it is true, and as the member that
 //!   it is.
-//! * **I2.** A joiner claims the member with its URL unless another data directory has. Only a
-//!   lasting cause refuses it for good.
 //!
 //! A *hello* is the handshake message that opens a peer connection. Core's *roster* lists the peers
 //! that a member knows, and decides which of them sent a hello. The *directory* holds the peers and
@@ -17,12 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::membership::{
-    ClusterSecret, Handshake, Identity, JoinTicket, MembershipChange, MembershipError,
-    PeerDirectory, PeerHandle, PeerId, Rejection, Roster,
+    ClusterSecret, Handshake, PeerDirectory, PeerHandle, PeerId, Rejection, Roster,
 };
-use quorate_core::replica::JoinRefusal;
-use quorate_core::store::Refusal;
-use quorate_core::{BootstrapRecord, MemberIdentity, NodeId, Replica, RequestError};
+use quorate_core::{BootstrapRecord, MemberIdentity, NodeId};
 
 use super::{Verdict, Violation, ensure};
 
@@ -332,58 +326,4 @@ impl CheckedRoster {
 
 fn both_known_and_differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
     one.is_some() && other.is_some() && one != other
-}
-
-/// I2: a joining process claims the added member that has its peer URL, unless a process with
-/// another data directory has already claimed that member. Returns the claim to propose.
-pub(crate) fn claim(
-    node_index: usize,
-    replica: &Replica,
-    joiner: &MemberIdentity,
-) -> Result<Option<MembershipChange>, Violation> {
-    let found = replica.claim_for(joiner);
-    let mut members = replica.membership().members().iter();
-    let has_url = |urls: &[String]| joiner.peer_urls.iter().any(|url| urls.contains(url));
-    let identity = Identity::new(joiner.name.clone(), joiner.disk, joiner.key);
-    let is_other = |owner: &Identity| owner.disk != joiner.disk || owner.key != joiner.key;
-    let expected = match members.find(|(_, member)| has_url(&member.peer_urls)) {
-        _ if replica.raft().leader().is_none() => Err(JoinRefusal::NoLeader),
-        None => Err(JoinRefusal::UnknownUrls),
-        Some((_, it)) if it.identity.iter().any(is_other) => Err(JoinRefusal::AlreadyClaimed),
-        Some((&id, _)) => Ok((id, MembershipChange::Claim { id, identity })),
-    };
-    ensure(found == expected, "I2", &[node_index], || {
-        format!(
-            "n{node_index} responds to the joiner {joiner:?} with {found:?}; expected {expected:?}"
-        )
-    })?;
-    Ok(found.ok().map(|(_, change)| change))
-}
-
-/// I2: a joining process gets its join ticket only for a claim that succeeded, and a final refusal
-/// only for a cause that retrying does not remove.
-pub(crate) fn claim_result(
-    node_index: usize,
-    replica: &Replica,
-    id: NodeId,
-    error: Option<&RequestError>,
-) -> Result<Option<JoinTicket>, Violation> {
-    let found = replica.claim_result(id, error);
-    let mut expected = match error {
-        None => replica.join_ticket(id).ok_or(JoinRefusal::Superseded),
-        Some(error) => Err(JoinRefusal::Failed(error.clone())),
-    };
-    if let Some(RequestError::Store { error, .. }) = error
-        && let Refusal::Membership(cause) = &error.reason
-        && !matches!(cause, MembershipError::QuorumAtRisk { .. })
-    {
-        expected = Err(JoinRefusal::Invalid(cause.clone()));
-    }
-    ensure(found == expected, "I2", &[node_index], || {
-        format!(
-            "n{node_index} reports {found:?} for the claim of {id} ({error:?}); expected \
-             {expected:?}"
-        )
-    })?;
-    Ok(found.ok())
 }

@@ -1,14 +1,10 @@
 //! Checks how a member reacts to a shortage of disk space, as `docs/operations.md` describes it:
-//! evicting history (F1), disk pressure (F2), a full disk (F3) and the quota alarm (F4).
+//! evicting history (F1) and disk pressure (F2).
 //!
 //! * **F1.** Only the oldest history is evicted, until the next writes fit, and none once space is
 //!   ample.
 //! * **F2.** Disk pressure is reported when the next writes do not fit, and ends when space is
 //!   ample. Compaction and rewrites of the tables start only if they fit.
-//! * **F3.** A disk counts as full from a failed allocation until nothing waits and the reserve
-//!   fits.
-//! * **F4.** The quota alarm is raised while the live data is above the quota or has not shrunk
-//!   since a refusal.
 //!
 //! History is evicted in *slices*, which are files of consecutive watch events. The *tables* hold
 //! the checkpointed store. A member is *under pressure* if its next writes may not fit even after
@@ -23,7 +19,7 @@
 use std::sync::Arc;
 
 use quorate_core::V2Index;
-use quorate_core::space::{Eviction, QuotaAlarm, Reclaimer, SpaceLimits, Usage};
+use quorate_core::space::{Eviction, Reclaimer, SpaceLimits, Usage};
 use quorate_core::store::{Changes, Row, SliceInfo};
 
 use super::{Verdict, Violation, ensure};
@@ -218,83 +214,4 @@ pub(crate) fn payload_bytes(changes: &Changes) -> u64 {
     });
     let events = changes.history.iter().map(|event| event.payload_bytes());
     rows.chain(events).sum::<usize>() as u64
-}
-
-/// The conditions during one job of the WAL thread, and the member's reaction to them.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LogJob {
-    pub(crate) was_full: bool,
-    /// A write, a segment or a checkpoint did not fit.
-    pub(crate) lacked_space: bool,
-    /// Writes or a checkpoint still wait for space.
-    pub(crate) is_waiting: bool,
-    /// The disk has space for the reserve.
-    pub(crate) has_space: bool,
-    /// How often the member released its reserve.
-    pub(crate) releases: u32,
-    /// Whether the member reported that the disk is no longer full.
-    pub(crate) recovered: bool,
-    pub(crate) is_full: bool,
-}
-
-/// F3: a disk counts as full from a failed allocation until nothing waits and the reserve fits.
-/// The reserve is released once, at the start.
-pub(crate) fn check_full_disk(node_index: usize, job: LogJob) -> Verdict {
-    let (is_full, releases) = if job.was_full {
-        (job.is_waiting || !job.has_space, 0)
-    } else {
-        (job.lacked_space, job.lacked_space.into())
-    };
-    let expected = (is_full, releases, job.was_full && !is_full);
-    let found = (job.is_full, job.releases, job.recovered);
-    ensure(found == expected, "F3", &[node_index], || {
-        format!(
-            "n{node_index} has (is_full, releases, recovered) = {found:?}; expected {expected:?} \
-             after {job:?}"
-        )
-    })
-}
-
-/// F4: the quota alarm is raised while the live data is above the quota, or has not shrunk since a
-/// refusal that was not disarmed.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct CheckedAlarm {
-    alarm: QuotaAlarm,
-    /// The live bytes at the last refusal, until they shrink or the alarm is disarmed.
-    refused_at_bytes: Option<u64>,
-}
-
-/// An input to the alarm: the quota refused a write, or an operator disarmed the alarm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AlarmEvent {
-    Refusal,
-    Disarm,
-}
-
-impl CheckedAlarm {
-    pub(crate) fn step(
-        &mut self,
-        node_index: usize,
-        (live, quota): (u64, Option<u64>),
-        event: Option<AlarmEvent>,
-    ) -> Verdict {
-        self.alarm.on_size(live, quota);
-        self.refused_at_bytes = match event {
-            Some(AlarmEvent::Refusal) => {
-                self.alarm.on_refusal();
-                Some(live)
-            }
-            Some(AlarmEvent::Disarm) => {
-                self.alarm.disarm();
-                None
-            }
-            None => self.refused_at_bytes.filter(|&bytes| live >= bytes),
-        };
-        let is_refusing = self.refused_at_bytes.is_some_and(|bytes| bytes > 0);
-        let expected = is_refusing || live > quota.unwrap_or(u64::MAX);
-        let is_raised = self.alarm.is_raised();
-        ensure(is_raised == expected, "F4", &[node_index], || {
-            format!("the alarm has raised={is_raised} at {live} of {quota:?} bytes: {self:?}")
-        })
-    }
 }

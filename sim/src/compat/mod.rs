@@ -79,7 +79,6 @@ impl crate::world::node::Process {
         if self.disk_full {
             state.on_no_space();
         }
-        let job = self.begin_log_job(&mut state, &mut Default::default(), disk, number)?;
-        Ok(job.is_some())
+        self.begin_log_job(&mut state, &mut Default::default(), disk, number)
     }
 }

@@ -10,7 +10,7 @@ use quorate_core::store::{HistoryLost, SliceId};
 use quorate_core::wal::{Files, LogPurge};
 
 use super::{Simulation, streams};
-use crate::check::{Verdict, Violation, durability, ensure, reclaim};
+use crate::check::{Verdict, Violation, durability, ensure};
 use crate::env::disk::{LatencyModel, SimFiles};
 use crate::env::file_system::FileKind;
 use crate::env::tables::write_slices;
@@ -46,11 +46,7 @@ impl Simulation {
         let host = self.hosts[node_index].as_mut().expect("the process runs");
         let (space, purge) = (&mut host.space, &mut host.log_purge);
         let started = process.begin_log_job(&mut space.full_disk, purge, &disk, job);
-        if let Ok(Some(mut facts)) = started {
-            facts.is_waiting |= space.is_checkpoint_waiting;
-            reclaim::check_full_disk(node_index, facts)?;
-        }
-        let has_job = started.as_ref().is_ok_and(Option::is_some);
+        let has_job = started == Ok(true);
         // After an error, the WAL must also reject any further use.
         let is_poisoned = started.is_err() && process.wal.prepare().is_err();
         let fails = self.sync_failed(node_index, job, is_poisoned)?;
@@ -335,6 +331,7 @@ impl Simulation {
             let is_waiting = self.is_fault_phase();
             self.host_mut(node_index)
                 .space
+                .full_disk
                 .set_checkpoint_waiting(is_waiting);
             self.start_wal_job(node_index)?;
             return self.step_replica(node_index, Input::CheckpointFailed { changes });

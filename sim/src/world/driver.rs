@@ -16,8 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Simulation;
 use super::coverage::CoverageTracker;
 use crate::check::linearizability::Invocation;
-use crate::check::reclaim::AlarmEvent;
-use crate::check::{Verdict, Violation, failover_of_input, integrity, liveness, queues, quota};
+use crate::check::{Verdict, Violation, failover_of_input, integrity, liveness, queues};
 use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
 use crate::env::disk::LatencyModel;
@@ -228,7 +227,6 @@ impl Simulation {
             self.checks
                 .on_idle(self.now, node_index, &process.replica, jobs)?;
         }
-        self.update_alarm(node_index, None)?;
         self.compare_hashes(node_index)?;
         self.set_timer(node_index);
         self.check_pending_requests(node_index)?;
@@ -394,9 +392,6 @@ impl Simulation {
             Output::Reply { request, result } => {
                 if self.transfer_completed(node_index, request, result.is_err()) {
                     return Ok(());
-                }
-                if result.as_ref().is_err_and(quota::is_quota_error) {
-                    self.update_alarm(node_index, Some(AlarmEvent::Refusal))?;
                 }
                 match self.operator.pending.remove(&(node_index, request)) {
                     Some((change, _)) => self.change_completed(

@@ -22,7 +22,6 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::check::reclaim::LogJob;
 use crate::check::session::lease_checked;
 use crate::check::v3::request::Access;
 use crate::env::clock::{Clock, Time};
@@ -601,32 +600,26 @@ impl Process {
         self.turn_pending || !self.reading.is_empty()
     }
 
-    /// Runs all queued WAL tasks as one job, as the runtime's WAL thread does. Returns the facts
-    /// that the checkers need, or `None` if there was no task.
+    /// Runs all queued WAL tasks as one job, as the runtime's WAL thread does. Returns whether
+    /// there was a task.
     pub(crate) fn begin_log_job(
         &mut self,
         full_disk: &mut FullDisk,
         purge: &mut LogPurging,
         disk: &RefCell<Disk>,
         number: u64,
-    ) -> Result<Option<LogJob>, WalError> {
+    ) -> Result<bool, WalError> {
         if self.backlog.is_empty() && self.retry != Retry::Now && purge.request.is_none() {
-            return Ok(None);
+            return Ok(false);
         }
         if self.retry == Retry::Now {
             self.retry = Retry::Never;
         }
-        let mut facts = LogJob {
-            was_full: self.disk_full,
-            ..LogJob::default()
-        };
         let mut on_no_space = || {
             let releases = full_disk.on_no_space();
             if releases {
                 disk.borrow_mut().release_reserve();
             }
-            facts.lacked_space = true;
-            facts.releases += u32::from(releases);
             releases
         };
         let (mut writes, mut trims) = (Vec::new(), Vec::new());
@@ -656,15 +649,12 @@ impl Process {
         if lacks_segment {
             on_no_space();
         }
-        facts.is_waiting = !unwritten.is_empty();
-        facts.has_space = !lacks_segment && disk.borrow().can_hold_reserve();
         // A job has one result, so the replica hears of a full disk before the disk may recover.
         if self.disk_full || !full_disk.is_full() {
             let allocate = || Ok::<_, WalError>(!lacks_segment && disk.borrow_mut().hold_reserve());
-            facts.recovered = full_disk.try_recover(facts.is_waiting, allocate)?;
+            full_disk.try_recover(!unwritten.is_empty(), allocate)?;
         }
         let full = full_disk.is_full();
-        facts.is_full = full;
         self.backlog
             .extend(unwritten.into_iter().map(LogTask::Append));
         let job = disk.borrow_mut().take_job();
@@ -677,7 +667,7 @@ impl Process {
             replaces,
             fails: false,
         });
-        Ok(Some(facts))
+        Ok(true)
     }
 
     /// Whether any of `writes` overwrites entries that are on disk.

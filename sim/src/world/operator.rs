@@ -12,7 +12,7 @@ use quorate_core::{DiskId, MemberIdentity, NodeId, RequestError, RequestId};
 
 use super::Simulation;
 use super::node::{disk_id, identity};
-use crate::check::{Verdict, Violation, admission, ensure, membership};
+use crate::check::{Verdict, Violation, ensure, membership};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
@@ -168,16 +168,8 @@ impl Simulation {
             Err(_) => self.checks.on_change_refused(node_index, change)?,
         }
         let replica = &self.nodes[node_index].running().replica;
-        // Claims are rarely refused, so every change's result is also checked as a claim's.
-        let id =
-            if let MembershipChange::Claim { id, .. } | MembershipChange::Remove { id } = *change {
-                id
-            } else {
-                self.nodes[node_index].id
-            };
-        if let Some(ticket) =
-            admission::claim_result(node_index, replica, id, result.as_ref().err())?
-            && matches!(change, MembershipChange::Claim { .. })
+        if let MembershipChange::Claim { id, .. } = *change
+            && let Ok(ticket) = replica.claim_result(id, result.as_ref().err())
             && let Some(joiner) = self.node_index_of(id).filter(|&it| !self.has_joined(it))
             && *change == self.claim(joiner, disk_id(joiner))
         {
@@ -218,7 +210,7 @@ impl Simulation {
                 self.join(node_index, &mut draw)?;
             }
         }
-        self.check_misconfigured_join(&mut draw)
+        Ok(())
     }
 
     /// The machine at `node_index`, with the peer URLs under which it is a member, if it is one.
@@ -235,42 +227,18 @@ impl Simulation {
         joiner
     }
 
-    /// Asks a random node what `joiner` may claim. Returns that node and the claim.
-    fn request_claim(
-        &self,
-        joiner: &MemberIdentity,
-        draw: &mut Draw,
-    ) -> Result<Option<(usize, MembershipChange)>, Violation> {
-        let node_indexes = self.nodes_where(|node_index| self.accepts_changes(node_index));
-        if node_indexes.is_empty() {
-            return Ok(None);
-        }
-        let node_index = *draw.pick(&node_indexes);
-        let replica = &self.nodes[node_index].running().replica;
-        Ok(admission::claim(node_index, replica, joiner)?.map(|change| (node_index, change)))
-    }
-
+    /// Asks a random node what the machine at `node_index` may claim, and submits that claim there.
     fn join(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
-        match self.request_claim(&self.joiner(node_index), draw)? {
-            Some((receiver, change)) if !self.is_pending(&change) => {
-                self.submit_to(receiver, change)
-            }
-            Some(_) | None => Ok(()),
+        let receivers = self.nodes_where(|node_index| self.accepts_changes(node_index));
+        if receivers.is_empty() {
+            return Ok(());
         }
-    }
-
-    /// Checks the response to a random machine that asks to join, often with a wrong disk, key,
-    /// name or list of URLs (I2).
-    fn check_misconfigured_join(&self, draw: &mut Draw) -> Verdict {
-        let mut joiner = self.joiner(draw.index(self.nodes.len()));
-        match draw.below(5) {
-            0 => joiner.disk.0 ^= 1 << 64,
-            1 => joiner.key[0] ^= 1,
-            2 => joiner.name.push('x'),
-            3 => joiner.peer_urls.insert(0, "http://other:2380".to_owned()),
-            _ => {}
+        let receiver = *draw.pick(&receivers);
+        let replica = &self.nodes[receiver].running().replica;
+        match replica.claim_for(&self.joiner(node_index)) {
+            Ok((_, claim)) if !self.is_pending(&claim) => self.submit_to(receiver, claim),
+            Ok(_) | Err(_) => Ok(()),
         }
-        self.request_claim(&joiner, draw).map(drop)
     }
 
     fn is_pending(&self, change: &MembershipChange) -> bool {

@@ -15,9 +15,7 @@ use quorate_core::store::{Changes, SliceId, SliceInfo, Store};
 
 use super::Simulation;
 use crate::check::Verdict;
-use crate::check::reclaim::{
-    AlarmEvent, CheckedAlarm, CheckedReclaimer, check_eviction, payload_bytes,
-};
+use crate::check::reclaim::{CheckedReclaimer, check_eviction, payload_bytes};
 use crate::rng::{Draw, Purpose};
 
 /// Separates these draws from those of the options.
@@ -27,10 +25,7 @@ const STREAM: u64 = 1 << 51;
 #[derive(Debug)]
 pub(super) struct Space {
     pub(super) full_disk: FullDisk,
-    /// The last checkpoint failed for lack of space.
-    pub(super) is_checkpoint_waiting: bool,
     reclaimer: CheckedReclaimer,
-    alarm: CheckedAlarm,
     total_bytes: u64,
     /// The slices that the tables list.
     stored: Vec<Arc<SliceInfo>>,
@@ -38,13 +33,6 @@ pub(super) struct Space {
     dead_bytes: u64,
     is_compaction_paused: bool,
     measurements: u64,
-}
-
-impl Space {
-    pub(super) const fn set_checkpoint_waiting(&mut self, is_waiting: bool) {
-        self.is_checkpoint_waiting = is_waiting;
-        self.full_disk.set_checkpoint_waiting(is_waiting);
-    }
 }
 
 impl Simulation {
@@ -58,9 +46,7 @@ impl Simulation {
         limits.row_overhead_bytes = *draw.pick(&[8, limits.row_overhead_bytes]);
         Space {
             full_disk: FullDisk::default(),
-            is_checkpoint_waiting: false,
             reclaimer: CheckedReclaimer::new(node_index, limits),
-            alarm: CheckedAlarm::default(),
             total_bytes: *draw.pick(&[20_000, 100_000, 1 << 30]),
             stored: Vec::new(),
             dead_bytes: 0,
@@ -85,7 +71,7 @@ impl Simulation {
     ) -> Verdict {
         let host = self.host_mut(node_index);
         host.space.stored = slices;
-        host.space.set_checkpoint_waiting(false);
+        host.space.full_disk.set_checkpoint_waiting(false);
         (host.space.dead_bytes, host.space.is_compaction_paused) = (0, false);
         if !self.reclaims(node_index) {
             return Ok(());
@@ -112,7 +98,7 @@ impl Simulation {
         space.stored.clone_from(&changes.slices);
         space.dead_bytes += payload_bytes(changes);
         space.reclaimer.on_checkpoint();
-        space.set_checkpoint_waiting(false);
+        space.full_disk.set_checkpoint_waiting(false);
         self.reclaim_space(node_index, None)
     }
 
@@ -199,19 +185,6 @@ impl Simulation {
             self.evicted[node_index].insert(slice.id);
             self.host_mut(node_index).space.reclaimer.on_evicted(slice);
         }
-    }
-
-    /// Updates the quota alarm after a poll, or after the quota has refused a write.
-    pub(super) fn update_alarm(&mut self, node_index: usize, event: Option<AlarmEvent>) -> Verdict {
-        let Some(process) = self.nodes[node_index].process() else {
-            return Ok(());
-        };
-        let replica = &process.replica;
-        let size = (replica.store().live_bytes(), replica.policy().quota_bytes);
-        self.host_mut(node_index)
-            .space
-            .alarm
-            .step(node_index, size, event)
     }
 }
 

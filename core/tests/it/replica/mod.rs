@@ -8,6 +8,7 @@ mod elections;
 mod expiry;
 mod follower_commit;
 mod forwarding;
+mod join;
 mod membership;
 mod outages;
 mod policy;

@@ -1,13 +1,8 @@
-//! Checks the entries that a leader appends, other than memberships: none during a leadership
-//! transfer (G5), compactions and expiries within their limits (G6, G7), and no new data while its
-//! checkpoint is far behind (G8) or no quorum has disk space (G9). `docs/simulation.md` defines the
-//! IDs that this list lacks:
+//! Checks the entries that a leader appends, other than memberships: compactions within their
+//! limits (G6), and no new data while its checkpoint is far behind (G8) or no quorum has disk space
+//! (G9). `docs/simulation.md` defines the IDs that this list lacks:
 //!
-//! * **G5.** Leadership goes only to a voter that responds and can store entries, and the log does
-//!   not grow meanwhile.
 //! * **G6.** Automatic compaction keeps the configured period or number of revisions.
-//! * **G7.** A leader expires nothing before it has applied an entry of its term, nor beyond
-//!   cluster time.
 
 use std::collections::VecDeque;
 
@@ -27,8 +22,7 @@ pub(super) struct EntryContext {
     /// With automatic compaction: each v3 revision of the member, with the time at which it reached
     /// it.
     revisions: VecDeque<(Instant, i64)>,
-    /// This and the next field hold the state at the previous step.
-    was_transferring_leadership: bool,
+    /// The state at the previous step.
     was_quorum_full: bool,
 }
 
@@ -58,7 +52,6 @@ impl Checks {
         }
         let member = &mut self.records[node_index].decisions;
         let (now, context) = (member.now(), &mut member.entries);
-        context.was_transferring_leadership = replica.raft().is_handing_over();
         context.was_quorum_full = replica.is_quorum_full();
         let revision = replica.store().v3_revision();
         if replica.policy().auto_compaction.is_some()
@@ -75,32 +68,9 @@ impl Checks {
     fn check_entry(&mut self, node_index: usize, entry: &Entry, replica: &Replica) -> Verdict {
         let (member, at) = (&self.records[node_index].decisions, entry.id);
         let context = &member.entries;
-        let is_transferring =
-            context.was_transferring_leadership && replica.raft().is_handing_over();
-        ensure(!is_transferring, "G5", &[node_index], || {
-            format!("n{node_index} appends {at} while it transfers leadership")
-        })?;
-        if let Payload::Expire { limit, until } = entry.payload {
-            let is_ready = replica.store().applied().term == at.term;
-            let is_bounded = until <= entry.stamp && limit <= self.config.expiry_batch_max;
-            return ensure(is_ready && is_bounded, "G7", &[node_index], || {
-                let applied = replica.store().applied();
-                format!(
-                    "n{node_index} appends {entry:?} too early or beyond its limits; it has \
-                     applied {applied}"
-                )
-            });
-        }
         let Payload::Command(command) = &entry.payload else {
             return Ok(());
         };
-        let is_voter = replica
-            .raft()
-            .configuration()
-            .is_voter(self.ids[node_index]);
-        ensure(is_voter, "G1", &[node_index], || {
-            format!("n{node_index} accepts the write {at} after appending its own removal")
-        })?;
         if is_new_data(command) {
             let is_throttled = member.throttle.is_in_force(replica);
             ensure(!is_throttled, "G8", &[node_index], || {

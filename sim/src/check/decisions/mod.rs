@@ -126,11 +126,10 @@ impl Checks {
                 self.check_reply(node_index, *request, result, replica)
             }
             Output::Send {
-                to,
                 message: PeerMessage::Raft(message),
+                ..
             } => {
                 self.check_disk_report(node_index, &message.body, replica)?;
-                transfer::check_timeout_now(node_index, *to, &message.body, replica)?;
                 self.check_sent_refusal(now, node_index, &message.body, replica)
             }
             Output::Impairment(impairment) => {

@@ -1,8 +1,9 @@
-//! Checks that a leadership transfer starts only if the target could take over (G5), and is refused
-//! only for a valid reason (J7). `entries.rs` defines G5, and `docs/simulation.md` J7.
+//! Checks that a leadership transfer is refused only for a valid reason (J7 in
+//! `docs/simulation.md`), and starts only if the target could take over:
+//!
+//! * **G5.** Leadership goes only to a voter that responds and can store entries.
 
 use quorate_core::membership::MembershipError;
-use quorate_core::raft::MessageBody;
 use quorate_core::replica::Reply;
 use quorate_core::store::Refusal;
 use quorate_core::{NodeId, Replica, RequestError, RequestId};
@@ -88,19 +89,4 @@ impl Checks {
             },
         );
     }
-}
-
-/// G5: a leader tells only a voter to campaign. M8 checks that the voter has the whole log.
-pub(super) fn check_timeout_now(
-    node_index: usize,
-    to: NodeId,
-    body: &MessageBody,
-    replica: &Replica,
-) -> Verdict {
-    let raft = replica.raft();
-    let is_transfer = *body == MessageBody::TimeoutNow && raft.is_leader();
-    let is_allowed = !is_transfer || raft.configuration().is_voter(to);
-    ensure(is_allowed, "G5", &[node_index], || {
-        format!("n{node_index} transfers leadership to {to}, which is not a voter")
-    })
 }

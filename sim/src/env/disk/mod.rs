@@ -191,11 +191,6 @@ impl Disk {
         self.free_bytes.get_or_insert(RESERVE_BYTES);
     }
 
-    /// Whether the reserve is held, or there is space for it.
-    pub(crate) const fn can_hold_reserve(&self) -> bool {
-        !self.full || self.free_bytes.is_none()
-    }
-
     /// Reserves space again if possible, and returns whether it is reserved.
     pub const fn hold_reserve(&mut self) -> bool {
         if !self.full {

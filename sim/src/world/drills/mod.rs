@@ -1,8 +1,8 @@
 //! Drills: short runs of core's small state machines on their own, at the start of every seed.
 //!
 //! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
-//! does: misconfigured peers, invalid frames, sizes exactly at a threshold, greedy clients, lasting
-//! overload, corrupt members, and distant members on a network without jitter.
+//! does: misconfigured peers, invalid frames, greedy clients, lasting overload, corrupt members,
+//! and distant members on a network without jitter.
 //!
 //! One seed in four runs the greedy client (B8, B9), and one in three the overload (B10). The
 //! drills for latency (V12), priorities (V14), state hashes (E7) and rules (B13, B14) each run in
@@ -17,7 +17,6 @@ mod memory;
 mod overload;
 mod priority;
 mod rules;
-mod space;
 mod transfer;
 
 use crate::check::Verdict;
@@ -30,7 +29,6 @@ pub(super) fn run(seed: Seed) -> Verdict {
     let draw = |drill| seed.draw(Purpose::Options, STREAM, drill);
     admission::run(&mut draw(0))?;
     transfer::run(&mut draw(1))?;
-    space::run(&mut draw(2))?;
     greedy::run(&mut draw(3))?;
     overload::run(&mut draw(10))?;
     memory::run(&mut draw(11))?;

@@ -88,7 +88,7 @@ impl Simulation {
         self.resume(node_index);
         self.nodes[node_index].restore_disk_speed();
         if let Some(host) = &mut self.hosts[node_index] {
-            host.space.set_checkpoint_waiting(false);
+            host.space.full_disk.set_checkpoint_waiting(false);
         }
         if self.nodes[node_index]
             .process()

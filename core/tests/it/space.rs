@@ -1,0 +1,61 @@
+//! Tests when a disk counts as full, the quota alarm, and the default limits for disk space.
+
+use quorate_core::Config;
+use quorate_core::space::{FullDisk, QuotaAlarm, SpaceLimits};
+use quorate_core::wal::WalLimits;
+
+#[test]
+fn a_disk_counts_as_full_until_nothing_waits_and_the_reserve_fits() {
+    for (writes_wait, checkpoint_waits, reserve_fits, recovers) in [
+        (false, false, true, true),
+        (true, false, true, false),
+        (false, true, true, false),
+        (false, false, false, false),
+    ] {
+        let mut disk = FullDisk::default();
+        let allocate = || Ok::<_, ()>(reserve_fits);
+        assert_eq!(disk.try_recover(false, allocate), Ok(false));
+        assert!(!disk.is_full());
+        assert!(disk.on_no_space(), "the reserve is released");
+        assert!(!disk.on_no_space(), "it is released only once");
+        disk.set_checkpoint_waiting(checkpoint_waits);
+        assert_eq!(disk.try_recover(writes_wait, allocate), Ok(recovers));
+        assert_eq!(disk.is_full(), !recovers);
+    }
+}
+
+#[test]
+fn the_alarm_is_raised_above_the_quota_and_from_a_refusal_until_the_data_shrinks() {
+    let [nothing, refusal, disarm]: [fn(&mut QuotaAlarm); 3] =
+        [|_| {}, QuotaAlarm::on_refusal, QuotaAlarm::disarm];
+    let mut alarm = QuotaAlarm::default();
+    let steps = [
+        (0, Some(3), refusal, false),
+        (3, Some(3), nothing, false),
+        (4, Some(3), nothing, true),
+        (4, Some(3), disarm, true),
+        (4, None, nothing, false),
+        (2, Some(3), refusal, true),
+        (3, Some(3), nothing, true),
+        (2, Some(3), nothing, true),
+        (1, Some(3), nothing, false),
+        (2, Some(3), nothing, false),
+        (2, Some(3), refusal, true),
+        (2, Some(3), disarm, false),
+    ];
+    for (step, (live_bytes, quota, event, is_raised)) in steps.into_iter().enumerate() {
+        alarm.on_size(live_bytes, quota);
+        event(&mut alarm);
+        assert_eq!(alarm.is_raised(), is_raised, "step {step}");
+    }
+}
+
+#[test]
+fn the_default_limits_leave_space_for_the_log_and_the_reserve() {
+    let (config, wal) = (Config::default(), WalLimits::default());
+    let limits = SpaceLimits::new(&config, &wal, 1 << 20);
+    // The WAL grows by a checkpoint's worth, rounded up to segments, while the last one is written.
+    let growth = 2 * (wal.segment_bytes + config.checkpoint_bytes as u64);
+    assert!(limits.headroom_bytes >= growth, "{limits:?}");
+    assert_eq!(limits.reserve_bytes, 1 << 20);
+}
