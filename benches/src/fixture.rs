@@ -9,9 +9,9 @@ use quorate_core::store::{
     Command, Content, Delete, Operation, Path, Put, Scope, Settings, Store, When,
 };
 use quorate_core::{
-    BootstrapRecord, ClusterTime, Config, DiskId, Duration, HardState, Index, Instant, LogId,
-    MemberIdentity, NodeId, RecoveredState, Replica, RequestId, Term, WriteSeq,
+    ClusterTime, Config, Duration, Index, Instant, LogId, NodeId, Replica, RequestId, Term,
 };
+use quorate_core_testing::{Disk, bootstrap_record};
 
 /// Keys in one directory.
 pub const DIRECTORY_KEYS: usize = 1000;
@@ -139,7 +139,8 @@ struct Packet {
     message: PeerMessage,
 }
 
-/// Replicas whose disks and messages take no time.
+/// Replicas whose disks and messages take no time. Writes and checkpoints are discarded, because
+/// storing them in memory would be measured too.
 #[derive(Debug)]
 pub struct Cluster {
     replicas: Vec<Replica>,
@@ -154,26 +155,9 @@ impl Cluster {
     /// Creates a cluster of `members` and elects a leader.
     #[must_use]
     pub fn new(members: u8) -> Self {
-        let initial_members = (1..=members).map(|disk| MemberIdentity {
-            name: format!("m{disk}"),
-            peer_urls: Vec::new(),
-            disk: DiskId(disk.into()),
-            key: [disk; 32],
-        });
-        let bootstrap = BootstrapRecord::new("bench".into(), initial_members.collect());
-        let nodes: Vec<NodeId> = bootstrap.nodes().map(|(node, _)| node).collect();
-        let replicas = nodes.iter().zip(1..).map(|(&node, seed)| {
-            let recovered = RecoveredState {
-                birth: bootstrap.clone(),
-                node,
-                hard_state: HardState::default(),
-                store: Store::new(),
-                log_start: LogId::ZERO,
-                entries: Vec::new(),
-                persisted: WriteSeq::ZERO,
-                held: None,
-                seed,
-            };
+        let bootstrap = bootstrap_record("bench", members);
+        let replicas = bootstrap.nodes().zip(1..).map(|((node, _), seed)| {
+            let recovered = Disk::default().recover(&bootstrap, node, seed);
             Replica::new(Config::default(), recovered, Instant(1))
         });
         let mut cluster = Self {

@@ -1,17 +1,17 @@
 //! Fuzzes the store and its watches. A second store applies the same entries, but is sometimes
 //! reloaded from a checkpoint.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arbitrary::{Arbitrary, Result, Unstructured};
 use quorate_core::raft::Configuration;
 use quorate_core::store::{
-    Applied, Changes, Command, Filter, HistoryLost, Path, SliceEvents, SliceId, Store, WatchOutput,
-    Watches,
+    Applied, Changes, Command, Filter, HistoryLost, Path, SliceId, Store, WatchOutput, Watches,
 };
 use quorate_core::{ClusterTime, LogId, Term, V2Index, WatchId};
+use quorate_core_testing::Checkpoint;
 
 use crate::narrow::{narrow_command, small_number};
 
@@ -86,8 +86,7 @@ struct Harness {
     reloaded: Store,
     /// The entries since the last checkpoint that succeeded.
     log: Vec<LogEntry>,
-    rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    slices: BTreeMap<SliceId, SliceEvents>,
+    checkpoint: Checkpoint,
     failed_checkpoint: Option<Changes>,
     watches: Watches,
     watchers: BTreeMap<WatchId, Watcher>,
@@ -111,8 +110,7 @@ impl Harness {
         Self {
             reloaded: store.clone(),
             log: Vec::new(),
-            rows: BTreeMap::new(),
-            slices: BTreeMap::new(),
+            checkpoint: Checkpoint::default(),
             failed_checkpoint: None,
             watches: Watches::new(WATCHES_MAX, 3, 2, &store),
             watchers: BTreeMap::new(),
@@ -170,7 +168,7 @@ impl Harness {
             }
             Action::ReadHistory { succeeds } => {
                 for slice in std::mem::take(&mut self.requested_slices) {
-                    let events = self.slices.get(&slice).cloned();
+                    let events = self.checkpoint.slices.get(&slice).cloned();
                     let events = events.filter(|_| succeeds).ok_or(HistoryLost);
                     self.watches.history_read(&self.store, slice, events);
                 }
@@ -215,29 +213,9 @@ impl Harness {
             self.failed_checkpoint = Some(changes);
             return;
         }
-        let mut last = None;
-        for (key, row) in changes.encode() {
-            assert!(last < Some(key.clone()), "rows are in key order");
-            last = Some(key.clone());
-            match row {
-                Some(row) => self.rows.insert(key, row),
-                None => self.rows.remove(&key),
-            };
-        }
-        for slice in &changes.closed {
-            assert!(
-                slice.info.describes(&slice.events),
-                "a slice matches its description"
-            );
-            self.slices.insert(slice.info.id, slice.events.clone());
-        }
-        let kept: BTreeSet<SliceId> = changes.slices.iter().map(|slice| slice.id).collect();
-        self.slices.retain(|id, _| kept.contains(id));
-        assert_eq!(
-            self.slices.len(),
-            kept.len(),
-            "every listed slice has been written"
-        );
+        self.checkpoint.write(&changes);
+        self.checkpoint.remove_old_slices(&changes);
+        self.checkpoint.verify(changes.hash);
         assert_eq!(changes.hash, self.store.hash());
         self.store.checkpointed(changes.applied, hot_bytes);
         self.log.clear();
@@ -245,15 +223,9 @@ impl Harness {
 
     /// Rebuilds the second store as recovery would, from the checkpoint and the log.
     fn load(&mut self) {
-        if self.rows.is_empty() {
+        let Some(mut reloaded) = self.checkpoint.load() else {
             return;
-        }
-        let mut reloaded = Store::load(&self.rows).expect("the checkpoint loads");
-        assert_eq!(
-            reloaded.recompute_hash(),
-            reloaded.hash(),
-            "the incremental hash matches the rows"
-        );
+        };
         for LogEntry { id, stamp, entry } in &self.log {
             // The result was compared when the entry was first applied.
             let _ = apply(&mut reloaded, *id, *stamp, entry);

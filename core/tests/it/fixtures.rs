@@ -1,13 +1,10 @@
 //! Short constructors for the values that many tests need.
 
-use std::collections::BTreeMap;
-
 use quorate_core::membership::{Identity, MembershipChange, MembershipError};
 use quorate_core::raft::{AppendOutcome, Entry, MessageBody};
 use quorate_core::rng::Rng;
 use quorate_core::store::{
-    Changes, ClientRequest, Command, Content, Delete, Operation, Path, Put, Refusal, Scope, Value,
-    When,
+    ClientRequest, Command, Content, Delete, Operation, Path, Put, Refusal, Scope, Value, When,
 };
 use quorate_core::{DiskId, Duration, Index, LogId, NodeId, RequestError, Term};
 
@@ -131,19 +128,6 @@ pub(crate) fn delete_tree(key: &str) -> Command {
         path: path(key),
         scope: Scope::Tree,
     }))
-}
-
-/// The encoded rows of a store's checkpoints, by key.
-pub(crate) type Tables = BTreeMap<Vec<u8>, Vec<u8>>;
-
-/// Writes the rows of a checkpoint to `tables`.
-pub(crate) fn write_checkpoint(tables: &mut Tables, changes: &Changes) {
-    for (key, row) in changes.encode() {
-        match row {
-            Some(row) => tables.insert(key, row),
-            None => tables.remove(&key),
-        };
-    }
 }
 
 /// The peer URLs of member `number`.

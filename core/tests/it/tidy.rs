@@ -155,6 +155,7 @@ fn every_source_file_is_in_the_module_tree() {
 fn targets_without_a_test_program_have_no_tests() {
     let untested = [
         "benches",
+        "core/testing",
         "server/proto",
         "server/src/main.rs",
         "server/testing/harness",

@@ -1,7 +1,7 @@
 //! Runs one replica under a minimal driver (the code that performs its I/O), and checks that the
 //! replica's outputs follow the driver contract.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::mem;
 
 use quorate_core::membership::{
@@ -10,39 +10,35 @@ use quorate_core::membership::{
 use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
 use quorate_core::replica::{Input, Output};
-use quorate_core::store::{Changes, Consistency, HistoryLost, SliceId};
+use quorate_core::store::{Consistency, HistoryLost, SliceId};
 use quorate_core::{
     BootstrapRecord, Config, Duration, HardState, Index, Instant, NodeId, RecoveredState, Replica,
-    RequestId, V2Index, WatchId, Write, WriteSeq,
+    RequestId, V2Index, WatchId, WriteSeq,
 };
+use quorate_core_testing::{Checkpoint, Disk, Driver};
 
-use super::disk::{Disk, Snapshot};
 use super::{Packet, Peers};
 use crate::narrow::{narrow_command, small_number};
 
 /// A fuzzed member.
 ///
-/// It passes only inputs that a real driver could produce, and asserts that:
-/// - At most one write and one checkpoint are in flight.
+/// It passes only inputs that a real driver could produce. Besides what [`Driver`] asserts:
 /// - Messages describe only durable state.
-/// - Each request gets one response.
 /// - A watch gets its events in order and within its credit.
 /// - The log is trimmed only below a durable checkpoint.
 /// - The commit index never decreases.
 /// - A checkpoint loads back to the state that it was taken of.
 pub(super) struct Member {
     bootstrap: BootstrapRecord,
-    replica: Replica,
-    disk: Disk,
+    driver: Driver,
+    /// The random seed of the current process.
+    seed: u64,
     starts: u64,
-    write_in_flight: Option<Write>,
-    checkpoint_in_flight: Option<Changes>,
     requested_slices: Vec<SliceId>,
     /// The peers that need a snapshot.
     snapshot_receivers: Vec<NodeId>,
     /// A received snapshot that is neither installed nor dropped yet.
-    received_snapshot: Option<Snapshot>,
-    pending_requests: BTreeSet<RequestId>,
+    received_snapshot: Option<Checkpoint>,
     watches: BTreeMap<WatchId, Watcher>,
     /// The last ID given to a request or a watch.
     last_id: u64,
@@ -80,18 +76,24 @@ fn start(recovered: RecoveredState, now: Instant) -> Replica {
 
 impl Member {
     pub(super) fn new(bootstrap: &BootstrapRecord, node: NodeId, seed: u64, now: Instant) -> Self {
-        let disk = Disk::new(seed);
+        Self::on_disk(Disk::default(), bootstrap, node, seed, now)
+    }
+
+    fn on_disk(
+        disk: Disk,
+        bootstrap: &BootstrapRecord,
+        node: NodeId,
+        seed: u64,
+        now: Instant,
+    ) -> Self {
         Self {
             bootstrap: bootstrap.clone(),
-            replica: start(disk.recover(bootstrap, node), now),
-            disk,
+            driver: Driver::new(start(disk.recover(bootstrap, node, seed), now), disk),
+            seed,
             starts: 0,
-            write_in_flight: None,
-            checkpoint_in_flight: None,
             requested_slices: Vec::new(),
             snapshot_receivers: Vec::new(),
             received_snapshot: None,
-            pending_requests: BTreeSet::new(),
             watches: BTreeMap::new(),
             last_id: 0,
             committed: Index::ZERO,
@@ -101,7 +103,7 @@ impl Member {
     /// Handles an arbitrary input, if a real driver could produce it.
     pub(super) fn handle_fuzzed_input(&mut self, now: Instant, input: Input) {
         if let Some(input) = self.make_possible(input) {
-            self.replica.handle_input(now, input);
+            self.driver.replica.handle_input(now, input);
         }
     }
 
@@ -121,12 +123,13 @@ impl Member {
 
     pub(super) fn change_membership(&mut self, now: Instant, change: MembershipChange) {
         let request = self.new_request();
-        self.replica
+        self.driver
+            .replica
             .handle_input(now, Input::ChangeMembership { request, change });
     }
 
     pub(super) fn receive(&mut self, now: Instant, from: NodeId, message: Message) {
-        self.replica.handle_input(
+        self.driver.replica.handle_input(
             now,
             Input::Receive {
                 from,
@@ -137,11 +140,11 @@ impl Member {
 
     /// Polls once, and adds a sent message to `network`. Returns whether there was an output.
     pub(super) fn poll(&mut self, now: Instant, peers: Peers, network: &mut Vec<Packet>) -> bool {
-        let Some(output) = self.replica.poll_output(now) else {
+        let Some(output) = self.driver.poll_output(now) else {
             return false;
         };
         network.extend(self.handle_output(output, peers));
-        let committed = self.replica.raft().committed();
+        let committed = self.driver.replica.raft().committed();
         assert!(
             committed >= self.committed,
             "the commit index must not fall to {committed}"
@@ -152,57 +155,44 @@ impl Member {
 
     /// Completes the write in flight, if there is one.
     pub(super) fn persist(&mut self, now: Instant) {
-        if let Some(write) = self.write_in_flight.take() {
-            let through = write.seq;
-            if let Some(last) = write.install {
-                let snapshot = self
-                    .received_snapshot
-                    .take()
-                    .expect("a snapshot was received");
-                assert_eq!(
-                    snapshot.last, last,
-                    "the write installs the received snapshot"
-                );
-                assert!(
-                    self.checkpoint_in_flight.is_none(),
-                    "no checkpoint runs during an installation"
-                );
-                self.disk.install(snapshot);
-            }
-            self.disk.write(write);
-            self.replica.handle_input(now, Input::Persisted { through });
+        if self.driver.is_installing() {
+            assert!(
+                self.driver.checkpoint_in_flight.is_none(),
+                "no checkpoint runs during an installation"
+            );
+            let snapshot = self.received_snapshot.take();
+            self.driver
+                .disk
+                .install(snapshot.expect("a snapshot was received"));
+        }
+        if self.driver.write_in_flight.is_some() {
+            self.driver.complete_write(now);
         }
     }
 
     /// Ends the checkpoint in flight, if there is one.
     pub(super) fn end_checkpoint(&mut self, now: Instant, succeeds: bool) {
-        let Some(changes) = self.checkpoint_in_flight.take() else {
-            return;
-        };
-        if succeeds {
-            let applied = changes.applied;
-            self.disk.checkpoint(changes);
-            self.replica
-                .handle_input(now, Input::Checkpointed { applied });
-        } else {
-            self.replica
-                .handle_input(now, Input::CheckpointFailed { changes });
+        if let Some(changes) = self.driver.checkpoint_in_flight.take_if(|_| !succeeds) {
+            self.handle_input(now, Input::CheckpointFailed { changes });
+        } else if let Some(hash) = self.driver.checkpoint_in_flight.as_ref().map(|it| it.hash) {
+            self.driver.complete_checkpoint(now);
+            self.driver.disk.checkpoint.verify(hash);
         }
     }
 
     /// Passes an input to the replica unchanged.
     pub(super) fn handle_input(&mut self, now: Instant, input: Input) {
-        self.replica.handle_input(now, input);
+        self.driver.replica.handle_input(now, input);
     }
 
     /// A snapshot to send, and its recipient.
-    pub(super) fn take_snapshot_to_send(&mut self) -> Option<(NodeId, Snapshot)> {
+    pub(super) fn take_snapshot_to_send(&mut self) -> Option<(NodeId, Checkpoint)> {
         let to = self.snapshot_receivers.pop()?;
-        Some((to, self.disk.snapshot()))
+        Some((to, self.driver.disk.checkpoint.clone()))
     }
 
     /// Delivers a snapshot, and returns whether it was accepted.
-    pub(super) fn receive_snapshot(&mut self, now: Instant, snapshot: Snapshot) -> bool {
+    pub(super) fn receive_snapshot(&mut self, now: Instant, snapshot: Checkpoint) -> bool {
         if self.received_snapshot.is_some() {
             return false;
         }
@@ -211,7 +201,8 @@ impl Member {
         };
         self.received_snapshot = Some(snapshot);
         let store = Box::new(store);
-        self.replica
+        self.driver
+            .replica
             .handle_input(now, Input::SnapshotReceived { store });
         true
     }
@@ -219,50 +210,41 @@ impl Member {
     /// Ends one pending read of a history slice, if there is one.
     pub(super) fn read_history(&mut self, now: Instant, succeeds: bool) {
         if let Some(slice) = self.requested_slices.pop() {
-            let events = self.disk.read_slice(slice);
+            let events = self.driver.disk.checkpoint.slices.get(&slice).cloned();
             let events = events.filter(|_| succeeds).ok_or(HistoryLost);
-            self.replica
+            self.driver
+                .replica
                 .handle_input(now, Input::HistoryRead { slice, events });
         }
     }
 
     /// Restarts from the disk, on which the last `corrupt_entries` are unreadable.
     pub(super) fn restart(&mut self, now: Instant, corrupt_entries: u8) {
-        self.starts += 1;
-        self.disk.seed = self.disk.seed.wrapping_add(self.starts);
-        let is_installing = self
-            .write_in_flight
-            .as_ref()
-            .is_some_and(|write| write.install.is_some());
-        if is_installing && corrupt_entries % 2 == 1 {
+        let mut disk = mem::take(&mut self.driver.disk);
+        if self.driver.is_installing() && corrupt_entries % 2 == 1 {
             // Crash after the tables were replaced, but before the log was.
-            let snapshot = self
-                .received_snapshot
-                .take()
-                .expect("a snapshot is being installed");
-            self.disk.replace_tables(snapshot);
+            let snapshot = self.received_snapshot.take();
+            disk.checkpoint = snapshot.expect("a snapshot is being installed");
         }
-        self.disk.corrupt_tail(corrupt_entries.into());
-        self.disk.align_log_with_tables();
+        let (log, applied) = (&mut disk.log, disk.checkpoint.last);
+        let last_intact = log.last().index.0.saturating_sub(corrupt_entries.into());
+        log.corrupt_after(Index(last_intact));
+        // Recovery restarts the log after the tables if it lacks their last entry.
+        if log.entries_after(applied).is_none() {
+            log.reset(applied);
+            log.repair_target = log.repair_target.filter(|&target| target > applied.index);
+        }
+        let starts = self.starts + 1;
+        let seed = self.seed.wrapping_add(starts);
         *self = Self {
-            replica: start(self.disk.recover(&self.bootstrap, self.id()), now),
-            bootstrap: self.bootstrap.clone(),
-            disk: mem::take(&mut self.disk),
-            starts: self.starts,
-            write_in_flight: None,
-            checkpoint_in_flight: None,
-            requested_slices: Vec::new(),
-            snapshot_receivers: Vec::new(),
-            received_snapshot: None,
-            pending_requests: BTreeSet::new(),
-            watches: BTreeMap::new(),
+            starts,
             last_id: self.last_id,
-            committed: Index::ZERO,
+            ..Self::on_disk(disk, &self.bootstrap, self.id(), seed, now)
         };
     }
 
     pub(super) fn id(&self) -> NodeId {
-        self.replica.raft().id()
+        self.driver.replica.raft().id()
     }
 
     pub(super) fn bootstrap(&self) -> &BootstrapRecord {
@@ -270,7 +252,7 @@ impl Member {
     }
 
     pub(super) fn replica(&self) -> &Replica {
-        &self.replica
+        &self.driver.replica
     }
 
     /// Adapts `input` to one that a driver could produce now, with fresh or existing IDs as needed.
@@ -333,7 +315,7 @@ impl Member {
             }
             // Repeat an old acknowledgement.
             Input::Persisted { through } => Input::Persisted {
-                through: WriteSeq(through.0 % (self.disk.persisted.0 + 1)),
+                through: WriteSeq(through.0 % (self.driver.disk.log.seq.0 + 1)),
             },
             Input::Unreachable { peer } => Input::Unreachable {
                 peer: self.narrow_node_id(peer),
@@ -350,18 +332,6 @@ impl Member {
     /// Checks and carries out an output. Returns the message to send, if it is one.
     fn handle_output(&mut self, output: Output, peers: Peers) -> Option<Packet> {
         match output {
-            Output::Persist(write) => {
-                assert!(
-                    self.write_in_flight.is_none(),
-                    "only one write may be in flight"
-                );
-                assert_eq!(
-                    write.seq,
-                    self.disk.persisted.next(),
-                    "writes are numbered consecutively"
-                );
-                self.write_in_flight = Some(write);
-            }
             Output::Send {
                 to,
                 message: PeerMessage::Raft(message),
@@ -371,26 +341,19 @@ impl Member {
                 let from = self.id();
                 return Some(Packet { from, to, message });
             }
-            Output::Checkpoint(changes) => {
-                assert!(
-                    self.checkpoint_in_flight.is_none(),
-                    "only one checkpoint may be in flight"
-                );
-                self.checkpoint_in_flight = Some(changes);
-            }
             Output::TrimLog { below } => {
-                let first_needed = self.disk.checkpointed.index.next();
+                let first_needed = self.driver.disk.checkpoint.last.index.next();
                 assert!(
                     below <= first_needed,
                     "the log from {first_needed} is in no checkpoint"
                 );
-                self.disk.trim(below);
+                self.driver.disk.log.trim(below);
             }
             Output::ReadHistory { slice } => self.requested_slices.push(slice),
             Output::SendSnapshot { to } => {
-                let start = self.replica.raft().log_start();
+                let start = self.driver.replica.raft().log_start();
                 assert!(
-                    self.disk.checkpointed >= start,
+                    self.driver.disk.checkpoint.last >= start,
                     "the checkpoint must reach the start of the log"
                 );
                 self.snapshot_receivers.push(to);
@@ -401,12 +364,6 @@ impl Member {
                     dropped,
                     Some(last),
                     "only the received snapshot can be dropped"
-                );
-            }
-            Output::Reply { request, .. } => {
-                assert!(
-                    self.pending_requests.remove(&request),
-                    "{request} must get exactly one reply"
                 );
             }
             Output::Watching { watch, .. } => {
@@ -446,7 +403,11 @@ impl Member {
                     "correct peer n{peer} must not be reported: {fault}"
                 );
             }
-            Output::Free(_) | Output::FreeViews(_) => {}
+            Output::Persist(_)
+            | Output::Checkpoint(_)
+            | Output::Reply { .. }
+            | Output::Free(_)
+            | Output::FreeViews(_) => {}
             unexpected @ (Output::WatchUpdate(_) | _) => panic!("unexpected output {unexpected:?}"),
         }
         None
@@ -459,7 +420,7 @@ impl Member {
             Ok(()),
             "a sent message must be valid: {message:?}"
         );
-        let HardState { term, vote } = self.disk.hard_state;
+        let HardState { term, vote } = self.driver.disk.log.hard_state;
         match &message.body {
             MessageBody::PreVote { .. }
             | MessageBody::PreVoteReply { granted: true }
@@ -478,7 +439,7 @@ impl Member {
             }
             MessageBody::AppendReply { outcome, .. } => match *outcome {
                 AppendOutcome::Matched { through } | AppendOutcome::Repairing { through } => {
-                    let last = self.disk.last().index;
+                    let last = self.driver.disk.log.last().index;
                     assert!(
                         through <= last,
                         "{through} is acknowledged, but only {last} is durable"
@@ -504,7 +465,7 @@ impl Member {
     fn new_request(&mut self) -> RequestId {
         self.last_id += 1;
         let request = RequestId(self.last_id);
-        self.pending_requests.insert(request);
+        self.driver.expect_reply(request);
         request
     }
 

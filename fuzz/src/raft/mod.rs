@@ -1,6 +1,5 @@
 //! Fuzzes a cluster of replicas, which get inputs and are polled in any order.
 
-mod disk;
 mod forge;
 mod member;
 
@@ -10,9 +9,8 @@ use arbitrary::{Arbitrary, Result, Unstructured};
 use quorate_core::membership::MembershipChange;
 use quorate_core::raft::Message;
 use quorate_core::replica::Input;
-use quorate_core::{
-    BootstrapRecord, DiskId, Duration, Index, Instant, LogId, MemberIdentity, NodeId, Term,
-};
+use quorate_core::{Duration, Index, Instant, LogId, NodeId, Term};
+use quorate_core_testing::bootstrap_record;
 
 use member::Member;
 
@@ -133,13 +131,7 @@ impl Cluster {
             Peers::Faulty
         };
         let count = if input.ratio(1_u8, 8_u8)? { 1 } else { 3 };
-        let initial_members = (1..=count).map(|disk: u8| MemberIdentity {
-            name: format!("m{disk}"),
-            peer_urls: Vec::new(),
-            disk: DiskId(disk.into()),
-            key: [disk; 32],
-        });
-        let bootstrap = BootstrapRecord::new("fuzz".into(), initial_members.collect());
+        let bootstrap = bootstrap_record("fuzz", count);
         let now = Instant(1);
         let members = bootstrap.nodes().zip(input.arbitrary::<[u64; 3]>()?);
         let members = members.map(|((node, _), seed)| Member::new(&bootstrap, node, seed, now));

@@ -2,9 +2,10 @@
 
 use arbitrary::Arbitrary;
 use quorate_core::wal::{Files as _, MemoryFiles, Wal, WalError};
+use quorate_core_testing::Log;
 
 use super::Harness;
-use super::model::{Model, WriteSpec};
+use super::writes::{WriteSpec, seal};
 
 /// One corruption of a file. `file` and `offset` wrap around.
 #[derive(Debug, Arbitrary)]
@@ -126,7 +127,7 @@ pub(super) fn corrupt_and_recover(
     }
     wal.resume().expect("the rest of the disk is intact");
     harness.states.truncate(position + 1);
-    harness.states.push(Model::from(recovered));
+    harness.states.push(Log::from(recovered));
     check_further_writes(wal, harness, writes);
     Recovery::Succeeded
 }
@@ -144,14 +145,14 @@ fn check_further_writes(
     for spec in writes {
         let mut next = harness.last().clone();
         let write = match spec {
-            Some(spec) => next.write(spec),
-            None => next.seal(),
+            Some(spec) => spec.apply(&mut next),
+            None => seal(&mut next),
         };
         wal.append(&write).expect("the disk has space");
         let recovery = Wal::recover(wal.into_files(), harness.limits);
         let (reopened, found) = recovery.expect("the log recovers after a write");
         assert_eq!(found.damage, None);
-        assert_eq!(Model::from(found), next);
+        assert_eq!(Log::from(found), next);
         harness.states.push(next);
         harness.is_sealed = spec.is_none();
         wal = reopened;

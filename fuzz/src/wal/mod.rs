@@ -4,14 +4,15 @@
 //! corruption of the last real write from a write that a crash interrupted.
 
 mod corruption;
-mod model;
+mod writes;
 
 use arbitrary::{Arbitrary, Result, Unstructured};
 use quorate_core::wal::{MemoryFiles, Recovered, Wal, WalError, WalLimits, metadata_file, slice};
 use quorate_core::{ChangeId, Index, LogId, V2Index};
+use quorate_core_testing::Log;
 
 use corruption::{Corruption, Recovery, corrupt_and_recover};
-use model::{Model, WriteSpec};
+use writes::{WriteSpec, seal};
 
 /// The maximum number of actions per input.
 const ACTIONS_MAX: usize = 48;
@@ -150,7 +151,7 @@ struct Harness {
     limits: WalLimits,
     files: MemoryFiles,
     /// Every state that has been durable, in order. Never empty.
-    states: Vec<Model>,
+    states: Vec<Log>,
     /// Whether the log is sealed, so that even the loss of its last write must be detected.
     is_sealed: bool,
 }
@@ -168,7 +169,7 @@ impl Harness {
         Ok(Self {
             limits,
             files,
-            states: vec![Model::default()],
+            states: vec![Log::default()],
             is_sealed: false,
         })
     }
@@ -223,7 +224,7 @@ impl Harness {
     fn attempt(
         &mut self,
         action: &Action,
-        allowed: &mut Vec<Model>,
+        allowed: &mut Vec<Log>,
     ) -> std::result::Result<(), WalError> {
         let state = self.last().clone();
         let end = state.last().index.0;
@@ -241,7 +242,7 @@ impl Harness {
                 let mut batch = Vec::new();
                 for spec in writes.iter().flatten() {
                     let mut next = allowed.last().expect("there is always a state").clone();
-                    batch.push(next.write(spec));
+                    batch.push(spec.apply(&mut next));
                     allowed.push(next);
                 }
                 wal.append_all(&batch)?;
@@ -249,7 +250,7 @@ impl Harness {
             }
             Action::Seal => {
                 let mut next = state;
-                let seal = next.seal();
+                let seal = seal(&mut next);
                 allowed.push(next);
                 wal.append(&seal)?;
                 self.is_sealed = true;
@@ -265,7 +266,9 @@ impl Harness {
                     ..state.last()
                 };
                 if index.0 > 0 && start.term.0 > 0 {
-                    allowed.push(state.after_snapshot(start));
+                    let mut next = state;
+                    next.reset(start);
+                    allowed.push(next);
                     wal.reset(start)?;
                 }
             }
@@ -279,7 +282,7 @@ impl Harness {
                 let capacity = files.used() + u64::from(*free_bytes);
                 files.set_capacity(Some(capacity));
                 let mut next = state;
-                let write = next.write(&WriteSpec::large());
+                let write = WriteSpec::large().apply(&mut next);
                 allowed.push(next);
                 wal.append(&write)?;
             }
@@ -296,7 +299,7 @@ impl Harness {
     }
 
     /// Checks that recovery has found one of the `allowed` states, and continues from it.
-    fn adopt_recovered_state(&mut self, allowed: &[Model], found: &Recovered) {
+    fn adopt_recovered_state(&mut self, allowed: &[Log], found: &Recovered) {
         assert_eq!(
             (&found.damage, found.held),
             (&None, None),
@@ -309,7 +312,7 @@ impl Harness {
         self.states.extend_from_slice(&allowed[1..=position]);
     }
 
-    fn last(&self) -> &Model {
+    fn last(&self) -> &Log {
         self.states.last().expect("there is always a state")
     }
 }

@@ -3,19 +3,20 @@
 //! A *replica* is a member's state machine, which does no I/O. Its *driver* passes it inputs and
 //! carries out its outputs.
 
-use std::collections::BTreeSet;
+use std::ops::{Deref, DerefMut};
 
 use quorate_core::membership::{ClusterFormat, ClusterOptions, ClusterSecret};
 use quorate_core::replica::{Input, Output};
 use quorate_core::store::v3::Call;
-use quorate_core::store::{Changes, Command, Consistency, Filter, Query, Store};
+use quorate_core::store::{Command, Consistency, Filter, Query, Store};
 use quorate_core::{
     BootstrapRecord, Config, Duration, Failover, HardState, Instant, MemberIdentity, NodeId,
-    Policy, RecoveredState, Replica, RequestId, V2Index, WatchId, Write, WriteSeq,
+    Policy, RecoveredState, Replica, RequestId, V2Index, WatchId, WriteSeq,
 };
+use quorate_core_testing::{Checkpoint, Disk, Driver};
 
 use super::outputs::Outputs;
-use crate::fixtures::{Tables, identity, path, peer_urls, write_checkpoint};
+use crate::fixtures::{identity, path, peer_urls};
 
 /// The clock's value when a test starts: 1,000 seconds.
 pub(super) const START: Instant = Instant(1_000_000_000_000);
@@ -94,25 +95,32 @@ pub(crate) enum Completion {
 
 /// A replica and its driver. Inputs have no visible effect until the next [`poll`](Self::poll).
 pub(crate) struct Member {
-    pub(crate) replica: Replica,
+    driver: Driver,
     pub(crate) now: Instant,
     pub(crate) outputs: Outputs,
     /// The class of the client that sends the next requests and watches.
     pub(crate) failover: Failover,
     pub(crate) write_completion: Completion,
     pub(crate) checkpoint_completion: Completion,
-    pub(crate) write_in_flight: Option<Write>,
-    pub(crate) checkpoint_in_flight: Option<Changes>,
     /// The options for the next restart.
     pub(crate) options: ClusterOptions,
-    /// The durable log and hard state. Its `store` is not kept up to date: a restart loads the
-    /// store from `tables`.
-    pub(crate) durable: RecoveredState,
-    /// The rows of the last durable checkpoint.
-    tables: Tables,
+    pub(crate) bootstrap: BootstrapRecord,
     config: Config,
     last_request: RequestId,
-    pending_requests: BTreeSet<RequestId>,
+}
+
+impl Deref for Member {
+    type Target = Driver;
+
+    fn deref(&self) -> &Driver {
+        &self.driver
+    }
+}
+
+impl DerefMut for Member {
+    fn deref_mut(&mut self) -> &mut Driver {
+        &mut self.driver
+    }
 }
 
 impl Member {
@@ -122,31 +130,26 @@ impl Member {
         options: ClusterOptions,
         now: Instant,
     ) -> Self {
+        let (bootstrap, disk) = (recovered.birth.clone(), Disk::holding(&recovered));
+        let replica = Replica::with_cluster(config.clone(), recovered, options.clone(), now);
         Self {
-            replica: Replica::with_cluster(config.clone(), recovered.clone(), options.clone(), now),
+            driver: Driver::new(replica, disk),
             now,
             outputs: Outputs::default(),
             failover: Failover::default(),
             write_completion: Completion::Immediate,
             checkpoint_completion: Completion::Immediate,
-            write_in_flight: None,
-            checkpoint_in_flight: None,
             options,
-            tables: recovered.store.encode().collect(),
-            durable: recovered,
+            bootstrap,
             config,
             last_request: RequestId::ZERO,
-            pending_requests: BTreeSet::new(),
         }
     }
 
     /// Crashes the member, and starts it again from its disk with a new random `seed`.
     pub(super) fn restart(&mut self, seed: u64) {
-        let recovered = RecoveredState {
-            store: self.load_checkpoint(),
-            seed,
-            ..self.durable.clone()
-        };
+        let node = self.replica.raft().id();
+        let recovered = self.disk.recover(&self.bootstrap, node, seed);
         *self = Self {
             last_request: self.last_request,
             ..Self::start(
@@ -164,7 +167,10 @@ impl Member {
 
     /// The store as of the last durable checkpoint.
     pub(super) fn load_checkpoint(&self) -> Store {
-        Store::load(&self.tables).expect("the checkpoint is intact")
+        self.disk
+            .checkpoint
+            .load()
+            .expect("a member starts with a checkpoint")
     }
 
     /// Moves the clock forward. Timers that become due fire in the next poll.
@@ -173,20 +179,17 @@ impl Member {
     }
 
     pub(crate) fn input(&mut self, input: Input) {
-        self.replica
+        self.driver
+            .replica
             .handle_input_for(self.now, input, self.failover);
     }
 
     /// Passes the input that `build` makes from a new request ID, and returns that ID.
     pub(crate) fn request(&mut self, build: impl FnOnce(RequestId) -> Input) -> RequestId {
         self.last_request.0 += 1;
-        self.pending_requests.insert(self.last_request);
+        self.driver.expect_reply(self.last_request);
         self.input(build(self.last_request));
         self.last_request
-    }
-
-    pub(crate) fn pending_requests(&self) -> usize {
-        self.pending_requests.len()
     }
 
     pub(crate) fn propose(&mut self, command: Command) -> RequestId {
@@ -236,62 +239,36 @@ impl Member {
     /// to its next `Input::Deadline`. Returns whether there were any.
     pub(crate) fn poll(&mut self) -> bool {
         let mut had_output = false;
-        while let Some(output) = self.replica.poll_output(self.now) {
-            self.carry_out(&output);
-            self.outputs.record(self.durable.node, output);
+        while let Some(output) = self.driver.poll_output(self.now) {
+            if matches!(output, Output::Persist(_))
+                && self.write_completion == Completion::Immediate
+            {
+                self.complete_write();
+            } else if matches!(output, Output::Checkpoint(_))
+                && self.checkpoint_completion == Completion::Immediate
+            {
+                self.complete_checkpoint();
+            }
+            self.outputs.record(self.driver.replica.raft().id(), output);
             had_output = true;
         }
         had_output
     }
 
-    fn carry_out(&mut self, output: &Output) {
-        if let Output::Persist(write) = output {
-            let earlier = self.write_in_flight.replace(write.clone());
-            assert!(earlier.is_none(), "only one write may be in flight");
-            if self.write_completion == Completion::Immediate {
-                self.complete_write();
-            }
-        } else if let Output::Checkpoint(changes) = output {
-            let earlier = self.checkpoint_in_flight.replace(changes.clone());
-            assert!(earlier.is_none(), "only one checkpoint may be in flight");
-            if self.checkpoint_completion == Completion::Immediate {
-                self.complete_checkpoint();
-            }
-        } else if let Output::Reply { request, .. } = output {
-            let was_pending = self.pending_requests.remove(request);
-            assert!(was_pending, "{request} must get exactly one reply");
-        }
-    }
-
     /// Makes the write in flight durable, and reports that to the replica.
     #[track_caller]
     pub(crate) fn complete_write(&mut self) {
-        let write = self.write_in_flight.take().expect("a write is in flight");
-        if let Some(snapshot_last) = write.install {
-            self.tables = self.store().encode().collect();
-            self.durable.log_start = snapshot_last;
-            self.durable.entries.clear();
+        if let Some(last) = self.write_in_flight.as_ref().and_then(|it| it.install) {
+            // The store stands in for the snapshot, though it may have applied later entries.
+            self.disk.checkpoint = Checkpoint::of(self.store());
+            self.disk.log.reset(last);
         }
-        let log = &mut self.durable.entries;
-        if let Some(first) = write.entries.first() {
-            log.truncate(log.partition_point(|entry| entry.id.index < first.id.index));
-        }
-        log.extend_from_slice(&write.entries);
-        self.durable.hard_state = write.hard_state;
-        self.durable.persisted = write.seq;
-        self.input(Input::Persisted { through: write.seq });
+        self.driver.complete_write(self.now);
     }
 
     /// Makes the checkpoint in flight durable, and reports that to the replica.
     #[track_caller]
     pub(crate) fn complete_checkpoint(&mut self) {
-        let changes = self
-            .checkpoint_in_flight
-            .take()
-            .expect("a checkpoint is in flight");
-        write_checkpoint(&mut self.tables, &changes);
-        self.input(Input::Checkpointed {
-            applied: changes.applied,
-        });
+        self.driver.complete_checkpoint(self.now);
     }
 }

@@ -84,14 +84,14 @@ impl Member {
 
     /// The node ID of member `number`.
     pub(crate) fn node_id(&self, number: u64) -> NodeId {
-        let node = self.durable.birth.node_of(identity(number).disk);
+        let node = self.bootstrap.node_of(identity(number).disk);
         node.expect("the member is in the bootstrap record")
     }
 
     /// Passes a message that member `from` has sent in `term`, without polling.
     pub(crate) fn receive(&mut self, from: u64, term: u64, body: MessageBody) {
         let message = Message {
-            birth: self.durable.birth.hash(),
+            birth: self.bootstrap.hash(),
             from_disk: identity(from).disk,
             to_disk: identity(1).disk,
             term: Term(term),

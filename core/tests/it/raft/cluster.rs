@@ -11,68 +11,26 @@ use quorate_core::time::{ClusterTime, Duration, Instant};
 use quorate_core::{
     Config, DiskId, HardState, Index, LogId, NodeId, RequestError, RequestId, Term, Write, WriteSeq,
 };
+use quorate_core_testing::Log;
 
 use crate::fixtures::{append, command, id};
 
 /// The bootstrap record hash of every test cluster.
 const BOOTSTRAP_HASH: u128 = 0xb127;
 
-/// What survives a crash.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Disk {
-    pub(super) hard_state: HardState,
-    pub(super) entries: Vec<Entry>,
-    pub(super) seq: WriteSeq,
-    /// After corruption, the highest index that the log once held.
-    pub(super) repair_target: Option<Index>,
-}
-
-impl Disk {
-    /// A disk at `term` whose log entries have the given `terms`.
-    pub(super) fn with_log(term: u64, terms: &[u64]) -> Self {
-        Self {
-            hard_state: HardState {
-                term: Term(term),
-                vote: None,
-            },
-            entries: (1..)
-                .zip(terms)
-                .map(|(index, &term)| entry(index, term))
-                .collect(),
-            seq: WriteSeq(1),
-            repair_target: None,
-        }
-    }
-
-    /// Loses the entries after `index`, in a way that recovery detects.
-    pub(super) fn corrupt_after(&mut self, index: Index) {
-        self.repair_target = Some(self.last().index);
-        self.entries.retain(|entry| entry.id.index <= index);
-    }
-
-    fn write(&mut self, write: &Write) {
-        assert_eq!(
-            write.seq,
-            self.seq.next(),
-            "writes are numbered consecutively"
-        );
-        self.seq = write.seq;
-        self.hard_state = write.hard_state;
-        if let Some(first) = write.entries.first() {
-            self.entries.retain(|entry| entry.id.index < first.id.index);
-            self.entries.extend(write.entries.iter().cloned());
-        }
-        if self.repair_target <= Some(self.last().index) {
-            self.repair_target = None;
-        }
-    }
-
-    pub(super) fn last(&self) -> LogId {
-        self.entries.last().map_or(LogId::ZERO, |entry| entry.id)
-    }
-
-    pub(super) fn contains(&self, id: LogId) -> bool {
-        id == LogId::ZERO || self.entries.iter().any(|entry| entry.id == id)
+/// A disk at `term` whose log entries have the given `terms`.
+pub(super) fn disk_with_log(term: u64, terms: &[u64]) -> Log {
+    Log {
+        hard_state: HardState {
+            term: Term(term),
+            vote: None,
+        },
+        entries: (1..)
+            .zip(terms)
+            .map(|(index, &term)| entry(index, term))
+            .collect(),
+        seq: WriteSeq(1),
+        ..Log::default()
     }
 }
 
@@ -80,7 +38,7 @@ impl Disk {
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) raft: Option<Raft>,
-    pub(super) disk: Disk,
+    pub(super) disk: Log,
     /// Writes that were issued but are not yet durable.
     pub(super) writes_in_flight: VecDeque<Write>,
     /// The entries delivered as committed since its last start.
@@ -125,7 +83,7 @@ impl RaftCluster {
             now: Instant::default(),
         };
         for node in (1..=voters + learners).map(NodeId) {
-            cluster.insert(node, Disk::default());
+            cluster.insert(node, Log::default());
         }
         cluster
     }
@@ -135,7 +93,7 @@ impl RaftCluster {
     pub(super) fn with_log(term: u64, terms: &[u64]) -> Self {
         let mut cluster = Self::new(3, 0);
         cluster.members.clear();
-        cluster.insert(NodeId(1), Disk::with_log(term, terms));
+        cluster.insert(NodeId(1), disk_with_log(term, terms));
         cluster
     }
 
@@ -164,7 +122,7 @@ impl RaftCluster {
     }
 
     /// Starts `node` from `disk`.
-    pub(super) fn insert(&mut self, node: NodeId, disk: Disk) {
+    pub(super) fn insert(&mut self, node: NodeId, disk: Log) {
         let member = Member {
             raft: None,
             disk,
@@ -225,7 +183,7 @@ impl RaftCluster {
         self.members.get_mut(&node)?.raft.as_mut()
     }
 
-    pub(super) fn disk(&self, node: u64) -> &Disk {
+    pub(super) fn disk(&self, node: u64) -> &Log {
         &self.members[&NodeId(node)].disk
     }
 
@@ -300,7 +258,12 @@ impl RaftCluster {
         let Some(write) = member.writes_in_flight.pop_front() else {
             return false;
         };
-        member.disk.write(&write);
+        assert_eq!(
+            write.seq,
+            member.disk.seq.next(),
+            "writes are numbered consecutively"
+        );
+        member.disk.apply(&write);
         member
             .raft
             .as_mut()

@@ -454,7 +454,9 @@ impl Simulation {
                     let raft = self.cluster.raft(node.0);
                     let entry = raft.entry(through).map(|entry| entry.id);
                     assert!(
-                        entry.is_none_or(|id| disk.contains(id)),
+                        entry.is_none_or(
+                            |id| id == LogId::ZERO || disk.entries.iter().any(|it| it.id == id)
+                        ),
                         "{node} must have the acknowledged entry on disk"
                     );
                     assert_eq!(

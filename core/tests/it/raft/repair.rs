@@ -6,15 +6,16 @@
 
 use quorate_core::raft::{AppendOutcome, MessageBody, Role};
 use quorate_core::{Config, Index, NodeId};
+use quorate_core_testing::Log;
 
-use super::cluster::{Disk, RaftCluster, entry, vote_request};
+use super::cluster::{RaftCluster, disk_with_log, entry, vote_request};
 use crate::fixtures::{append, id, matched, matched_in_round};
 
 /// n1 of three, in term 3. Its log had three entries, of which only the first is left.
 fn corrupt_member(config: Config) -> RaftCluster {
-    let disk = Disk {
+    let disk = Log {
         repair_target: Some(Index(3)),
-        ..Disk::with_log(3, &[1])
+        ..disk_with_log(3, &[1])
     };
     let mut cluster = RaftCluster::with_config(config, 3, 0);
     cluster.members.clear();

@@ -96,6 +96,7 @@ fn the_changes_of_a_failed_checkpoint_are_retried_after_a_delay() {
     member.run_for(seconds(2));
     let retry = member
         .checkpoint_in_flight
+        .as_ref()
         .expect("the checkpoint is retried");
     assert!(retry.rows.len() >= rows);
 }

@@ -114,9 +114,8 @@ impl ReleasedDriver {
 
 #[test]
 fn the_released_interface_drives_a_replica() {
-    let Member { replica, now, .. } =
-        Member::single_with(Setup::with_format(ClusterFormat::LATEST));
-    let mut driver = ReleasedDriver::new(replica, now);
+    let member = Member::single_with(Setup::with_format(ClusterFormat::LATEST));
+    let mut driver = ReleasedDriver::new(member.replica.clone(), member.now);
     check_v2(&mut driver);
     check_v3(&mut driver);
     check_removal_in_steps(&mut driver);
@@ -238,7 +237,9 @@ fn check_disk_space() {
         history_hot_bytes: 0,
         ..Config::default()
     };
-    let Member { durable, now, .. } = Member::single(config.clone());
+    let member = Member::single(config.clone());
+    let (node, now) = (member.replica.raft().id(), member.now);
+    let durable = member.disk.recover(&member.bootstrap, node, 1);
     let mut driver = ReleasedDriver::new(Replica::new(config, durable, now), now);
     driver.write(command(Operation::Configure(Settings {
         slice_bytes: 1,

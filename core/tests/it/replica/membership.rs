@@ -343,7 +343,7 @@ fn a_detached_store_starts_a_new_cluster_that_can_grow() {
     let [leader, survivor, _] = old.leader_first();
     old.write(leader, set("/kept")).unwrap();
     let mut store = Store::new();
-    for entry in &old.member(survivor).durable.entries {
+    for entry in &old.member(survivor).disk.log.entries {
         store.replay(entry);
     }
     assert_eq!(store.hash(), old.replica(leader).store().hash());

@@ -19,12 +19,12 @@ fn a_restored_leader_does_not_help_to_lose_a_write_that_a_connected_member_has()
             let members @ [restored, _, lagging] = cluster.leader_first();
             cluster.run_for(seconds(1));
             cluster.stop(lagging);
-            let copy = cluster.member(restored).durable.clone();
+            let copy = cluster.member(restored).disk.log.clone();
             cluster.write(restored, set("/acknowledged")).unwrap();
             cluster.run_for(wait);
             cluster.stop(restored);
             cluster.run_for(downtime);
-            cluster.member(restored).durable = copy;
+            cluster.member(restored).disk.log = copy;
             cluster.restart(restored);
             cluster.restart(lagging);
             cluster.run_for(seconds(10));

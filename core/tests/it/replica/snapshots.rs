@@ -98,7 +98,7 @@ fn a_snapshot_without_a_configuration_keeps_the_initial_voters() {
     deliver_snapshot(&mut member, store);
     let status = member.replica.status();
     assert_eq!(status.applied, id(8, 1));
-    assert_eq!(status.configuration, member.durable.birth.configuration());
+    assert_eq!(status.configuration, member.bootstrap.configuration());
 }
 
 /// Entries that follow a snapshot may arrive before it is on disk.

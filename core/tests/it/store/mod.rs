@@ -1,7 +1,5 @@
-//! Tests of the v2 store and its watches, without a replica.
+//! Tests of the v2 store and its watches, without a replica. `sim/tests/runs/store` compares them
+//! with the reference model.
 
-mod against_model;
-mod model;
 mod rows;
 mod scripts;
-mod strategies;

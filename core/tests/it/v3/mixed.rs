@@ -165,7 +165,7 @@ fn reads_watches_checkpoints_and_backups_agree_however_the_work_is_divided() {
             }
         }
         stepped.restart();
-        assert_eq!(db.tables, stepped.tables, "seed {seed}");
+        assert_eq!(db.tables.rows, stepped.tables.rows, "seed {seed}");
         for (&revision, state) in &states {
             assert_eq!(db.kvs_at(revision), *state, "seed {seed}");
         }

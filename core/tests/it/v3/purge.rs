@@ -42,9 +42,9 @@ impl TestStore {
         let events = self
             .store
             .slices()
-            .flat_map(|slice| &*self.slices[&slice.id]);
+            .flat_map(|slice| &*self.tables.slices[&slice.id]);
         let events = events.map(|event| Row::Event(event.clone()).encode());
-        let mut rows = self.tables.values().cloned().chain(events);
+        let mut rows = self.tables.rows.values().cloned().chain(events);
         rows.any(|row| {
             row.windows(text.len())
                 .any(|window| window == text.as_bytes())

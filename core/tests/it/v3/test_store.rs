@@ -3,7 +3,6 @@
 //! A *slice* is a run of consecutive watch events, stored in one file once it is closed. A watch's
 //! *credit* is how much its client is ready to receive.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::iter::from_fn;
 use std::sync::Arc;
@@ -15,13 +14,13 @@ use quorate_core::store::v3::{
     WatchUpdate,
 };
 use quorate_core::store::{
-    Command, Event, Filter, Operation, Path, Settings, SliceEvents, SliceId, Store, WatchOutput,
-    Watches,
+    Command, Event, Filter, Operation, Path, Settings, Store, WatchOutput, Watches,
 };
 use quorate_core::{ClusterTime, WatchId};
+use quorate_core_testing::Checkpoint;
 
 use super::requests::{format_kvs, format_reply, keys, read_all_at, v3_command};
-use crate::fixtures::{Tables, command, next_id, write_checkpoint};
+use crate::fixtures::{command, next_id};
 use crate::harness::Cluster;
 
 /// The stream of all v3 watches.
@@ -35,9 +34,7 @@ pub(super) struct TestStore {
     pub(super) watches: Watches,
     /// The stamp of the next entry.
     pub(super) now: ClusterTime,
-    pub(super) tables: Tables,
-    /// The closed history slices on disk.
-    pub(super) slices: BTreeMap<SliceId, SliceEvents>,
+    pub(super) tables: Checkpoint,
     /// What the watch of [`watch_v2`](Self::watch_v2) has received.
     pub(super) v2_events: Vec<Arc<Event>>,
 }
@@ -61,8 +58,7 @@ impl TestStore {
         Self {
             watches: Watches::new(watches_max, scan_max, cold_slices_max, &store),
             now: store.clock(),
-            tables: store.encode().collect(),
-            slices: BTreeMap::new(),
+            tables: Checkpoint::of(&store),
             v2_events: Vec::new(),
             store,
         }
@@ -149,7 +145,7 @@ impl TestStore {
         let mut slices_loaded = 0;
         let (reply, _) = outcome.evaluate(|id| {
             slices_loaded += 1;
-            Ok(self.slices[&id].clone())
+            Ok(self.tables.slices[&id].clone())
         });
         let Ok(Reply::Kv(OpResult::Range { mut kvs, .. })) = reply else {
             panic!("revision {revision} must be readable: {reply:?}")
@@ -162,17 +158,14 @@ impl TestStore {
     }
 
     fn evaluate(&self, outcome: Outcome) -> Result<Reply, Error> {
-        let (result, _view) = outcome.evaluate(|id| Ok(self.slices[&id].clone()));
+        let (result, _view) = outcome.evaluate(|id| Ok(self.tables.slices[&id].clone()));
         result
     }
 
     /// Writes a checkpoint, and drops the closed history slices from memory.
     pub(super) fn checkpoint(&mut self) {
         let changes = self.store.take_changes();
-        for slice in &changes.closed {
-            self.slices.insert(slice.info.id, slice.events.clone());
-        }
-        write_checkpoint(&mut self.tables, &changes);
+        self.tables.write(&changes);
         assert_eq!(self.store.hash(), self.store.recompute_hash());
         self.store.checkpointed(changes.applied, 0);
     }
@@ -180,7 +173,7 @@ impl TestStore {
     /// Writes a checkpoint, and replaces the store with one that is loaded from it.
     pub(super) fn restart(&mut self) {
         self.checkpoint();
-        self.store = Store::load(&self.tables).unwrap();
+        self.store = self.tables.load().unwrap();
         self.watches.replaced(&self.store);
     }
 
@@ -228,7 +221,7 @@ impl TestStore {
             notifications.extend(from_fn(|| self.watches.poll_v3(&self.store)));
             match output {
                 Some(WatchOutput::ReadHistory { slice }) => {
-                    let events = self.slices[&slice].clone();
+                    let events = self.tables.slices[&slice].clone();
                     self.watches.history_read(&self.store, slice, Ok(events));
                 }
                 Some(WatchOutput::Notify { event, .. }) => self.v2_events.push(event),

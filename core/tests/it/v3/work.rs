@@ -383,7 +383,7 @@ fn one_key_at_an_old_revision_needs_only_the_slices_that_change_it() {
     ]))
     .unwrap();
     db.checkpoint();
-    assert!(db.slices.len() > 50);
+    assert!(db.tables.slices.len() > 50);
 
     let assert_reads = |db: &TestStore, key: &str, expected: Option<&str>| {
         let read = db.read_key_at(key, revision);

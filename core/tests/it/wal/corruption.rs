@@ -11,10 +11,11 @@ use std::ops::Range;
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Wal, WalError};
 use quorate_core::{Index, LogId, Term};
+use quorate_core_testing::Log;
 
-use super::model::{
-    FIRST_SEGMENT, Model, SEALS, SECOND_SEGMENT, SEGMENT_LIST, TINY_LIMITS, Trim, is_segment,
-    new_wal, random_entry, random_log, reopen, sealed_random_log,
+use super::logs::{
+    FIRST_SEGMENT, SEALS, SECOND_SEGMENT, SEGMENT_LIST, TINY_LIMITS, Trim, is_segment, new_wal,
+    random_entry, random_log, random_write, reopen, sealed_random_log,
 };
 use super::recovery_check::{Recovery, check_recovery, repair};
 
@@ -76,7 +77,7 @@ fn a_flipped_byte_before_the_seal_costs_at_most_the_last_batch() {
 }
 
 /// Like [`check_recovery`], but allows losing the last batch, which has at most two writes.
-fn check_unsealed(files: &MemoryFiles, states: &[Model], context: &str) -> Recovery {
+fn check_unsealed(files: &MemoryFiles, states: &[Log], context: &str) -> Recovery {
     let recovery = check_recovery(files, states, context);
     if recovery == Recovery::SilentLoss {
         let (wal, _) = Wal::recover(files.clone(), TINY_LIMITS).unwrap();
@@ -280,11 +281,11 @@ fn a_lost_write_is_detected_unless_it_is_the_last() {
     for seed in 40..60 {
         let mut rng = Rng::new(seed);
         let mut wal = new_wal();
-        let mut states = vec![Model::default()];
+        let mut states = vec![Log::default()];
         let mut images = vec![wal.files().clone()];
         for _ in 0..12 {
             let mut model = states.last().unwrap().clone();
-            let write = model.random_write(&mut rng);
+            let write = random_write(&model, &mut rng);
             model.apply(&write);
             states.push(model);
             wal.append(&write).unwrap();
@@ -317,7 +318,7 @@ fn a_lost_write_is_detected_unless_it_is_the_last() {
 const NO_ENTRIES: Range<u64> = 0..0;
 
 /// Appends one write with entries of `term` at `indices`, and records the new state.
-fn append(wal: &mut Wal<MemoryFiles>, states: &mut Vec<Model>, term: u64, indices: Range<u64>) {
+fn append(wal: &mut Wal<MemoryFiles>, states: &mut Vec<Log>, term: u64, indices: Range<u64>) {
     let mut rng = Rng::new(term);
     let mut model = states.last().unwrap().clone();
     let mut write = model.seal_write();
@@ -339,7 +340,7 @@ fn append(wal: &mut Wal<MemoryFiles>, states: &mut Vec<Model>, term: u64, indice
 fn a_lost_write_before_the_start_of_the_log_invalidates_all_entries() {
     // Entries below 5 are checkpointed. A checkpoint may be ahead of a log that ends at 3.
     for last in [3, 4] {
-        let (mut wal, mut states) = (new_wal(), vec![Model::default()]);
+        let (mut wal, mut states) = (new_wal(), vec![Log::default()]);
         append(&mut wal, &mut states, 1, 1..5);
         let name = SECOND_SEGMENT;
         while wal.files().bytes(name)[0] == 0 {
@@ -372,7 +373,7 @@ fn a_lost_write_before_the_start_of_the_log_invalidates_all_entries() {
 /// repair. It does not bring back the target of a completed one.
 #[test]
 fn a_pending_repair_survives_more_corruption() {
-    let (mut wal, mut states) = (new_wal(), vec![Model::default()]);
+    let (mut wal, mut states) = (new_wal(), vec![Log::default()]);
     // The log has three entries at first, but only two when it is corrupted.
     append(&mut wal, &mut states, 1, 1..4);
     append(&mut wal, &mut states, 2, NO_ENTRIES);
@@ -436,17 +437,16 @@ fn repeated_corruption_is_harmless_or_detected() {
             let Ok((mut wal, before)) = Wal::recover(files, TINY_LIMITS) else {
                 continue;
             };
-            let mut repair_target = before.held;
             let mut states = states.clone();
-            let mut model = Model::from(before);
+            let mut model = Log::from(before);
             let mut rng = Rng::new(number as u64);
             for _ in 0..3 {
-                let write = model.random_write(&mut rng);
+                let write = random_write(&model, &mut rng);
                 model.apply(&write);
                 wal.append(&write).unwrap();
-                repair_target = repair_target.filter(|&held| model.last().index < held);
                 states.push(model.clone());
             }
+            let repair_target = model.repair_target;
             let seal = model.seal_write();
             model.apply(&seal);
             wal.append(&seal).unwrap();

@@ -9,10 +9,11 @@
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Wal, WalError};
 use quorate_core::{Index, LogId};
+use quorate_core_testing::Log;
 
-use super::model::{
-    FIRST_SEGMENT, Model, SEALS, SEGMENT_LIST, TINY_LIMITS, Trim, is_segment, new_wal, random_log,
-    reopen, sealed_random_log,
+use super::logs::{
+    FIRST_SEGMENT, SEALS, SEGMENT_LIST, TINY_LIMITS, Trim, is_segment, new_wal, random_log,
+    random_write, reopen, sealed_random_log,
 };
 use super::recovery_check::{Recovery, check_recovery};
 
@@ -23,7 +24,7 @@ fn a_crash_loses_no_acknowledged_write() {
     for seed in 0..600 {
         let mut rng = Rng::new(seed);
         let mut files = MemoryFiles::new();
-        let mut model = Model::default();
+        let mut model = Log::default();
         let mut log_exists = false;
         for round in 0..12 {
             files.fail_after(Some(rng.below(90)));
@@ -76,8 +77,8 @@ fn a_crash_loses_no_acknowledged_write() {
 fn run_until_failure(
     files: &mut MemoryFiles,
     rng: &mut Rng,
-    model: &mut Model,
-    allowed: &mut Vec<Model>,
+    model: &mut Log,
+    allowed: &mut Vec<Log>,
     log_exists: bool,
 ) -> bool {
     let wal = if log_exists || files.len(SEGMENT_LIST).is_ok() {
@@ -104,7 +105,7 @@ fn run_until_failure(
             _ => {
                 let mut writes = Vec::new();
                 for _ in 0..=rng.below(4) {
-                    let write = state.random_write(rng);
+                    let write = random_write(&state, rng);
                     state.apply(&write);
                     allowed.push(state.clone());
                     writes.push(write);
@@ -136,10 +137,10 @@ fn a_full_disk_loses_nothing_and_writing_resumes_after_trimming() {
         let mut rng = Rng::new(seed);
         let mut wal = new_wal();
         wal.files_mut().set_capacity(Some(CAPACITY));
-        let mut model = Model::default();
+        let mut model = Log::default();
         let mut times_full = 0;
         for round in 0..100 {
-            let write = model.random_write(&mut rng);
+            let write = random_write(&model, &mut rng);
             let mut result = wal.append(&write);
             if result == Err(WalError::Full) {
                 times_full += 1;
@@ -216,7 +217,7 @@ fn a_power_loss_after_recovery_changes_no_segment() {
             let mut rng = Rng::new(seed);
             wal.files_mut().fail_after(Some(changes));
             loop {
-                let write = model.random_write(&mut rng);
+                let write = random_write(&model, &mut rng);
                 model.apply(&write);
                 if wal.append(&write).is_err() {
                     break;
@@ -253,7 +254,7 @@ fn an_unsynced_record_is_rewritten_after_recovery() {
         let (mut wal, states) = random_log(seed, 6);
         let model = states.last().unwrap().clone();
         let old = wal.files().clone();
-        let write = model.random_write(&mut Rng::new(seed));
+        let write = random_write(&model, &mut Rng::new(seed));
         wal.append(&write).unwrap();
 
         let (mut wal, found) = Wal::recover(wal.into_files(), TINY_LIMITS).unwrap();
@@ -354,12 +355,12 @@ fn seals_alternate_between_two_slots() {
 fn writing_resumes_wherever_the_disk_became_full() {
     for free_bytes in (0..1400).step_by(24) {
         let mut wal = new_wal();
-        let mut model = Model::default();
+        let mut model = Log::default();
         let mut rng = Rng::new(free_bytes);
         let capacity = wal.files().used() + free_bytes;
         wal.files_mut().set_capacity(Some(capacity));
         let write = loop {
-            let write = model.random_write(&mut rng);
+            let write = random_write(&model, &mut rng);
             match wal.append(&write) {
                 Ok(()) => model.apply(&write),
                 Err(error) => {

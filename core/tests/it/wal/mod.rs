@@ -3,7 +3,7 @@
 
 mod corruption;
 mod crashes;
-mod model;
+mod logs;
 mod purge;
 mod recovery_check;
 mod writing;

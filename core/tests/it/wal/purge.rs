@@ -6,7 +6,7 @@ use quorate_core::raft::{Entry, Payload};
 use quorate_core::wal::{Files, LogPurge, MemoryFiles, Wal};
 use quorate_core::{ClusterTime, HardState, Index, LogId, Term, Write};
 
-use super::model::{TINY_LIMITS, new_wal};
+use super::logs::{TINY_LIMITS, new_wal};
 use crate::fixtures::set_value;
 
 /// Appends one entry whose value repeats `text`.

@@ -6,8 +6,9 @@
 use quorate_core::Write;
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Recovered, Wal, WalError};
+use quorate_core_testing::Log;
 
-use super::model::{Model, TINY_LIMITS, reopen};
+use super::logs::{TINY_LIMITS, random_write, reopen};
 
 /// The result of recovering a corrupted log.
 #[derive(Debug, PartialEq)]
@@ -23,7 +24,7 @@ pub(super) enum Recovery {
 }
 
 /// Recovers the log in `files`, checks it against its past `states`, and continues writing it.
-pub(super) fn check_recovery(files: &MemoryFiles, states: &[Model], context: &str) -> Recovery {
+pub(super) fn check_recovery(files: &MemoryFiles, states: &[Log], context: &str) -> Recovery {
     let last = states.last().unwrap();
     let (mut wal, recovered) = match Wal::recover(files.clone(), TINY_LIMITS) {
         Err(
@@ -93,7 +94,7 @@ pub(super) fn check_recovery(files: &MemoryFiles, states: &[Model], context: &st
         (&None, None),
         "{context}"
     );
-    check_further_writes(wal, Model::from(repaired), context);
+    check_further_writes(wal, Log::from(repaired), context);
     Recovery::CorruptionReported
 }
 
@@ -101,7 +102,7 @@ pub(super) fn check_recovery(files: &MemoryFiles, states: &[Model], context: &st
 pub(super) fn repair(
     wal: &mut Wal<MemoryFiles>,
     recovered: &Recovered,
-    intact: &Model,
+    intact: &Log,
     context: &str,
 ) {
     let mut ids = recovered.entries.iter().rev().map(|entry| entry.id);
@@ -122,10 +123,10 @@ pub(super) fn repair(
 }
 
 /// Checks that the recovered log accepts writes, and that abandoned data never reappears.
-fn check_further_writes(mut wal: Wal<MemoryFiles>, mut model: Model, context: &str) {
+fn check_further_writes(mut wal: Wal<MemoryFiles>, mut model: Log, context: &str) {
     let mut rng = Rng::new(1);
     for round in 0..3 {
-        let write = model.random_write(&mut rng);
+        let write = random_write(&model, &mut rng);
         model.apply(&write);
         wal.append(&write)
             .unwrap_or_else(|error| panic!("{context}: {error}"));

@@ -6,8 +6,9 @@ use quorate_core::raft::{Entry, Payload};
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Wal, WalLimits};
 use quorate_core::{ClusterTime, HardState, Index, LogId, NodeId, Term, Write, WriteSeq};
+use quorate_core_testing::Log;
 
-use super::model::{Model, SEALS, TINY_LIMITS, new_wal, random_entry, reopen};
+use super::logs::{SEALS, TINY_LIMITS, new_wal, random_entry, random_write, reopen};
 use crate::golden::{assert_golden, hex, testdata};
 
 #[test]
@@ -15,12 +16,12 @@ fn written_data_is_read_back() {
     for seed in 0..100 {
         let mut rng = Rng::new(seed);
         let mut wal = new_wal();
-        let mut model = Model::default();
+        let mut model = Log::default();
         let mut trimmed_below = Index(1);
         for _ in 0..60 {
             let mut writes = Vec::new();
             for _ in 0..=rng.below(4) {
-                let write = model.random_write(&mut rng);
+                let write = random_write(&model, &mut rng);
                 model.apply(&write);
                 writes.push(write);
             }
@@ -66,12 +67,12 @@ fn written_data_is_read_back() {
 #[test]
 fn an_append_costs_one_sync() {
     let mut wal = Wal::create(MemoryFiles::new(), WalLimits::default(), 0).unwrap();
-    let mut model = Model::default();
+    let mut model = Log::default();
     let mut rng = Rng::new(9);
     for count in [1, 2, 50] {
         let mut writes = Vec::new();
         while writes.len() < count {
-            let write = model.random_write(&mut rng);
+            let write = random_write(&model, &mut rng);
             if !write.entries.is_empty() {
                 model.apply(&write);
                 writes.push(write);
@@ -86,7 +87,7 @@ fn an_append_costs_one_sync() {
 #[test]
 fn a_batch_larger_than_a_segment_gets_one_of_its_own() {
     let mut wal = new_wal();
-    let mut model = Model::default();
+    let mut model = Log::default();
     let mut rng = Rng::new(6);
     for count in [1, 40, 1, 3, 80, 80, 1] {
         let mut after = model.last();
@@ -162,11 +163,11 @@ fn the_format_is_stable() {
 #[test]
 fn many_writes_are_split_at_segments() {
     let mut wal = new_wal();
-    let mut model = Model::default();
+    let mut model = Log::default();
     let mut rng = Rng::new(12);
     let mut writes = Vec::new();
     for _ in 0..100 {
-        let write = model.random_write(&mut rng);
+        let write = random_write(&model, &mut rng);
         if write.entries.len() <= 1 {
             model.apply(&write);
             writes.push(write);

@@ -5,20 +5,24 @@
 //! A *slice* is a run of consecutive watch events, stored in one file once it is closed. A watch's
 //! *credit* is the number of events that its client is ready to receive.
 
+mod expected;
+mod strategies;
+
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use quorate_core::raft::Payload;
 use quorate_core::store::{
-    Changes, Command, Delete, Event, Filter, HistoryLost, Operation, Path, Scope, SliceEvents,
-    SliceId, Store, WatchOutput, Watches,
+    Changes, Command, Delete, Event, Filter, HistoryLost, Operation, Path, Scope, SliceId, Store,
+    WatchOutput, Watches,
 };
-use quorate_core::{ClusterTime, Duration, EndReason, Index, LogId, V2Index, WatchId};
+use quorate_core::{ClusterTime, Duration, EndReason, Index, LogId, Term, V2Index, WatchId};
+use quorate_core_testing::Checkpoint;
 
-use super::model::{Model, Success};
-use super::strategies::{command, names, path};
-use crate::fixtures::{Tables, id, write_checkpoint};
+use expected::{Expected, Success};
+use strategies::{command, names, path};
 
 /// Events scanned per poll. It is low so that watches take turns.
 const SCAN_MAX: usize = 3;
@@ -77,6 +81,13 @@ enum CheckpointOutcome {
     FailedAfterWriting,
 }
 
+const fn entry_id(index: u64) -> LogId {
+    LogId {
+        term: Term(1),
+        index: Index(index),
+    }
+}
+
 fn filter() -> impl Strategy<Value = Filter> {
     (path(), any::<bool>()).prop_map(|(path, recursive)| Filter { path, recursive })
 }
@@ -119,9 +130,8 @@ struct Watcher {
 struct Harness {
     store: Store,
     watches: Watches,
-    model: Model,
-    tables: Tables,
-    slices: BTreeMap<SliceId, SliceEvents>,
+    expected: Expected,
+    checkpoint: Checkpoint,
     checkpoint_in_flight: Option<Changes>,
     watchers: BTreeMap<WatchId, Watcher>,
     next_watch: u64,
@@ -134,9 +144,8 @@ impl Harness {
         let mut store = Store::new();
         let watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_SLICES_MAX, &store);
         let mut harness = Self {
-            model: Model::new(),
-            tables: BTreeMap::new(),
-            slices: BTreeMap::new(),
+            expected: Expected::default(),
+            checkpoint: Checkpoint::default(),
             checkpoint_in_flight: None,
             watchers: BTreeMap::new(),
             next_watch: 0,
@@ -153,7 +162,7 @@ impl Harness {
 
     fn step(&mut self, seconds: u64, step: Step) {
         let stamp = self.store.clock() + Duration::from_secs(seconds);
-        let id = id(self.store.applied().index.0 + 1, 1);
+        let id = entry_id(self.store.applied().index.0 + 1);
         match step {
             Step::Apply(command) => self.apply(id, stamp, &command),
             Step::ApplyAuthorized {
@@ -166,17 +175,16 @@ impl Harness {
             }
             Step::Expire { limit, lag_nanos } => {
                 let until = ClusterTime(stamp.0.saturating_sub(lag_nanos));
-                assert_eq!(
-                    self.store.expire(id, stamp, limit, until),
-                    self.model.expire(stamp, limit, until)
-                );
+                let expired = self.store.expire(id, stamp, limit, until);
+                let payload = Payload::Expire { limit, until };
+                assert_eq!(expired as usize, self.expected.apply(stamp, &payload));
             }
             Step::EmptyEntry => {
                 self.store.skip(id, stamp);
-                self.model.skip(stamp);
+                self.expected.apply(stamp, &Payload::Empty);
             }
             Step::Get { path, recursive } => {
-                let expected = self.model.get(&path, recursive);
+                let expected = self.expected.get(&path, recursive);
                 assert_eq!(self.store.get(&path, recursive), expected);
             }
             Step::Watch {
@@ -212,7 +220,7 @@ impl Harness {
     }
 
     fn apply(&mut self, id: LogId, stamp: ClusterTime, command: &Command) {
-        let expected = self.model.apply(stamp, command);
+        let expected = self.expected.execute(stamp, command);
         let found = self.store.apply(id, stamp, command);
         let found = found.map(|applied| Success {
             event: applied.event.as_deref().cloned(),
@@ -254,30 +262,15 @@ impl Harness {
         }
         if outcome == CheckpointOutcome::Succeeded {
             self.store.checkpointed(changes.applied, 0);
-            let kept: Vec<_> = changes.slices.iter().map(|info| info.id).collect();
-            self.slices.retain(|id, _| kept.contains(id));
+            self.checkpoint.remove_old_slices(&changes);
         } else {
             self.store.merge_back(changes);
         }
     }
 
     fn write(&mut self, changes: &Changes) {
-        for slice in &changes.closed {
-            assert!(slice.info.describes(&slice.events));
-            self.slices.insert(slice.info.id, slice.events.clone());
-        }
-        let keys = changes.encode().map(|(key, _)| key);
-        assert!(
-            keys.is_sorted_by(|a, b| a < b),
-            "a checkpoint's rows are in key order"
-        );
-        write_checkpoint(&mut self.tables, changes);
-        let loaded = Store::load(&self.tables).expect("the checkpoint loads");
-        assert_eq!(loaded.hash(), changes.hash);
-        assert_eq!(loaded.recompute_hash(), changes.hash);
-        for info in loaded.slices() {
-            assert!(info.describes(&self.slices[&info.id]));
-        }
+        self.checkpoint.write(changes);
+        self.checkpoint.verify(changes.hash);
     }
 
     /// Restarts without losing anything, as if the log were replayed after the checkpoint.
@@ -285,24 +278,28 @@ impl Harness {
         self.end_checkpoint(CheckpointOutcome::Failed);
         self.begin_checkpoint();
         self.end_checkpoint(CheckpointOutcome::Succeeded);
-        self.store = Store::load(&self.tables).expect("the checkpoint loads");
+        self.store = self.checkpoint.load().expect("the checkpoint loads");
         self.watches.replaced(&self.store);
     }
 
     fn check_against_model(&self) {
-        let (store, model) = (&self.store, &self.model);
+        let (store, model) = (&self.store, &self.expected.model);
         assert_eq!(store.hash(), store.recompute_hash());
-        assert_eq!(store.revision(), model.revision());
-        assert_eq!(store.oldest(), model.oldest());
-        assert_eq!(store.next_deadline(), model.next_deadline());
+        assert_eq!(store.revision().0, model.revision());
+        let oldest = model.oldest_by_count(model.applied());
+        assert_eq!(Some(store.oldest().0), oldest.max(Some(1)));
+        let deadlines = model.leased().map(|(_, _, lease)| lease.deadline);
+        assert_eq!(store.next_deadline(), deadlines.min());
         self.check_auth();
-        let newest = store.event(store.revision()).map(|event| &**event);
-        assert!(newest.is_none() || newest == model.event(model.revision()));
+        if let Some(newest) = store.event(store.revision()) {
+            assert_eq!(**newest, self.expected.event(store.revision()));
+        }
     }
 
     fn check_auth(&self) {
-        let (auth, expected) = (self.store.auth(), self.model.auth());
-        assert_eq!(auth.changed().0, expected.changed);
+        let model = &self.expected.model;
+        let (auth, expected) = (self.store.auth(), model.users(model.applied()));
+        assert_eq!(auth.changed(), expected.changed);
         assert_eq!(auth.is_enabled(), expected.enabled);
         let users = auth.users().iter();
         assert!(
@@ -327,7 +324,7 @@ impl Harness {
                 None if self.requested_slices.is_empty() => break,
                 None => {
                     let slice = self.requested_slices.remove(0);
-                    let events = self.slices.get(&slice).cloned();
+                    let events = self.checkpoint.slices.get(&slice).cloned();
                     let events = events.filter(|_| !self.slice_reads_fail).ok_or(HistoryLost);
                     self.watches.history_read(&self.store, slice, events);
                 }
@@ -353,7 +350,7 @@ impl Harness {
         match output {
             WatchOutput::Watching { watch } => assert!(self.watchers.contains_key(&watch)),
             WatchOutput::Notify { watches, event } => {
-                assert_eq!(self.model.event(event.id.index()), Some(&*event));
+                assert_eq!(self.expected.event(event.id.index()), *event);
                 for watch in watches {
                     let watcher = self
                         .watchers
@@ -417,10 +414,7 @@ impl Harness {
 
     /// The events below `end` that the model expects a watch to receive.
     fn expected_events(&self, watcher: &Watcher, end: V2Index) -> Vec<Event> {
-        let Filter { path, recursive } = &watcher.filter;
-        let mut all = self.model.watch(path, *recursive, watcher.since);
-        all.retain(|event| event.id.index() < end);
-        all
+        self.expected.events(&watcher.filter, watcher.since..end)
     }
 }
 
@@ -478,7 +472,10 @@ fn observe(
     let mut watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_SLICES_MAX, &store);
     let mut after_each_entry = Vec::new();
     for (index, (seconds, entry)) in (1..).zip(entries) {
-        let (id, stamp) = (id(index, 1), store.clock() + Duration::from_secs(*seconds));
+        let (id, stamp) = (
+            entry_id(index),
+            store.clock() + Duration::from_secs(*seconds),
+        );
         let mut response = None;
         match entry {
             RemovalEntry::Command(command) | RemovalEntry::CommandThenWatch(command, _) => {
