@@ -152,7 +152,7 @@ fn execute(
     if let Some(span) = instrumentation.scene {
         simulation.record_timeline(span);
     }
-    simulation.failing_mark = instrumentation.mark;
+    simulation.coverage.failing_mark = instrumentation.mark;
     // A panic in core is reported as a violation.
     let outcome = catch_unwind(AssertUnwindSafe(|| simulation.run(instrumentation.until)));
     let violation = match outcome {
@@ -185,10 +185,10 @@ fn execute(
         hash: simulation.trace.hash(),
         steps: simulation.trace.steps(),
         simulated: simulation.now.since(Time(0)),
-        operations: simulation.operations_started,
-        snapshots: simulation.snapshots_installed,
+        operations: simulation.clients.operations_started,
+        snapshots: simulation.transfers.installed,
         counters: simulation.faults.counters,
-        tally: simulation.tally,
+        tally: simulation.observations.tally,
         marks: simulation.coverage.marks,
         ledger: simulation.checks.ledger,
         log: simulation.log,

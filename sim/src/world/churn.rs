@@ -4,6 +4,8 @@ use quorate_core::membership::{Identity, MembershipChange};
 use quorate_core::{DiskId, NodeId};
 
 use super::Simulation;
+use super::operator::Operator;
+use super::roster::Roster;
 use crate::check::Verdict;
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
@@ -20,46 +22,49 @@ impl Simulation {
         node_index: usize,
         draw: &mut Draw,
     ) -> Verdict {
-        let leader = self.leader().unwrap_or(node_index);
+        let leader = self.nodes.leader().unwrap_or(node_index);
         let change = match fault {
             Fault::ADD_MEMBER => {
                 if draw.percent(60) {
-                    let change = self.likely_invalid_change(draw);
+                    let change = self.operator.likely_invalid_change(&self.roster, draw);
                     self.submit(change, draw)?;
                 }
-                self.non_removal(draw)
+                self.operator.non_removal(&mut self.roster, draw)
             }
             Fault::CONCURRENT_CHANGES => {
-                let change = self.any_change(draw);
+                let change = self.operator.any_change(&mut self.roster, draw);
                 self.submit_to(leader, change)?;
                 if draw.percent(50) {
                     self.operator.interrupt_after = Some(0);
                 }
-                self.any_change(draw)
+                self.operator.any_change(&mut self.roster, draw)
             }
             Fault::INTERRUPTED_CHANGE => {
                 if draw.one_in(5) && self.is_unpaused(leader) {
                     self.transfer_leadership(leader, self.nodes[node_index].id)?;
                 }
                 self.operator.interrupt_after = Some(draw.below(2));
-                self.any_change(draw)
+                self.operator.any_change(&mut self.roster, draw)
             }
-            _ if !self.may_shrink(draw) => self.non_removal(draw),
+            _ if !self.roster.may_shrink(draw) => self.operator.non_removal(&mut self.roster, draw),
             Fault::REMOVE_FOLLOWER => {
-                let others = self.nodes_where(|it| it != leader && self.is_member(it));
-                self.removal(pick(&others, draw).unwrap_or(node_index))
+                let others = self
+                    .nodes
+                    .indexes_where(|it| it != leader && self.roster.is_member(it));
+                self.roster
+                    .removal(pick(&others, draw).unwrap_or(node_index))
             }
-            Fault::REMOVE_LEADER => self.removal(leader),
+            Fault::REMOVE_LEADER => self.roster.removal(leader),
             Fault::REPLACE_MEMBER => {
                 // The operator's periodic work removes the lost member.
-                if self.can_progress_without(&[node_index]) {
+                if self.roster.can_progress_without(&self.nodes, &[node_index]) {
                     self.decommission(node_index);
                 }
-                self.non_removal(draw)
+                self.operator.non_removal(&mut self.roster, draw)
             }
             Fault::IGNORED_REMOVAL => {
                 self.roster.machines[node_index].ignores_removal = true;
-                self.removal(node_index)
+                self.roster.removal(node_index)
             }
             _ => unreachable!("{fault} is not a membership fault"),
         };
@@ -81,7 +86,7 @@ impl Simulation {
             return;
         }
         let mut draw = self.operator_draw(1);
-        let node_index = pick(&self.in_service(), &mut draw).unwrap_or(leader);
+        let node_index = pick(&self.nodes.in_service(), &mut draw).unwrap_or(leader);
         let timeout_max = self.options.election_timeout_max();
         match draw.below(5) {
             0 | 1 => self.isolate_leader(leader, &mut draw),
@@ -95,10 +100,12 @@ impl Simulation {
             }
         }
     }
+}
 
+impl Roster {
     /// The next machine to add. The last one is reserved for the heal phase.
     fn next_spare(&self) -> Option<usize> {
-        (0..self.nodes.len() - 1)
+        (0..self.ids.len() - 1)
             .find(|&node_index| !self.is_member(node_index) && !self.is_removed(node_index))
     }
 
@@ -106,21 +113,23 @@ impl Simulation {
     fn may_shrink(&self, draw: &mut Draw) -> bool {
         self.voters().len() > 3 || draw.percent(if self.next_spare().is_some() { 60 } else { 10 })
     }
+}
 
+impl Operator {
     /// A random removal or other change.
-    fn any_change(&mut self, draw: &mut Draw) -> MembershipChange {
-        if draw.percent(60) && self.may_shrink(draw) {
-            self.removal(*draw.pick(&self.voters()))
+    fn any_change(&mut self, roster: &mut Roster, draw: &mut Draw) -> MembershipChange {
+        if draw.percent(60) && roster.may_shrink(draw) {
+            roster.removal(*draw.pick(&roster.voters()))
         } else {
-            self.non_removal(draw)
+            self.non_removal(roster, draw)
         }
     }
 
     /// A request that is probably invalid, and must then be refused for the right reason.
-    fn likely_invalid_change(&mut self, draw: &mut Draw) -> MembershipChange {
+    fn likely_invalid_change(&mut self, roster: &Roster, draw: &mut Draw) -> MembershipChange {
         // The last machine is reserved for the heal phase.
-        let machine = draw.index(self.nodes.len() - 1);
-        let (id, committed) = (self.nodes[machine].id, self.roster.committed.clone());
+        let machine = draw.index(roster.ids.len() - 1);
+        let (id, committed) = (roster.ids[machine], roster.committed.clone());
         let members = Vec::from_iter(committed.members().iter());
         let (&member, info) = *draw.pick(&members);
         let (&other, _) = *draw.pick(&members);
@@ -149,7 +158,7 @@ impl Simulation {
             (1 | 5, ..) => MembershipChange::Promote {
                 id: *draw.pick(&[id, member]),
             },
-            (2, ..) if !self.is_member(machine) => self.removal(machine),
+            (2, ..) if !roster.is_member(machine) => roster.removal(machine),
             (2 | 6, ..) => MembershipChange::UpdateUrls { id, peer_urls },
             (7, ..) => {
                 let duplicate_urls = info.peer_urls[..1].to_vec();
@@ -186,32 +195,52 @@ impl Simulation {
     }
 
     /// A change that removes no member. Some of these are invalid and must be refused.
-    fn non_removal(&mut self, draw: &mut Draw) -> MembershipChange {
-        let members = self.nodes_where(|node_index| self.is_member(node_index));
-        let learners = self.nodes_where(|it| self.roster.committed.is_learner(self.nodes[it].id));
+    fn non_removal(&mut self, roster: &mut Roster, draw: &mut Draw) -> MembershipChange {
+        let members = roster.indexes_where(|node_index| roster.is_member(node_index));
+        let learners = roster.indexes_where(|it| roster.committed.is_learner(roster.ids[it]));
         if let Some(node_index) = pick(&learners, draw).filter(|_| draw.percent(50)) {
-            self.roster.machines[node_index].is_held_back = false;
+            roster.machines[node_index].is_held_back = false;
             return MembershipChange::Promote {
-                id: self.nodes[node_index].id,
+                id: roster.ids[node_index],
             };
         }
-        if let Some(node_index) = self.next_spare()
+        if let Some(node_index) = roster.next_spare()
             && members.len() < MEMBERS_MAX
             && draw.percent(75)
         {
-            self.roster.machines[node_index].is_held_back = draw.percent(15);
-            return self.addition(node_index, draw.percent(30));
+            roster.machines[node_index].is_held_back = draw.percent(15);
+            return self.addition(roster, node_index, draw.percent(30));
         }
-        let node_index = *draw.pick(&self.nodes_where(|node_index| self.has_joined(node_index)));
+        let node_index =
+            *draw.pick(&roster.indexes_where(|node_index| roster.has_joined(node_index)));
         match draw.below(4) {
             // A wiped disk claims the ID of its predecessor.
-            0 => self.claim(node_index, DiskId(draw.next_u64().into())),
-            1 => self.addition(node_index, true),
+            0 => roster.claim(node_index, DiskId(draw.next_u64().into())),
+            1 => self.addition(roster, node_index, true),
             _ => MembershipChange::UpdateUrls {
-                id: self.nodes[node_index].id,
+                id: roster.ids[node_index],
                 peer_urls: self.unique_urls(),
             },
         }
+    }
+
+    pub(super) fn addition(
+        &mut self,
+        roster: &Roster,
+        node_index: usize,
+        learner: bool,
+    ) -> MembershipChange {
+        MembershipChange::Add {
+            id: roster.ids[node_index],
+            peer_urls: self.unique_urls(),
+            learner,
+        }
+    }
+
+    /// Peer URLs that no other request has, so that the request can be recognized in the log.
+    pub(super) fn unique_urls(&mut self) -> Vec<String> {
+        self.urls_issued += 1;
+        vec![format!("http://host{}:2380", self.urls_issued)]
     }
 }
 

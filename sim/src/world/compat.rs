@@ -89,9 +89,9 @@ impl World {
         swap(&mut self.now, &mut simulation.now);
         swap(&mut self.trace, &mut simulation.trace);
         swap(&mut self.checks, &mut simulation.checks);
-        swap(&mut self.tally, &mut simulation.tally);
-        swap(&mut self.issued, &mut simulation.operations_started);
-        swap(&mut self.installed, &mut simulation.snapshots_installed);
+        swap(&mut self.tally, &mut simulation.observations.tally);
+        swap(&mut self.issued, &mut simulation.clients.operations_started);
+        swap(&mut self.installed, &mut simulation.transfers.installed);
         swap(&mut self.log, &mut simulation.log);
         swap(&mut self.scene, &mut simulation.timeline);
     }

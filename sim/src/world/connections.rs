@@ -61,7 +61,10 @@ impl Simulation {
 
     /// Connects a process to the peers that it can reach.
     pub(super) fn connect(&mut self, node_index: usize) -> Verdict {
-        for peer in self.nodes_where(|peer| self.can_reach(node_index, peer)) {
+        for peer in self
+            .nodes
+            .indexes_where(|peer| self.can_reach(node_index, peer))
+        {
             self.handshake(node_index, peer, Trigger::Dial)?;
             self.handshake(peer, node_index, Trigger::Dial)?;
             // The peer may have messages for the new process.
@@ -85,7 +88,7 @@ impl Simulation {
     fn update_roster(&mut self, node_index: usize) -> Verdict {
         let (Some(process), Some(host)) = (
             self.nodes[node_index].process(),
-            &mut self.hosts[node_index],
+            self.hosts.get_mut(node_index),
         ) else {
             return Ok(());
         };
@@ -115,7 +118,7 @@ impl Simulation {
         }
         self.update_roster(to)?;
         let incarnation = self.nodes[from].incarnation;
-        let link = self.host(to).connections.admitted[from];
+        let link = self.hosts[to].connections.admitted[from];
         if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
             return Ok(false);
         }
@@ -146,7 +149,7 @@ impl Simulation {
     fn admit(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
         self.update_roster(from)?;
         let id = PeerId::new(self.nodes[from].id, &identity(from));
-        let connections = &mut self.host_mut(to).connections;
+        let connections = &mut self.hosts[to].connections;
         if let Some((_, handle)) = connections.admitted[from].take() {
             connections.roster.on_disconnected(handle)?;
         }
@@ -158,9 +161,9 @@ impl Simulation {
         hello.addressee = Some((identity(to).name, Some(self.nodes[to].id)));
         let process = self.nodes[to].running();
         hello.has_leader = process.replica.raft().leader().is_some();
-        let secret = self.host(from).connections.directory.secret;
+        let secret = self.hosts[from].connections.directory.secret;
         let incarnation = self.nodes[from].incarnation;
-        let connections = &mut self.host_mut(to).connections;
+        let connections = &mut self.hosts[to].connections;
         match connections
             .roster
             .admit(&hello, secret.map(|it| (it, id)))?
@@ -169,17 +172,20 @@ impl Simulation {
             Err(Rejection::Removed(_)) => self.report_removal(from, to)?,
             Err(_) => {}
         }
-        Ok(self.host(to).connections.admitted[from].is_some())
+        Ok(self.hosts[to].connections.admitted[from].is_some())
     }
 
     /// Gives `node_index` the cluster secrets that its connected peers would have sent it.
     fn collect_secrets(&mut self, node_index: usize) -> Verdict {
-        for peer in self.nodes_where(|peer| self.can_reach(node_index, peer)) {
+        for peer in self
+            .nodes
+            .indexes_where(|peer| self.can_reach(node_index, peer))
+        {
             self.update_roster(peer)?;
-            let directory = &self.host(peer).connections.directory;
+            let directory = &self.hosts[peer].connections.directory;
             let is_listed = directory.peers.contains_key(&self.nodes[node_index].id);
             let (secret, node) = (directory.secret, Some(self.nodes[peer].id));
-            let roster = &mut self.host_mut(node_index).connections.roster;
+            let roster = &mut self.hosts[node_index].connections.roster;
             let entry = roster
                 .roster()
                 .entries()
@@ -198,12 +204,12 @@ impl Simulation {
     /// member believes this only from a known peer.
     fn report_removal(&mut self, node_index: usize, refuser: usize) -> Verdict {
         ensure(
-            self.is_removed(node_index),
+            self.roster.is_removed(node_index),
             "I1",
             &[node_index, refuser],
             || format!("n{refuser} refuses n{node_index} as removed, but no removal is committed"),
         )?;
-        let peers = &self.host(node_index).connections.directory.peers;
+        let peers = &self.hosts[node_index].connections.directory.peers;
         if peers.contains_key(&self.nodes[refuser].id)
             && self.can_reach(refuser, node_index)
             && !self.ignores_removal(node_index)

@@ -14,12 +14,12 @@ use quorate_core::{
     WatchId, Write,
 };
 
-use super::Simulation;
-use crate::check::Checks;
 use crate::check::forwarding::member_request_id;
+use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
 use crate::env::network::VOTE_REPLY;
 use crate::faults::kind::{Counters, Fault};
+use crate::marks::CoverageMark;
 use crate::trace::coverage::{Mark, Marks};
 use crate::world::node::{LogTask, Node, PendingRequest, Process, ProcessState};
 
@@ -31,6 +31,9 @@ const FIRST_ENTRIES: u64 = 2;
 pub(crate) struct CoverageTracker {
     /// The marks reached so far.
     pub marks: Marks,
+    /// The marks that fail the run when they are reached.
+    pub failing_mark: Option<Mark>,
+    pub failing_added_mark: Option<CoverageMark>,
     records: Vec<NodeRecord>,
     /// The last committed entry that was examined.
     examined_through: Index,
@@ -97,8 +100,9 @@ pub(super) struct ElectionMessage {
 }
 
 impl CoverageTracker {
-    pub(super) fn new(node_count: usize) -> Self {
+    pub(super) fn new(node_count: usize, failing_added_mark: Option<CoverageMark>) -> Self {
         Self {
+            failing_added_mark,
             records: vec![NodeRecord::default(); node_count],
             ..Self::default()
         }
@@ -383,7 +387,7 @@ impl CoverageTracker {
 
     /// Adds the marks for an imminent crash. Returns whether the node has unsynced entries that
     /// were acknowledged to clients.
-    fn before_crash(
+    pub(super) fn before_crash(
         &mut self,
         node_index: usize,
         node: &Node,
@@ -418,7 +422,7 @@ impl CoverageTracker {
     }
 
     /// Adds the marks after a crash. The fault counters `before` and `after` show what was lost.
-    fn after_crash(
+    pub(super) fn after_crash(
         &mut self,
         node_index: usize,
         had_unsynced_acks: bool,
@@ -474,35 +478,30 @@ impl CoverageTracker {
         self.marks
             .add_if(self.has_one_way_partition, Mark::OneWayHealed);
     }
-}
 
-impl Simulation {
     /// Adds the marks after an event at `node_index`, or checks all nodes if it is `None`.
-    pub(super) fn update_coverage(&mut self, node_index: Option<usize>) {
+    pub(super) fn update(&mut self, nodes: &[Node], checks: &Checks, node_index: Option<usize>) {
         match node_index {
-            Some(node_index) => self
-                .coverage
-                .observe_node(node_index, &self.nodes[node_index]),
+            Some(node_index) => self.observe_node(node_index, &nodes[node_index]),
             None => {
-                for (node_index, node) in self.nodes.iter().enumerate() {
-                    self.coverage.observe_node(node_index, node);
+                for (node_index, node) in nodes.iter().enumerate() {
+                    self.observe_node(node_index, node);
                 }
             }
         }
-        self.coverage.examine_commits(&self.checks);
+        self.examine_commits(checks);
     }
 
     /// Adds the marks for a member's output.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no mark")]
-    pub(super) fn cover_output(&mut self, node_index: usize, output: &Output) {
-        let incarnation = self.nodes[node_index].incarnation;
-        let Some(process) = self.nodes[node_index].process() else {
+    pub(super) fn on_output(&mut self, nodes: &[Node], node_index: usize, output: &Output) {
+        let incarnation = nodes[node_index].incarnation;
+        let Some(process) = nodes[node_index].process() else {
             return;
         };
         let term = process.replica.raft().hard_state().term;
-        let coverage = &mut self.coverage;
         match output {
-            Output::Persist(write) => coverage.on_write(node_index, write),
+            Output::Persist(write) => self.on_write(node_index, write),
             Output::Send {
                 message: PeerMessage::Raft(message),
                 ..
@@ -510,64 +509,57 @@ impl Simulation {
                 MessageBody::Propose { requests } => {
                     for request in requests {
                         let key = (node_index, incarnation, RequestId(request.ticket));
-                        coverage.forwarded.insert(key, term);
+                        self.forwarded.insert(key, term);
                     }
                 }
-                MessageBody::ProposeRefused { .. } => coverage.marks.add(Mark::ForwardRefused),
+                MessageBody::ProposeRefused { .. } => self.marks.add(Mark::ForwardRefused),
                 _ => {}
             },
             Output::Reply { request, result } => {
                 let caller = process.requests.get(request);
                 let is_write = caller.is_some_and(PendingRequest::is_write);
                 let result = result.clone().map(Reply::into_response);
-                coverage.on_reply((node_index, incarnation), *request, is_write, &result, term);
+                self.on_reply((node_index, incarnation), *request, is_write, &result, term);
             }
             Output::Watching { watch, .. } => {
-                coverage.started_watches.insert(*watch);
+                self.started_watches.insert(*watch);
             }
             Output::Notify { watches, .. } => {
-                let watches_across_snapshot = &coverage.records[node_index].watches_across_snapshot;
+                let watches_across_snapshot = &self.records[node_index].watches_across_snapshot;
                 let continues = watches
                     .iter()
                     .any(|watch| watches_across_snapshot.contains(watch));
-                coverage.marks.add_if(continues, Mark::WatchAcrossSnapshot);
+                self.marks.add_if(continues, Mark::WatchAcrossSnapshot);
             }
-            Output::WatchEnd { watch, reason, .. } => coverage.on_watch_end(*watch, *reason),
-            Output::DropSnapshot { .. } => coverage.marks.add(Mark::SnapshotDropped),
-            Output::ReadHistory { .. } => coverage.marks.add(Mark::HistoryRead),
+            Output::WatchEnd { watch, reason, .. } => self.on_watch_end(*watch, *reason),
+            Output::DropSnapshot { .. } => self.marks.add(Mark::SnapshotDropped),
+            Output::ReadHistory { .. } => self.marks.add(Mark::HistoryRead),
             _ => {}
         }
     }
 
-    /// Call before a crash. Returns whether acknowledged entries are unsynced, and the fault
-    /// counters so far.
-    pub(super) fn cover_before_crash(&mut self, node_index: usize) -> (bool, Counters) {
-        let is_sending = self.is_sending(node_index);
-        let acknowledged = self.checks.witness.acknowledged();
-        let node = &self.nodes[node_index];
-        let has_unsynced_acks =
-            self.coverage
-                .before_crash(node_index, node, is_sending, acknowledged);
-        (has_unsynced_acks, self.faults.counters.clone())
-    }
-
-    /// Call after a crash, with the result of `cover_before_crash`.
-    pub(super) fn cover_after_crash(
-        &mut self,
-        node_index: usize,
-        (has_unsynced_acks, before): &(bool, Counters),
-    ) {
-        let after = &self.faults.counters;
-        self.coverage
-            .after_crash(node_index, *has_unsynced_acks, before, after);
-    }
-
     /// Adds the marks for a watch request.
-    pub(super) fn cover_watch(&mut self, node_index: usize, since: Option<V2Index>) {
-        let store = self.nodes[node_index].process().map(|p| p.replica.store());
+    pub(super) fn on_watch(&mut self, nodes: &[Node], node_index: usize, since: Option<V2Index>) {
+        let store = nodes[node_index].process().map(|p| p.replica.store());
         let now = store.map(quorate_core::store::Store::revision);
         let future = since > now.map(V2Index::next) && now.is_some();
-        self.coverage.marks.add_if(future, Mark::WatchFromFuture);
+        self.marks.add_if(future, Mark::WatchFromFuture);
+    }
+
+    /// Fails if the run has reached a mark at which it is meant to.
+    pub(super) fn check_failing_marks(&self, checks: &Checks) -> Verdict {
+        if let Some(mark) = self
+            .failing_added_mark
+            .filter(|&it| checks.model.marks.contains(it))
+        {
+            return Err(Violation::new("mark", &[], format!("{mark:?} is reached")));
+        }
+        match self.failing_mark {
+            Some(mark) if self.marks.contains(mark) => {
+                Err(Violation::new("mark", &[], format!("{mark:?} is reached")))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

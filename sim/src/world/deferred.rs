@@ -83,7 +83,8 @@ impl Simulation {
             reply,
         } = deferred;
         let process = self.nodes[node_index].process();
-        let Some(process) = process.filter(|_| self.is_current_process(node_index, incarnation))
+        let Some(process) =
+            process.filter(|_| self.nodes.is_current_process(node_index, incarnation))
         else {
             return Ok(());
         };

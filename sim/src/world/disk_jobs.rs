@@ -34,7 +34,7 @@ impl Simulation {
             return Ok(());
         }
         let job = self.nodes[node_index].jobs;
-        if self.has_storage() {
+        if self.storages.are_used() {
             if self.begin_log_step(node_index, job) {
                 self.schedule_wal_done(node_index, job);
             }
@@ -43,7 +43,7 @@ impl Simulation {
         self.arm_sync_error(node_index, job, 100);
         let disk = self.nodes[node_index].disk.clone();
         let process = self.nodes[node_index].running_mut();
-        let host = self.hosts[node_index].as_mut().expect("the process runs");
+        let host = &mut self.hosts[node_index];
         let (space, purge) = (&mut host.space, &mut host.log_purge);
         let started = process.begin_log_job(&mut space.full_disk, purge, &disk, job);
         let has_job = started == Ok(true);
@@ -76,7 +76,9 @@ impl Simulation {
         let crashes = self.nodes[node_index].running_mut().take_wal_write_crash();
         let latency = self.disk_latency(node_index, LatencyModel::sync_latency)
             + self.extra_write_latency(node_index)
-            + self.hang_left(node_index, &[FileKind::Log]);
+            + self
+                .storages
+                .hang_left(self.now, node_index, &[FileKind::Log]);
         if crashes {
             // Crash in the middle of the write (P2).
             let mut draw = self.seed.draw(
@@ -96,7 +98,7 @@ impl Simulation {
     /// May make a sync of this job fail (D11). At full intensity, that is one job in `one_in`.
     pub(super) fn arm_sync_error(&self, node_index: usize, job: u64, one_in: u64) {
         let intensity = self.faults.intensity(Fault::SYNC_ERROR);
-        if intensity == 0 || self.has_storage() {
+        if intensity == 0 || self.storages.are_used() {
             return;
         }
         let mut draw = self.seed.draw(
@@ -141,7 +143,7 @@ impl Simulation {
 
     /// Completes a WAL job, and reports its result to the replica.
     pub(super) fn on_wal_done(&mut self, node_index: usize, incarnation: u64, job: u64) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         let disk = self.nodes[node_index].disk.clone();
@@ -149,7 +151,7 @@ impl Simulation {
         let Some(finished) = process.writing.take_if(|it| it.number == job) else {
             return Ok(());
         };
-        if !self.storages.is_empty() {
+        if self.storages.are_used() {
             return self.finish_log_step(node_index, &finished);
         }
         if finished.fails {
@@ -171,7 +173,7 @@ impl Simulation {
         self.checks.on_writes_durable(node_index, &finished.writes);
         let (trims, has_space) = finished.trims;
         self.checks.on_trimmed(node_index, trims, !has_space);
-        let host = self.hosts[node_index].as_mut().expect("the process runs");
+        let host = &mut self.hosts[node_index];
         let purged = host.log_purge.result.take();
         if let Some((_, LogPurge::Awaits(last))) = purged {
             self.checks
@@ -181,7 +183,7 @@ impl Simulation {
             let (bytes, segment) = (process.wal.disk_bytes(), self.limits.segment_bytes);
             self.checks.check_wal_size(node_index, bytes, segment)?;
         }
-        self.record_durable(node_index, &finished.writes);
+        self.recorder().record_durable(node_index, &finished.writes);
         self.coverage.on_durable(node_index, &finished.writes);
         if finished.replaces {
             // Crash soon (P2), to check that overwritten entries do not come back.
@@ -202,7 +204,7 @@ impl Simulation {
         }
         if let Some((index, result)) = purged {
             self.step_replica(node_index, Input::LogPurged { index, result })?;
-            if !self.is_current_process(node_index, incarnation) {
+            if !self.nodes.is_current_process(node_index, incarnation) {
                 return Ok(());
             }
         }
@@ -213,7 +215,7 @@ impl Simulation {
             self.request_poll(node_index)?;
         }
         let is_stuck = finished.full && finished.writes.is_empty();
-        if is_stuck || !self.is_current_process(node_index, incarnation) {
+        if is_stuck || !self.nodes.is_current_process(node_index, incarnation) {
             Ok(())
         } else {
             self.start_wal_job(node_index)
@@ -234,7 +236,7 @@ impl Simulation {
 
     /// Retries the WAL's work on a full disk.
     pub(super) fn on_wal_retry(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         let process = self.nodes[node_index].running_mut();
@@ -263,7 +265,7 @@ impl Simulation {
         node_index: usize,
         changes: quorate_core::store::Changes,
     ) -> Verdict {
-        if self.has_storage() {
+        if self.storages.are_used() {
             self.queue_checkpoint(node_index, changes);
             return Ok(());
         }
@@ -300,10 +302,10 @@ impl Simulation {
 
     /// Completes a checkpoint, and reports its result to the replica.
     pub(super) fn on_checkpoint_done(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
-        if self.has_storage() {
+        if self.storages.are_used() {
             let is_pending = self.nodes[node_index].running().checkpoint.is_some();
             return if is_pending {
                 self.step_checkpointer(node_index)
@@ -329,7 +331,7 @@ impl Simulation {
             node.disk.borrow_mut().complete(job);
             // The retry can take 32 s, which is more than the heal phase allows for.
             let is_waiting = self.is_fault_phase();
-            self.host_mut(node_index)
+            self.hosts[node_index]
                 .space
                 .full_disk
                 .set_checkpoint_waiting(is_waiting);
@@ -339,7 +341,7 @@ impl Simulation {
         process.abandoned.clear();
         node.disk.borrow_mut().complete(job);
         node.tables.put(&changes);
-        self.remove_unused_slices(node_index);
+        self.nodes.remove_unused_slices(node_index);
         self.on_checkpoint_written(node_index, &changes)?;
         let applied = changes.applied;
         self.step_replica(node_index, Input::Checkpointed { applied })
@@ -352,7 +354,7 @@ impl Simulation {
         incarnation: u64,
         slice: SliceId,
     ) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         let node = &mut self.nodes[node_index];
@@ -374,7 +376,7 @@ impl Simulation {
         let read = (!fails)
             .then(|| self.read_history(node_index, slice))
             .flatten();
-        if fails || read.is_none() && self.may_lose_history {
+        if fails || read.is_none() && self.storages.may_lose_history {
             self.checks.on_history_unreadable(node_index);
         }
         let events = Err(HistoryLost);
@@ -385,13 +387,13 @@ impl Simulation {
     }
 
     /// Checks that the disk holds no stray files (B3).
-    pub(crate) fn check_files(&self, node_index: usize) -> Verdict {
+    pub(crate) fn check_files(&mut self, node_index: usize) -> Verdict {
         let node = &self.nodes[node_index];
         let Some(process) = node.process().filter(|_| self.checks.is_enabled()) else {
             return Ok(());
         };
-        if self.has_storage() {
-            return self.check_idle_files(node_index);
+        if self.storages.are_used() {
+            return self.auditor().check_idle_files(node_index);
         }
         let files = SimFiles::new(node.disk.clone());
         let names: Vec<_> = files

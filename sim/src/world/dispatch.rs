@@ -183,7 +183,7 @@ impl Simulation {
 
     /// Crashes a process that still runs in the fault phase, and returns whether it did.
     fn crash_unless_healing(&mut self, node_index: usize, incarnation: u64) -> bool {
-        let crashes = self.is_current_process(node_index, incarnation) && self.heal.is_none();
+        let crashes = self.nodes.is_current_process(node_index, incarnation) && self.heal.is_none();
         if crashes {
             self.crash_and_restart(node_index);
         }

@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Simulation;
 use super::coverage::CoverageTracker;
+use super::nodes::Nodes;
 use crate::check::linearizability::Invocation;
 use crate::check::{Verdict, Violation, failover_of_input, integrity, liveness, queues};
 use crate::env::bandwidth::Lane;
@@ -35,6 +36,30 @@ const SCANS_MAX: usize = 10;
 /// The simulated time for one unit of the work that a replica counts in `work_done`.
 const WORK_UNIT_NANOS: u64 = 200;
 
+/// How long the nodes take to compute.
+#[derive(Debug)]
+pub(super) struct Cpus {
+    /// The node with a slow CPU (P6), which handles many inputs per poll.
+    slow_node: Option<usize>,
+    /// Each node's counted work at the end of its last poll.
+    work_done: Vec<u64>,
+}
+
+impl Cpus {
+    pub(super) fn new(node_count: usize, slow_node: Option<usize>) -> Self {
+        Self {
+            slow_node,
+            work_done: vec![0; node_count],
+        }
+    }
+
+    /// The time for a node's last poll, after which its counted work is `done`.
+    fn busy_time(&mut self, node_index: usize, done: u64) -> Duration {
+        let before = std::mem::replace(&mut self.work_done[node_index], done);
+        Duration::from_nanos(1_000 + done.saturating_sub(before) * WORK_UNIT_NANOS)
+    }
+}
+
 impl Simulation {
     /// Delivers a peer message, unless it is lost or the receiver's transport refuses it.
     pub(super) fn deliver(
@@ -45,7 +70,8 @@ impl Simulation {
         packet: &Packet,
         sent: Time,
     ) -> Verdict {
-        self.record_delivery(from, to, kind, packet, sent);
+        self.recorder()
+            .record_delivery(from, to, kind, packet, sent);
         let is_lost = self.network.was_reset(from, to, sent)
             || self
                 .network
@@ -143,7 +169,7 @@ impl Simulation {
     /// Polls a replica now, or schedules that if it has a poll delay or is paused.
     pub(super) fn request_poll(&mut self, node_index: usize) -> Verdict {
         let mut delay = self.options.poll_delay();
-        if self.has_slow_cpu && node_index == self.options.members - 1 {
+        if self.cpus.slow_node == Some(node_index) {
             delay += Duration::from_micros(self.faults.scale(Fault::SLOW_CPU, 20_000));
         }
         let (is_unpaused, incarnation) = (
@@ -170,7 +196,7 @@ impl Simulation {
 
     /// Runs a scheduled poll.
     pub(super) fn on_poll(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         if let Some(process) = self.nodes[node_index].process_mut() {
@@ -217,7 +243,7 @@ impl Simulation {
                 return Ok(());
             }
             self.handle_output(node_index, output)?;
-            if !self.is_current_process(node_index, incarnation) {
+            if !self.nodes.is_current_process(node_index, incarnation) {
                 return Ok(());
             }
         }
@@ -230,7 +256,7 @@ impl Simulation {
         self.compare_hashes(node_index)?;
         self.set_timer(node_index);
         self.check_pending_requests(node_index)?;
-        self.check_cancelled_requests(node_index)?;
+        self.nodes.check_cancelled_requests(node_index)?;
         self.exit_if_removed(node_index)?;
         self.maybe_stop(node_index)
     }
@@ -260,17 +286,6 @@ impl Simulation {
         Ok(())
     }
 
-    /// Checks that cancelled requests got an immediate response.
-    fn check_cancelled_requests(&mut self, node_index: usize) -> Verdict {
-        let Some(process) = self.nodes[node_index].process_mut() else {
-            return Ok(());
-        };
-        let cancelled = std::mem::take(&mut process.cancelled);
-        let mut cancelled = cancelled.into_iter();
-        let open = cancelled.find(|request| process.requests.contains_key(request));
-        liveness::check_cancel_answered(node_index, open)
-    }
-
     /// Ends a process whose graceful shutdown (P10) is complete, and checks that it left nothing
     /// open.
     fn maybe_stop(&mut self, node_index: usize) -> Verdict {
@@ -281,7 +296,7 @@ impl Simulation {
             return Ok(());
         }
         // A request that its client has abandoned needs no response.
-        let is_open = |caller: &PendingRequest| self.is_awaited(caller.attempt());
+        let is_open = |caller: &PendingRequest| self.clients.is_awaited(caller.attempt());
         let open = process
             .requests
             .iter()
@@ -305,12 +320,12 @@ impl Simulation {
         self.log.line(self.now, step, &[node_index], || {
             trace::log::output_line(node_index, &output)
         });
-        self.cover_output(node_index, &output);
+        self.coverage.on_output(&self.nodes, node_index, &output);
         if let Some(process) = self.nodes[node_index].process() {
             self.checks
                 .check_output(self.now, node_index, &output, &process.replica)?;
         }
-        if self.has_storage() {
+        if self.storages.are_used() {
             match self.route_to_storage(node_index, output)? {
                 Some(unhandled) => output = unhandled,
                 None => return Ok(()),
@@ -318,12 +333,12 @@ impl Simulation {
         }
         match output {
             Output::Persist(write) => {
-                self.record_write(node_index, &write);
+                self.recorder().record_write(node_index, &write);
                 self.checks.on_write_submitted(node_index, &write)?;
                 self.trace
                     .event(self.now, trace::PERSIST, node_index as u64, write.seq.0);
                 if let Some(last) = write.install {
-                    if !self.has_storage() {
+                    if !self.storages.are_used() {
                         return self.install(node_index, last, write);
                     }
                     self.on_install_submitted(node_index);
@@ -354,7 +369,7 @@ impl Simulation {
                     // A removed leader has already stepped down, so any successor will do.
                     if matches!(message.body, MessageBody::TimeoutNow)
                         && process.replica.raft().is_leader()
-                        && let Some(to) = self.node_index_of(to)
+                        && let Some(to) = self.nodes.index_of(to)
                     {
                         let last = process.replica.raft().last();
                         self.checks.check_transfer(node_index, to, last)?;
@@ -405,7 +420,7 @@ impl Simulation {
             Output::Watching { watch, header } => {
                 self.checks.streams.on_started(watch, header.revision);
                 self.schedule_progress_request(node_index, watch);
-                if let Some((client, stream)) = self.watcher(node_index, watch)
+                if let Some((client, stream)) = self.nodes.watcher(node_index, watch)
                     && let Some(state) = self.clients[client].streams.get_mut(&stream)
                 {
                     state.next.get_or_insert(header.revision.next());
@@ -457,7 +472,7 @@ impl Simulation {
     /// Puts a peer message on the network, and schedules its arrivals.
     fn send(&mut self, from: usize, to: NodeId, body: &MessageBody, packet: Packet) -> Verdict {
         let kind = kind_of(body);
-        let to = self.node_index_of(to).expect("members send to members");
+        let to = self.nodes.index_of(to).expect("members send to members");
         let replays = self.faults.counters.of(Fault::MESSAGE_REPLAY);
         let mut arrivals = self
             .network
@@ -483,7 +498,8 @@ impl Simulation {
             self.coverage
                 .on_replay(from, to, kind, arrivals.times().last());
         }
-        self.record_send(from, to, kind, &packet, arrivals.times().is_empty());
+        self.recorder()
+            .record_send(from, to, kind, &packet, arrivals.times().is_empty());
         for &at in arrivals.times() {
             let (packet, sent) = (packet.clone(), self.now);
             self.queue.push(
@@ -520,9 +536,7 @@ impl Simulation {
         };
         // Anything already due ran in the last poll, and the next step begins once its work is
         // done. A coarse clock can give a deadline equal to now.
-        let done = process.replica.work_done();
-        let work = done.saturating_sub(self.work_done.insert(node_index, done).unwrap_or(0));
-        let idle_at = Time(now.0 + 1_000 + work * WORK_UNIT_NANOS);
+        let idle_at = now + self.cpus.busy_time(node_index, process.replica.work_done());
         let at = node.clock.true_time_of(deadline).max(idle_at);
         if let Some(number) = node.running_mut().set_timer(now, at) {
             let number = (node.incarnation << 32) | number;
@@ -569,6 +583,19 @@ impl Simulation {
         }
         process.clear_timer();
         self.step_replica(node_index, Input::Deadline)
+    }
+}
+
+impl Nodes {
+    /// Checks that cancelled requests got an immediate response.
+    fn check_cancelled_requests(&mut self, node_index: usize) -> Verdict {
+        let Some(process) = self[node_index].process_mut() else {
+            return Ok(());
+        };
+        let cancelled = std::mem::take(&mut process.cancelled);
+        let mut cancelled = cancelled.into_iter();
+        let open = cancelled.find(|request| process.requests.contains_key(request));
+        liveness::check_cancel_answered(node_index, open)
     }
 }
 

@@ -1,11 +1,13 @@
 //! The state machines that the runtime drives beside a replica: for peer admission, snapshots, disk
 //! space and the comparison of state hashes.
 
+use std::collections::BTreeSet;
+use std::ops;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::snapshot::SnapshotHeader;
-use quorate_core::store::SliceInfo;
+use quorate_core::store::{SliceId, SliceInfo};
 use quorate_core::{Index, Instant, NodeId};
 
 use super::Simulation;
@@ -46,15 +48,52 @@ pub(super) struct Host {
     pub(super) log_purge: LogPurging,
 }
 
+/// By node index. Indexing panics for a node that has never started.
+#[derive(Debug)]
+pub(super) struct Hosts(Vec<Option<Host>>);
+
+impl Hosts {
+    pub(super) fn new(node_count: usize) -> Self {
+        Self((0..node_count).map(|_| None).collect())
+    }
+
+    pub(super) fn get_mut(&mut self, node_index: usize) -> Option<&mut Host> {
+        self.0[node_index].as_mut()
+    }
+}
+
+impl ops::Index<usize> for Hosts {
+    type Output = Host;
+
+    fn index(&self, node_index: usize) -> &Host {
+        self.0[node_index].as_ref().expect("the node has started")
+    }
+}
+
+impl ops::IndexMut<usize> for Hosts {
+    fn index_mut(&mut self, node_index: usize) -> &mut Host {
+        self.get_mut(node_index).expect("the node has started")
+    }
+}
+
+/// What the marker files on a node's disk record.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Markers {
+    /// The history files (slices) that were evicted to free space.
+    pub(super) evicted: BTreeSet<SliceId>,
+    /// The last purge (erasure of old values) that has finished.
+    pub(super) purged: Option<Index>,
+}
+
 impl Simulation {
     /// Creates the state machines of a process that has just started.
     pub(super) fn start_host(&mut self, node_index: usize) -> Verdict {
-        self.hosts[node_index] = Some(Host {
+        self.hosts.0[node_index] = Some(Host {
             connections: self.new_connections(node_index)?,
             receiver: CheckedReceiver::new(node_index, &self.transfer_limits()),
             stored_header: None,
             verified: None,
-            space: self.new_space(node_index),
+            space: Space::new(self.seed, &self.options.config, &self.limits, node_index),
             log_purge: LogPurging::default(),
         });
         self.hash_checks.members.remove(&self.nodes[node_index].id);
@@ -69,17 +108,5 @@ impl Simulation {
             (self.hash_checks).step(Instant(self.now.0), node_index, &process.replica)?;
         }
         Ok(())
-    }
-
-    pub(super) fn host(&self, node_index: usize) -> &Host {
-        self.hosts[node_index]
-            .as_ref()
-            .expect("the node has started")
-    }
-
-    pub(super) fn host_mut(&mut self, node_index: usize) -> &mut Host {
-        self.hosts[node_index]
-            .as_mut()
-            .expect("the node has started")
     }
 }

@@ -94,7 +94,7 @@ impl Simulation {
         let mut draw = self
             .seed
             .draw(Purpose::Fault, fault.stream(), 2 * count + 1);
-        let targets = self.in_service();
+        let targets = self.nodes.in_service();
         let random_target = targets.get(draw.index(targets.len().max(1))).copied();
         let node_index = planned.or(random_target).unwrap_or(0);
         self.log
@@ -168,7 +168,7 @@ impl Simulation {
             self.schedule_injection(fault, count + 1);
         }
         let mut draw = self.seed.draw(Purpose::Fault, fault as u64, 2 * count + 1);
-        let targets = self.in_service();
+        let targets = self.nodes.in_service();
         let random_target = targets
             .get(draw.index(targets.len().max(1)))
             .copied()
@@ -185,7 +185,7 @@ impl Simulation {
             .line(self.now, self.trace.steps(), &[node_index], || {
                 format!("inject {fault} at n{node_index}")
             });
-        self.record_injection(fault, node_index);
+        self.recorder().record_injection(fault, node_index);
         match fault {
             Fault::CRASH => self.crash_node(injection),
             Fault::CRASH_MID_STEP => self.arm_crash(injection),
@@ -230,7 +230,7 @@ impl Simulation {
 
     /// The planned target, or else the leader (60%) or a random node.
     fn pick_target_preferring_leader(&self, injection: &mut Injection) -> usize {
-        let leader = self.leader().filter(|_| injection.draw.percent(60));
+        let leader = self.nodes.leader().filter(|_| injection.draw.percent(60));
         injection
             .planned_target
             .or(leader)
@@ -389,7 +389,7 @@ impl Simulation {
         let receiver = if variant == 1 {
             Some(any_node)
         } else {
-            self.leader()
+            self.nodes.leader()
         };
         let Some(leader) = receiver.filter(|&node_index| self.is_unpaused(node_index)) else {
             return Ok(());
@@ -484,7 +484,7 @@ impl Simulation {
             .as_ref()
             .map(|script| script.target(Fault::CRASH, LEADER_KILL | count));
         let mut draw = self.seed.draw(Purpose::Fault, streams::LEADER_KILL, count);
-        if let Some(node_index) = planned_target.or_else(|| self.leader()) {
+        if let Some(node_index) = planned_target.or_else(|| self.nodes.leader()) {
             self.faults.record_and_count(
                 Fault::CRASH,
                 Place::Node(node_index),

@@ -64,7 +64,7 @@ impl Simulation {
             node.disk.borrow_mut().set_full(false);
         }
         let (impaired, replica_seed) = (node.impaired, draw.next_u64());
-        let recovered = if self.storages.is_empty() {
+        let recovered = if !self.storages.are_used() {
             let (disk, tables) = (&node.disk, &node.tables);
             recover(bootstrap, id, disk, tables, limits, impaired, replica_seed)
         } else {
@@ -136,7 +136,7 @@ impl Simulation {
             self.now, node_index, hard_state, start, entries, applied, lost_tail,
         )?;
         let local = node.clock.read(self.now);
-        let log_bytes = self.recovered_log_bytes(node_index);
+        let log_bytes = self.storages.recovered_log_bytes(node_index);
         self.checks
             .on_wal_recovered(node_index, log_bytes.unwrap_or(wal.disk_bytes()));
         self.on_start_after_rollback(node_index);
@@ -157,13 +157,13 @@ impl Simulation {
                 )
             });
         self.maybe_crash_in_repair(node_index, incarnation);
-        if self.has_storage() {
+        if self.storages.are_used() {
             self.start_storage(node_index)?;
         } else if !self.nodes[node_index].disk.borrow_mut().hold_reserve() {
             // The previous process released the reserve, and the disk is still full (D12).
             let process = self.nodes[node_index].running_mut();
             process.disk_full = true;
-            self.host_mut(node_index).space.full_disk.on_no_space();
+            self.hosts[node_index].space.full_disk.on_no_space();
             self.schedule_wal_retry(node_index);
             self.feed_input(node_index, Input::DiskFull(true));
         }
@@ -255,15 +255,26 @@ impl Simulation {
         self.checks.on_stop(self.now, node_index);
         self.drop_tasks(node_index);
         self.operator.pending.retain(|&(at, _), _| at != node_index);
-        let before_crash = self.cover_before_crash(node_index);
-        if self.has_storage() {
+        let had_unsynced_acks = self.coverage.before_crash(
+            node_index,
+            &self.nodes[node_index],
+            self.transfers.is_sending(node_index),
+            self.checks.witness.acknowledged(),
+        );
+        let counters = self.faults.counters.clone();
+        if self.storages.are_used() {
             self.end_storage(node_index, loses_power, &mut draw);
         }
         let node = &mut self.nodes[node_index];
         let site = self.faults.site(Place::Node(node_index), incarnation);
         let Waiting { callers, watchers } = node.crash(loses_power, site, &mut draw);
-        self.cover_after_crash(node_index, &before_crash);
-        if loses_power && !self.has_storage() {
+        self.coverage.after_crash(
+            node_index,
+            had_unsynced_acks,
+            &counters,
+            &self.faults.counters,
+        );
+        if loses_power && !self.storages.are_used() {
             self.maybe_corrupt_disk(node_index, incarnation);
         }
         self.maybe_copy_disk(node_index, incarnation);
@@ -329,7 +340,8 @@ impl Simulation {
             );
             let chance = draw.percent(self.faults.scale(fault, 60));
             let place = Place::Node(node_index);
-            let is_spared = !self.can_repair(node_index) && !self.options.exceeds_fault_model();
+            let is_spared = !self.roster.can_repair(&self.nodes, node_index)
+                && !self.options.exceeds_fault_model();
             if !is_spared && self.faults.should_inject(fault, place, incarnation, chance) {
                 let node = &mut self.nodes[node_index];
                 let overwrite_percent = self.options.overwrite_percent();

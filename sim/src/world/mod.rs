@@ -2,10 +2,14 @@
 //!
 //! A run has a fault phase followed by a [`heal`] phase. Nodes are identified by their index in the
 //! node list. `dispatch` routes each event to its handler in another submodule.
+//!
+//! Each part of a `Simulation` is a struct with its own methods. The handlers of events can reach
+//! any part by polling a replica, so they are methods of the whole.
 
 mod agenda;
 pub mod bootstrap;
 mod churn;
+mod clients;
 mod compat;
 mod connections;
 mod coverage;
@@ -19,6 +23,7 @@ mod host;
 mod inject;
 mod lifecycle;
 pub mod node;
+mod nodes;
 mod operator;
 mod policy;
 mod power_cuts;
@@ -46,44 +51,42 @@ pub use crate::trace::event;
 #[doc(hidden)]
 pub use FaultSource as Course;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::store::{ClientRequest, Command, Operation, Path, SliceId};
+use quorate_core::BootstrapRecord;
+use quorate_core::store::{ClientRequest, Command, Operation};
 use quorate_core::wal::WalLimits;
-use quorate_core::{BootstrapRecord, LogId, NodeId};
 
-use crate::check::blackbox::{self, Clocks, History, PartitionCounts};
 use crate::check::hashes::HashChecks;
 use crate::check::linearizability::Invocation;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{CLOCK_CREATION, Clock, Time, coarsest_resolution};
 use crate::env::disk::LatencyModel;
 use crate::env::network::Network;
-use crate::env::snapshot::SnapshotData;
 use crate::faults::id::ADDED;
 use crate::faults::kind::{Fault, kinds};
 use crate::faults::schedule::{FaultSchedule, Place};
-use crate::marks::CoverageMark;
 use crate::options::{Options, Profile};
 use crate::plan::{End, Plan, PlannedFault, PlannedOperation, Script, occasions};
 use crate::rng::{Purpose, Seed};
-use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
 use crate::trace::log::Log;
 use crate::trace::timeline::Timeline;
 use crate::trace::{self, Trace};
-use crate::workload::client::Client;
 use crate::world::bootstrap::BootstrapStats;
 use crate::world::heal::{DiskCopy, Heal};
 use crate::world::node::{Node, bootstrap_record, node_ids};
 use agenda::{EventQueue, Scheduled};
+use clients::{Clients, Observations};
 use coverage::CoverageTracker;
-use host::Host;
+use driver::Cpus;
+use host::{Hosts, Markers};
+use nodes::Nodes;
 use operator::Operator;
 use roster::Roster;
-use transfers::Transfer;
+use storage::Storages;
+use transfers::Transfers;
 use upgrade::Version;
 use watchdog::Watchdog;
 
@@ -132,19 +135,12 @@ pub(crate) struct Simulation {
     /// The trace hash.
     pub(crate) trace: Trace,
     pub(crate) network: Network,
-    pub(crate) nodes: Vec<Node>,
-    /// By node index, once it has started.
-    hosts: Vec<Option<Host>>,
-    /// By node index, if the members run the production storage code (D16).
-    storages: Vec<storage::Storage>,
-    /// Whether an injected fault may have cost some member history.
-    may_lose_history: bool,
-    /// By node index: the history files (slices) that are durably marked as evicted to free space.
-    evicted: Vec<BTreeSet<SliceId>>,
-    /// By node index: the last purge (erasure of old values) that is durably marked as finished.
-    purged: Vec<Option<quorate_core::Index>>,
-    /// The hash of each checkpoint that was sent as a snapshot.
-    state_hashes: BTreeMap<LogId, u128>,
+    nodes: Nodes,
+    cpus: Cpus,
+    hosts: Hosts,
+    storages: Storages,
+    /// By node index.
+    markers: Vec<Markers>,
     hash_checks: HashChecks,
     /// The simulator's view of the membership.
     roster: Roster,
@@ -156,38 +152,16 @@ pub(crate) struct Simulation {
     disk_copies: BTreeMap<usize, DiskCopy>,
     /// The members whose checkpoints a scenario keeps from completing.
     obstructions: BTreeMap<usize, heal::Obstruction>,
-    /// Whether the last initial member has a slow CPU (P6).
-    has_slow_cpu: bool,
-    /// Each node's counted work at the end of its last poll.
-    work_done: BTreeMap<usize, u64>,
-    /// The clients; the last one only configures and probes.
-    pub(crate) clients: Vec<Client>,
-    paths: Vec<Path>,
+    pub(crate) clients: Clients,
+    pub(crate) observations: Observations,
     /// The checkers.
     pub(crate) checks: Checks,
-    /// The clients' requests and responses, for the black-box checker.
-    pub(crate) history: History,
-    /// The black-box checker's partition counts.
-    pub(crate) tally: PartitionCounts,
-    /// The number of client operations begun.
-    pub(crate) operations_started: u64,
-    /// The number of watches opened.
-    watches: u64,
-    /// The number of snapshots sent or replayed.
-    snapshots: u64,
-    /// The number of snapshots installed.
-    pub(crate) snapshots_installed: u64,
-    transfers: BTreeMap<u64, Transfer>,
-    /// Snapshots kept for replay.
-    replayable_snapshots: Vec<Rc<SnapshotData>>,
+    pub(crate) transfers: Transfers,
     watchdog: Watchdog,
     /// Coverage marks.
     pub(crate) coverage: CoverageTracker,
     pub(crate) heal: Option<Heal>,
     pub(crate) finished: bool,
-    /// Coverage marks that fail the run when they are reached.
-    pub(crate) failing_mark: Option<Mark>,
-    failing_added_mark: Option<CoverageMark>,
     /// The plan being followed, if any.
     script: Option<Script>,
     /// The operations begun, if a plan is being recorded.
@@ -254,8 +228,7 @@ impl Simulation {
                 ..Node::formatted(id, clock, LatencyModel::new(slowdown, &mut draw), limits)
             }
         });
-        let nodes: Vec<Node> = nodes.collect();
-        // With a slow CPU (P6), one node handles many inputs per poll.
+        let nodes = Nodes(nodes.collect());
         let has_slow_cpu = faults.try_inject(
             Fault::SLOW_CPU,
             Place::Node(members - 1),
@@ -275,27 +248,21 @@ impl Simulation {
                 options.election_timeout_max(),
             ),
             nodes,
-            hosts: (0..node_count).map(|_| None).collect(),
-            storages: storage::format_all(&options, seed, limits, node_count),
-            may_lose_history: false,
-            evicted: vec![BTreeSet::new(); node_count],
-            purged: vec![None; node_count],
-            state_hashes: BTreeMap::new(),
+            cpus: Cpus::new(node_count, has_slow_cpu.then_some(members - 1)),
+            hosts: Hosts::new(node_count),
+            storages: Storages::format(&options, seed, limits, &bootstrap, &ids),
+            markers: vec![Markers::default(); node_count],
             hash_checks: host::hash_checks(seed, &ids),
-            roster: Roster::new(&bootstrap, node_count),
+            roster: Roster::new(&bootstrap, &ids),
             operator: Operator::default(),
-            sessions: session::Sessions::default(),
+            sessions: session::Sessions::new(seed),
             versions: (0..node_count)
                 .map(|node_index| Version::initial(&options, node_index))
                 .collect(),
             disk_copies: BTreeMap::new(),
             obstructions: BTreeMap::new(),
-            has_slow_cpu,
-            work_done: BTreeMap::new(),
-            clients: (0..=options.clients)
-                .map(|n| Client::new(n, &options))
-                .collect(),
-            paths: options.mix.paths(seed),
+            clients: Clients::new(seed, &options),
+            observations: Observations::new(&options, checks_enabled),
             checks: Checks::with_nodes(
                 checks_enabled,
                 bootstrap.configuration(),
@@ -304,21 +271,11 @@ impl Simulation {
                 options.config.clone(),
             ),
             faults,
-            // The black-box checker knows only v2.
-            history: History::new(checks_enabled && !options.run.has_v3(), &options.settings),
-            tally: PartitionCounts::default(),
-            operations_started: 0,
-            watches: 0,
-            snapshots: 0,
-            snapshots_installed: 0,
-            transfers: BTreeMap::new(),
-            replayable_snapshots: Vec::new(),
+            transfers: Transfers::default(),
             watchdog: Watchdog::new(node_count),
-            coverage: CoverageTracker::new(node_count),
+            coverage: CoverageTracker::new(node_count, plan.and_then(|plan| plan.fails_at)),
             heal: None,
             finished: false,
-            failing_mark: None,
-            failing_added_mark: plan.and_then(|plan| plan.fails_at),
             script: plan.map(Script::new),
             recorded_operations: source.is_recorded().then(Vec::new),
             fault_phase_ended: None,
@@ -349,9 +306,9 @@ impl Simulation {
         };
         while continues(self) {
             self.step()?;
-            self.check_failing_marks()?;
+            self.coverage.check_failing_marks(&self.checks)?;
         }
-        self.check_history()
+        self.observations.check(&self.options, &self.checks)
     }
 
     /// Runs the small simulations that precede the main one: bootstrap, and the [`drills`] of
@@ -374,42 +331,6 @@ impl Simulation {
             drills::run(self.seed)?;
         }
         Ok(())
-    }
-
-    fn check_failing_marks(&self) -> Verdict {
-        if let Some(mark) = self
-            .failing_added_mark
-            .filter(|&it| self.checks.model.marks.contains(it))
-        {
-            return Err(Violation::new("mark", &[], format!("{mark:?} is reached")));
-        }
-        match self.failing_mark {
-            Some(mark) if self.coverage.marks.contains(mark) => {
-                Err(Violation::new("mark", &[], format!("{mark:?} is reached")))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Runs the black-box checker on the clients' history.
-    fn check_history(&mut self) -> Verdict {
-        if self.options.enables(Fault::EXCESSIVE_DRIFT) {
-            // Expiry times are unbounded under this drift.
-            return Ok(());
-        }
-        let clocks = Clocks::new(
-            coarsest_resolution(self.options.intensities()),
-            &self.checks.ledger,
-        );
-        let is_one_partition = self.options.run.profile == Profile::Whole;
-        let changes = self.checks.model.changes();
-        blackbox::check(
-            &self.history,
-            &clocks,
-            changes,
-            is_one_partition,
-            &mut self.tally,
-        )
     }
 
     /// Handles the next event.
@@ -459,11 +380,11 @@ impl Simulation {
         self.timeline.begin_event(time, self.trace.steps(), &event);
         let node_index = event.node_index();
         let verdict = self.handle(event);
-        self.update_coverage(node_index);
+        self.coverage.update(&self.nodes, &self.checks, node_index);
         if let Some(node_index) = node_index {
             self.write_after_reelection(node_index);
         }
-        self.record_states();
+        self.recorder().record_states();
         verdict
     }
 
@@ -562,15 +483,8 @@ impl Simulation {
         let operations = self.recorded_operations.clone().unwrap_or_default();
         let mut plan = Plan::new(options, end, recorded.collect(), operations);
         plan.added_faults.clone_from(&faults.recorded_added);
-        plan.fails_at = self.failing_added_mark;
+        plan.fails_at = self.coverage.failing_added_mark;
         plan
-    }
-
-    /// Whether the process `incarnation` of a node is still running. Events of earlier processes
-    /// are ignored.
-    pub(crate) fn is_current_process(&self, node_index: usize, incarnation: u64) -> bool {
-        self.nodes[node_index].incarnation == incarnation
-            && self.nodes[node_index].process().is_some()
     }
 
     /// Whether random faults are still being injected.
@@ -581,23 +495,5 @@ impl Simulation {
     /// The number of the extra client that configures and probes the cluster.
     pub(crate) const fn probe_client(&self) -> usize {
         self.options.clients
-    }
-
-    pub(crate) fn node_index_of(&self, id: NodeId) -> Option<usize> {
-        self.nodes.iter().position(|node| node.id == id)
-    }
-
-    /// The running leader with the highest term.
-    pub(crate) fn leader(&self) -> Option<usize> {
-        let leaders = self
-            .nodes
-            .iter()
-            .enumerate()
-            .filter_map(|(node_index, node)| {
-                let raft = node.process()?.replica.raft();
-                raft.is_leader()
-                    .then(|| (raft.hard_state().term, node_index))
-            });
-        leaders.max().map(|(_, node_index)| node_index)
     }
 }

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::membership::{Identity, MembershipChange};
+use quorate_core::membership::MembershipChange;
 use quorate_core::replica::Input;
 use quorate_core::store::Response;
-use quorate_core::{DiskId, MemberIdentity, NodeId, RequestError, RequestId};
+use quorate_core::{NodeId, RequestError, RequestId};
 
 use super::Simulation;
-use super::node::{disk_id, identity};
+use super::node::disk_id;
 use crate::check::{Verdict, Violation, ensure, membership};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
@@ -29,7 +29,13 @@ pub(super) struct Operator {
     pub interrupt_after: Option<u64>,
     /// Leadership transfers without a response, by node index and incarnation.
     transfers: BTreeSet<(usize, u64, RequestId)>,
-    urls_issued: u64,
+    pub urls_issued: u64,
+}
+
+impl Operator {
+    fn is_pending(&self, change: &MembershipChange) -> bool {
+        self.pending.values().any(|(it, _)| it == change)
+    }
 }
 
 impl Simulation {
@@ -38,38 +44,12 @@ impl Simulation {
         self.seed.draw(Purpose::Fault, STREAM | topic, self.now.0)
     }
 
-    /// Peer URLs that no other request has, so that the request can be recognized in the log.
-    pub(super) fn unique_urls(&mut self) -> Vec<String> {
-        self.operator.urls_issued += 1;
-        vec![format!("http://host{}:2380", self.operator.urls_issued)]
-    }
-
-    pub(super) fn addition(&mut self, node_index: usize, learner: bool) -> MembershipChange {
-        MembershipChange::Add {
-            id: self.nodes[node_index].id,
-            peer_urls: self.unique_urls(),
-            learner,
-        }
-    }
-
-    pub(super) fn removal(&self, node_index: usize) -> MembershipChange {
-        MembershipChange::Remove {
-            id: self.nodes[node_index].id,
-        }
-    }
-
-    /// The request with which the machine at `node_index` claims its member ID for `disk`.
-    pub(super) fn claim(&self, node_index: usize, disk: DiskId) -> MembershipChange {
-        MembershipChange::Claim {
-            id: self.nodes[node_index].id,
-            identity: Identity::new(format!("n{}", disk.0), disk, identity(node_index).key),
-        }
-    }
-
     /// Sends `change` to a random node, unless the same request is still pending.
     pub(super) fn submit(&mut self, change: MembershipChange, draw: &mut Draw) -> Verdict {
-        let node_indexes = self.nodes_where(|node_index| self.accepts_changes(node_index));
-        if node_indexes.is_empty() || self.is_pending(&change) {
+        let node_indexes = self
+            .nodes
+            .indexes_where(|node_index| self.accepts_changes(node_index));
+        if node_indexes.is_empty() || self.operator.is_pending(&change) {
             return Ok(());
         }
         self.submit_to(*draw.pick(&node_indexes), change)
@@ -170,8 +150,11 @@ impl Simulation {
         let replica = &self.nodes[node_index].running().replica;
         if let MembershipChange::Claim { id, .. } = *change
             && let Ok(ticket) = replica.claim_result(id, result.as_ref().err())
-            && let Some(joiner) = self.node_index_of(id).filter(|&it| !self.has_joined(it))
-            && *change == self.claim(joiner, disk_id(joiner))
+            && let Some(joiner) = self
+                .nodes
+                .index_of(id)
+                .filter(|&it| !self.roster.has_joined(it))
+            && *change == self.roster.claim(joiner, disk_id(joiner))
         {
             self.roster.machines[joiner].ticket = Some(ticket);
             self.nodes[joiner].dead = false;
@@ -190,9 +173,9 @@ impl Simulation {
             }
         }
         let mut draw = self.operator_draw(0);
-        for node_index in
-            self.nodes_where(|node_index| self.nodes[node_index].dead && self.is_member(node_index))
-        {
+        for node_index in self.nodes.indexes_where(|node_index| {
+            self.nodes[node_index].dead && self.roster.is_member(node_index)
+        }) {
             let id = self.nodes[node_index].id;
             let claimed_by = self
                 .roster
@@ -202,10 +185,10 @@ impl Simulation {
                 .and_then(|it| it.identity.clone());
             let is_taken = claimed_by.is_some_and(|identity| {
                 MembershipChange::Claim { id, identity }
-                    != self.claim(node_index, disk_id(node_index))
+                    != self.roster.claim(node_index, disk_id(node_index))
             });
-            if self.has_joined(node_index) || is_taken {
-                self.submit(self.removal(node_index), &mut draw)?;
+            if self.roster.has_joined(node_index) || is_taken {
+                self.submit(self.roster.removal(node_index), &mut draw)?;
             } else if is_healing || !self.roster.machines[node_index].is_held_back {
                 self.join(node_index, &mut draw)?;
             }
@@ -213,36 +196,20 @@ impl Simulation {
         Ok(())
     }
 
-    /// The machine at `node_index`, with the peer URLs under which it is a member, if it is one.
-    fn joiner(&self, node_index: usize) -> MemberIdentity {
-        let mut joiner = identity(node_index);
-        if let Some(member) = self
-            .roster
-            .committed
-            .members()
-            .get(&self.nodes[node_index].id)
-        {
-            joiner.peer_urls.clone_from(&member.peer_urls);
-        }
-        joiner
-    }
-
     /// Asks a random node what the machine at `node_index` may claim, and submits that claim there.
     fn join(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
-        let receivers = self.nodes_where(|node_index| self.accepts_changes(node_index));
+        let receivers = self
+            .nodes
+            .indexes_where(|node_index| self.accepts_changes(node_index));
         if receivers.is_empty() {
             return Ok(());
         }
         let receiver = *draw.pick(&receivers);
         let replica = &self.nodes[receiver].running().replica;
-        match replica.claim_for(&self.joiner(node_index)) {
-            Ok((_, claim)) if !self.is_pending(&claim) => self.submit_to(receiver, claim),
+        match replica.claim_for(&self.roster.joiner(node_index)) {
+            Ok((_, claim)) if !self.operator.is_pending(&claim) => self.submit_to(receiver, claim),
             Ok(_) | Err(_) => Ok(()),
         }
-    }
-
-    fn is_pending(&self, change: &MembershipChange) -> bool {
-        self.operator.pending.values().any(|(it, _)| it == change)
     }
 
     /// Whether the node must not learn of its removal yet (M7).
@@ -257,9 +224,12 @@ impl Simulation {
         if !knows_removal || node.dead || self.ignores_removal(node_index) {
             return Ok(());
         }
-        ensure(self.is_removed(node_index), "R13", &[node_index], || {
-            format!("n{node_index} exits although its removal is not committed")
-        })?;
+        ensure(
+            self.roster.is_removed(node_index),
+            "R13",
+            &[node_index],
+            || format!("n{node_index} exits although its removal is not committed"),
+        )?;
         self.nodes[node_index].dead = true;
         self.shut_down(node_index)
     }

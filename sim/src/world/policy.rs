@@ -202,7 +202,9 @@ impl Simulation {
 
     /// Gives the running members production's limits when the fault phase ends.
     pub(super) fn restore_policies(&mut self) -> Verdict {
-        for node_index in self.nodes_where(|node_index| self.nodes[node_index].process().is_some())
+        for node_index in self
+            .nodes
+            .indexes_where(|node_index| self.nodes[node_index].process().is_some())
         {
             let policy = self.policy(node_index);
             self.step_replica(node_index, Input::SetPolicy(policy))?;

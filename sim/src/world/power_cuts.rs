@@ -2,17 +2,22 @@
 
 use std::time::Duration;
 
-use quorate_core::RecoveredState;
+use quorate_core::wal::WalLimits;
+use quorate_core::{BootstrapRecord, RecoveredState};
 
 use super::Simulation;
+use super::nodes::Nodes;
+use super::roster::Roster;
+use super::storage::Storages;
 use crate::check::durability::{Image, check_unreadable_tail};
-use crate::check::{Verdict, Violation};
-use crate::env::clock::nanos;
+use crate::check::{Checks, Verdict, Violation};
+use crate::env::clock::{Time, nanos};
 use crate::env::disk::Sector;
 use crate::env::recovery::{Refusal, recover, recover_log};
 use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::{FaultSchedule, Place};
-use crate::rng::Purpose;
+use crate::options::Options;
+use crate::rng::{Purpose, Seed};
 use crate::trace::event::Event;
 
 /// One check in this many also loads the checkpoint tables.
@@ -20,7 +25,34 @@ const TABLES_EVERY: u64 = 8;
 /// One check in this many also tries a forced recovery.
 const RECOVERY_EVERY: u64 = 4;
 
+/// Recovers copies of the disks for the checkers. It cannot change the run.
+pub(super) struct Auditor<'a> {
+    pub(super) checks: &'a mut Checks,
+    pub(super) seed: Seed,
+    pub(super) now: Time,
+    options: &'a Options,
+    bootstrap: &'a BootstrapRecord,
+    limits: WalLimits,
+    pub(super) nodes: &'a Nodes,
+    pub(super) storages: &'a Storages,
+    roster: &'a Roster,
+}
+
 impl Simulation {
+    pub(super) const fn auditor(&mut self) -> Auditor<'_> {
+        Auditor {
+            checks: &mut self.checks,
+            seed: self.seed,
+            now: self.now,
+            options: &self.options,
+            bootstrap: &self.bootstrap,
+            limits: self.limits,
+            nodes: &self.nodes,
+            storages: &self.storages,
+            roster: &self.roster,
+        }
+    }
+
     pub(super) fn schedule_power_cut_check(&mut self, count: u64) {
         let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, 0);
         let timeout_max = nanos(self.options.election_timeout_max());
@@ -37,10 +69,12 @@ impl Simulation {
     /// Runs a power-cut check and schedules the next.
     pub(super) fn on_power_cut_check(&mut self, count: u64) -> Verdict {
         self.schedule_power_cut_check(count + 1);
-        self.check_power_cut(count)?;
-        self.check_forced_recovery(count)
+        self.auditor().check_power_cut(count)?;
+        self.auditor().check_forced_recovery(count)
     }
+}
 
+impl Auditor<'_> {
     /// Checks the result of `--force-new-cluster` on one member's disk after a power cut now (O3).
     fn check_forced_recovery(&mut self, count: u64) -> Verdict {
         if !self.checks.is_enabled() || count % RECOVERY_EVERY != 1 {
@@ -48,8 +82,8 @@ impl Simulation {
         }
         let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, u64::MAX);
         let node_index = draw.index(self.options.members);
-        if self.has_storage() {
-            let state = self.state_after_power_cut(node_index, &mut draw)?;
+        if self.storages.are_used() {
+            let state = self.storages.state_after_power_cut(node_index, &mut draw)?;
             return self
                 .checks
                 .check_recovery(node_index, state.store, &state.entries);
@@ -59,7 +93,7 @@ impl Simulation {
         let (disk, tables) =
             node.after_power_cut(faults.site(Place::Node(node_index), 0), &mut draw);
         match recover(
-            &self.bootstrap,
+            self.bootstrap,
             node.id,
             &disk,
             &tables,
@@ -82,13 +116,14 @@ impl Simulation {
         if !self.checks.is_enabled() || self.options.exceeds_fault_model() {
             return Ok(());
         }
-        if self.has_storage() {
+        if self.storages.are_used() {
             let image = |node_index| {
                 let mut draw =
                     self.seed
                         .draw(Purpose::POWER_CUT_CHECK, count, node_index as u64 + 1);
-                match self.has_joined(node_index) {
+                match self.roster.has_joined(node_index) {
                     true => self
+                        .storages
                         .state_after_power_cut(node_index, &mut draw)
                         .map(image_of),
                     false => Ok(Image::default()),
@@ -139,7 +174,7 @@ impl Simulation {
         count: u64,
         unreadable: Option<Sector>,
     ) -> Result<Image, Refusal> {
-        if !self.has_joined(node_index) {
+        if !self.roster.has_joined(node_index) {
             return Ok(Image::default());
         }
         let node = &self.nodes[node_index];
@@ -160,7 +195,7 @@ impl Simulation {
         if let Some(unreadable) = unreadable {
             disk.borrow_mut().make_unreadable(unreadable);
         }
-        let (bootstrap, limits, impaired) = (&self.bootstrap, self.limits, node.impaired);
+        let (bootstrap, limits, impaired) = (self.bootstrap, self.limits, node.impaired);
         // A power cut does not affect the tables, so loading them occasionally is enough.
         if count.is_multiple_of(TABLES_EVERY)
             || self.options.power_cut_interval().is_none()

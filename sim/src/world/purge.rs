@@ -39,7 +39,7 @@ impl Simulation {
     }
 
     pub(super) fn purge_log(&mut self, node_index: usize, index: Index, below: Index) -> Verdict {
-        self.host_mut(node_index).log_purge.request = Some((index, below));
+        self.hosts[node_index].log_purge.request = Some((index, below));
         self.start_wal_job(node_index)
     }
 
@@ -59,7 +59,7 @@ impl Simulation {
                 &segments,
             )?;
         }
-        self.purged[node_index] = Some(index);
+        self.markers[node_index].purged = Some(index);
         self.feed_input(node_index, Input::Purged { index });
         Ok(())
     }
@@ -71,7 +71,7 @@ impl Simulation {
         replica: &mut Replica,
         now: Instant,
     ) {
-        if let Some(index) = self.purged[node_index] {
+        if let Some(index) = self.markers[node_index].purged {
             replica.handle_input(now, Input::Purged { index });
         }
         let is_unfinished = replica.purge_stage() != PurgeStage::Done;

@@ -2,7 +2,7 @@
 //!
 //! A client's *operation* consists of one or more *attempts*, and each attempt that reaches a
 //! replica is a *request* there. `checks.witness` checks the operations for linearizability against
-//! the committed log, and `history` records them for the black-box checker.
+//! the committed log, and `observations` records them for the black-box checker.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -44,7 +44,7 @@ impl Simulation {
         let Some(generated) = self.next_operation(client) else {
             return Ok(());
         };
-        self.operations_started += 1;
+        self.clients.operations_started += 1;
         if generated.is_slow() {
             self.faults.count(Fault::SLOW_WATCHER);
         }
@@ -56,7 +56,9 @@ impl Simulation {
         }
         match self.clients[client].begin(generated) {
             Started::Operation { seat: node_index } => {
-                if self.faults.is_enabled(Fault::ANY_NODE) && self.leader() != Some(node_index) {
+                if self.faults.is_enabled(Fault::ANY_NODE)
+                    && self.nodes.leader() != Some(node_index)
+                {
                     self.faults.count(Fault::ANY_NODE);
                 }
                 let pending = self.clients[client].pending.clone().expect("just begun");
@@ -88,10 +90,10 @@ impl Simulation {
             let next = script.operations.get_mut(&client)?.pop_front()?;
             return Some(next.details().clone());
         }
-        if self.operations_started >= self.options.operations {
+        if self.clients.operations_started >= self.options.operations {
             return None;
         }
-        if self.operations_started + 1 == self.options.operations {
+        if self.clients.operations_started + 1 == self.options.operations {
             self.queue.push(self.now, Event::Heal);
         }
         let preferred = &self.nodes[self.clients[client].favourite];
@@ -100,7 +102,10 @@ impl Simulation {
             self.clients[client].memory.authorized = authorized;
         }
         let (options, intensities) = (&self.options, self.faults.intensities());
-        Some(self.clients[client].generate(self.seed, options, intensities, &self.paths))
+        Some(
+            self.clients
+                .generate(client, self.seed, options, intensities),
+        )
     }
 
     /// Sends a request from the probe client.
@@ -135,7 +140,7 @@ impl Simulation {
     /// Moves a request to a machine that is in service, as a proxy would. Clients know only the
     /// initial members.
     fn reroute(&mut self, client: usize) {
-        let node_indexes = self.in_service();
+        let node_indexes = self.nodes.in_service();
         if let Some(pending) = &mut self.clients[client].pending {
             let mut draw = self.seed.draw(
                 Purpose::Request,
@@ -156,12 +161,13 @@ impl Simulation {
         if self.options.has_churn() {
             self.reroute(client);
         }
-        self.record_request(client, after);
+        self.recorder().record_request(client, after);
         let Some(pending) = &self.clients[client].pending else {
             return;
         };
         let (operation, attempt) = (pending.operation, pending.attempt);
-        self.history
+        self.observations
+            .history
             .on_invoke(self.now, operation, pending.request());
         let mut draw = self.seed.draw(Purpose::ClientLink, operation, 2 * attempt);
         let latency = Duration::from_micros(draw.between(50, 1_000));
@@ -239,8 +245,8 @@ impl Simulation {
             self.defer_until_resumed(node_index, Event::request(attempt.clone()));
             return Ok(());
         }
-        self.record_arrival(node_index, attempt.id());
-        let is_awaited = self.is_awaited(attempt);
+        self.recorder().record_arrival(node_index, attempt.id());
+        let is_awaited = self.clients.is_awaited(attempt);
         if !is_awaited && !attempt.is_duplicate() && !self.is_fault_phase() {
             // Drop requests that timed out in the fault phase.
             return Ok(());
@@ -256,7 +262,7 @@ impl Simulation {
             let step = self.clients[client].on_connection_refused(&self.options, &mut draw);
             return self.apply_client_step(client, operation, step);
         };
-        self.history.on_submit(operation);
+        self.observations.history.on_submit(operation);
         let request = process.next_request_id();
         let submission = match invocation {
             Invocation::Write(command) if Access::of(invocation) == Access::Write => {
@@ -386,10 +392,10 @@ impl Simulation {
             node_index as u64,
             digest(&result),
         );
-        self.record_reply(attempt.id());
+        self.recorder().record_reply(attempt.id());
         let is_refused = is_refusal(&result);
         if is_refused {
-            self.history.on_refusal(operation);
+            self.observations.history.on_refusal(operation);
         }
         if let Some(submission) = submission.filter(|_| is_refused && self.checks.is_enabled()) {
             self.checks.witness.on_refusal(submission)?;
@@ -444,14 +450,16 @@ impl Simulation {
             number,
         } = attempt.id();
         let (node_index, invocation) = (attempt.node_index(), attempt.request());
-        if !self.is_awaited(attempt) {
+        if !self.clients.is_awaited(attempt) {
             // The client has given up, but the response must still be correct.
             return self
                 .checks
                 .on_abandoned_response(operation, node_index, invocation, result);
         }
-        self.record_response(attempt.id(), result);
-        self.history.on_response(self.now, operation, result);
+        self.recorder().record_response(attempt.id(), result);
+        self.observations
+            .history
+            .on_response(self.now, operation, result);
         if self.checks.is_enabled() {
             let Checks {
                 witness,
@@ -491,7 +499,7 @@ impl Simulation {
 
     /// Handles an attempt that ends without a response.
     pub(super) fn on_attempt_failed(&mut self, id: AttemptId, failure: Failure) -> Verdict {
-        let Some(pending) = self.pending_attempt(id) else {
+        let Some(pending) = self.clients.pending_attempt(id) else {
             return Ok(());
         };
         let AttemptId {
@@ -500,7 +508,7 @@ impl Simulation {
             number,
         } = id;
         let node_index = pending.node_index();
-        let open = self.open_requests(node_index, id);
+        let open = self.nodes.open_requests(node_index, id);
         // After the faults end, clients keep waiting: every accepted request must finish (V5).
         if failure == Failure::Timeout && !self.is_fault_phase() && !open.is_empty() {
             let at = self.now + self.options.client_timeout();
@@ -513,7 +521,7 @@ impl Simulation {
             operation,
             streams::AFTER_FAILURE | number,
         );
-        self.record_failure(id, failure);
+        self.recorder().record_failure(id, failure);
         let site = self.faults.site(Place::Request(operation), number);
         let step = self.clients[client].on_unknown_outcome(&self.options, site, &mut draw);
         self.apply_client_step(client, operation, step)?;
@@ -538,7 +546,7 @@ impl Simulation {
         incarnation: u64,
         request: RequestId,
     ) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         let process = self.nodes[node_index].running_mut();
@@ -554,22 +562,11 @@ impl Simulation {
         let Some(pending) = self.clients[client].pending.clone() else {
             return Ok(());
         };
-        let open = self.open_requests(pending.node_index(), pending.attempt_id(client));
+        let open = self
+            .nodes
+            .open_requests(pending.node_index(), pending.attempt_id(client));
         self.schedule_cancellations(pending.node_index(), open);
         self.apply_client_step(client, pending.operation, Step::Over)
-    }
-
-    /// The member's pending requests for this attempt.
-    fn open_requests(&self, node_index: usize, id: AttemptId) -> Vec<RequestId> {
-        let Some(process) = self.nodes[node_index].process() else {
-            return Vec::new();
-        };
-        process
-            .requests
-            .iter()
-            .filter(|(_, caller)| caller.attempt().id() == id)
-            .map(|(&request, _)| request)
-            .collect()
     }
 
     /// Carries out what a client has decided: a retry, or the end of its operation.
@@ -578,7 +575,7 @@ impl Simulation {
             Step::Ask { after } => self.send_attempt(client, after),
             Step::Over => {
                 self.checks.witness.on_finish(operation);
-                self.record_operation_end(operation);
+                self.recorder().record_operation_end(operation);
                 self.clients[client].pending = None;
                 if client < self.options.clients {
                     self.schedule_next_operation(client);
@@ -614,16 +611,5 @@ impl Simulation {
             self.now + Duration::from_nanos(think),
             Event::next_operation(client),
         );
-    }
-
-    /// Whether the client still waits for the response to `attempt`.
-    pub(super) fn is_awaited(&self, attempt: &Attempt) -> bool {
-        self.pending_attempt(attempt.id()).is_some() && !attempt.is_duplicate()
-    }
-
-    /// The client's pending operation, if `id` is its current attempt.
-    fn pending_attempt(&self, id: AttemptId) -> Option<&Pending> {
-        let pending = self.clients[id.client].pending.as_ref()?;
-        (pending.attempt_id(id.client) == id).then_some(pending)
     }
 }

@@ -4,18 +4,24 @@
 
 use std::sync::Arc;
 
-use quorate_core::membership::{JoinTicket, Membership};
+use quorate_core::membership::{Identity, JoinTicket, Membership, MembershipChange};
 use quorate_core::raft::Configuration;
-use quorate_core::{BootstrapRecord, Index, LogId};
+use quorate_core::{BootstrapRecord, DiskId, Index, LogId, MemberIdentity, NodeId};
 
 use super::Simulation;
+use super::node::identity;
+use super::nodes::Nodes;
 use crate::check::membership::is_quorum;
 use crate::env::clock::Time;
+use crate::rng::Draw;
 use crate::trace::coverage::Mark;
 
 /// The simulator's view of the membership.
 #[derive(Debug)]
 pub(super) struct Roster {
+    /// The member ID of each node.
+    pub ids: Vec<NodeId>,
+    initial_members: usize,
     /// The latest entry that any node has applied.
     pub applied: LogId,
     /// The membership at that entry.
@@ -43,18 +49,113 @@ pub(super) struct Machine {
 }
 
 impl Roster {
-    pub(super) fn new(bootstrap: &BootstrapRecord, nodes: usize) -> Self {
+    pub(super) fn new(bootstrap: &BootstrapRecord, ids: &[NodeId]) -> Self {
         Self {
+            ids: ids.to_vec(),
+            initial_members: bootstrap.founders.len(),
             applied: LogId::ZERO,
             committed: Arc::new(Membership::initial(bootstrap)),
             proposed: Vec::new(),
             changed_at: Time(0),
-            machines: vec![Machine::default(); nodes],
+            machines: vec![Machine::default(); ids.len()],
         }
     }
 
     pub(super) fn is_changing(&self) -> bool {
         !self.proposed.is_empty() || self.committed.configuration().is_joint()
+    }
+
+    /// The voters of the committed configuration.
+    pub(super) fn voters(&self) -> Vec<usize> {
+        let configuration = self.committed.configuration();
+        self.indexes_where(|node_index| configuration.is_voter(self.ids[node_index]))
+    }
+
+    pub(super) fn is_member(&self, node_index: usize) -> bool {
+        self.committed.members().contains_key(&self.ids[node_index])
+    }
+
+    pub(super) fn is_removed(&self, node_index: usize) -> bool {
+        self.committed.is_removed(self.ids[node_index])
+    }
+
+    /// Whether `node_index` is an initial member or has received a join ticket.
+    pub(super) fn has_joined(&self, node_index: usize) -> bool {
+        node_index < self.initial_members || self.machines[node_index].ticket.is_some()
+    }
+
+    /// Whether the intact nodes other than `excluded` can elect a leader, whichever of the
+    /// proposed configurations takes effect.
+    pub(super) fn can_progress_without(&self, nodes: &Nodes, excluded: &[usize]) -> bool {
+        let is_available = |id| {
+            nodes.index_of(id).is_some_and(|node_index| {
+                let node = &nodes[node_index];
+                !node.dead && !node.is_impaired() && !excluded.contains(&node_index)
+            })
+        };
+        let committed = self.committed.configuration();
+        let proposed = self.proposed.iter().map(|(_, proposed)| proposed);
+        proposed.chain([committed]).all(|configuration| {
+            // A learner whose promotion is uncommitted cannot stand in for a missing voter: it
+            // may have the newest log, yet be unable to campaign.
+            let mut voters = configuration.voters.union(&configuration.outgoing);
+            voters.all(|&id| is_available(id))
+                || is_quorum(configuration, |id| {
+                    is_available(id) && committed.is_voter(id)
+                })
+        })
+    }
+
+    /// Whether the cluster could repair the log of `node_index`. A member refuses to start if
+    /// corruption takes it back to a configuration in which it was the only voter.
+    pub(super) fn can_repair(&self, nodes: &Nodes, node_index: usize) -> bool {
+        let checkpoint = nodes[node_index].tables.applied.index;
+        checkpoint >= self.machines[node_index].sole_voter_until
+            && self.can_progress_without(nodes, &[node_index])
+    }
+
+    /// A random voter other than `node_index`.
+    pub(super) fn other_voter(&self, node_index: usize, draw: &mut Draw) -> usize {
+        let mut others = self.voters();
+        others.retain(|&other| other != node_index);
+        *draw.pick(&others)
+    }
+
+    /// The voter after `node_index`, wrapping around.
+    pub(super) fn next_voter(&self, node_index: usize) -> usize {
+        let voters = self.voters();
+        *voters
+            .iter()
+            .find(|&&it| it > node_index)
+            .unwrap_or(&voters[0])
+    }
+
+    pub(super) fn removal(&self, node_index: usize) -> MembershipChange {
+        MembershipChange::Remove {
+            id: self.ids[node_index],
+        }
+    }
+
+    /// The request with which the machine at `node_index` claims its member ID for `disk`.
+    pub(super) fn claim(&self, node_index: usize, disk: DiskId) -> MembershipChange {
+        MembershipChange::Claim {
+            id: self.ids[node_index],
+            identity: Identity::new(format!("n{}", disk.0), disk, identity(node_index).key),
+        }
+    }
+
+    /// The machine at `node_index`, with the peer URLs under which it is a member, if it is one.
+    pub(super) fn joiner(&self, node_index: usize) -> MemberIdentity {
+        let mut joiner = identity(node_index);
+        if let Some(member) = self.committed.members().get(&self.ids[node_index]) {
+            joiner.peer_urls.clone_from(&member.peer_urls);
+        }
+        joiner
+    }
+
+    /// The indexes of the nodes that satisfy `is_wanted`.
+    pub(super) fn indexes_where(&self, is_wanted: impl Fn(usize) -> bool) -> Vec<usize> {
+        (0..self.ids.len()).filter(|&it| is_wanted(it)).collect()
     }
 }
 
@@ -103,69 +204,5 @@ impl Simulation {
             roster.changed_at = self.now;
             self.interrupt_change(node_index);
         }
-    }
-
-    /// The indexes of the nodes that satisfy `is_wanted`.
-    pub(super) fn nodes_where(&self, is_wanted: impl Fn(usize) -> bool) -> Vec<usize> {
-        (0..self.nodes.len())
-            .filter(|&node_index| is_wanted(node_index))
-            .collect()
-    }
-
-    /// The voters of the committed configuration.
-    pub(super) fn voters(&self) -> Vec<usize> {
-        let configuration = self.roster.committed.configuration();
-        self.nodes_where(|node_index| configuration.is_voter(self.nodes[node_index].id))
-    }
-
-    /// The nodes that are running or will be restarted.
-    pub(super) fn in_service(&self) -> Vec<usize> {
-        self.nodes_where(|node_index| !self.nodes[node_index].dead)
-    }
-
-    pub(super) fn is_member(&self, node_index: usize) -> bool {
-        self.roster
-            .committed
-            .members()
-            .contains_key(&self.nodes[node_index].id)
-    }
-
-    pub(super) fn is_removed(&self, node_index: usize) -> bool {
-        self.roster.committed.is_removed(self.nodes[node_index].id)
-    }
-
-    /// Whether `node_index` is an initial member or has received a join ticket.
-    pub(super) fn has_joined(&self, node_index: usize) -> bool {
-        node_index < self.options.members || self.roster.machines[node_index].ticket.is_some()
-    }
-
-    /// Whether the intact nodes other than `excluded` can elect a leader, whichever of the
-    /// proposed configurations takes effect.
-    pub(super) fn can_progress_without(&self, excluded: &[usize]) -> bool {
-        let is_available = |id| {
-            self.node_index_of(id).is_some_and(|node_index| {
-                let node = &self.nodes[node_index];
-                !node.dead && !node.is_impaired() && !excluded.contains(&node_index)
-            })
-        };
-        let committed = self.roster.committed.configuration();
-        let proposed = self.roster.proposed.iter().map(|(_, proposed)| proposed);
-        proposed.chain([committed]).all(|configuration| {
-            // A learner whose promotion is uncommitted cannot stand in for a missing voter: it
-            // may have the newest log, yet be unable to campaign.
-            let mut voters = configuration.voters.union(&configuration.outgoing);
-            voters.all(|&id| is_available(id))
-                || is_quorum(configuration, |id| {
-                    is_available(id) && committed.is_voter(id)
-                })
-        })
-    }
-
-    /// Whether the cluster could repair the log of `node_index`. A member refuses to start if
-    /// corruption takes it back to a configuration in which it was the only voter.
-    pub(super) fn can_repair(&self, node_index: usize) -> bool {
-        let checkpoint = self.nodes[node_index].tables.applied.index;
-        checkpoint >= self.roster.machines[node_index].sole_voter_until
-            && self.can_progress_without(&[node_index])
     }
 }

@@ -13,6 +13,7 @@ use quorate_core::store::{SliceSum, Store};
 use quorate_core::wal::slice;
 use quorate_core::{LogId, Write};
 
+use super::nodes::Nodes;
 use super::space::slices_of;
 use super::{Simulation, streams};
 use crate::check::transfer::check_verification;
@@ -61,7 +62,7 @@ impl Simulation {
         // An evicted slice keeps its file here, so that recovery need not know the markers.
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
         data.add_files(sent.data.with_only(&absent.map(|file| file.id).collect()));
-        self.host_mut(node_index).stored_header = Some(header);
+        self.hosts[node_index].stored_header = Some(header);
         self.write_snapshot(
             node_index,
             number,
@@ -110,10 +111,10 @@ impl Simulation {
         incarnation: u64,
         number: u64,
     ) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
-        if self.has_storage() {
+        if self.storages.are_used() {
             return self.build_snapshot(node_index, number);
         }
         let node = &mut self.nodes[node_index];
@@ -135,13 +136,12 @@ impl Simulation {
             ..
         } = process.storing.remove(position);
         disk.borrow_mut().complete(job);
-        let header = self
-            .host_mut(node_index)
+        let header = self.hosts[node_index]
             .stored_header
             .take()
             .expect("the snapshot was being stored");
         if full {
-            self.remove_unused_slices(node_index);
+            self.nodes.remove_unused_slices(node_index);
             return self.conclude_transfer(node_index, number, Err(SnapshotRefusal::Disk));
         }
         let store = match verify(node_index, &header, &received, &SimFiles::new(disk))? {
@@ -151,7 +151,7 @@ impl Simulation {
             }
             Err(_) if is_corrupt => {
                 self.faults.count(Fault::CORRUPT_SNAPSHOT);
-                self.remove_unused_slices(node_index);
+                self.nodes.remove_unused_slices(node_index);
                 return self.conclude_transfer(node_index, number, Err(SnapshotRefusal::Damaged));
             }
             Err(description) => {
@@ -163,7 +163,7 @@ impl Simulation {
         self.checks
             .on_snapshot_received(node_index, &store, &received.tables.rows)?;
         self.conclude_transfer(node_index, number, Ok(header.last))?;
-        self.host_mut(node_index).verified = Some((header, slices_of(&store)));
+        self.hosts[node_index].verified = Some((header, slices_of(&store)));
         let mut draw = self.seed.draw(Purpose::Snapshot, number, 4);
         let is_replayed = draw.percent(self.faults.scale(Fault::MESSAGE_REPLAY, 60));
         let place = Place::Snapshot(number);
@@ -173,11 +173,11 @@ impl Simulation {
         {
             // Replay it later, when it is stale.
             let after = draw.duration_around(self.options.election_timeout_max() * 12);
-            self.replayable_snapshots.push(sent);
+            self.transfers.replayable.push(sent);
             let at = self.now + after;
             self.queue.push(
                 at,
-                Event::snapshot_replay(node_index, self.replayable_snapshots.len() - 1),
+                Event::snapshot_replay(node_index, self.transfers.replayable.len() - 1),
             );
         }
         let process = self.nodes[node_index].running_mut();
@@ -194,15 +194,15 @@ impl Simulation {
 
     /// Discards a received snapshot.
     pub(super) fn drop_snapshot(&mut self, node_index: usize, last: LogId) -> Verdict {
-        self.take_received(node_index, last)?;
-        self.host_mut(node_index).receiver.on_discarded();
-        self.remove_unused_slices(node_index);
+        self.nodes.take_received(node_index, last)?;
+        self.hosts[node_index].receiver.on_discarded();
+        self.nodes.remove_unused_slices(node_index);
         Ok(())
     }
 
     /// Installs a snapshot. It must replace the tables before the WAL restarts after it.
     pub(super) fn install(&mut self, node_index: usize, last: LogId, write: Write) -> Verdict {
-        let received = self.take_received(node_index, last)?;
+        let received = self.nodes.take_received(node_index, last)?;
         let incarnation = self.nodes[node_index].incarnation;
         let process = self.nodes[node_index].running_mut();
         assert!(
@@ -217,13 +217,14 @@ impl Simulation {
             Event::tables_switched(node_index, incarnation),
         );
         self.arm_crash_within(node_index, latency, 20, streams::CRASH_IN_SWITCH);
-        self.check_power_cut(INSTALL_BIT | (2 * self.snapshots_installed))
+        let count = INSTALL_BIT | (2 * self.transfers.installed);
+        self.auditor().check_power_cut(count)
     }
 
     /// Submits the WAL write that follows a snapshot, once the snapshot has durably replaced the
     /// tables.
     pub(super) fn on_tables_switched(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         let crash_percent = self.faults.scale(Fault::CRASH_MID_STEP, 40);
@@ -255,26 +256,31 @@ impl Simulation {
             .marks
             .add_if(is_changing, Mark::InstalledInConfiguration);
         node.tables = received.tables.clone();
-        self.snapshots_installed += 1;
+        self.transfers.installed += 1;
         self.checks
             .on_snapshot_installed(node_index, received.tables.applied);
-        self.record_install(node_index, received.tables.applied);
-        self.remove_unused_slices(node_index);
-        let count = INSTALL_BIT | (2 * self.snapshots_installed + 1);
-        let host = self.host_mut(node_index);
+        self.recorder()
+            .record_install(node_index, received.tables.applied);
+        self.nodes.remove_unused_slices(node_index);
+        let count = INSTALL_BIT | (2 * self.transfers.installed + 1);
+        let host = &mut self.hosts[node_index];
         host.receiver.on_installed();
         let (header, slices) = host.verified.take().expect("the snapshot was verified");
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
-        self.evicted[node_index].extend(absent.map(|file| file.id));
+        self.markers[node_index]
+            .evicted
+            .extend(absent.map(|file| file.id));
         self.reset_space_policy(node_index, slices)?;
         self.start_wal_job(node_index)?;
-        self.check_power_cut(count)?;
+        self.auditor().check_power_cut(count)?;
         self.request_poll(node_index)
     }
+}
 
+impl Nodes {
     /// Unlinks the slices that nothing lists.
     pub(super) fn remove_unused_slices(&self, node_index: usize) {
-        let node = &self.nodes[node_index];
+        let node = &self[node_index];
         let removed = remove_slices(&mut SimFiles::new(node.disk.clone()), &node.kept_slices());
         removed.expect("unlinking does not fail here");
         node.disk.borrow_mut().complete_now();
@@ -285,7 +291,7 @@ impl Simulation {
         node_index: usize,
         last: LogId,
     ) -> Result<Rc<SnapshotData>, Violation> {
-        let process = self.nodes[node_index].running_mut();
+        let process = self[node_index].running_mut();
         let position = process
             .received
             .iter()

@@ -9,14 +9,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_core::Config;
 use quorate_core::replica::Input;
 use quorate_core::space::{Eviction, FullDisk, SpaceLimits, Usage};
 use quorate_core::store::{Changes, SliceId, SliceInfo, Store};
+use quorate_core::wal::WalLimits;
 
 use super::Simulation;
+use super::nodes::Nodes;
 use crate::check::Verdict;
 use crate::check::reclaim::{CheckedReclaimer, check_eviction, payload_bytes};
-use crate::rng::{Draw, Purpose};
+use crate::rng::{Draw, Purpose, Seed};
 
 /// Separates these draws from those of the options.
 const STREAM: u64 = 1 << 51;
@@ -35,16 +38,16 @@ pub(super) struct Space {
     measurements: u64,
 }
 
-impl Simulation {
-    pub(super) fn new_space(&self, node_index: usize) -> Space {
-        let mut draw = self.seed.draw(Purpose::Options, STREAM, node_index as u64);
+impl Space {
+    pub(super) fn new(seed: Seed, config: &Config, wal: &WalLimits, node_index: usize) -> Self {
+        let mut draw = seed.draw(Purpose::Options, STREAM, node_index as u64);
         let reserve_bytes = *draw.pick(&[0, 1_000, 20_000]);
-        let mut limits = SpaceLimits::new(&self.options.config, &self.limits, reserve_bytes);
+        let mut limits = SpaceLimits::new(config, wal, reserve_bytes);
         limits.headroom_bytes = limits.headroom_bytes.min(*draw.pick(&[2_000, u64::MAX]));
         limits.compaction_bytes_max = *draw.pick(&[500, 5_000, limits.compaction_bytes_max]);
         limits.dead_bytes_min = *draw.pick(&[100, limits.dead_bytes_min]);
         limits.row_overhead_bytes = *draw.pick(&[8, limits.row_overhead_bytes]);
-        Space {
+        Self {
             full_disk: FullDisk::default(),
             reclaimer: CheckedReclaimer::new(node_index, limits),
             total_bytes: *draw.pick(&[20_000, 100_000, 1 << 30]),
@@ -54,14 +57,9 @@ impl Simulation {
             measurements: 0,
         }
     }
+}
 
-    /// Whether `node_index` runs with production's resource policy, which includes eviction.
-    fn reclaims(&self, node_index: usize) -> bool {
-        self.nodes[node_index]
-            .process()
-            .is_some_and(|it| it.replica.policy().removal_step.is_some())
-    }
-
+impl Simulation {
     /// Resets the space policy for new tables, after a start or an installed snapshot, and repeats
     /// the evictions that are marked on disk.
     pub(super) fn reset_space_policy(
@@ -69,16 +67,16 @@ impl Simulation {
         node_index: usize,
         slices: Vec<Arc<SliceInfo>>,
     ) -> Verdict {
-        let host = self.host_mut(node_index);
+        let host = &mut self.hosts[node_index];
         host.space.stored = slices;
         host.space.full_disk.set_checkpoint_waiting(false);
         (host.space.dead_bytes, host.space.is_compaction_paused) = (0, false);
-        if !self.reclaims(node_index) {
+        if !self.nodes.reclaims(node_index) {
             return Ok(());
         }
         let (stored, marked) = (
-            &self.host(node_index).space.stored,
-            &self.evicted[node_index],
+            &self.hosts[node_index].space.stored,
+            &self.markers[node_index].evicted,
         );
         let eviction = Eviction::marked(stored, |id| marked.contains(&id));
         let kept = stored.iter().position(|slice| !marked.contains(&slice.id));
@@ -94,7 +92,7 @@ impl Simulation {
         node_index: usize,
         changes: &Changes,
     ) -> Verdict {
-        let space = &mut self.host_mut(node_index).space;
+        let space = &mut self.hosts[node_index].space;
         space.stored.clone_from(&changes.slices);
         space.dead_bytes += payload_bytes(changes);
         space.reclaimer.on_checkpoint();
@@ -110,7 +108,9 @@ impl Simulation {
         number: u64,
     ) -> Option<u64> {
         let mut draw = self.seed.draw(Purpose::Options, STREAM | 1, number);
-        self.reclaims(node_index).then(|| draw.below(4 * bytes + 1))
+        self.nodes
+            .reclaims(node_index)
+            .then(|| draw.below(4 * bytes + 1))
     }
 
     /// Consults the reclaimer, as the checkpoint thread does before `checkpoint` and when idle.
@@ -119,13 +119,13 @@ impl Simulation {
         node_index: usize,
         checkpoint: Option<&Changes>,
     ) -> Verdict {
-        if !self.reclaims(node_index) {
+        if !self.nodes.reclaims(node_index) {
             return Ok(());
         }
         let process = self.nodes[node_index].running();
         let live_bytes = process.replica.store().row_bytes();
         let (mut usage, mut draw) = self.measure(node_index, live_bytes, checkpoint);
-        let space = &mut self.host_mut(node_index).space;
+        let space = &mut self.hosts[node_index].space;
         let was_under_pressure = space.reclaimer.is_under_pressure();
         let eviction = space
             .reclaimer
@@ -150,8 +150,8 @@ impl Simulation {
         live: u64,
         checkpoint: Option<&Changes>,
     ) -> (Usage, Draw) {
-        self.host_mut(node_index).space.measurements += 1;
-        let (node, space) = (&self.nodes[node_index], &self.host(node_index).space);
+        self.hosts[node_index].space.measurements += 1;
+        let (node, space) = (&self.nodes[node_index], &self.hosts[node_index].space);
         let count = (node.incarnation << 32) | space.measurements;
         let stream = STREAM | (2 + node_index as u64);
         let mut draw = self.seed.draw(Purpose::Options, stream, count);
@@ -160,7 +160,7 @@ impl Simulation {
         usage.table_bytes = live + space.dead_bytes;
         usage.is_full = space.full_disk.is_full();
         let (needed, ample) = space.reclaimer.bounds(usage, checkpoint);
-        let history = kept_bytes(&space.stored, &self.evicted[node_index]);
+        let history = kept_bytes(&space.stored, &self.markers[node_index].evicted);
         let is_shared = space.total_bytes < 1 << 30 && self.is_fault_phase();
         usage.available_bytes = if node.disk.borrow().is_full() {
             0
@@ -182,9 +182,18 @@ impl Simulation {
         let through = eviction.through;
         self.feed_input(node_index, Input::HistoryEvicted { through });
         for slice in &eviction.slices {
-            self.evicted[node_index].insert(slice.id);
-            self.host_mut(node_index).space.reclaimer.on_evicted(slice);
+            self.markers[node_index].evicted.insert(slice.id);
+            self.hosts[node_index].space.reclaimer.on_evicted(slice);
         }
+    }
+}
+
+impl Nodes {
+    /// Whether `node_index` runs with production's resource policy, which includes eviction.
+    fn reclaims(&self, node_index: usize) -> bool {
+        self[node_index]
+            .process()
+            .is_some_and(|it| it.replica.policy().removal_step.is_some())
     }
 }
 

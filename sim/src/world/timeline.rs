@@ -12,59 +12,63 @@ use quorate_core::{LogId, NodeId, RequestError, WatchId, Write};
 
 use super::Simulation;
 use super::agenda::Scheduled;
+use super::clients::Clients;
+use super::heal::Heal;
+use super::nodes::Nodes;
 use super::requests::Failure;
+use super::transfers::Transfers;
 use crate::env::clock::Time;
-use crate::env::network::{Cut, Packet, kind_of};
+use crate::env::network::{Cut, Network, Packet, kind_of};
 use crate::faults::kind::{Counters, Fault, Shown, kinds};
+use crate::faults::schedule::FaultSchedule;
 use crate::trace::event::Event;
 use crate::trace::labels;
 use crate::trace::timeline::{
-    ActiveFault, ActiveTransfer, HEARTBEAT, Job, MESSAGE_KINDS, Message, Outcome, Part, Progress,
-    Recording, Sign, Span, Standing, Timeline, Try,
+    ActiveFault, HEARTBEAT, Job, MESSAGE_KINDS, Message, Outcome, Part, Progress, Recording, Sign,
+    Span, Standing, Timeline, Try,
 };
 use crate::workload::client::AttemptId;
 use crate::world::node::{Node, ProcessState};
 
+/// Writes to the timeline, and only reads the rest of the run.
+pub(super) struct Recorder<'a> {
+    timeline: &'a mut Timeline,
+    now: Time,
+    nodes: &'a Nodes,
+    network: &'a Network,
+    clients: &'a Clients,
+    faults: &'a FaultSchedule,
+    transfers: &'a Transfers,
+    heal: &'a Option<Heal>,
+}
+
 impl Simulation {
+    pub(super) const fn recorder(&mut self) -> Recorder<'_> {
+        Recorder {
+            timeline: &mut self.timeline,
+            now: self.now,
+            nodes: &self.nodes,
+            network: &self.network,
+            clients: &self.clients,
+            faults: &self.faults,
+            transfers: &self.transfers,
+            heal: &self.heal,
+        }
+    }
+
     /// Starts recording the timeline.
     pub(crate) fn record_timeline(&mut self, span: Span) {
         self.timeline = Timeline::of(span);
         // Record the requests issued when the world was created.
         for client in 0..self.clients.len() {
-            self.record_request(client, Duration::ZERO);
+            self.recorder().record_request(client, Duration::ZERO);
         }
-    }
-
-    /// Records the nodes' states after an event.
-    pub(crate) fn record_states(&mut self) {
-        if !self.timeline.is_on() {
-            return;
-        }
-        let (active_faults, transfers) = (self.active_faults(), self.active_transfers());
-        let ids: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
-        let node_index_of = |id| ids.iter().position(|&node| node == id);
-        let Timeline::On(recording) = &mut self.timeline else {
-            return;
-        };
-        let before = std::mem::replace(&mut recording.counters, self.faults.counters.clone());
-        for (node_index, node) in self.nodes.iter().enumerate() {
-            let cause = || crash_causes(&before, &self.faults.counters);
-            recording.record_role(node_index, role_of(node, node_index_of), cause);
-            record_log_indexes(recording, node_index, node);
-            record_disk_jobs(recording, node_index, node);
-        }
-        if self.heal.is_some() && !recording.is_healing {
-            recording.is_healing = true;
-            recording.record_point_event(Sign::Heal, None, "heal phase begins".to_owned());
-        }
-        recording.set_active_faults(active_faults);
-        recording.set_transfers(transfers);
     }
 
     /// Records the final states and the messages still in flight.
     pub(crate) fn finish_timeline(&mut self) {
-        self.record_states();
-        self.record_unsent_message();
+        self.recorder().record_states();
+        self.recorder().record_unsent_message();
         while let Some(recording) = self.timeline.recording() {
             let Some((at, event)) = self.queue.pop() else {
                 recording.finish();
@@ -87,6 +91,34 @@ impl Simulation {
             }
         }
     }
+}
+
+impl Recorder<'_> {
+    /// Records the nodes' states after an event.
+    pub(super) fn record_states(&mut self) {
+        if !self.timeline.is_on() {
+            return;
+        }
+        let (active_faults, transfers) = (self.active_faults(), self.transfers.describe());
+        let ids: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
+        let node_index_of = |id| ids.iter().position(|&node| node == id);
+        let Timeline::On(recording) = self.timeline else {
+            return;
+        };
+        let before = std::mem::replace(&mut recording.counters, self.faults.counters.clone());
+        for (node_index, node) in self.nodes.iter().enumerate() {
+            let cause = || crash_causes(&before, &self.faults.counters);
+            recording.record_role(node_index, role_of(node, node_index_of), cause);
+            record_log_indexes(recording, node_index, node);
+            record_disk_jobs(recording, node_index, node);
+        }
+        if self.heal.is_some() && !recording.is_healing {
+            recording.is_healing = true;
+            recording.record_point_event(Sign::Heal, None, "heal phase begins".to_owned());
+        }
+        recording.set_active_faults(active_faults);
+        recording.set_transfers(transfers);
+    }
 
     /// Records the message whose sending was a violation, if any.
     fn record_unsent_message(&mut self) {
@@ -98,7 +130,7 @@ impl Simulation {
             return;
         };
         let (kind, packet) = (kind_of(&unsent.body), encode_message(&unsent).into());
-        if let (Some(to), Some(recording)) = (self.node_index_of(to), self.timeline.recording())
+        if let (Some(to), Some(recording)) = (self.nodes.index_of(to), self.timeline.recording())
             && let Some(message) = message(from, to, kind, &packet, recording.now)
         {
             let (step, loss_reason) = (recording.step, "about to be sent".to_owned());
@@ -150,13 +182,6 @@ impl Simulation {
             }
         }
         active
-    }
-
-    fn active_transfers(&self) -> Vec<ActiveTransfer> {
-        self.transfers
-            .iter()
-            .map(|(&number, transfer)| transfer.describe(number))
-            .collect()
     }
 
     /// Records a packet that is lost when sent.
@@ -240,7 +265,7 @@ impl Simulation {
 
     /// Records a submitted WAL write.
     pub(super) fn record_write(&mut self, node_index: usize, write: &Write) {
-        let vote = write.hard_state.vote.and_then(|id| self.node_index_of(id));
+        let vote = write.hard_state.vote.and_then(|id| self.nodes.index_of(id));
         let Some(recording) = self.timeline.recording() else {
             return;
         };
@@ -420,7 +445,7 @@ impl Simulation {
         index: u64,
         text: impl FnOnce() -> String,
     ) {
-        let watcher = self.watcher(node_index, watch);
+        let watcher = self.nodes.watcher(node_index, watch);
         if let (Some(recording), Some((client, _))) = (self.timeline.recording(), watcher) {
             recording.record_notification(client, node_index, text(), index);
         }

@@ -3,6 +3,7 @@
 //! A transfer sends a header and then frames with slices and rows, over one or more streams. A
 //! *slice* is an immutable file that holds a part of the event history.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +16,12 @@ use quorate_core::snapshot::{
     Framer, Part, SendStep, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
     TransferLimits,
 };
-use quorate_core::store::Store;
+use quorate_core::store::{SliceId, Store};
 use quorate_core::wal::{Files, slice};
 use quorate_core::{LogId, NodeId};
 use quorate_storage::snapshot::{FrameReader, SnapshotSource};
 
+use super::nodes::Nodes;
 use super::{Simulation, storage};
 use crate::check::transfer::CheckedSender;
 use crate::check::{Verdict, Violation};
@@ -37,9 +39,23 @@ use crate::trace::timeline::ActiveTransfer;
 /// About how many frames a large snapshot has.
 const FRAMES: usize = 30;
 
+/// The snapshots of a run.
+#[derive(Debug, Default)]
+pub(crate) struct Transfers {
+    active: BTreeMap<u64, Transfer>,
+    /// The number of snapshots sent or replayed.
+    started: u64,
+    /// The number of snapshots installed.
+    pub(crate) installed: u64,
+    /// Snapshots kept for replay.
+    pub(super) replayable: Vec<Rc<SnapshotData>>,
+    /// The hash of each checkpoint that was sent as a snapshot.
+    state_hashes: BTreeMap<LogId, u128>,
+}
+
 /// A snapshot transfer in progress.
 #[derive(Debug)]
-pub(crate) struct Transfer {
+struct Transfer {
     from: usize,
     /// The sending process. The transfer ends with it.
     incarnation: u64,
@@ -91,21 +107,6 @@ enum Stream {
 }
 
 impl Transfer {
-    /// Describes the transfer for the timeline.
-    pub(super) fn describe(&self, number: u64) -> ActiveTransfer {
-        let text = self.last().map_or_else(
-            || "snapshot".to_owned(),
-            |last| format!("snapshot of {last}"),
-        );
-        ActiveTransfer {
-            number,
-            from: self.from,
-            to: self.to,
-            arrived: self.is_complete(),
-            text,
-        }
-    }
-
     /// The snapshot's last entry, once the sender has opened its checkpoint.
     fn last(&self) -> Option<LogId> {
         Some(self.sending.as_ref()?.source.header().last)
@@ -132,6 +133,81 @@ impl Transfer {
     }
 }
 
+impl Transfers {
+    /// Describes the transfers in progress for the timeline.
+    pub(super) fn describe(&self) -> Vec<ActiveTransfer> {
+        let describe = |(&number, transfer): (&u64, &Transfer)| ActiveTransfer {
+            number,
+            from: transfer.from,
+            to: transfer.to,
+            arrived: transfer.is_complete(),
+            text: transfer.last().map_or_else(
+                || "snapshot".to_owned(),
+                |last| format!("snapshot of {last}"),
+            ),
+        };
+        self.active.iter().map(describe).collect()
+    }
+
+    const fn next_number(&mut self) -> u64 {
+        self.started += 1;
+        self.started
+    }
+
+    fn add(&mut self, now: Time, nodes: &Nodes, from: usize, to: NodeId) -> u64 {
+        let transfer = Transfer {
+            from,
+            incarnation: nodes[from].incarnation,
+            to: nodes.index_of(to).expect("members send to members"),
+            sending: None,
+            stream: Stream::Header,
+            receiver: 0,
+            due: now,
+            stalled_since: None,
+            steps: 0,
+        };
+        let number = self.next_number();
+        self.active.insert(number, transfer);
+        number
+    }
+
+    fn numbers_where(&self, is_wanted: impl Fn(&Transfer) -> bool) -> Vec<u64> {
+        let wanted = self.active.iter().filter(|(_, it)| is_wanted(it));
+        wanted.map(|(&number, _)| number).collect()
+    }
+
+    fn get_mut(&mut self, number: u64) -> &mut Transfer {
+        self.active
+            .get_mut(&number)
+            .expect("the transfer is in progress")
+    }
+
+    /// Whether a member is in the middle of sending a snapshot.
+    pub(super) fn is_sending(&self, node_index: usize) -> bool {
+        self.active
+            .values()
+            .any(|it| it.from == node_index && it.sending.is_some() && !it.is_complete())
+    }
+
+    /// `data` with its header, which omits the slices that `node_index` has `evicted`.
+    fn outgoing(
+        &mut self,
+        node_index: usize,
+        data: Rc<SnapshotData>,
+        evicted: &BTreeSet<SliceId>,
+    ) -> Result<Outgoing, Violation> {
+        let last = data.tables.applied;
+        let hash = match self.state_hashes.get(&last) {
+            Some(&hash) => hash,
+            None => Store::load(data.tables.rows.iter())
+                .map_err(|error| Violation::new("E2", &[node_index], error.to_string()))?
+                .hash(),
+        };
+        self.state_hashes.insert(last, hash);
+        Ok(Outgoing::new(data, hash, evicted))
+    }
+}
+
 impl Simulation {
     /// The timeouts of this run, in proportion to its election timeout.
     pub(super) fn transfer_limits(&self) -> TransferLimits {
@@ -150,20 +226,14 @@ impl Simulation {
         limits
     }
 
-    fn transfer_mut(&mut self, number: u64) -> &mut Transfer {
-        self.transfers
-            .get_mut(&number)
-            .expect("the transfer is in progress")
-    }
-
     fn schedule_transfer(&mut self, number: u64, at: Time) {
-        self.transfer_mut(number).due = at;
+        self.transfers.get_mut(number).due = at;
         self.queue.push(at, Event::snapshot_frame(number));
     }
 
     /// Starts a snapshot transfer that a leader has requested.
     pub(super) fn send_snapshot(&mut self, from: usize, to: NodeId) -> Verdict {
-        let number = self.add_transfer(from, to);
+        let number = self.transfers.add(self.now, &self.nodes, from, to);
         let at = self.now + self.disk_latency(from, LatencyModel::read_latency);
         self.schedule_transfer(number, at);
         Ok(())
@@ -176,9 +246,11 @@ impl Simulation {
         to: NodeId,
         source: Result<Arc<SnapshotSource>, String>,
     ) {
-        let number = self.add_transfer(from, to);
+        let number = self.transfers.add(self.now, &self.nodes, from, to);
         let mut draw = self.seed.draw(Purpose::Snapshot, number, 2);
-        let is_running = self.nodes[self.transfers[&number].to].process().is_some();
+        let is_running = self.nodes[self.transfers.active[&number].to]
+            .process()
+            .is_some();
         let Some(source) = source.ok().filter(|_| is_running) else {
             let pause = draw.duration_below(self.options.election_timeout_max() / 2);
             return self.finish_transfer(number, false, pause);
@@ -203,7 +275,7 @@ impl Simulation {
         bytes: usize,
         draw: &mut Draw,
     ) -> Input {
-        let Transfer { from, to, .. } = self.transfers[&number];
+        let Transfer { from, to, .. } = self.transfers.active[&number];
         let mut limits = self.transfer_limits();
         limits.frame_bytes = limits.frame_bytes.max(bytes / FRAMES);
         limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
@@ -212,7 +284,7 @@ impl Simulation {
         }
         let (to, last) = (self.nodes[to].id, source.header().last);
         let sender = CheckedSender::new(from, limits);
-        self.transfer_mut(number).sending = Some(Sending { source, sender });
+        self.transfers.get_mut(number).sending = Some(Sending { source, sender });
         self.transmit_frame(number, Duration::ZERO);
         Input::SnapshotStarted { to, last }
     }
@@ -225,8 +297,7 @@ impl Simulation {
             (transfer.from, transfer.incarnation) == (node_index, incarnation)
                 && matches!(source, Some(Source::Pinned(source, _)) if source.check_view().is_err())
         };
-        let numbers = self.transfers.iter().filter(|(_, it)| is_aborted(it));
-        for number in Vec::from_iter(numbers.map(|(&number, _)| number)) {
+        for number in self.transfers.numbers_where(is_aborted) {
             self.give_up_transfer(number);
         }
     }
@@ -236,33 +307,20 @@ impl Simulation {
         self.finish_transfer(number, false, self.options.election_timeout_max());
     }
 
-    fn add_transfer(&mut self, from: usize, to: NodeId) -> u64 {
-        let to = self.node_index_of(to).expect("members send to members");
-        self.snapshots += 1;
-        let transfer = Transfer {
-            from,
-            incarnation: self.nodes[from].incarnation,
-            to,
-            sending: None,
-            stream: Stream::Header,
-            receiver: 0,
-            due: self.now,
-            stalled_since: None,
-            steps: 0,
-        };
-        self.transfers.insert(self.snapshots, transfer);
-        self.snapshots
-    }
-
     /// Advances a transfer whose header or next frame is due at the receiver.
     pub(super) fn on_snapshot_frame(&mut self, number: u64) -> Verdict {
-        let Some(transfer) = self.transfers.get(&number).filter(|it| it.due <= self.now) else {
+        let Some(transfer) = self
+            .transfers
+            .active
+            .get(&number)
+            .filter(|it| it.due <= self.now)
+        else {
             return Ok(());
         };
         let (from, to) = (transfer.from, transfer.to);
-        if !self.is_current_process(from, transfer.incarnation) {
+        if !self.nodes.is_current_process(from, transfer.incarnation) {
             self.close_stream(number);
-            self.transfers.remove(&number);
+            self.transfers.active.remove(&number);
             return Ok(());
         }
         if let Some(node_index) = [from, to]
@@ -277,7 +335,7 @@ impl Simulation {
         }
         let is_connected = match transfer.stream {
             Stream::Header => self.nodes[to].process().is_some(),
-            Stream::Sending(..) => self.is_current_process(to, transfer.receiver),
+            Stream::Sending(..) => self.nodes.is_current_process(to, transfer.receiver),
             // The reply has timed out.
             Stream::Complete => false,
         };
@@ -290,7 +348,7 @@ impl Simulation {
                 .is_some()
         };
         let (now, is_cut) = (self.now, is_cut(from, to) || is_cut(to, from));
-        let transfer = self.transfer_mut(number);
+        let transfer = self.transfers.get_mut(number);
         if is_cut {
             let since = *transfer.stalled_since.get_or_insert(now);
             if now.since(since) >= transfer.sender().limits().write_timeout {
@@ -309,7 +367,7 @@ impl Simulation {
     /// Opens the sender's checkpoint as it is now.
     fn begin_transfer(&mut self, number: u64) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Snapshot, number, 2);
-        let Transfer { from, to, .. } = self.transfers[&number];
+        let Transfer { from, to, .. } = self.transfers.active[&number];
         let node = &self.nodes[from];
         let data = SnapshotData::pack(&node.tables, &SimFiles::new(node.disk.clone()));
         let data = data.map_err(|error| {
@@ -326,31 +384,18 @@ impl Simulation {
             return Ok(());
         }
         let bytes = data.bytes();
-        let source = Source::Modeled(Rc::new(self.outgoing(from, Rc::new(data))?));
+        let source = Source::Modeled(Rc::new(self.transfers.outgoing(
+            from,
+            Rc::new(data),
+            &self.markers[from].evicted,
+        )?));
         let input = self.open_transfer(number, source, bytes, &mut draw);
         self.step_replica(from, input)
     }
 
-    /// `data` with its header, which omits the slices that `node_index` has evicted.
-    fn outgoing(
-        &mut self,
-        node_index: usize,
-        data: Rc<SnapshotData>,
-    ) -> Result<Outgoing, Violation> {
-        let last = data.tables.applied;
-        let hash = match self.state_hashes.get(&last) {
-            Some(&hash) => hash,
-            None => Store::load(data.tables.rows.iter())
-                .map_err(|error| Violation::new("E2", &[node_index], error.to_string()))?
-                .hash(),
-        };
-        self.state_hashes.insert(last, hash);
-        Ok(Outgoing::new(data, hash, &self.evicted[node_index]))
-    }
-
     /// Sends the header or the next frame after `delay`.
     fn transmit_frame(&mut self, number: u64, delay: Duration) {
-        let transfer = self.transfer_mut(number);
+        let transfer = self.transfers.get_mut(number);
         transfer.steps += 1;
         let (from, to, steps) = (transfer.from, transfer.to, transfer.steps);
         let mut draw = self.seed.draw(Purpose::Snapshot, number, 8 + steps);
@@ -363,10 +408,10 @@ impl Simulation {
     }
 
     fn deliver_header(&mut self, number: u64) -> Verdict {
-        let transfer = self.transfer_mut(number);
+        let transfer = self.transfers.get_mut(number);
         let (to, header) = (transfer.to, transfer.source().header().clone());
-        self.transfer_mut(number).receiver = self.nodes[to].incarnation;
-        let reply = match self.has_storage() {
+        self.transfers.get_mut(number).receiver = self.nodes[to].incarnation;
+        let reply = match self.storages.are_used() {
             true => self.offer_to_storage(to, &header)?,
             false => self.offer_snapshot(to, number, &header)?,
         };
@@ -383,7 +428,7 @@ impl Simulation {
         self.expire_snapshot(node_index)?;
         let (files, evicted) = (
             SimFiles::new(self.nodes[node_index].disk.clone()),
-            &self.evicted[node_index],
+            &self.markers[node_index].evicted,
         );
         let local: Vec<_> = header
             .slices
@@ -395,7 +440,7 @@ impl Simulation {
             .collect();
         let bytes = header.slices.iter().filter_map(|file| file.bytes).sum();
         let available = self.space_for_snapshot(node_index, bytes, number);
-        let receiver = &mut self.host_mut(node_index).receiver;
+        let receiver = &mut self.hosts[node_index].receiver;
         let offer = receiver.on_header(header, &local, available)?;
         if matches!(offer.reply, SnapshotReply::From { .. }) {
             let process = self.nodes[node_index].running_mut();
@@ -413,16 +458,16 @@ impl Simulation {
 
     /// Discards an interrupted snapshot whose time is up.
     pub(super) fn expire_snapshot(&mut self, node_index: usize) -> Verdict {
-        if self.has_storage() {
+        if self.storages.are_used() {
             self.expire_interrupted(node_index);
             return Ok(());
         }
         let now = self.nodes[node_index].clock.read(self.now);
         if self.nodes[node_index].process().is_some()
-            && self.host_mut(node_index).receiver.on_time(now)?
+            && self.hosts[node_index].receiver.on_time(now)?
         {
             self.nodes[node_index].running_mut().incoming = None;
-            self.remove_unused_slices(node_index);
+            self.nodes.remove_unused_slices(node_index);
         }
         Ok(())
     }
@@ -430,7 +475,7 @@ impl Simulation {
     /// Gives the sender a reply, which takes `latency` to reach it.
     fn deliver_reply(&mut self, number: u64, reply: &SnapshotReply, latency: Duration) -> Verdict {
         let reply = decode_snapshot_reply(&encode_snapshot_reply(reply)).expect("just encoded");
-        let transfer = self.transfer_mut(number);
+        let transfer = self.transfers.get_mut(number);
         if let Source::Pinned(source, reader) = transfer.source() {
             *reader = None;
             if reply == SnapshotReply::Refused(SnapshotRefusal::Damaged) {
@@ -454,12 +499,9 @@ impl Simulation {
     }
 
     fn send_frame(&mut self, number: u64, mut framer: Framer) -> Verdict {
-        let from = self.transfer_mut(number).from;
+        let from = self.transfers.get_mut(number).from;
         let now = self.nodes[from].clock.read(self.now);
-        let transfer = self
-            .transfers
-            .get_mut(&number)
-            .expect("the transfer is in progress");
+        let transfer = self.transfers.get_mut(number);
         let frame = match transfer.source() {
             Source::Modeled(snapshot) => next_frame(from, snapshot, &mut framer)?,
             Source::Pinned(source, reader) => {
@@ -485,15 +527,15 @@ impl Simulation {
     }
 
     fn deliver_frame(&mut self, number: u64, framer: Framer, frame: SnapshotFrame) -> Verdict {
-        let to = self.transfer_mut(number).to;
+        let to = self.transfers.get_mut(number).to;
         if !self.store_frame(to, frame)? {
             return self.send_frame(number, framer);
         }
-        let transfer = self.transfer_mut(number);
+        let transfer = self.transfers.get_mut(number);
         transfer.stream = Stream::Complete;
         let timeout = transfer.sender().limits().reply_timeout;
         self.schedule_transfer(number, self.now + timeout);
-        let Source::Modeled(sent) = self.transfer_mut(number).source() else {
+        let Source::Modeled(sent) = self.transfers.get_mut(number).source() else {
             self.queue_build(to, number);
             return Ok(());
         };
@@ -503,10 +545,10 @@ impl Simulation {
 
     /// Passes a frame to the receiver, and returns whether it was the last one.
     fn store_frame(&mut self, node_index: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
-        if self.has_storage() {
+        if self.storages.are_used() {
             return self.receive_frame(node_index, frame);
         }
-        let part = self.host_mut(node_index).receiver.on_frame(frame)?;
+        let part = self.hosts[node_index].receiver.on_frame(frame)?;
         let is_end = part == Part::End;
         let process = self.nodes[node_index].running_mut();
         process
@@ -524,7 +566,7 @@ impl Simulation {
         number: u64,
         result: Result<LogId, SnapshotRefusal>,
     ) -> Verdict {
-        let reply = self.host_mut(node_index).receiver.on_verified(result)?;
+        let reply = self.hosts[node_index].receiver.on_verified(result)?;
         self.send_last_reply(node_index, number, &reply)
     }
 
@@ -535,7 +577,12 @@ impl Simulation {
         number: u64,
         reply: &SnapshotReply,
     ) -> Verdict {
-        let Some(transfer) = self.transfers.get(&number).filter(|it| it.is_complete()) else {
+        let Some(transfer) = self
+            .transfers
+            .active
+            .get(&number)
+            .filter(|it| it.is_complete())
+        else {
             return Ok(());
         };
         let from = transfer.from;
@@ -555,28 +602,29 @@ impl Simulation {
 
     /// Breaks a transfer's current stream, and notifies the receiver.
     fn close_stream(&mut self, number: u64) {
-        let transfer = self.transfer_mut(number);
+        let transfer = self.transfers.get_mut(number);
         let (to, receiver) = (transfer.to, transfer.receiver);
         transfer.stalled_since = None;
         let stream = std::mem::replace(&mut transfer.stream, Stream::Header);
-        if matches!(stream, Stream::Sending(..)) && self.is_current_process(to, receiver) {
-            if self.has_storage() {
+        if matches!(stream, Stream::Sending(..)) && self.nodes.is_current_process(to, receiver) {
+            if self.storages.are_used() {
                 return self.interrupt_receiver(to);
             }
             let now = self.nodes[to].clock.read(self.now);
-            self.host_mut(to).receiver.on_interrupted(now);
+            self.hosts[to].receiver.on_interrupted(now);
         }
     }
 
     fn interrupt_transfer(&mut self, number: u64) -> Verdict {
         self.close_stream(number);
-        let step = self.transfer_mut(number).sender().on_interrupted()?;
+        let step = self.transfers.get_mut(number).sender().on_interrupted()?;
         self.apply_send_step(number, step, Duration::ZERO)
     }
 
     fn finish_transfer(&mut self, number: u64, delivered: bool, after: Duration) {
         let transfer = self
             .transfers
+            .active
             .remove(&number)
             .expect("the transfer is in progress");
         let last = transfer.last().unwrap_or(LogId::ZERO);
@@ -600,7 +648,7 @@ impl Simulation {
         last: LogId,
         delivered: bool,
     ) -> Verdict {
-        if !self.is_current_process(node_index, incarnation) {
+        if !self.nodes.is_current_process(node_index, incarnation) {
             return Ok(());
         }
         let input = Input::SnapshotSent {
@@ -617,18 +665,10 @@ impl Simulation {
             let ends = (transfer.from, transfer.to);
             transfer.sending.is_some() && (ends == (one, other) || ends == (other, one))
         };
-        let numbers = self.transfers.iter().filter(|(_, it)| is_between(it));
-        for number in Vec::from_iter(numbers.map(|(&number, _)| number)) {
+        for number in self.transfers.numbers_where(is_between) {
             self.interrupt_transfer(number)?;
         }
         Ok(())
-    }
-
-    /// Whether a member is in the middle of sending a snapshot.
-    pub(super) fn is_sending(&self, node_index: usize) -> bool {
-        self.transfers
-            .values()
-            .any(|it| it.from == node_index && it.sending.is_some() && !it.is_complete())
     }
 
     /// Replays an old snapshot (N4), with all its frames in one step.
@@ -637,10 +677,11 @@ impl Simulation {
             return Ok(());
         }
         self.faults.count(Fault::MESSAGE_REPLAY);
-        self.snapshots += 1;
-        let number = self.snapshots;
+        let number = self.transfers.next_number();
+        let data = self.transfers.replayable[stored_index].clone();
         let snapshot =
-            self.outgoing(node_index, self.replayable_snapshots[stored_index].clone())?;
+            self.transfers
+                .outgoing(node_index, data, &self.markers[node_index].evicted)?;
         let reply = self.offer_snapshot(node_index, number, &snapshot.header)?;
         let SnapshotReply::From { cursor, have } = reply else {
             return Ok(());

@@ -56,6 +56,7 @@ impl Simulation {
     /// P9: upgrades the next old node or, now and then, rolls `node_index` back.
     pub(super) fn change_version(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
         let old = self
+            .nodes
             .in_service()
             .into_iter()
             .find(|&it| self.versions[it].installed < ClusterFormat::LATEST);
@@ -88,7 +89,7 @@ impl Simulation {
 
     /// P9: a healthy cluster uses the highest format that all its members support.
     pub(super) fn check_format(&self) -> Verdict {
-        let voters = self.voters();
+        let voters = self.roster.voters();
         let supported = voters
             .iter()
             .map(|&node_index| self.versions[node_index].running.automatic())
@@ -131,7 +132,7 @@ impl Simulation {
             // A rollback can race with activation. That member must then be upgraded again.
             let was_upgraded = self.versions[to].highest >= needed;
             ensure(
-                was_upgraded || self.is_removed(to),
+                was_upgraded || self.roster.is_removed(to),
                 "P9",
                 &[from, to],
                 || format!("n{to} does not support format {needed}, but n{from} sends it {body:?}"),

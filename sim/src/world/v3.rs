@@ -125,7 +125,7 @@ impl Simulation {
             &mut self.seed.draw(Purpose::Watcher, stream, 0),
         );
         let credit = state.credit_per_grant().saturating_mul(EVENT_BYTES);
-        self.record_watch(node_index, watch, || {
+        self.recorder().record_watch(node_index, watch, || {
             labels::truncate(format!("v3 {filter:?}"))
         });
         let replica = &mut self.nodes[node_index].running_mut().replica;
@@ -195,7 +195,8 @@ impl Simulation {
             .collect();
         self.checks.check_v3_update(node_index, notification)?;
         for watch in watches {
-            self.record_watch(node_index, watch, || labels::v3_update(update));
+            self.recorder()
+                .record_watch(node_index, watch, || labels::v3_update(update));
             self.receive_v3_update(node_index, watch, update);
         }
         Ok(())
@@ -203,7 +204,10 @@ impl Simulation {
 
     /// Tracks where the client would resume, as clientv3 does.
     fn receive_v3_update(&mut self, node_index: usize, watch: WatchId, update: &WatchUpdate) {
-        let (client, stream) = self.watcher(node_index, watch).expect("the watch is open");
+        let (client, stream) = self
+            .nodes
+            .watcher(node_index, watch)
+            .expect("the watch is open");
         let is_fault_phase = self.is_fault_phase();
         let streams = &mut self.clients[client].streams;
         let state = streams

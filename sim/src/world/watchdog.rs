@@ -4,20 +4,23 @@
 //! A member's *staleness* is the time since it last heard from its leader or, as leader, from a
 //! quorum.
 
-use std::time::Duration;
-
 use quorate_core::{Instant, Term};
 
 use super::Simulation;
-use crate::check::Verdict;
+use super::nodes::Nodes;
+use super::roster::Roster;
 use crate::check::leadership::{
     LeaderTenure, check_contact_monotonic, check_quorum_contact, check_staleness,
     check_stalled_leader,
 };
 use crate::check::membership::is_quorum;
+use crate::check::{Checks, Verdict};
 use crate::env::clock::{Time, nanos};
+use crate::env::network::Network;
 use crate::faults::id::{ADDED, FaultId};
 use crate::faults::kind::{Counters, Fault, kinds};
+use crate::faults::schedule::FaultSchedule;
+use crate::options::Options;
 use crate::trace::event::Event;
 
 /// The observed leaders and their contact with peers.
@@ -87,15 +90,44 @@ impl Watchdog {
     }
 }
 
+/// One round of the periodic checks, which changes nothing but its own records and the checkers.
+struct Inspection<'a> {
+    watchdog: &'a mut Watchdog,
+    checks: &'a mut Checks,
+    now: Time,
+    options: &'a Options,
+    nodes: &'a Nodes,
+    roster: &'a Roster,
+    network: &'a Network,
+    faults: &'a FaultSchedule,
+}
+
 impl Simulation {
     /// Runs the periodic checks on all nodes.
     pub(super) fn run_watchdog(&mut self) -> Verdict {
-        let timeout_max = self.options.election_timeout_max();
-        if self.heal.is_some() || !self.checks.is_enabled() {
-            // Schedule the event regardless, so that checking does not change the run.
-            self.queue.push(self.now + timeout_max / 4, Event::Watchdog);
-            return Ok(());
+        if self.heal.is_none() && self.checks.is_enabled() {
+            let mut inspection = Inspection {
+                watchdog: &mut self.watchdog,
+                checks: &mut self.checks,
+                now: self.now,
+                options: &self.options,
+                nodes: &self.nodes,
+                roster: &self.roster,
+                network: &self.network,
+                faults: &self.faults,
+            };
+            inspection.run()?;
         }
+        // Schedule the event regardless, so that checking does not change the run.
+        let interval = self.options.election_timeout_max() / 4;
+        self.queue.push(self.now + interval, Event::Watchdog);
+        Ok(())
+    }
+}
+
+impl Inspection<'_> {
+    fn run(&mut self) -> Verdict {
+        let timeout_max = self.options.election_timeout_max();
         self.update_disturbances();
         for node_index in 0..self.nodes.len() {
             self.update_watchdog(node_index);
@@ -132,7 +164,6 @@ impl Simulation {
                 .max(state.last_without_successor);
             check_stalled_leader(self.now, tenure, stalled_since, last_disturbed, timeout_max)?;
         }
-        self.queue.push(self.now + timeout_max / 4, Event::Watchdog);
         Ok(())
     }
 
@@ -142,7 +173,8 @@ impl Simulation {
         let mut last_contact = self.watchdog.records[leader].last_contact.clone();
         last_contact[leader] = self.now;
         let has_contact_since = |id, since| {
-            self.node_index_of(id)
+            self.nodes
+                .index_of(id)
                 .is_some_and(|node_index| last_contact[node_index] >= since)
         };
         let has_quorum =
@@ -167,7 +199,8 @@ impl Simulation {
         let local = self.nodes[node_index].clock.read(self.now);
         if self.nodes[node_index].process().is_some() {
             let reported_contact = self
-                .staleness(node_index)
+                .nodes
+                .staleness(self.now, node_index)
                 .map(|age| Instant(local.0 - nanos(age)));
             let before = std::mem::replace(
                 &mut self.watchdog.records[node_index].reported_contact,
@@ -176,7 +209,9 @@ impl Simulation {
             check_contact_monotonic(node_index, before, reported_contact)?;
         }
         let last_contact = self.watchdog.records[node_index].last_contact.iter().max();
-        let (Some(&last_contact), Some(age)) = (last_contact, self.staleness(node_index)) else {
+        let (Some(&last_contact), Some(age)) =
+            (last_contact, self.nodes.staleness(self.now, node_index))
+        else {
             return Ok(());
         };
         let intensities = self.options.intensities();
@@ -187,13 +222,6 @@ impl Simulation {
             return Ok(());
         }
         check_staleness(node_index, age, self.now.since(last_contact))
-    }
-
-    /// The staleness that a member reports.
-    pub(crate) fn staleness(&self, node_index: usize) -> Option<Duration> {
-        let node = &self.nodes[node_index];
-        let raft = node.process()?.replica.raft();
-        raft.age(node.clock.read(self.now))
     }
 
     /// Updates the record of one node.

@@ -39,14 +39,14 @@ impl Simulation {
             return Ok(());
         }
         state.opened += 1;
-        self.watches += 1;
-        let watch = WatchId(self.watches);
         let mut draw = self.seed.draw(Purpose::Watcher, stream, state.opened);
         let node_index = node_index.unwrap_or_else(|| draw.index(self.nodes.len()));
         let (filter, since, credit) = (state.filter.clone(), state.next, state.credit_per_grant());
         let once = state.once;
+        let watch = self.clients.next_watch();
         let is_v3 = self.options.uses_v3(client);
-        self.cover_watch(node_index, since.filter(|_| !is_v3));
+        self.coverage
+            .on_watch(&self.nodes, node_index, since.filter(|_| !is_v3));
         // The server opens no v3 watch before activation.
         let Some(process) = self.nodes[node_index]
             .process_mut()
@@ -60,7 +60,8 @@ impl Simulation {
         if is_v3 {
             return self.open_v3_watch(node_index, client, stream, watch);
         }
-        self.record_watch(node_index, watch, || labels::watch(&filter, since));
+        self.recorder()
+            .record_watch(node_index, watch, || labels::watch(&filter, since));
         self.checks
             .streams
             .on_open(stream, watch, node_index, &filter, since, once);
@@ -79,15 +80,6 @@ impl Simulation {
         )
     }
 
-    /// The client and the stream that own `watch`.
-    pub(super) fn watcher(&self, node_index: usize, watch: WatchId) -> Option<(usize, u64)> {
-        self.nodes[node_index]
-            .process()?
-            .watches
-            .get(&watch)
-            .copied()
-    }
-
     /// Checks an event and delivers it to its watcher.
     pub(super) fn notify(
         &mut self,
@@ -95,11 +87,11 @@ impl Simulation {
         watch: WatchId,
         event: &Arc<quorate_core::store::Event>,
     ) -> Verdict {
-        self.record_event(node_index, watch, event);
+        self.recorder().record_event(node_index, watch, event);
         self.checks.on_watch_event(watch, event)?;
         self.refund_credit(node_index, watch, event);
         self.notify_v2_task(watch, event)?;
-        let Some((client, stream)) = self.watcher(node_index, watch) else {
+        let Some((client, stream)) = self.nodes.watcher(node_index, watch) else {
             return Ok(());
         };
         match self.clients[client].on_event(stream, event) {
@@ -129,7 +121,7 @@ impl Simulation {
 
     /// Schedules the next progress request of `watch`.
     pub(super) fn schedule_progress_request(&mut self, node_index: usize, watch: WatchId) {
-        if let Some((client, stream)) = self.watcher(node_index, watch) {
+        if let Some((client, stream)) = self.nodes.watcher(node_index, watch) {
             self.queue.push(
                 self.now + PROGRESS_INTERVAL,
                 Event::progress_request(client, stream, watch),
@@ -163,7 +155,7 @@ impl Simulation {
         next: V2Index,
     ) -> Verdict {
         self.checks.on_watch_progress(watch, next)?;
-        if let Some((client, stream)) = self.watcher(node_index, watch)
+        if let Some((client, stream)) = self.nodes.watcher(node_index, watch)
             && let Some(state) = self.clients[client].streams.get_mut(&stream)
         {
             state.next = Some(next);
@@ -200,7 +192,8 @@ impl Simulation {
         reason: EndReason,
         resume: V2Index,
     ) -> Verdict {
-        self.record_watch(node_index, watch, || format!("watch ends: {reason:?}"));
+        self.recorder()
+            .record_watch(node_index, watch, || format!("watch ends: {reason:?}"));
         self.checks.on_watch_end(watch, reason, resume)?;
         self.end_v2_task(watch);
         let process = self.nodes[node_index].running_mut();

@@ -51,7 +51,7 @@ impl Simulation {
     /// Picks the healthy majority among voters that no longer change, and cuts the others off.
     pub(super) fn choose_majority(&mut self, heal: &mut Heal) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 0);
-        let mut node_indexes = self.voters();
+        let mut node_indexes = self.roster.voters();
         draw.shuffle(&mut node_indexes);
         // Members with a corrupt log go last.
         node_indexes.sort_by_key(|&node_index| self.nodes[node_index].is_impaired());
@@ -82,12 +82,12 @@ impl Simulation {
     /// Ends all faults at `node_index`.
     fn end_faults(&mut self, node_index: usize) {
         self.nodes[node_index].disk.borrow_mut().set_full(false);
-        self.end_storage_faults(node_index);
+        self.storages.end_faults(node_index);
         self.nodes[node_index].paused_until = Time(0);
         self.nodes[node_index].clock.wake(self.now);
         self.resume(node_index);
         self.nodes[node_index].restore_disk_speed();
-        if let Some(host) = &mut self.hosts[node_index] {
+        if let Some(host) = self.hosts.get_mut(node_index) {
             host.space.full_disk.set_checkpoint_waiting(false);
         }
         if self.nodes[node_index]
@@ -130,7 +130,7 @@ impl Simulation {
             .storing
             .iter()
             .map(|storing| storing.number)
-            .chain(self.snapshot_in_build(node_index))
+            .chain(self.storages.snapshot_in_build(node_index))
             .map(|number| Event::snapshot_stored(node_index, incarnation, number));
         let reading = process
             .reading

@@ -64,7 +64,7 @@ pub(super) enum Turn {
 
 impl Simulation {
     pub(super) fn plan_backlog(&self, victim: usize, draw: &mut Draw) -> Backlog {
-        let (mut victims, leader) = (self.voters(), self.leader());
+        let (mut victims, leader) = (self.roster.voters(), self.nodes.leader());
         draw.shuffle(&mut victims);
         victims.sort_by_key(|&it| Some(it) != leader);
         match draw.below(5) {
@@ -144,7 +144,7 @@ impl Simulation {
             Phase::Fill(writes) if *writes < FILL_WRITES_MAX => {
                 *writes += 1;
                 self.abandon(self.probe_client())?;
-                if let Some(leader) = self.leader().filter(|_| holder.is_granted) {
+                if let Some(leader) = self.nodes.leader().filter(|_| holder.is_granted) {
                     self.send_probe(self.large_write(), leader);
                 }
                 Ok(Turn::Taken)
@@ -158,8 +158,8 @@ impl Simulation {
 
     /// Checks that members which are all in the same trouble do not pass leadership around.
     pub(super) fn check_leader_stays(&self, backlog: &mut Backlog) -> Verdict {
-        let voters = self.voters();
-        let current = self.leader_of(&voters);
+        let voters = self.roster.voters();
+        let current = self.nodes.leader_of(&voters);
         backlog.leader = backlog.leader.or(current);
         liveness::check_leader_stable(&voters, backlog.leader, current)
     }

@@ -38,9 +38,9 @@ impl Simulation {
             self.enter_stage(heal, Stage::LeaderIsolated(node_index));
             return Ok(());
         }
-        let leader = self.leader_of(&heal.healthy);
+        let leader = self.nodes.leader_of(&heal.healthy);
         let (timeout_max, states) = (self.options.election_timeout_max(), || {
-            self.describe_nodes(&heal.healthy)
+            self.nodes.describe(&heal.healthy)
         });
         liveness::check_elected(&heal.healthy, leader, waited, timeout_max, states)?;
         if leader.is_some() && waited >= timeout_max * 2 {
@@ -54,7 +54,10 @@ impl Simulation {
     /// Sometimes crashes the isolated leader and corrupts the end of its log.
     fn maybe_corrupt_log_tail(&mut self, node_index: usize) {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 7);
-        if draw.percent(60) && self.can_repair(node_index) && !self.has_storage() {
+        if draw.percent(60)
+            && self.roster.can_repair(&self.nodes, node_index)
+            && !self.storages.are_used()
+        {
             self.crash(node_index, Some(Duration::from_millis(1)));
             let node = &mut self.nodes[node_index];
             node.impaired |= node.disk.borrow_mut().corrupt(Fault::BIT_ROT, 0, &mut draw);
@@ -70,7 +73,7 @@ impl Simulation {
         waited: Duration,
     ) -> Verdict {
         let timeout_max = self.options.election_timeout_max();
-        let leader = self.leader_of(&heal.healthy);
+        let leader = self.nodes.leader_of(&heal.healthy);
         let unanswered = self.find_unanswered(&heal.healthy);
         let raft = self.nodes[node_index].process().map(|it| it.replica.raft());
         let unrepaired = raft.and_then(|raft| raft.repairing());
@@ -84,7 +87,7 @@ impl Simulation {
             };
         }
         let waited = waited.saturating_sub(heal.backlog_time);
-        let states = || self.describe_nodes(&heal.healthy);
+        let states = || self.nodes.describe(&heal.healthy);
         liveness::check_elected(&heal.healthy, leader, waited, timeout_max, states)?;
         // A client may not have noticed that its member died.
         if waited > timeout_max * 20 + self.options.client_timeout() {
@@ -106,7 +109,7 @@ impl Simulation {
         if waited < timeout_max * 2 {
             return Ok(());
         }
-        let leader = self.leader_of(&heal.healthy);
+        let leader = self.nodes.leader_of(&heal.healthy);
         let Some(elected) = leader.filter(|&(_, leader)| leader == node_index) else {
             return self.begin_full_disk(heal);
         };
@@ -124,7 +127,11 @@ impl Simulation {
         elected: Leader,
         waited: Duration,
     ) -> Verdict {
-        liveness::check_leader_stable(&heal.healthy, Some(elected), self.leader_of(&heal.healthy))?;
+        liveness::check_leader_stable(
+            &heal.healthy,
+            Some(elected),
+            self.nodes.leader_of(&heal.healthy),
+        )?;
         if waited < self.options.election_timeout_max() * 8 + heal.backlog_time {
             return Ok(());
         }

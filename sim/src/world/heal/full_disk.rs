@@ -22,9 +22,9 @@ impl Simulation {
     /// transferred, or of all followers.
     pub(super) fn begin_full_disk(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 4);
-        let (is_chosen, node_index) = (draw.percent(40), *draw.pick(&self.voters()));
-        let all = self.voters();
-        let Some((_, leader)) = self.leader_of(&all).filter(|_| is_chosen) else {
+        let (is_chosen, node_index) = (draw.percent(40), *draw.pick(&self.roster.voters()));
+        let all = self.roster.voters();
+        let Some((_, leader)) = self.nodes.leader_of(&all).filter(|_| is_chosen) else {
             return self.maybe_shut_down(heal);
         };
         heal.probes_done = 0;
@@ -62,8 +62,8 @@ impl Simulation {
         waited: Duration,
     ) -> Verdict {
         let timeout_max = self.options.election_timeout_max();
-        let all = self.voters();
-        let leader = self.leader_of(&all).map(|(_, leader)| leader);
+        let all = self.roster.voters();
+        let leader = self.nodes.leader_of(&all).map(|(_, leader)| leader);
         // The full member may become leader first, and one transfer message is lost.
         let has_moved =
             waited > timeout_max * 2 && leader.is_some_and(|leader| leader != node_index);
@@ -124,7 +124,7 @@ impl Simulation {
             }
             return liveness::check_full_disk_failover(former_leader, false, waited, timeout_max);
         }
-        let leader = self.leader_of(&heal.healthy);
+        let leader = self.nodes.leader_of(&heal.healthy);
         if let Some((_, leader)) = leader.filter(|_| heal.probes_done == 0) {
             self.send_read_probe(leader);
         }
@@ -148,7 +148,7 @@ impl Simulation {
             self.decommission(former_leader);
             return Ok(());
         }
-        heal.healthy = self.voters();
+        heal.healthy = self.roster.voters();
         self.fill_member_disk(former_leader, MANY_ELECTIONS_SEGMENTS)
     }
 

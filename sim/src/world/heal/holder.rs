@@ -142,11 +142,11 @@ impl Simulation {
         if self.now < holder.next_attempt {
             return Ok(());
         }
-        let voters = self.voters();
+        let voters = self.roster.voters();
         holder.attempts += 1;
         let next = voters[(holder.client + holder.attempts) % voters.len()];
         // The guarantee assumes that a client finds a working member in its time to reconnect.
-        let leader = self.leader().filter(|_| holder.is_failing);
+        let leader = self.nodes.leader().filter(|_| holder.is_failing);
         let serial = ((holder.attempts << 8) + holder.client) as u64;
         let request = holder.timer.write(!holder.is_granted, serial);
         self.send_request(holder.client, request, leader.unwrap_or(next));

@@ -272,9 +272,9 @@ impl Simulation {
             .all(|&node_index| self.nodes[node_index].process().is_some());
         // A leader that was partitioned until now may be about to step down.
         let settled = running && waited >= timeout_max;
-        let leader = self.leader_of(&heal.healthy).filter(|_| settled);
+        let leader = self.nodes.leader_of(&heal.healthy).filter(|_| settled);
         liveness::check_elected(&heal.healthy, leader, waited, timeout_max, || {
-            self.describe_nodes(&heal.healthy)
+            self.nodes.describe(&heal.healthy)
         })?;
         let Some(leader) = leader else {
             return Ok(());
@@ -282,7 +282,7 @@ impl Simulation {
         let (_, leader_index) = leader;
         heal.leader = Some(leader);
         heal.expiry_window = Some(self.expiry_window(&heal.healthy));
-        heal.excluded = self.excluded_members(&heal.healthy);
+        heal.excluded = self.nodes.excluded_members(&heal.healthy);
         self.enter_stage(heal, Stage::Probe);
         self.send_next_probe(heal, leader_index);
         Ok(())
@@ -310,7 +310,7 @@ impl Simulation {
             return self.open_competing_watches(heal.healthy[0]);
         }
         if self.clients[self.probe_client()].pending.is_none()
-            && let Some((_, leader)) = self.leader_of(&heal.healthy)
+            && let Some((_, leader)) = self.nodes.leader_of(&heal.healthy)
         {
             self.send_next_probe(heal, leader);
         }
@@ -324,7 +324,7 @@ impl Simulation {
                 let probe = self.clients[self.probe_client()].pending.as_ref();
                 format!(
                     "{probe:?} has no response: {}",
-                    self.describe_nodes(&heal.healthy)
+                    self.nodes.describe(&heal.healthy)
                 )
             },
         )
@@ -334,23 +334,27 @@ impl Simulation {
     /// little (B6).
     fn observe_majority(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
         let timeout_max = self.options.election_timeout_max();
-        heal.has_converged |= self.have_converged(&heal.healthy);
-        liveness::check_leader_stable(&heal.healthy, heal.leader, self.leader_of(&heal.healthy))?;
+        heal.has_converged |= self.nodes.have_converged(&heal.healthy);
+        liveness::check_leader_stable(
+            &heal.healthy,
+            heal.leader,
+            self.nodes.leader_of(&heal.healthy),
+        )?;
         if waited >= timeout_max * 10 + heal.backlog_time && heal.idle_baseline.is_none() {
             heal.idle_baseline = self.begin_idle_period(&heal.healthy);
         }
         if waited < timeout_max * 20 + heal.backlog_time {
             return Ok(());
         }
-        liveness::check_still_has_leader(&heal.healthy, self.leader_of(&heal.healthy))?;
-        let states = || self.describe_nodes(&heal.healthy);
+        liveness::check_still_has_leader(&heal.healthy, self.nodes.leader_of(&heal.healthy))?;
+        let states = || self.nodes.describe(&heal.healthy);
         liveness::check_converged("V4", &heal.healthy, heal.has_converged, states)?;
         self.check_nothing_overdue(heal)?;
         self.check_cluster_time(heal)?;
         self.check_excluded_terms(heal)?;
         self.check_idle_traffic(heal)?;
         self.check_purges_finished(&heal.healthy)?;
-        if heal.healthy.len() == self.voters().len() {
+        if heal.healthy.len() == self.roster.voters().len() {
             return if self.begin_bridged_partition(heal) {
                 Ok(())
             } else {
@@ -364,7 +368,7 @@ impl Simulation {
     /// Checks that the members outside the healthy majority do not raise their terms.
     fn check_excluded_terms(&self, heal: &Heal) -> Verdict {
         let led_term = heal.leader.map_or(Term::default(), |(term, _)| term);
-        let excluded = self.excluded_members(&heal.healthy);
+        let excluded = self.nodes.excluded_members(&heal.healthy);
         liveness::check_outsider_terms(&heal.excluded, &excluded, led_term)
     }
 
@@ -372,23 +376,27 @@ impl Simulation {
     /// did. Members that still hear the leader must not help depose it (thesis §4.2.3).
     fn begin_bridged_partition(&mut self, heal: &mut Heal) -> bool {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 1);
-        let is_chosen = self.voters().len() > 2 && draw.percent(30);
+        let is_chosen = self.roster.voters().len() > 2 && draw.percent(30);
         let Some((_, leader)) = heal.leader.filter(|_| is_chosen) else {
             return false;
         };
-        let other = self.other_voter(leader, &mut draw);
+        let other = self.roster.other_voter(leader, &mut draw);
         self.network.cut_between(leader, other);
         heal.healthy.retain(|&node_index| node_index != other);
-        heal.excluded = self.excluded_members(&heal.healthy);
+        heal.excluded = self.nodes.excluded_members(&heal.healthy);
         self.enter_stage(heal, Stage::BridgedPartition);
         true
     }
 
     /// Checks that the partitioned follower does not depose the leader.
     fn check_bridged_partition(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        liveness::check_leader_stable(&heal.healthy, heal.leader, self.leader_of(&heal.healthy))?;
+        liveness::check_leader_stable(
+            &heal.healthy,
+            heal.leader,
+            self.nodes.leader_of(&heal.healthy),
+        )?;
         if waited >= self.options.election_timeout_max() * 10 {
-            liveness::check_still_has_leader(&heal.healthy, self.leader_of(&heal.healthy))?;
+            liveness::check_still_has_leader(&heal.healthy, self.nodes.leader_of(&heal.healthy))?;
             self.check_excluded_terms(heal)?;
             self.heal_rest(heal);
         }
@@ -398,7 +406,7 @@ impl Simulation {
     /// Heals the members outside the healthy majority.
     fn heal_rest(&mut self, heal: &mut Heal) {
         self.network.heal();
-        let all = self.voters();
+        let all = self.roster.voters();
         for &node_index in &all {
             self.nodes[node_index].dead = false;
             if self.nodes[node_index].is_down() {
@@ -412,7 +420,7 @@ impl Simulation {
 
     /// Checks that all members catch up and are repaired (V9).
     fn check_rest_catches_up(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        heal.has_converged |= self.have_converged(&heal.healthy);
+        heal.has_converged |= self.nodes.have_converged(&heal.healthy);
         if !heal.all_running
             && heal
                 .healthy
@@ -428,7 +436,7 @@ impl Simulation {
         if waited < self.options.election_timeout_max() * 20 + heal.backlog_time {
             return Ok(());
         }
-        let states = || self.describe_nodes(&heal.healthy);
+        let states = || self.nodes.describe(&heal.healthy);
         liveness::check_converged("V9", &heal.healthy, heal.has_converged, states)?;
         for (node_index, node) in self.nodes.iter().enumerate() {
             if let Some(process) = node.process() {

@@ -152,13 +152,14 @@ impl Simulation {
 
     /// Requests that revoke all leases, and remove the directories of the workload and the probe.
     fn cleanup_requests(&self) -> Option<Vec<Invocation>> {
-        let store = self.nodes[self.leader()?].process()?.replica.store();
+        let store = self.nodes[self.nodes.leader()?].process()?.replica.store();
         let mut requests = Vec::new();
         if let Some(Reply::Leases(ids)) = read_now(store, Request::Leases) {
             let revoke = |(id, serial)| call(Some(u64::MAX - serial), Request::Revoke(id));
             requests.extend(ids.into_iter().zip(0..).map(revoke));
         }
         let paths = self
+            .clients
             .paths
             .iter()
             .cloned()
@@ -221,7 +222,7 @@ impl Simulation {
             return Ok(());
         }
         // A partition does not affect a lone member, so a refusal there is no reason to back off.
-        let is_unaffected = outage.cause == Cause::Partition && self.voters().len() == 1;
+        let is_unaffected = outage.cause == Cause::Partition && self.roster.voters().len() == 1;
         let is_down = outage.phase == Phase::During && !is_unaffected;
         let downtime = self.now.since(outage.since) * u32::from(is_down);
         (outage.holders.iter_mut()).try_for_each(|holder| self.renew(holder, downtime))
@@ -233,7 +234,7 @@ impl Simulation {
         for client in 0..self.options.clients {
             self.abandon(client)?;
             if let Some(request) = outage.cleanup.pop() {
-                self.send_request(client, request, self.voters()[0]);
+                self.send_request(client, request, self.roster.voters()[0]);
             }
         }
         Ok(())
@@ -242,7 +243,7 @@ impl Simulation {
     /// Restarts members and moves leadership while the cluster is idle, and moves it at most once
     /// during the grace period.
     fn disturb(&mut self, outage: &mut Outage, draw: &mut Draw) -> Verdict {
-        let node_index = *draw.pick(&self.voters());
+        let node_index = *draw.pick(&self.roster.voters());
         let is_due = match outage.phase {
             Phase::Idle if draw.one_in(6) => {
                 self.crash(node_index, Some(Duration::from_millis(1)));
@@ -257,6 +258,7 @@ impl Simulation {
         };
         let is_ready = is_due && self.is_unpaused(node_index) && self.nodes[node_index].may_lead();
         let leader = self
+            .nodes
             .leader()
             .filter(|&it| it != node_index && self.is_unpaused(it));
         let Some(leader) = leader.filter(|_| is_ready) else {
@@ -283,14 +285,14 @@ impl Simulation {
             return Ok(());
         };
         self.abandon(self.probe_client())?;
-        self.send_probe(request, *draw.pick(&self.voters()));
+        self.send_probe(request, *draw.pick(&self.roster.voters()));
         Ok(())
     }
 
     /// Tells the survivors which members are down, as the server's probes do. No survivor may react
     /// by refusing requests and ending watches (stepping aside).
     fn report_crashes(&mut self, victims: &[usize]) -> Verdict {
-        for node_index in self.voters() {
+        for node_index in self.roster.voters() {
             let down_ids = victims.iter().map(|&it| self.nodes[it].id).collect();
             self.step_replica(node_index, Input::PeersDown(down_ids))?;
             let process = self.nodes[node_index].process();
@@ -303,7 +305,7 @@ impl Simulation {
     }
 
     fn begin_outage(&mut self, outage: &mut Outage, draw: &mut Draw) {
-        let (mut victims, leader) = (self.voters(), self.leader());
+        let (mut victims, leader) = (self.roster.voters(), self.nodes.leader());
         draw.shuffle(&mut victims);
         let quorum_blockers = victims.len().div_ceil(2);
         let leader_last = |&node_index: &usize| Some(node_index) == leader;
@@ -343,7 +345,7 @@ impl Simulation {
 
     /// Replaces each leader soon after its election, until the dead holders' keys have expired.
     fn change_leaders(&mut self, outage: &mut Outage, since_death: Duration) -> Verdict {
-        let (timeout_max, voters) = (self.options.election_timeout_max(), self.voters());
+        let (timeout_max, voters) = (self.options.election_timeout_max(), self.roster.voters());
         let timers = || outage.holders.iter().map(|holder| holder.timer);
         let limit = timers().map(|timer| timer.ttl).max().unwrap_or_default() * 4 + timeout_max * 4;
         for timer in timers().filter(|_| self.checks.is_enabled()) {
@@ -357,7 +359,7 @@ impl Simulation {
         if have_expired || since_death > limit {
             self.finish();
         }
-        let leader = self.leader_of(&voters).filter(|_| voters.len() > 1);
+        let leader = self.nodes.leader_of(&voters).filter(|_| voters.len() > 1);
         let Some((term, leader)) = leader.filter(|_| outage.next_election <= Some(self.now)) else {
             return Ok(());
         };
@@ -366,7 +368,7 @@ impl Simulation {
             self.crash(leader, Some(Duration::from_millis(1)));
             return Ok(());
         }
-        let to = self.nodes[self.next_voter(leader)].id;
+        let to = self.nodes[self.roster.next_voter(leader)].id;
         self.transfer_leadership(leader, to)
     }
 }

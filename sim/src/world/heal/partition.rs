@@ -20,9 +20,9 @@ impl Simulation {
     pub(super) fn begin_partition(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 5);
         let (is_chosen, forces_snapshot) = (draw.percent(40), draw.percent(70));
-        let is_chosen = is_chosen && self.voters().len() > 2 && self.all_may_lead();
-        let all = self.voters();
-        let Some((term, node_index)) = self.leader_of(&all).filter(|_| is_chosen) else {
+        let is_chosen = is_chosen && self.roster.voters().len() > 2 && self.all_may_lead();
+        let all = self.roster.voters();
+        let Some((term, node_index)) = self.nodes.leader_of(&all).filter(|_| is_chosen) else {
             return self.begin_full_disk(heal);
         };
         let config = &self.options.config;
@@ -35,7 +35,7 @@ impl Simulation {
         for client in 0..self.options.clients {
             let is_elsewhere = !forces_snapshot && client % 4 == 1;
             let node_index = if is_elsewhere {
-                self.next_voter(node_index)
+                self.roster.next_voter(node_index)
             } else {
                 node_index
             };
@@ -69,9 +69,9 @@ impl Simulation {
         node_index: usize,
         waited: Duration,
     ) -> Verdict {
-        let leader = self.leader_of(&heal.healthy);
+        let leader = self.nodes.leader_of(&heal.healthy);
         let (timeout_max, states) = (self.options.election_timeout_max(), || {
-            self.describe_nodes(&heal.healthy)
+            self.nodes.describe(&heal.healthy)
         });
         liveness::check_elected(&heal.healthy, leader, waited, timeout_max * 2, states)?;
         let is_answered = self.clients[self.probe_client()].pending.is_none();
@@ -129,19 +129,19 @@ impl Simulation {
     /// Ends all partitions.
     pub(super) fn reconnect_all(&mut self, heal: &mut Heal) {
         self.network.heal();
-        heal.healthy = self.voters();
+        heal.healthy = self.roster.voters();
     }
 
     /// Checks that all pending requests finish soon (V5).
     pub(super) fn await_responses(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
         let timeout_max = self.options.election_timeout_max();
-        let leader = self.leader_of(&heal.healthy);
+        let leader = self.nodes.leader_of(&heal.healthy);
         let unanswered = self.find_unanswered(&heal.healthy);
         if leader.is_some() && unanswered.is_none() {
             return self.begin_full_disk(heal);
         }
         let waited = waited.saturating_sub(heal.backlog_time);
-        let states = || self.describe_nodes(&heal.healthy);
+        let states = || self.nodes.describe(&heal.healthy);
         liveness::check_elected(&heal.healthy, leader, waited, timeout_max, states)?;
         if waited > timeout_max * 20 {
             liveness::check_no_pending_request(unanswered)?;

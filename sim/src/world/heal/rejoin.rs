@@ -56,19 +56,20 @@ impl Rejoin {
 
 impl Simulation {
     pub(super) fn plan_rejoin(&self, draw: &mut Draw) -> Option<Rejoin> {
-        let leader = self.leader()?;
-        let is_possible = self.has_storage()
-            && self.voters().len() > 2
+        let leader = self.nodes.leader()?;
+        let is_possible = self.storages.are_used()
+            && self.roster.voters().len() > 2
             && self.roster.committed.format() >= ClusterFormat::V5
             && self.options.settings.history_bytes <= HISTORY_BYTES_MAX
             && self.options.config.log_bytes_max <= LOG_BYTES_MAX
             && self
+                .roster
                 .voters()
                 .iter()
                 .all(|&it| self.checks.has_checkpoints(it));
         is_possible.then(|| Rejoin {
             leader,
-            member: self.other_voter(leader, draw),
+            member: self.roster.other_voter(leader, draw),
             since: self.now,
             writes: 0,
             duration: None,
@@ -79,7 +80,7 @@ impl Simulation {
     }
 
     pub(super) fn continue_rejoin(&mut self, rejoin: &mut Rejoin) -> Verdict {
-        let (leader, member, voters) = (rejoin.leader, rejoin.member, self.voters());
+        let (leader, member, voters) = (rejoin.leader, rejoin.member, self.roster.voters());
         let timeout_max = self.options.election_timeout_max();
         let is_full = self.nodes[leader].running().disk_full;
         // The member refuses the second one while it is installing the first.
@@ -97,15 +98,16 @@ impl Simulation {
             )
         })?;
         let is_in_time = self.now.since(rejoin.since) < timeout_max * (100 + TRANSFER_TIMEOUTS);
-        liveness::check_converged("V13", &voters, is_in_time, || self.describe_nodes(&voters))?;
-        if rejoin.has_returned && self.have_converged(&voters) || !rejoin.snapshots.is_empty() {
+        liveness::check_converged("V13", &voters, is_in_time, || self.nodes.describe(&voters))?;
+        if rejoin.has_returned && self.nodes.have_converged(&voters) || !rejoin.snapshots.is_empty()
+        {
             self.storages[leader].files.set_capacity(AMPLE_BYTES);
             let has_arrived = !rejoin.snapshots.is_empty();
             self.checks
                 .model
                 .marks
                 .add_if(has_arrived, CoverageMark::RejoinedUnderLoad);
-            if self.have_converged(&voters) {
+            if self.nodes.have_converged(&voters) {
                 self.finish();
             }
             return Ok(());

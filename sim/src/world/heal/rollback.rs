@@ -18,6 +18,7 @@ use crate::env::tables::Tables;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
 use crate::world::Simulation;
+use crate::world::nodes::Nodes;
 
 const SHORT_DOWNTIME: Option<Duration> = Some(Duration::from_millis(1));
 
@@ -67,7 +68,7 @@ impl Simulation {
         if !node.impaired {
             let copy = Box::new((node.disk.borrow().clone(), node.tables.clone()));
             self.disk_copies.insert(node_index, DiskCopy::Taken(copy));
-            self.copy_volume(node_index);
+            self.storages.copy_volume(node_index);
         }
     }
 
@@ -83,13 +84,16 @@ impl Simulation {
     }
 
     pub(super) fn plan_rollback(&self, draw: &mut Draw) -> Option<Rollback> {
-        let voters = self.voters();
+        let voters = self.roster.voters();
         let is_possible = self.options.enables(Fault::DISK_ROLLBACK)
             && voters.len() > 2
             && self.roster.committed.format() >= ClusterFormat::V2;
         let node_index = *draw.pick(&voters);
         let reports_syncs = self.roster.committed.format() >= ClusterFormat::V5;
-        let leader = self.leader().filter(|_| reports_syncs && draw.percent(60));
+        let leader = self
+            .nodes
+            .leader()
+            .filter(|_| reports_syncs && draw.percent(60));
         is_possible.then(|| Rollback {
             node_index: leader.unwrap_or(node_index),
             is_same_term: leader.is_some(),
@@ -99,12 +103,13 @@ impl Simulation {
     }
 
     pub(super) fn continue_rollback(&mut self, rollback: &mut Rollback) -> Verdict {
-        let (node_index, voters) = (rollback.node_index, self.voters());
+        let (node_index, voters) = (rollback.node_index, self.roster.voters());
         let timeout = self.options.election_timeout_max() * 20 + self.backlog_time(&voters);
         let is_in_time = self.now.since(rollback.since) <= timeout;
-        liveness::check_converged("V9", &voters, is_in_time, || self.describe_nodes(&voters))?;
-        let is_settled = self.have_converged(&voters) && self.find_unanswered(&voters).is_none();
-        let leader = self.leader_of(&voters).filter(|_| is_settled);
+        liveness::check_converged("V9", &voters, is_in_time, || self.nodes.describe(&voters))?;
+        let is_settled =
+            self.nodes.have_converged(&voters) && self.find_unanswered(&voters).is_none();
+        let leader = self.nodes.leader_of(&voters).filter(|_| is_settled);
         let Some((_, leader)) = leader else {
             return Ok(());
         };
@@ -113,7 +118,7 @@ impl Simulation {
             return Ok(());
         }
         let is_ready = match rollback.phase {
-            Phase::Copy if rollback.is_same_term => self.is_disk_idle(node_index),
+            Phase::Copy if rollback.is_same_term => self.nodes.is_disk_idle(node_index),
             // The followers learn with the next heartbeat that their leader has synced the write.
             Phase::Restore if rollback.is_same_term => {
                 self.now.since(rollback.since) >= self.options.election_timeout_max() * 2
@@ -156,12 +161,6 @@ impl Simulation {
         Ok(())
     }
 
-    /// Whether a running member's disk has no work in progress, so that a copy of it is intact.
-    fn is_disk_idle(&self, node_index: usize) -> bool {
-        let process = self.nodes[node_index].running();
-        process.writing.is_none() && process.backlog.is_empty() && process.checkpoint.is_none()
-    }
-
     fn restore_copy(&mut self, node_index: usize) {
         let raft = self.nodes[node_index].running().replica.raft();
         let restored = DiskCopy::Restored(raft.committed());
@@ -171,11 +170,19 @@ impl Simulation {
         self.crash(node_index, SHORT_DOWNTIME);
         let node = &mut self.nodes[node_index];
         (*node.disk.borrow_mut(), node.tables) = *copy;
-        self.restore_volume(node_index);
-        self.purged[node_index] = None;
+        self.storages.restore_volume(node_index);
+        self.markers[node_index].purged = None;
         self.faults.count(Fault::DISK_ROLLBACK);
         self.checks.on_disk_rollback(node_index);
         // Messages arrive in order, as on a QUIC stream.
         self.network.set_latency(Duration::from_micros(200));
+    }
+}
+
+impl Nodes {
+    /// Whether a running member's disk has no work in progress, so that a copy of it is intact.
+    fn is_disk_idle(&self, node_index: usize) -> bool {
+        let process = self[node_index].running();
+        process.writing.is_none() && process.backlog.is_empty() && process.checkpoint.is_none()
     }
 }

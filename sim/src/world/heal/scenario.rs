@@ -35,8 +35,9 @@ impl Scenario {
 impl Simulation {
     /// Starts a scenario in some runs, and returns whether it did.
     pub(super) fn begin_scenario(&self, heal: &mut Heal) -> bool {
-        let voters = self.voters();
-        if heal.healthy != voters || !self.all_may_lead() || self.leader_of(&voters).is_none() {
+        let voters = self.roster.voters();
+        if heal.healthy != voters || !self.all_may_lead() || self.nodes.leader_of(&voters).is_none()
+        {
             return false;
         }
         let mut draw = self.seed.draw(Purpose::Heal, 0, 11);

@@ -23,9 +23,9 @@ impl Simulation {
     /// Repeats the probes for latency, if a heartbeat interval is long enough to be distinguished
     /// from a few messages and syncs.
     pub(super) fn begin_latency_check(&mut self, heal: &mut Heal) -> Verdict {
-        let all = self.voters();
+        let all = self.roster.voters();
         let is_too_short = self.options.config.heartbeat_interval < LATENCY_MAX * 2;
-        let Some((_, leader)) = self.leader_of(&all).filter(|_| !is_too_short) else {
+        let Some((_, leader)) = self.nodes.leader_of(&all).filter(|_| !is_too_short) else {
             return self.run_final_checks(heal);
         };
         self.enter_stage(heal, Stage::CheckLatency);
@@ -36,8 +36,8 @@ impl Simulation {
 
     /// Checks that each probe completes without waiting for a timer (V3).
     pub(super) fn check_latency(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        let all = self.voters();
-        let leader = self.leader_of(&all);
+        let all = self.roster.voters();
+        let leader = self.nodes.leader_of(&all);
         let is_open = self.clients[self.probe_client()].pending.is_some();
         let probe_latency = if is_open { waited } else { heal.probe_latency };
         liveness::check_idle_latency(heal.probes_done, probe_latency, LATENCY_MAX)?;
@@ -54,18 +54,18 @@ impl Simulation {
     /// Runs the final checks, including that requests finished (V5) and watches caught up (V6).
     /// Further scenarios may follow.
     pub(super) fn run_final_checks(&mut self, heal: &mut Heal) -> Verdict {
-        let all = self.voters();
+        let all = self.roster.voters();
         liveness::check_no_pending_request(self.find_unanswered(&all))?;
         if self.checks.is_enabled() {
             liveness::check_watches_caught_up(
                 self.checks.streams.find_lagging(&self.checks.model),
             )?;
-            for (node_index, node) in self.nodes.iter().enumerate() {
-                if let Some(process) = node.process() {
+            for node_index in 0..self.nodes.len() {
+                if let Some(process) = self.nodes[node_index].process() {
                     let reads_history = process.reads_history();
                     self.checks
                         .check_idle_watches(node_index, &process.replica, reads_history)?;
-                    if heal.healthy.len() == self.voters().len() {
+                    if heal.healthy.len() == self.roster.voters().len() {
                         space::check_no_snapshot_transfers(
                             node_index,
                             process.replica.raft().sending().len(),
@@ -74,10 +74,10 @@ impl Simulation {
                     if heal.healthy.contains(&node_index) {
                         check_fresh(
                             node_index,
-                            self.staleness(node_index),
+                            self.nodes.staleness(self.now, node_index),
                             self.options.election_timeout_max(),
                         )?;
-                        let is_full = self.host(node_index).space.full_disk.is_full();
+                        let is_full = self.hosts[node_index].space.full_disk.is_full();
                         idle::check_recovered(node_index, &process.replica, is_full)?;
                     }
                     self.checks.check_all_paths(node_index, &process.replica)?;
@@ -94,11 +94,11 @@ impl Simulation {
             return Ok(());
         }
         let mut draw = self.seed.draw(Purpose::Heal, 0, 2);
-        let is_chosen = self.voters().len() > 1 && draw.percent(50);
-        let Some((term, leader)) = self.leader_of(&all).filter(|_| is_chosen) else {
+        let is_chosen = self.roster.voters().len() > 1 && draw.percent(50);
+        let Some((term, leader)) = self.nodes.leader_of(&all).filter(|_| is_chosen) else {
             return self.begin_partition(heal);
         };
-        let to = self.other_voter(leader, &mut draw);
+        let to = self.roster.other_voter(leader, &mut draw);
         if !self.nodes[to].may_lead() {
             return self.begin_partition(heal);
         }
@@ -120,7 +120,7 @@ impl Simulation {
         waited: Duration,
     ) -> Verdict {
         let (old_term, target_index) = target;
-        let current = self.leader_of(&heal.healthy);
+        let current = self.nodes.leader_of(&heal.healthy);
         let timeout_max = self.options.election_timeout_max();
         if liveness::check_transfer_progress(&heal.healthy, target, current, waited, timeout_max)? {
             return self.begin_partition(heal);
@@ -139,7 +139,7 @@ impl Simulation {
     pub(super) fn maybe_shut_down(&mut self, heal: &mut Heal) -> Verdict {
         let mut draw = self.seed.draw(Purpose::Heal, 0, 3);
         let (is_chosen, is_full) = (draw.percent(50), draw.percent(50));
-        let node_index = *draw.pick(&self.voters());
+        let node_index = *draw.pick(&self.roster.voters());
         if !is_chosen {
             self.begin_simultaneous_election(heal);
             return Ok(());
@@ -148,7 +148,7 @@ impl Simulation {
             self.finish();
             return Ok(());
         }
-        if self.voters().len() > 1 && draw.percent(30) {
+        if self.roster.voters().len() > 1 && draw.percent(30) {
             self.enter_stage(heal, Stage::StopIsolated(node_index));
             // If it can still receive, it learns of its successor.
             let direction = if draw.percent(50) {
@@ -165,7 +165,7 @@ impl Simulation {
             self.send_probe(request, node_index);
             return Ok(());
         }
-        let all = self.voters();
+        let all = self.roster.voters();
         if all.len() > 2 && draw.percent(30) {
             self.begin_with_dead_member(heal, node_index);
             return Ok(());
@@ -195,8 +195,8 @@ impl Simulation {
             Fault::EXCESSIVE_DRIFT,
             Fault::COARSE_CLOCK,
         ];
-        let all = self.voters();
-        let leader = self.leader_of(&all).map(|(_, leader)| leader);
+        let all = self.roster.voters();
+        let leader = self.nodes.leader_of(&all).map(|(_, leader)| leader);
         let Some(leader) = leader.filter(|_| {
             let clocks_are_equal = clock_faults
                 .iter()
@@ -214,8 +214,8 @@ impl Simulation {
 
     /// Checks that the survivors elect a leader.
     pub(super) fn check_simultaneous_election(&mut self, heal: &Heal, waited: Duration) -> Verdict {
-        let leader = self.leader_of(&heal.healthy);
-        let states = || self.describe_nodes(&heal.healthy);
+        let leader = self.nodes.leader_of(&heal.healthy);
+        let states = || self.nodes.describe(&heal.healthy);
         liveness::check_elected(
             &heal.healthy,
             leader,
@@ -250,12 +250,12 @@ impl Simulation {
     /// Kills `node_index` or the next member, before the leader is shut down. It must not transfer
     /// leadership to the dead member.
     fn begin_with_dead_member(&mut self, heal: &mut Heal, node_index: usize) {
-        let all = self.voters();
-        let Some((_, leader)) = self.leader_of(&all) else {
+        let all = self.roster.voters();
+        let Some((_, leader)) = self.nodes.leader_of(&all) else {
             return self.finish();
         };
         let victim = if node_index == leader {
-            self.next_voter(node_index)
+            self.roster.next_voter(node_index)
         } else {
             node_index
         };
@@ -267,6 +267,7 @@ impl Simulation {
     /// The term in which `node_index` leads the `healthy` members, if each of them could take over.
     pub(super) fn transferable_term(&self, healthy: &[usize], node_index: usize) -> Option<Term> {
         let (term, _) = self
+            .nodes
             .leader_of(healthy)
             .filter(|&(_, leader)| leader == node_index)?;
         let mut members = self.nodes.iter().filter_map(|node| node.process());

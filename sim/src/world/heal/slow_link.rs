@@ -31,7 +31,7 @@ impl Simulation {
         let wanted = self.seed.draw(Purpose::Heal, 0, 10).percent(12)
             && heal.healthy.len() > 1
             && self.roster.committed.format() >= ClusterFormat::V2;
-        let Some(leader) = self.leader_of(&heal.healthy).filter(|_| wanted) else {
+        let Some(leader) = self.nodes.leader_of(&heal.healthy).filter(|_| wanted) else {
             return false;
         };
         let transit = nanos(self.options.election_timeout_max()) * 3 / 2;
@@ -52,13 +52,13 @@ impl Simulation {
     ) -> Verdict {
         let (voters, (term, node_index)) = (&heal.healthy, leader);
         ensure(
-            self.leader_of(voters) == Some(leader),
+            self.nodes.leader_of(voters) == Some(leader),
             "V10",
             voters,
             || {
                 format!(
                     "a large write disrupted term {term}: {}",
-                    self.describe_nodes(voters)
+                    self.nodes.describe(voters)
                 )
             },
         )?;

@@ -80,7 +80,7 @@ impl StepAside {
 
 impl Simulation {
     pub(super) fn plan_step_aside(&self, draw: &mut Draw) -> Option<StepAside> {
-        let voters = self.voters();
+        let voters = self.roster.voters();
         let timeout_max = self.options.election_timeout_max();
         let is_possible = voters.len() > 2
             && self.roster.committed.format() >= ClusterFormat::V2
@@ -145,7 +145,7 @@ impl Simulation {
 
     /// Checks the outcome of the last probe, and sends the next one to another member.
     fn probe_next_member(&mut self, scenario: &mut StepAside) -> Verdict {
-        let (voters, timeout_max) = (self.voters(), self.options.election_timeout_max());
+        let (voters, timeout_max) = (self.roster.voters(), self.options.election_timeout_max());
         let client = self.probe_client();
         let is_pending = self.clients[client].pending.is_some();
         if let Some(probe) = scenario.last {
@@ -201,9 +201,12 @@ impl Simulation {
     /// Gives all members production's policy, opens a watch at the victim, and injects the fault.
     fn inject_step_aside_fault(&mut self, scenario: &mut StepAside) -> Verdict {
         self.enable_stepping_aside()?;
-        let leader = self.leader().expect("a scenario begins with a leader");
+        let leader = self
+            .nodes
+            .leader()
+            .expect("a scenario begins with a leader");
         if scenario.cause == Cause::CutFromLeader && scenario.victim == leader {
-            scenario.victim = self.next_voter(leader);
+            scenario.victim = self.roster.next_voter(leader);
         }
         let (victim, client) = (scenario.victim, self.probe_client());
         let stream = self.clients[client].add_history_watch(V2Index(u64::MAX >> 2));
@@ -223,7 +226,7 @@ impl Simulation {
     }
 
     fn enable_stepping_aside(&mut self) -> Verdict {
-        for node_index in self.voters() {
+        for node_index in self.roster.voters() {
             let replica = &self.nodes[node_index].running().replica;
             let mut policy = replica.policy().clone();
             policy.steps_aside = true;
@@ -234,7 +237,7 @@ impl Simulation {
 
     /// Ends the fault. The member must serve again.
     fn await_victim_recovery(&mut self, scenario: &mut StepAside) -> Verdict {
-        let (victim, voters) = (scenario.victim, self.voters());
+        let (victim, voters) = (scenario.victim, self.roster.voters());
         self.network.heal();
         self.nodes[victim].disk.borrow_mut().set_full(false);
         let mut timeout =
@@ -249,6 +252,6 @@ impl Simulation {
             self.finish();
         }
         let is_in_time = self.finished || self.now.since(scenario.end) <= timeout;
-        liveness::check_converged("V11", &voters, is_in_time, || self.describe_nodes(&voters))
+        liveness::check_converged("V11", &voters, is_in_time, || self.nodes.describe(&voters))
     }
 }

@@ -7,81 +7,17 @@ use quorate_core::raft::Raft;
 
 use crate::check::liveness;
 use crate::check::without_backlog;
-use crate::rng::Draw;
+use crate::options::Options;
 use crate::world::Simulation;
+use crate::world::nodes::Nodes;
 
 impl Simulation {
-    /// A random voter other than `node_index`.
-    pub(super) fn other_voter(&self, node_index: usize, draw: &mut Draw) -> usize {
-        let mut others = self.voters();
-        others.retain(|&other| other != node_index);
-        *draw.pick(&others)
-    }
-
-    /// The voter after `node_index`, wrapping around.
-    pub(super) fn next_voter(&self, node_index: usize) -> usize {
-        let voters = self.voters();
-        *voters
-            .iter()
-            .find(|&&it| it > node_index)
-            .unwrap_or(&voters[0])
-    }
-
     /// Whether every voter is running with an intact log.
     pub(super) fn all_may_lead(&self) -> bool {
-        self.voters()
+        self.roster
+            .voters()
             .iter()
             .all(|&node_index| self.nodes[node_index].may_lead())
-    }
-
-    /// The leader that all of `healthy` follow.
-    pub(super) fn leader_of(&self, healthy: &[usize]) -> Option<(Term, usize)> {
-        let leader = healthy.iter().copied().find(|&node_index| {
-            let process = self.nodes[node_index].process();
-            process.is_some_and(|process| process.replica.raft().is_leader())
-        })?;
-        let id = self.nodes[leader].id;
-        let term = self.nodes[leader]
-            .process()?
-            .replica
-            .raft()
-            .hard_state()
-            .term;
-        let all = healthy.iter().all(|&node_index| {
-            self.nodes[node_index].process().is_some_and(|process| {
-                let raft = process.replica.raft();
-                raft.leader() == Some(id) && raft.hard_state().term == term
-            })
-        });
-        all.then_some((term, leader))
-    }
-
-    /// Whether the `healthy` members have the same store and the same last entry.
-    pub(super) fn have_converged(&self, healthy: &[usize]) -> bool {
-        let state_of = |&node_index: &usize| {
-            let replica = &self.nodes[node_index].process()?.replica;
-            let raft = replica.raft();
-            let settled = without_backlog(replica);
-            let store = settled.store();
-            Some((store.applied(), store.hash(), raft.last()))
-        };
-        let states: Vec<_> = healthy.iter().map(state_of).collect();
-        liveness::are_equal(&states)
-    }
-
-    /// The running members outside the healthy majority, with their incarnations and terms.
-    pub(super) fn excluded_members(&self, healthy: &[usize]) -> Vec<(usize, u64, Term)> {
-        let excluded = self
-            .nodes
-            .iter()
-            .enumerate()
-            .filter(|(node_index, _)| !healthy.contains(node_index));
-        excluded
-            .filter_map(|(node_index, node)| {
-                let raft = node.process()?.replica.raft();
-                Some((node_index, node.incarnation, raft.hard_state().term))
-            })
-            .collect()
     }
 
     /// Finds a request that is pending at one of `node_indexes`, as seen by a client or by the
@@ -127,16 +63,62 @@ impl Simulation {
         let entries = last.max().unwrap_or(0) - done.min().unwrap_or(0);
         let steps = entries + leases.max().unwrap_or(0);
         Duration::from_millis(20) * u32::try_from(steps).unwrap_or(u32::MAX)
-            + self.snapshot_allowance(healthy)
+            + self.nodes.snapshot_allowance(&self.options, healthy)
+    }
+}
+
+impl Nodes {
+    /// The leader that all of `healthy` follow.
+    pub(super) fn leader_of(&self, healthy: &[usize]) -> Option<(Term, usize)> {
+        let leader = healthy.iter().copied().find(|&node_index| {
+            let process = self[node_index].process();
+            process.is_some_and(|process| process.replica.raft().is_leader())
+        })?;
+        let id = self[leader].id;
+        let term = self[leader].process()?.replica.raft().hard_state().term;
+        let all = healthy.iter().all(|&node_index| {
+            self[node_index].process().is_some_and(|process| {
+                let raft = process.replica.raft();
+                raft.leader() == Some(id) && raft.hard_state().term == term
+            })
+        });
+        all.then_some((term, leader))
+    }
+
+    /// Whether the `healthy` members have the same store and the same last entry.
+    pub(super) fn have_converged(&self, healthy: &[usize]) -> bool {
+        let state_of = |&node_index: &usize| {
+            let replica = &self[node_index].process()?.replica;
+            let raft = replica.raft();
+            let settled = without_backlog(replica);
+            let store = settled.store();
+            Some((store.applied(), store.hash(), raft.last()))
+        };
+        let states: Vec<_> = healthy.iter().map(state_of).collect();
+        liveness::are_equal(&states)
+    }
+
+    /// The running members outside the healthy majority, with their incarnations and terms.
+    pub(super) fn excluded_members(&self, healthy: &[usize]) -> Vec<(usize, u64, Term)> {
+        let excluded = self
+            .iter()
+            .enumerate()
+            .filter(|(node_index, _)| !healthy.contains(node_index));
+        excluded
+            .filter_map(|(node_index, node)| {
+                let raft = node.process()?.replica.raft();
+                Some((node_index, node.incarnation, raft.hard_state().term))
+            })
+            .collect()
     }
 
     /// The time to allow for a snapshot, if one may be needed. A transfer in progress may have to
     /// time out first.
-    fn snapshot_allowance(&self, healthy: &[usize]) -> Duration {
+    fn snapshot_allowance(&self, options: &Options, healthy: &[usize]) -> Duration {
         let rafts = || {
             healthy
                 .iter()
-                .map(|&node_index| self.nodes[node_index].process())
+                .map(|&node_index| self[node_index].process())
                 .map(|process| process.map(|process| process.replica.raft()))
         };
         let starts = rafts().flatten().map(Raft::log_start);
@@ -148,14 +130,14 @@ impl Simulation {
             first.index <= start.index && first != start && entry != Some(start)
         };
         if rafts().any(|raft| raft.is_none_or(is_behind)) {
-            Duration::from_secs(5) + self.options.election_timeout_max() * 8
+            Duration::from_secs(5) + options.election_timeout_max() * 8
         } else {
             Duration::ZERO
         }
     }
 
     /// Describes these nodes for a failure report.
-    pub(super) fn describe_nodes(&self, node_indexes: &[usize]) -> String {
+    pub(super) fn describe(&self, node_indexes: &[usize]) -> String {
         let states: Vec<_> = node_indexes
             .iter()
             .map(|&node_index| self.describe_node(node_index))
@@ -164,7 +146,7 @@ impl Simulation {
     }
 
     fn describe_node(&self, node_index: usize) -> String {
-        match self.nodes[node_index].process() {
+        match self[node_index].process() {
             None => format!("n{node_index} down"),
             Some(process) => format!("n{node_index}: {}", process.replica.raft()),
         }

@@ -95,7 +95,7 @@ fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
 
 impl Simulation {
     pub(super) fn begin_episode(&mut self, number: u64) -> Verdict {
-        let mut draw = self.session_draw();
+        let mut draw = self.sessions.draw();
         let node_index = self.session_member(&mut draw);
         // An episode that finds no member that serves v3 is postponed.
         let next = number + u64::from(node_index.is_some());
@@ -121,7 +121,7 @@ impl Simulation {
             let at = start + Duration::from_nanos(draw.below(window));
             self.schedule_session(at, SessionEvent::Act(action));
         }
-        let auth = self.session_auth(node_index);
+        let auth = self.nodes.auth(node_index);
         if topic < 2 {
             self.start_action(Action::Grant)?;
         }
@@ -142,7 +142,7 @@ impl Simulation {
 
     /// Starts a task for `action` at a random member.
     pub(super) fn start_action(&mut self, action: Action) -> Verdict {
-        let draw = &mut self.session_draw();
+        let draw = &mut self.sessions.draw();
         let Some(node_index) = self.session_member(draw) else {
             return Ok(());
         };
@@ -168,8 +168,9 @@ impl Simulation {
         let is_stream = matches!(job, Job::Stream(_));
         let is_lasting =
             |job: &Job| matches!(job, Job::Stream(_) | Job::V2Watch(_) | Job::Observe(_));
-        let lasting =
-            self.tasks_where(|task| is_lasting(&task.job) && self.is_unpaused(task.node_index));
+        let lasting = self
+            .sessions
+            .tasks_where(|task| is_lasting(&task.job) && self.is_unpaused(task.node_index));
         self.spawn(
             id,
             Task {
@@ -202,7 +203,7 @@ impl Simulation {
     }
 
     pub(super) fn release_lock(&mut self, ticket: Ticket) {
-        let draw = &mut self.session_draw();
+        let draw = &mut self.sessions.draw();
         if let Some(node_index) = self.session_member(draw) {
             let (id, link) = self.new_link(node_index, draw);
             self.spawn(
@@ -268,7 +269,9 @@ impl Simulation {
             }
             Action::OpenStream => return Some(Job::Stream(Stream::new(link.limits))),
             Action::StreamRequests => {
-                let streams = self.tasks_where(|task| matches!(task.job, Job::Stream(_)));
+                let streams = self
+                    .sessions
+                    .tasks_where(|task| matches!(task.job, Job::Stream(_)));
                 let Some(id) = recent(&streams, draw) else {
                     return Some(Job::Stream(Stream::new(link.limits)));
                 };
@@ -297,7 +300,9 @@ impl Simulation {
                 )));
             }
             Action::Abandon => {
-                let waiters = self.tasks_where(|task| matches!(task.job, Job::Contend(_)));
+                let waiters = self
+                    .sessions
+                    .tasks_where(|task| matches!(task.job, Job::Contend(_)));
                 let id = recent(&waiters, draw)?;
                 if let Job::Contend(waiter) = &mut self.sessions.tasks.get_mut(&id)?.job {
                     waiter.is_abandoned = true;

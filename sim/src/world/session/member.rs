@@ -54,7 +54,7 @@ impl Simulation {
         for message in messages {
             let Some(process) = self.nodes[node_index]
                 .process()
-                .filter(|_| self.is_current_process(node_index, incarnation))
+                .filter(|_| self.nodes.is_current_process(node_index, incarnation))
             else {
                 return Ok(());
             };

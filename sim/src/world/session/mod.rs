@@ -30,8 +30,9 @@ use super::agenda::Scheduled;
 use crate::check::Verdict;
 use crate::check::session::TrueState;
 use crate::env::clock::{Time, nanos};
-use crate::rng::{Draw, Purpose};
+use crate::rng::{Draw, Purpose, Seed};
 use crate::trace;
+use crate::world::nodes::Nodes;
 use episodes::{Action, Memory};
 use link::{Link, Outgoing};
 use task::{Flow, Job, Task};
@@ -44,6 +45,7 @@ const PAUSE_PER_TASK: Duration = Duration::from_millis(5);
 /// The tasks of all members.
 #[derive(Debug)]
 pub(super) struct Sessions {
+    seed: Seed,
     tasks: BTreeMap<u64, Task>,
     last_task: u64,
     draws: u64,
@@ -66,9 +68,10 @@ pub(crate) enum SessionEvent {
     Deliver,
 }
 
-impl Default for Sessions {
-    fn default() -> Self {
+impl Sessions {
+    pub(super) fn new(seed: Seed) -> Self {
         Self {
+            seed,
             tasks: BTreeMap::new(),
             last_task: 0,
             draws: 0,
@@ -77,13 +80,24 @@ impl Default for Sessions {
             memory: Memory::default(),
         }
     }
-}
 
-impl Sessions {
     /// The task that owns a stream, watch or operation.
     fn owner(&mut self, id: u64) -> Option<(u64, &mut Task)> {
         let task = task_of(id)?;
         Some((task, self.tasks.get_mut(&task)?))
+    }
+
+    fn draw(&mut self) -> Draw {
+        self.draws += 1;
+        self.seed.draw(Purpose::Request, STREAM, self.draws)
+    }
+
+    fn tasks_where(&self, is_wanted: impl Fn(&Task) -> bool) -> Vec<u64> {
+        self.tasks
+            .iter()
+            .filter(|(_, task)| is_wanted(task))
+            .map(|(&id, _)| id)
+            .collect()
     }
 }
 
@@ -123,14 +137,18 @@ impl Simulation {
 
     /// Disconnects all restricted clients when the fault phase ends.
     pub(super) fn end_sessions(&mut self) -> Verdict {
-        self.tasks_where(|_| true)
+        self.sessions
+            .tasks_where(|_| true)
             .into_iter()
             .try_for_each(|id| self.close_task(id))
     }
 
     /// Drops the tasks of a process that has ended.
     pub(super) fn drop_tasks(&mut self, node_index: usize) {
-        for id in self.tasks_where(|task| task.node_index == node_index) {
+        for id in self
+            .sessions
+            .tasks_where(|task| task.node_index == node_index)
+        {
             if let Some(watch) = self.sessions.tasks.remove(&id).and_then(|it| it.v2_watch()) {
                 self.forget_v2_watch(watch);
             }
@@ -141,21 +159,6 @@ impl Simulation {
         self.queue.push(at, Scheduled::Session(event));
     }
 
-    fn session_draw(&mut self) -> Draw {
-        self.sessions.draws += 1;
-        self.seed
-            .draw(Purpose::Request, STREAM, self.sessions.draws)
-    }
-
-    fn tasks_where(&self, is_wanted: impl Fn(&Task) -> bool) -> Vec<u64> {
-        self.sessions
-            .tasks
-            .iter()
-            .filter(|(_, task)| is_wanted(task))
-            .map(|(&id, _)| id)
-            .collect()
-    }
-
     fn serves_sessions(&self, node_index: usize) -> bool {
         let process = self.nodes[node_index].process();
         self.is_unpaused(node_index)
@@ -164,13 +167,10 @@ impl Simulation {
 
     /// A random member that serves v3.
     fn session_member(&self, draw: &mut Draw) -> Option<usize> {
-        let node_indexes = self.nodes_where(|node_index| self.serves_sessions(node_index));
+        let node_indexes = self
+            .nodes
+            .indexes_where(|node_index| self.serves_sessions(node_index));
         (!node_indexes.is_empty()).then(|| *draw.pick(&node_indexes))
-    }
-
-    fn session_auth(&self, node_index: usize) -> Arc<Auth> {
-        let process = self.nodes[node_index].running();
-        Arc::clone(process.replica.store().auth())
     }
 
     /// Allocates the ID and the link of a new task, with randomly lowered stream limits.
@@ -182,7 +182,7 @@ impl Simulation {
         }
         self.sessions.last_task += 1;
         let id = self.sessions.last_task;
-        (id, Link::new(id, self.session_auth(node_index), limits))
+        (id, Link::new(id, self.nodes.auth(node_index), limits))
     }
 
     fn spawn(&mut self, id: u64, task: Task) {
@@ -203,7 +203,7 @@ impl Simulation {
         if task.is_none_or(|task| std::mem::replace(&mut task.is_scheduled, true)) {
             return;
         }
-        let mut draw = self.session_draw();
+        let mut draw = self.sessions.draw();
         let delays_max = [
             100_000,
             5_000_000,
@@ -224,14 +224,14 @@ impl Simulation {
             self.sessions.tasks.insert(id, task);
             return Ok(());
         }
-        let (mut draw, mut marks) = (self.session_draw(), Vec::new());
+        let (mut draw, mut marks) = (self.sessions.draw(), Vec::new());
         task.is_scheduled = false;
-        task.link.auth = self.session_auth(node_index);
+        task.link.auth = self.nodes.auth(node_index);
         task.link.is_full = draw.one_in(40);
         let flow = task.run(
             &mut draw,
             self.true_state(node_index),
-            self.is_idle(node_index),
+            self.nodes.has_idle_watches(node_index),
             &mut marks,
         )?;
         for mark in marks {
@@ -280,7 +280,7 @@ impl Simulation {
             }
             let true_state = self
                 .true_state(task.node_index)
-                .filter(|_| task.is_idle() && self.is_idle(task.node_index));
+                .filter(|_| task.is_idle() && self.nodes.has_idle_watches(task.node_index));
             true_state.map_or(Ok(()), |true_state| {
                 task.check_idle(true_state, |it| replica.watches().is_live(it))
             })
@@ -288,17 +288,6 @@ impl Simulation {
         self.sessions.tasks = tasks;
         outdated.into_iter().for_each(|id| self.wake(id));
         verdict
-    }
-
-    /// Whether a member has given its watches everything that it has applied.
-    fn is_idle(&self, node_index: usize) -> bool {
-        self.nodes[node_index].process().is_some_and(|process| {
-            let (store, watches) = (process.replica.store(), process.replica.watches());
-            !process.reads_history()
-                && !watches.has_work()
-                && !store.has_backlog()
-                && !store.is_mid_entry()
-        })
     }
 
     /// The checkers' view of a member, or `None` if the checks are off.
@@ -312,6 +301,24 @@ impl Simulation {
             node_index,
             applied: process.replica.store().applied().index,
             acknowledged: self.checks.witness.acknowledged(),
+        })
+    }
+}
+
+impl Nodes {
+    fn auth(&self, node_index: usize) -> Arc<Auth> {
+        let process = self[node_index].running();
+        Arc::clone(process.replica.store().auth())
+    }
+
+    /// Whether a member has given its watches everything that it has applied.
+    fn has_idle_watches(&self, node_index: usize) -> bool {
+        self[node_index].process().is_some_and(|process| {
+            let (store, watches) = (process.replica.store(), process.replica.watches());
+            !process.reads_history()
+                && !watches.has_work()
+                && !store.has_backlog()
+                && !store.is_mid_entry()
         })
     }
 }

@@ -24,14 +24,13 @@ use quorate_storage::metrics::{Metrics, Registry};
 use quorate_storage::recovery::OpenFiles;
 use quorate_storage::shared::{Links, Shared};
 
-use super::STREAM;
 use super::faults::Damage;
+use super::{STREAM, Storages};
 use crate::check::{Verdict, Violation, ensure};
 use crate::env::file_system::{FileKind, SimFileSystem};
 use crate::env::tables::Tables;
-use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
-use crate::world::Simulation;
+use crate::world::power_cuts::Auditor;
 
 /// What a purge may keep, as of when its last stage began.
 #[derive(Debug)]
@@ -50,14 +49,14 @@ pub(super) struct Recovered {
     shared: Shared,
 }
 
-impl Simulation {
+impl Storages {
     /// Recovers a copy of a node's volume, after a power cut if there is a `draw`.
     fn recover_copy(
         &self,
         node_index: usize,
         draw: Option<&mut Draw>,
     ) -> Result<Recovered, Violation> {
-        self.recover_copy_of(node_index, &self.storages[node_index].files, draw)
+        self.recover_copy_of(node_index, &self[node_index].files, draw)
     }
 
     fn recover_copy_of(
@@ -66,7 +65,7 @@ impl Simulation {
         files: &SimFileSystem,
         draw: Option<&mut Draw>,
     ) -> Result<Recovered, Violation> {
-        let (storage, mut volume) = (&self.storages[node_index], files.copy());
+        let (storage, mut volume) = (&self[node_index], files.copy());
         volume.end_process(draw);
         self.undo_fatal_damage(node_index, &volume, &storage.damage)?;
         let (state, files) = self.recover_from(node_index, &volume, 0).map_err(|error| {
@@ -160,20 +159,9 @@ impl Simulation {
         )
     }
 
-    /// Undoes the corruption that would stop a node's start.
-    pub(super) fn repair_before_start(&mut self, node_index: usize) -> Verdict {
-        let storage = &self.storages[node_index];
-        let has_lost = self.undo_fatal_damage(node_index, &storage.files, &storage.damage)?;
-        self.checks
-            .model
-            .marks
-            .add_if(has_lost, CoverageMark::StartedWithoutHistory);
-        Ok(())
-    }
-
     /// Checks a start right after the newest corruption, before the member can repair it.
     pub(super) fn check_start_after_damage(&self, node_index: usize) -> Verdict {
-        let storage = &self.storages[node_index];
+        let storage = &self[node_index];
         let (older, newest) = storage.damage.split_at(storage.damage.len() - 1);
         let volume = storage.files.copy();
         older.iter().for_each(|it| it.undo(&volume));
@@ -184,7 +172,7 @@ impl Simulation {
     /// Tries a start on a copy of `volume`, and undoes the corruption if live data or the open
     /// slice needs that. The checkers cannot follow a store with placeholders in that slice.
     /// Returns whether the start dropped history.
-    fn undo_fatal_damage(
+    pub(super) fn undo_fatal_damage(
         &self,
         node_index: usize,
         volume: &SimFileSystem,
@@ -231,6 +219,50 @@ impl Simulation {
         Ok(tried.is_ok_and(|store| store.lost_slice().is_some()))
     }
 
+    fn check_history_files(
+        &self,
+        node_index: usize,
+        copy: &Recovered,
+        may_be_corrupt: bool,
+    ) -> Verdict {
+        let (files, mut has_begun) = (&copy.shared.history, false);
+        for info in copy.state.store.slices() {
+            let is_evicted = !has_begun && history::is_evicted(&files.directory, info.id);
+            if is_evicted || self.may_lose_history && history::is_marked(&files.directory, info.id)
+            {
+                continue;
+            }
+            has_begun = true;
+            let read = history::read(files, info.id).map(|events| info.describes(&events));
+            ensure(
+                read == Ok(true) || read.is_err() && may_be_corrupt,
+                "F5",
+                &[node_index],
+                || format!("n{node_index} has lost the slice {}: {read:?}", info.id),
+            )?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn note_purge_start(&mut self, node_index: usize) -> Verdict {
+        let copy = self.recover_copy(node_index, None)?;
+        let store = &copy.state.store;
+        let mut needed = BTreeSet::from_iter(rows(store).flat_map(|(row, _)| written_at(&row)));
+        for info in store.slices() {
+            let events = history::read(&copy.shared.history, info.id).unwrap_or_default();
+            needed.extend(events.iter().flat_map(|event| nodes_written_at(event)));
+        }
+        let storage = &mut self[node_index];
+        storage.running_mut().purge = Some(PurgeStart {
+            change_number: storage.files.change_number(),
+            index: store.revision().0,
+            needed,
+        });
+        Ok(())
+    }
+}
+
+impl Auditor<'_> {
     /// In `percent` of the calls, checks a power cut at a node that has just changed its files.
     pub(super) fn maybe_audit(&mut self, node_index: usize, percent: u64) -> Verdict {
         let mut draw = self.seed.draw(
@@ -278,7 +310,9 @@ impl Simulation {
         files: &SimFileSystem,
         draw: &mut Draw,
     ) -> Result<Recovered, Violation> {
-        let copy = self.recover_copy_of(node_index, files, Some(draw))?;
+        let copy = self
+            .storages
+            .recover_copy_of(node_index, files, Some(draw))?;
         let (found, acknowledged) = (
             copy.state.store.applied(),
             self.nodes[node_index].tables.applied,
@@ -288,33 +322,9 @@ impl Simulation {
                 "after a power cut, n{node_index} has the checkpoint {found}, not {acknowledged}"
             )
         })?;
-        self.check_history_files(node_index, &copy, self.may_lose_history)?;
+        self.storages
+            .check_history_files(node_index, &copy, self.storages.may_lose_history)?;
         Ok(copy)
-    }
-
-    fn check_history_files(
-        &self,
-        node_index: usize,
-        copy: &Recovered,
-        may_be_corrupt: bool,
-    ) -> Verdict {
-        let (files, mut has_begun) = (&copy.shared.history, false);
-        for info in copy.state.store.slices() {
-            let is_evicted = !has_begun && history::is_evicted(&files.directory, info.id);
-            if is_evicted || self.may_lose_history && history::is_marked(&files.directory, info.id)
-            {
-                continue;
-            }
-            has_begun = true;
-            let read = history::read(files, info.id).map(|events| info.describes(&events));
-            ensure(
-                read == Ok(true) || read.is_err() && may_be_corrupt,
-                "F5",
-                &[node_index],
-                || format!("n{node_index} has lost the slice {}: {read:?}", info.id),
-            )?;
-        }
-        Ok(())
     }
 
     /// The retained log has only committed entries, without gaps. If it has the last entry of the
@@ -329,7 +339,7 @@ impl Simulation {
             return Ok(());
         }
         let (killed, last) = (
-            self.recover_copy(node_index, None)?,
+            self.storages.recover_copy(node_index, None)?,
             cut.state.store.applied().index.0,
         );
         for after in [last.saturating_sub(1), last.saturating_sub(20), last / 2] {
@@ -382,7 +392,9 @@ impl Simulation {
         if !self.checks.has_checkpoints(node_index) || process.replica.is_removed() {
             return Ok(());
         }
-        let started = self.recover_from(node_index, &storage.files.copy(), 0);
+        let started = self
+            .storages
+            .recover_from(node_index, &storage.files.copy(), 0);
         let found = started.as_ref().map(|(_, files)| files.lost_slices);
         let corrupt = running.metrics.files.corrupt_files.get();
         ensure(
@@ -395,8 +407,9 @@ impl Simulation {
                 )
             },
         )?;
-        let copy = self.recover_copy(node_index, None)?;
-        self.check_history_files(node_index, &copy, false)?;
+        let copy = self.storages.recover_copy(node_index, None)?;
+        self.storages
+            .check_history_files(node_index, &copy, false)?;
         let is_busy = running.workers.checkpoints.has_collection_work()
             || running.building.is_some()
             || running.has_snapshot
@@ -412,37 +425,19 @@ impl Simulation {
         )
     }
 
-    pub(super) fn note_purge_start(&mut self, node_index: usize) -> Verdict {
-        if !self.checks.is_enabled() {
-            return Ok(());
-        }
-        let copy = self.recover_copy(node_index, None)?;
-        let store = &copy.state.store;
-        let mut needed = BTreeSet::from_iter(rows(store).flat_map(|(row, _)| written_at(&row)));
-        for info in store.slices() {
-            let events = history::read(&copy.shared.history, info.id).unwrap_or_default();
-            needed.extend(events.iter().flat_map(|event| nodes_written_at(event)));
-        }
-        let storage = &mut self.storages[node_index];
-        storage.running_mut().purge = Some(PurgeStart {
-            change_number: storage.files.change_number(),
-            index: store.revision().0,
-            needed,
-        });
-        Ok(())
-    }
-
     /// Checks that not even a power cut brings back what the purge at `index` has erased.
-    pub(super) fn check_purged_files(&mut self, node_index: usize, index: Index) -> Verdict {
-        let Some(start) = self.storages[node_index].running_mut().purge.take() else {
-            return Ok(());
-        };
+    pub(super) fn check_purged_files(
+        &mut self,
+        node_index: usize,
+        index: Index,
+        start: &PurgeStart,
+    ) -> Verdict {
         let mut draw = self
             .seed
             .draw(Purpose::POWER_CUT_CHECK, STREAM | 1 << 32, self.now.0);
         let (mut volume, copy) = (
             self.storages[node_index].files.copy(),
-            self.recover_copy(node_index, None)?,
+            self.storages.recover_copy(node_index, None)?,
         );
         volume.end_process(Some(&mut draw));
         let values = volume.contents(FileKind::Values).into_iter();
@@ -456,7 +451,7 @@ impl Simulation {
         let stray = strays(&volume, &copy)
             .filter(|path| !path.contains("/values/") && !may_stay(path, start.index, &copy));
         // The purge does not wait for a slice that cannot be read here.
-        let value = value.filter(|_| !self.may_lose_history);
+        let value = value.filter(|_| !self.storages.may_lose_history);
         ensure(
             value.is_none() && !has_dead_rows && stray.is_none(),
             "A8",

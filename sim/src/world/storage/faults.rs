@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Storages;
 use crate::check::Verdict;
+use crate::env::clock::Time;
 use crate::env::file_system::{AMPLE_BYTES, Failure, FileKind, Operation, SimFileSystem};
 use crate::faults::id::FaultId;
 use crate::rng::Draw;
@@ -36,7 +38,7 @@ impl Damage {
 impl Simulation {
     /// Makes one kind of operation on one kind of file fail, or all of them hang, for a while.
     pub(in crate::world) fn fail_files(&mut self, node_index: usize, draw: &mut Draw) {
-        if !self.has_storage() || self.nodes[node_index].process().is_none() {
+        if !self.storages.are_used() || self.nodes[node_index].process().is_none() {
             return;
         }
         let kind = *draw.pick(&FileKind::ALL);
@@ -50,22 +52,12 @@ impl Simulation {
         // A member takes an unreadable sector for a lost one.
         let may_corrupt = self.options.intensities().level(FaultId::CORRUPT_FILE) > 0;
         if may_corrupt && draw.one_in(4) {
-            (failure.operation, self.may_lose_history) = (Operation::Read, true);
+            (failure.operation, self.storages.may_lose_history) = (Operation::Read, true);
         }
         let hangs = draw.one_in(4);
         let storage = &mut self.storages[node_index];
         storage.trouble = Some((until, hangs.then_some(kind)));
         storage.files.set_failure((!hangs).then_some(failure));
-    }
-
-    /// How much longer an operation on one of these files hangs.
-    pub(in crate::world) fn hang_left(&self, node_index: usize, kinds: &[FileKind]) -> Duration {
-        match self.storages.get(node_index).and_then(|it| it.trouble) {
-            Some((until, Some(kind))) if kinds.contains(&kind) && until > self.now => {
-                until.since(self.now)
-            }
-            Some(_) | None => Duration::ZERO,
-        }
     }
 
     /// Flips a bit in a value file or a history slice, or deletes the file. New files are likelier,
@@ -108,13 +100,28 @@ impl Simulation {
             corrupt,
             offset,
         });
-        self.may_lose_history = true;
-        self.check_start_after_damage(node_index)
+        self.storages.may_lose_history = true;
+        self.storages.check_start_after_damage(node_index)
+    }
+}
+
+impl Storages {
+    /// How much longer an operation on one of these files hangs.
+    pub(in crate::world) fn hang_left(
+        &self,
+        now: Time,
+        node_index: usize,
+        kinds: &[FileKind],
+    ) -> Duration {
+        match self.get(node_index).and_then(|it| it.trouble) {
+            Some((until, Some(kind))) if kinds.contains(&kind) && until > now => until.since(now),
+            Some(_) | None => Duration::ZERO,
+        }
     }
 
     /// Ends the failures and the hangs at a node, and enlarges its volume.
-    pub(in crate::world) fn end_storage_faults(&mut self, node_index: usize) {
-        if let Some(storage) = self.storages.get_mut(node_index) {
+    pub(in crate::world) fn end_faults(&mut self, node_index: usize) {
+        if let Some(storage) = self.get_mut(node_index) {
             storage.trouble = None;
             storage.files.set_failure(None);
             storage.files.set_capacity(AMPLE_BYTES);
@@ -123,14 +130,14 @@ impl Simulation {
 
     /// Keeps a copy of a node's volume.
     pub(in crate::world) fn copy_volume(&mut self, node_index: usize) {
-        if let Some(storage) = self.storages.get_mut(node_index) {
+        if let Some(storage) = self.get_mut(node_index) {
             storage.older_copy = Some((storage.files.copy(), storage.damage.clone()));
         }
     }
 
     /// Replaces the volume of a node that is down by that copy.
     pub(in crate::world) fn restore_volume(&mut self, node_index: usize) {
-        if let Some(storage) = self.storages.get_mut(node_index)
+        if let Some(storage) = self.get_mut(node_index)
             && let Some(copy) = storage.older_copy.take()
         {
             (storage.files, storage.damage) = copy;

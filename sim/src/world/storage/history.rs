@@ -94,7 +94,7 @@ impl Simulation {
         marks.add_if(usage.has_read, CoverageMark::ColdRead);
         marks.add_if(usage.has_skipped, CoverageMark::SliceSkipped);
         marks.add_if(usage.has_resolved, CoverageMark::ValueResolved);
-        let is_lost = usage.has_failed && self.may_lose_history;
+        let is_lost = usage.has_failed && self.storages.may_lose_history;
         Evaluated {
             reply,
             view,

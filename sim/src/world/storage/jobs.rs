@@ -50,7 +50,7 @@ pub(in crate::world) fn lookup(store: &Store) -> impl Fn(Vec<Bytes>) -> Option<V
 impl Simulation {
     /// Gives the idle WAL thread its mail. Returns whether it has a job now.
     pub(in crate::world) fn begin_log_step(&mut self, node_index: usize, number: u64) -> bool {
-        let purge = self.host_mut(node_index).log_purge.request.take();
+        let purge = self.hosts[node_index].log_purge.request.take();
         let is_fault_phase = self.is_fault_phase();
         let process = self.nodes[node_index].running_mut();
         let running = self.storages[node_index].running_mut();
@@ -122,7 +122,7 @@ impl Simulation {
         self.checks
             .on_trimmed(node_index, job.trims.0, was_full || is_full);
         self.request_poll(node_index)?;
-        if self.is_current_process(node_index, incarnation) {
+        if self.nodes.is_current_process(node_index, incarnation) {
             self.start_wal_job(node_index)?;
         }
         Ok(())
@@ -141,7 +141,9 @@ impl Simulation {
             fails: false,
         });
         let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 4
-            + self.hang_left(node_index, &CHECKPOINT_FILES);
+            + self
+                .storages
+                .hang_left(self.now, node_index, &CHECKPOINT_FILES);
         self.arm_crash_within(node_index, latency, 3, streams::CRASH_IN_SNAPSHOT_WRITE);
         let incarnation = self.nodes[node_index].incarnation;
         self.queue.push(
@@ -186,12 +188,15 @@ impl Simulation {
             wake_up,
             ..
         } = event;
-        if !self.is_current_process(node_index, event.incarnation)
+        if !self.nodes.is_current_process(node_index, event.incarnation)
             || wake_up.is_some_and(|it| it != self.storages[node_index].running().wake_up)
         {
             return Ok(());
         }
-        let is_hung = !self.hang_left(node_index, &CHECKPOINT_FILES).is_zero();
+        let is_hung = !self
+            .storages
+            .hang_left(self.now, node_index, &CHECKPOINT_FILES)
+            .is_zero();
         if is_hung || !self.is_unpaused(node_index) {
             self.schedule_storage(node_index, wake_up, self.options.election_timeout_max() / 4);
             return Ok(());
@@ -214,7 +219,10 @@ impl Simulation {
     fn maybe_defragment(&mut self, node_index: usize, incarnation: u64) -> Verdict {
         let stream = super::STREAM | 1 << 32 | node_index as u64;
         let is_due = (self.seed.draw(Purpose::Checkpoint, stream, self.now.0)).one_in(60);
-        if !is_due || !self.is_fault_phase() || !self.is_current_process(node_index, incarnation) {
+        if !is_due
+            || !self.is_fault_phase()
+            || !self.nodes.is_current_process(node_index, incarnation)
+        {
             return Ok(());
         }
         let (store, running) = (
@@ -234,7 +242,7 @@ impl Simulation {
 
     pub(in crate::world) fn step_checkpointer(&mut self, node_index: usize) -> Verdict {
         let now = self.nodes[node_index].clock.read(self.now);
-        let mut draw = self.plan_midway_audit(node_index);
+        let mut draw = self.auditor().plan_midway_audit(node_index);
         let running = self.storage_now(node_index).running_mut();
         let (checkpointer, repairs) = (
             &mut running.workers.checkpoints,
@@ -253,7 +261,7 @@ impl Simulation {
             .marks
             .add_if(has_repaired, CoverageMark::ValuesRepaired);
         if let Some(midway) = self.storages[node_index].files.take_copy() {
-            self.audit(node_index, &midway, &mut draw)?;
+            self.auditor().audit(node_index, &midway, &mut draw)?;
         }
         self.wake_checkpointer(node_index, interval);
         let incarnation = self.nodes[node_index].incarnation;
@@ -263,7 +271,7 @@ impl Simulation {
             return Ok(());
         }
         self.deliver_reports(node_index)?;
-        if self.is_current_process(node_index, incarnation) {
+        if self.nodes.is_current_process(node_index, incarnation) {
             self.start_wal_job(node_index)?;
             self.request_poll(node_index)?;
         }
@@ -284,11 +292,11 @@ impl Simulation {
         if self.storages[node_index].files.used() >= used {
             return Ok(());
         }
-        let is_sending = self.is_sending(node_index);
+        let is_sending = self.transfers.is_sending(node_index);
         let marks = &mut self.checks.model.marks;
         marks.add(CoverageMark::ValuesCollected);
         marks.add_if(is_sending, CoverageMark::CollectedWhileSending);
-        self.maybe_audit(node_index, 10)
+        self.auditor().maybe_audit(node_index, 10)
     }
 
     /// Runs one of the jobs in progress until the process dies.
@@ -363,10 +371,10 @@ impl Simulation {
                 let count = unsynced.partition_point(|write| write.seq <= *through);
                 let writes: Vec<Write> = unsynced.drain(..count).collect();
                 self.checks.on_writes_durable(node_index, &writes);
-                self.record_durable(node_index, &writes);
+                self.recorder().record_durable(node_index, &writes);
                 self.coverage.on_durable(node_index, &writes);
                 if writes.iter().any(|write| write.install.is_some()) {
-                    return self.maybe_audit(node_index, 100);
+                    return self.auditor().maybe_audit(node_index, 100);
                 }
             }
             Input::DiskFull(is_full) => node.running_mut().disk_full = *is_full,
@@ -382,7 +390,7 @@ impl Simulation {
                 let slices = written.iter().flat_map(|it| &it.changes.slices);
                 node.tables.slices = slices.map(|slice| slice.id).collect();
                 node.tables.applied = *applied;
-                return self.maybe_audit(node_index, 4);
+                return self.auditor().maybe_audit(node_index, 4);
             }
             Input::CheckpointFailed { .. } => node.running_mut().checkpoint = None,
             Input::CheckpointNow => self.checks.allow_early_checkpoint(node_index),
@@ -390,7 +398,13 @@ impl Simulation {
                 let marks = &mut self.checks.model.marks;
                 marks.add(CoverageMark::CheckpointAwaitedSpace);
             }
-            Input::Purged { index } => return self.check_purged_files(node_index, *index),
+            Input::Purged { index } => {
+                if let Some(start) = self.storages[node_index].running_mut().purge.take() {
+                    return self
+                        .auditor()
+                        .check_purged_files(node_index, *index, &start);
+                }
+            }
             _ => {}
         }
         Ok(())
@@ -423,9 +437,9 @@ impl Simulation {
         self.coverage
             .marks
             .add_if(is_changing, Mark::InstalledInConfiguration);
-        self.snapshots_installed += 1;
+        self.transfers.installed += 1;
         self.checks.on_snapshot_installed(node_index, last);
-        self.record_install(node_index, last);
+        self.recorder().record_install(node_index, last);
     }
 }
 

@@ -13,6 +13,7 @@ mod jobs;
 mod snapshots;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,7 +24,7 @@ use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_core::store::SliceId;
 use quorate_core::store::v3::KeyRange;
 use quorate_core::wal::{Wal, WalLimits};
-use quorate_core::{RecoveredState, Write};
+use quorate_core::{BootstrapRecord, NodeId, RecoveredState, Write};
 use quorate_storage::backup_log::Cursor;
 use quorate_storage::disk::{Disk, Limits};
 use quorate_storage::error::StartError;
@@ -41,6 +42,7 @@ use crate::env::file_system::{AMPLE_BYTES, FileKind, SimFileSystem};
 use crate::env::recovery::Refusal;
 use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
+use crate::marks::CoverageMark;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
 use faults::Damage;
@@ -54,6 +56,17 @@ const STREAM: u64 = 1 << 54;
 
 /// The reserved space: enough for a few small segments or for most checkpoints.
 const RESERVE_BYTES: u64 = 20_000;
+
+/// The storage of all nodes, and what it takes to recover one. It is empty in the other runs.
+#[derive(Debug)]
+pub(super) struct Storages {
+    volumes: Vec<Storage>,
+    /// Whether an injected fault may have cost some member history.
+    pub(super) may_lose_history: bool,
+    bootstrap: BootstrapRecord,
+    limits: WalLimits,
+    ids: Vec<NodeId>,
+}
 
 /// One node's volume, and the storage code that runs on it.
 #[derive(Debug)]
@@ -121,39 +134,93 @@ impl Storage {
     }
 }
 
-/// Formats the volumes of all nodes, if the run has them.
-pub(super) fn format_all(
-    options: &Options,
-    seed: Seed,
-    wal: WalLimits,
-    nodes: usize,
-) -> Vec<Storage> {
-    let format = |node_index: usize| {
-        let mut draw = seed.draw(Purpose::Options, STREAM, node_index as u64);
-        let storage = Storage {
-            files: SimFileSystem::new(*draw.pick(&[2, 8, 8, 100])),
-            limits: limits(options, seed, &mut draw),
-            damage: Vec::new(),
-            trouble: None,
-            older_copy: None,
-            recovered: None,
-            running: None,
-        };
-        let layout = storage.layout();
-        let created = layout.create(wal, draw.next_u64());
-        (created.and_then(|_| layout.finish_formatting())).expect("an empty volume takes a member");
-        if draw.percent(options.intensities().level(FaultId::REAL_STORAGE) * 2 / 3) {
-            let fixed = 5 * wal.segment_bytes + 2 * RESERVE_BYTES;
+impl Storages {
+    /// Formats the volumes of all nodes, if the run has them.
+    pub(super) fn format(
+        options: &Options,
+        seed: Seed,
+        wal: WalLimits,
+        bootstrap: &BootstrapRecord,
+        ids: &[NodeId],
+    ) -> Self {
+        let format = |node_index: usize| {
+            let mut draw = seed.draw(Purpose::Options, STREAM, node_index as u64);
+            let storage = Storage {
+                files: SimFileSystem::new(*draw.pick(&[2, 8, 8, 100])),
+                limits: limits(options, seed, &mut draw),
+                damage: Vec::new(),
+                trouble: None,
+                older_copy: None,
+                recovered: None,
+                running: None,
+            };
+            let layout = storage.layout();
+            let created = layout.create(wal, draw.next_u64());
+            (created.and_then(|_| layout.finish_formatting()))
+                .expect("an empty volume takes a member");
+            if draw.percent(options.intensities().level(FaultId::REAL_STORAGE) * 2 / 3) {
+                let fixed = 5 * wal.segment_bytes + 2 * RESERVE_BYTES;
+                storage
+                    .files
+                    .set_capacity(fixed + draw.between(40_000, 400_000));
+            }
             storage
-                .files
-                .set_capacity(fixed + draw.between(40_000, 400_000));
+        };
+        let volumes = (0..ids.len())
+            .filter(|_| options.has_real_storage())
+            .map(format)
+            .collect();
+        Self {
+            volumes,
+            may_lose_history: false,
+            bootstrap: bootstrap.clone(),
+            limits: wal,
+            ids: ids.to_vec(),
         }
-        storage
-    };
-    (0..nodes)
-        .filter(|_| options.has_real_storage())
-        .map(format)
-        .collect()
+    }
+
+    /// Whether the members run the production storage code.
+    pub(super) const fn are_used(&self) -> bool {
+        !self.volumes.is_empty()
+    }
+
+    /// Recovers a node from `files`, which may be a copy of its volume.
+    fn recover_from(
+        &self,
+        node_index: usize,
+        files: &SimFileSystem,
+        seed: u64,
+    ) -> Result<(RecoveredState, OpenFiles), StartError> {
+        let layout = self[node_index].layout_of(files);
+        layout.check_version()?;
+        layout.sync()?;
+        let (bootstrap, id) = (self.bootstrap.clone(), self.ids[node_index]);
+        recovery::recover(&layout, self.limits, bootstrap, id, seed)
+    }
+
+    /// The size of the log that a starting node has recovered.
+    pub(super) fn recovered_log_bytes(&self, node_index: usize) -> Option<u64> {
+        Some(self.get(node_index)?.recovered.as_ref()?.log.disk_bytes())
+    }
+
+    /// The number of the snapshot that a node is building, if any.
+    pub(super) fn snapshot_in_build(&self, node_index: usize) -> Option<u64> {
+        Some(self.get(node_index)?.running.as_ref()?.building.as_ref()?.0)
+    }
+}
+
+impl Deref for Storages {
+    type Target = [Storage];
+
+    fn deref(&self) -> &Self::Target {
+        &self.volumes
+    }
+}
+
+impl DerefMut for Storages {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.volumes
+    }
 }
 
 /// Production's limits, lowered so that short runs with small values reach all paths.
@@ -183,11 +250,6 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
 }
 
 impl Simulation {
-    /// Whether the members run the production storage code.
-    pub(super) const fn has_storage(&self) -> bool {
-        !self.storages.is_empty()
-    }
-
     /// Brings a node's volume up to date with the time and the injected faults.
     fn storage_now(&mut self, node_index: usize) -> &mut Storage {
         let storage = &mut self.storages[node_index];
@@ -204,20 +266,6 @@ impl Simulation {
         storage
     }
 
-    /// Recovers a node from `files`, which may be a copy of its volume.
-    fn recover_from(
-        &self,
-        node_index: usize,
-        files: &SimFileSystem,
-        seed: u64,
-    ) -> Result<(RecoveredState, OpenFiles), StartError> {
-        let layout = self.storages[node_index].layout_of(files);
-        layout.check_version()?;
-        layout.sync()?;
-        let (bootstrap, id) = (self.bootstrap.clone(), self.nodes[node_index].id);
-        recovery::recover(&layout, self.limits, bootstrap, id, seed)
-    }
-
     /// Recovers a starting node. The log that this returns is an unused one, on its other disk.
     pub(super) fn recover_storage(
         &mut self,
@@ -229,16 +277,27 @@ impl Simulation {
         self.storage_now(node_index);
         if draw.percent(self.faults.scale(Fault::CRASH_IN_RECOVERY, 60)) {
             self.storages[node_index].files.die_after(draw.skewed(5));
-            drop(self.recover_from(node_index, &self.storages[node_index].files, seed));
+            drop(
+                self.storages
+                    .recover_from(node_index, &self.storages[node_index].files, seed),
+            );
             let loses_power = draw.percent(50);
             (self.storages[node_index].files).end_process(loses_power.then_some(draw));
         }
         if !self.storages[node_index].damage.is_empty() {
-            self.repair_before_start(node_index)?;
+            let storage = &self.storages[node_index];
+            let has_lost =
+                self.storages
+                    .undo_fatal_damage(node_index, &storage.files, &storage.damage)?;
+            let marks = &mut self.checks.model.marks;
+            marks.add_if(has_lost, CoverageMark::StartedWithoutHistory);
         }
         let full = std::io::ErrorKind::StorageFull;
         let (state, files) =
-            match self.recover_from(node_index, &self.storages[node_index].files, seed) {
+            match self
+                .storages
+                .recover_from(node_index, &self.storages[node_index].files, seed)
+            {
                 Ok(recovered) => recovered,
                 Err(error) if error.to_string().ends_with(&full.to_string()) => {
                     // The operator enlarges the volume.
@@ -247,28 +306,16 @@ impl Simulation {
                 }
                 Err(error) => return Ok(Err(Refusal::Broken(error.to_string()))),
             };
-        self.check_nothing_lost(node_index, &files)?;
+        self.storages.check_nothing_lost(node_index, &files)?;
         let (storage, node) = (&mut self.storages[node_index], &mut self.nodes[node_index]);
         storage.recovered = Some(files);
-        self.purged[node_index] = storage.layout().purged();
+        self.markers[node_index].purged = storage.layout().purged();
         node.tables = Default::default();
         node.tables.applied = state.store.applied();
         node.tables.slices = state.store.slices().map(|slice| slice.id).collect();
         let unused = SimFiles::new(Default::default());
         let unused = Wal::create(unused, self.limits, 0).expect("an empty disk takes a new log");
         Ok(Ok((state, unused)))
-    }
-
-    /// The size of the log that a starting node has recovered.
-    pub(super) fn recovered_log_bytes(&self, node_index: usize) -> Option<u64> {
-        Some(
-            self.storages
-                .get(node_index)?
-                .recovered
-                .as_ref()?
-                .log
-                .disk_bytes(),
-        )
     }
 
     /// Starts the workers of a process whose replica has just been created.
@@ -395,7 +442,9 @@ impl Simulation {
                 CheckpointMail::Discard(last)
             }
             Output::PurgeTables { index } => {
-                self.note_purge_start(node_index)?;
+                if self.checks.is_enabled() {
+                    self.storages.note_purge_start(node_index)?;
+                }
                 CheckpointMail::Purge(index)
             }
             other => return Ok(Some(other)),

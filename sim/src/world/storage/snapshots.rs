@@ -115,7 +115,7 @@ impl Simulation {
             (storage.files.volume("/history".as_ref())).is_some_and(|it| it.available / 2 > total);
         if !self.checks.is_enabled()
             || !has_space
-            || self.may_lose_history
+            || self.storages.may_lose_history
             || storage.running().has_refused_snapshot
         {
             return Ok(());
@@ -199,7 +199,8 @@ impl Simulation {
         }
         running.building = Some((number, receiving));
         let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 4
-            + self.hang_left(
+            + self.storages.hang_left(
+                self.now,
                 node_index,
                 &[FileKind::Incoming, FileKind::Tables, FileKind::Values],
             );
@@ -209,19 +210,6 @@ impl Simulation {
             self.now + latency,
             Event::snapshot_stored(node_index, incarnation, number),
         );
-    }
-
-    /// The number of the snapshot that a node is building, if any.
-    pub(in crate::world) fn snapshot_in_build(&self, node_index: usize) -> Option<u64> {
-        Some(
-            self.storages
-                .get(node_index)?
-                .running
-                .as_ref()?
-                .building
-                .as_ref()?
-                .0,
-        )
     }
 
     /// Builds and verifies a snapshot, and passes it to the replica.
@@ -244,7 +232,7 @@ impl Simulation {
         let is_refused = reply == SnapshotReply::Refused(SnapshotRefusal::Damaged);
         running.has_refused_snapshot |= is_refused;
         running.has_snapshot = store.is_ok();
-        let is_justified = receiving.is_corrupt || self.may_lose_history;
+        let is_justified = receiving.is_corrupt || self.storages.may_lose_history;
         ensure(!is_refused || is_justified, "R15", &[node_index], || {
             format!(
                 "n{node_index} rejects an intact snapshot: {:?}",
