@@ -51,23 +51,24 @@ impl ReadOptions {
 
     /// Writes the state at `point` to `output` as a backup file, and reports which state that is.
     pub(crate) async fn extract(&self, url: &str, point: Point, output: File) -> Result<()> {
-        self.extract_with(url, point, output, |_| true).await
+        if let Some(warning) = self.extract_state(url, point, output).await?.users_warning {
+            errln!("Warning: {warning}");
+        }
+        Ok(())
     }
 
     /// Like [`Self::extract`], for a caller that uses only the keys. A full backup at the point has
     /// exactly those, so it does not matter that its users and leases may be later ones.
     pub(crate) async fn extract_keys(&self, url: &str, point: Point, output: File) -> Result<()> {
-        let is_relevant = |warning: &str| !warning.contains("so users and leases are those of");
-        self.extract_with(url, point, output, is_relevant).await
+        self.extract_state(url, point, output).await.map(drop)
     }
 
-    async fn extract_with(
+    async fn extract_state(
         &self,
         url: &str,
         point: Point,
         output: File,
-        is_relevant: fn(&str) -> bool,
-    ) -> Result<()> {
+    ) -> Result<archive::Restored> {
         let location = self.location(url);
         let restored = archive::state_at(&location, self.timeline.clone(), point, output).await;
         if let (Err(archive::Error::Unreachable(reason)), Point::Revision(revision)) =
@@ -77,14 +78,14 @@ impl ReadOptions {
             return Err(Error::new(format!("{}; {advice}", printable(reason))));
         }
         let restored = restored?;
-        for warning in restored.warnings.iter().filter(|it| is_relevant(it)) {
+        for warning in &restored.warnings {
             errln!("Warning: {warning}");
         }
         errln!("Found {}", restored.mark.describe());
         if let Point::Time(_) = point {
             neighbors::print_restored(&restored);
         }
-        Ok(())
+        Ok(restored)
     }
 }
 

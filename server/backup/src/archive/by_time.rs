@@ -103,7 +103,9 @@ impl Archive {
             }
             _ => match (log.idle_state(catalog, time_ms), log.problem.take()) {
                 (Some(target), _) => return Ok(target),
-                (None, Some(error @ (Error::Other(_) | Error::NoKey(_)))) => return Err(error),
+                (None, Some(error @ (Error::Other(_) | Error::NoKey(_) | Error::Encrypted(_)))) => {
+                    return Err(error);
+                }
                 (None, problem) => {
                     let reason = log.describe_miss(catalog, &located, time_ms);
                     problem.map_or_else(|| reason.clone(), |it| format!("{it}; {reason}"))

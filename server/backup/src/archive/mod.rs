@@ -89,6 +89,9 @@ pub enum Error {
     /// An object is encrypted to other keys.
     #[error("cannot decrypt {0}: no matching key; check --identity")]
     NoKey(String),
+    /// An object is encrypted, and no key was given or its encryption header is unusable.
+    #[error("{0}")]
+    Encrypted(String),
     /// The archive does not hold the requested point.
     #[error("{0}")]
     Unreachable(String),

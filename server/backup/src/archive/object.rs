@@ -183,7 +183,7 @@ impl Archive {
         decode: impl FnOnce(&mut dyn Read) -> io::Result<T>,
     ) -> Result<T, Error> {
         if !self.can_read(object) {
-            return Err(other(format!(
+            return Err(Error::Encrypted(format!(
                 "the object {object} is encrypted; pass the private key with --identity FILE"
             )));
         }
@@ -202,7 +202,7 @@ impl Archive {
                     if matches!(error, age::DecryptError::NoMatchingKeys) {
                         return Error::NoKey(object.to_string());
                     }
-                    other(format!(
+                    Error::Encrypted(format!(
                         "cannot decrypt {object}: {error}; check --identity"
                     ))
                 })?)
@@ -265,8 +265,10 @@ pub(super) fn damaged(object: &Object, reason: impl fmt::Display) -> Error {
 /// Whether the other objects stay usable: true for corruption or a missing key, false for a failure
 /// of the store.
 pub(super) fn affects_only_one_object(error: &Error) -> bool {
-    matches!(error, Error::Damaged { .. } | Error::NoKey(_))
-        || error.to_string().contains("--identity")
+    matches!(
+        error,
+        Error::Damaged { .. } | Error::NoKey(_) | Error::Encrypted(_)
+    )
 }
 
 fn digest(object: &Object) -> Context {

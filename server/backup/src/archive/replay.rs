@@ -20,6 +20,8 @@ pub struct Restored {
     pub header: Header,
     /// Warnings for the operator, such as corruption that did not prevent the restore.
     pub warnings: Vec<String>,
+    /// A warning that the keys are those of the point, but the users and leases may be later ones.
+    pub users_warning: Option<String>,
     /// For a restore by time: the last change that the state holds, if the backup has its entry.
     pub before: Option<Neighbor>,
     /// For a restore by time: the first change that it lacks, if the backup has one.
@@ -32,7 +34,7 @@ impl Archive {
         catalog: &Catalog,
         point: Point,
     ) -> Result<(Restored, Snapshot), Error> {
-        let mut warnings = Vec::new();
+        let (mut warnings, mut users_warning) = (Vec::new(), None);
         let replayed = match point {
             Point::Time(time_ms) => Ok(self.replay_to_time(catalog, time_ms, &mut warnings)?),
             Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Entry(_) => {
@@ -53,7 +55,7 @@ impl Archive {
                     )));
                 };
                 let mark = replay.mark().describe();
-                warnings.push(format!(
+                users_warning = Some(format!(
                     "the log does not lead to {point}, so users and leases are those of the full \
                      backup at {mark}"
                 ));
@@ -77,6 +79,7 @@ impl Archive {
             mark,
             header,
             warnings,
+            users_warning,
             before,
             after,
         };

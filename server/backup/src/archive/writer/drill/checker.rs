@@ -232,7 +232,7 @@ impl World {
             [0, 1].into_iter().all(|step| {
                 let restored =
                     archive.restore(&catalog, Point::Revision(other.mark.revision + step));
-                restored.is_ok_and(|(it, _)| it.warnings.is_empty())
+                restored.is_ok_and(|(it, _)| it.warnings.is_empty() && it.users_warning.is_none())
             })
         };
         let (same, mut others): (Vec<_>, Vec<_>) = candidates.partition(|(it, _)| is_same(it));
