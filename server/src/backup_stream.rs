@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use quorate_backup::etcd;
 use quorate_backup::format::{self, Header};
+use quorate_client::headers::CONFIRMS_SAVE;
 use quorate_core::store::Snapshot;
 use quorate_runtime::{Node, Owner};
 use tokio::sync::OwnedSemaphorePermit;
@@ -25,10 +26,6 @@ pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use ano
 
 /// How long a backup waits for an election before it falls back on this member's own state.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
-
-/// The request header of a client that sends `PUT /admin/backup` once it has stored the file. Its
-/// download counts as a backup only then.
-const CONFIRMS_SAVE: &str = "x-quorate-confirms-save";
 
 /// The size of one entry in the sorted list of keys that etcd's format needs.
 const SORTED_KEY_BYTES: usize = 32;

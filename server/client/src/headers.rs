@@ -13,3 +13,6 @@ pub const REQUEST: HeaderName = HeaderName::from_static("x-quorate-request");
 /// How soon a member that cannot keep up may send the client to other members: `immediate`,
 /// `delayed` or `last-resort`. v3 calls can carry it too.
 pub const FAILOVER: HeaderName = HeaderName::from_static("x-quorate-failover");
+/// Sent by a client that calls `PUT /admin/backup` once it has stored the file. Its download counts
+/// as a backup only then.
+pub const CONFIRMS_SAVE: &str = "x-quorate-confirms-save";

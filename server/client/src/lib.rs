@@ -1,4 +1,4 @@
-//! Client logic that hides member failures, shared by the proxy and quoratectl.
+//! Client logic that hides member failures, shared by the server and quoratectl.
 //!
 //! This crate is internal to quorate, and promises nothing: any release may change its API.
 //! Other programs should use the crate `etcd-client`.
@@ -25,7 +25,9 @@ mod outgoing;
 pub mod quic;
 mod request_ids;
 pub mod tcp;
+mod tls_fault;
 mod unverified;
+pub mod v3;
 mod watch;
 
 pub use attempt::{AttemptError, ResponseBody};
@@ -35,6 +37,7 @@ pub use endpoints::Endpoints;
 pub use failover::{Failover, SendError};
 pub use grpc::{GrpcClient, GrpcSettings};
 pub use outgoing::{Outgoing, is_discovery, is_probe};
+pub use tls_fault::TlsFault;
 pub use watch::{ResumingWatch, WatchUpdate, etcd_index};
 
 pub use quorate_util::values::{

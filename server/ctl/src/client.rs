@@ -11,15 +11,16 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 pub(crate) use quorate::admin::findings::Member;
 use quorate_client::dial::uses_tls;
+use quorate_client::headers::CONFIRMS_SAVE;
+use quorate_client::v3::{ClusterPin, PIN_TIMEOUT};
 use quorate_client::{
-    Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, etcd_index,
+    Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, TlsFault, etcd_index,
 };
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::cluster_pin::{ClusterPin, PIN_TIMEOUT};
-use crate::error::{Error, Result, exit, tls_advice};
+use crate::error::{Error, Result, exit};
 use crate::event::{Event, has_replaced_bytes};
 use crate::options::{Options, V3Fallback};
 use crate::output::errln;
@@ -29,9 +30,6 @@ pub(crate) use crate::request::{Request, Response};
 const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Keeps a member from counting a download as a backup before [`confirm_save`].
-pub(crate) const CONFIRMS_SAVE: &str = "x-quorate-confirms-save";
 
 /// Reports to the members that a snapshot is stored, for `doctor`. Errors are ignored, because the
 /// file is complete, and etcd and older members lack the route.
@@ -332,7 +330,7 @@ impl Client {
         };
         let outgoing = request.into_outgoing(headers)?.with_timeout(limit);
         let response = self.failover.send_to(&url.into(), &outgoing).await;
-        response.map_err(Error::unavailable)
+        Ok(response?)
     }
 
     /// Starts a streaming watch, unless the servers are etcd, which has only long polls.
@@ -402,7 +400,8 @@ impl Client {
                 Err(error) => matches!(error, SendError::Unreachable { .. }),
             };
             last = result.map_err(|error| {
-                let advice = tls_advice(&error.to_string()).map(|text| format!("\nHint: {text}"));
+                let fault = TlsFault::of(&error.to_string()).filter(|it| it.is_permanent);
+                let advice = fault.map(|fault| format!("\nHint: {}", fault.advice));
                 Error::unavailable(format!(
                     "client: etcd cluster is unavailable or misconfigured; {error}{}",
                     advice.unwrap_or_default()

@@ -16,7 +16,7 @@ use quorate_runtime::LogBatch;
 use serde_json::json;
 
 use crate::archive_flags::ReadOptions;
-use crate::client::{Client, Request};
+use crate::client::{Client, Request, Response};
 use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, outln, printable};
@@ -177,11 +177,16 @@ async fn compare_with_log(client: &Client, survey: &Survey, mark: Mark) -> Resul
     Ok(RestoreTest::Passed(state, Lag::None))
 }
 
+/// `/readyz` has one status for all failures, and gives the reason only as text.
+fn is_starting(readiness: &Response) -> bool {
+    String::from_utf8_lossy(&readiness.body).contains("starting")
+}
+
 async fn closed_endpoints(client: &Client) -> Vec<String> {
     let probe = async |url: &String| {
         let is_closed = match client.send_to(url, Request::get("/readyz/read")).await {
-            Ok(response) => String::from_utf8_lossy(&response.body).contains("starting"),
-            Err(error) => survey::tls_fix(&error.to_string()).is_some(),
+            Ok(response) => is_starting(&response),
+            Err(error) => error.tls_fix().is_some(),
         };
         is_closed.then(|| url.clone())
     };
@@ -195,13 +200,11 @@ async fn examine_endpoints(client: &Client, closed: &[String], list_error: &Erro
     for url in client.seeds() {
         let response = client.send_to(url, Request::get("/readyz/member")).await;
         let finding = match response {
-            Ok(response) if String::from_utf8_lossy(&response.body).contains("starting") => {
-                Finding::failure(
-                    "peers",
-                    format!("{url} is still loading its data or cannot reach its peers"),
-                    Advice::StartInitialMembers.with(STARTING_FIX),
-                )
-            }
+            Ok(response) if is_starting(&response) => Finding::failure(
+                "peers",
+                format!("{url} is still loading its data or cannot reach its peers"),
+                Advice::StartInitialMembers.with(STARTING_FIX),
+            ),
             Ok(_) if closed.contains(url) => Finding::failure(
                 "endpoint",
                 format!("{url} has just started, and waits for a leader"),
@@ -213,8 +216,7 @@ async fn examine_endpoints(client: &Client, closed: &[String], list_error: &Erro
                 Advice::CorrectEndpoints.with("point --endpoints at the client URL of a member"),
             ),
             Err(error) => {
-                let error = error.to_string();
-                let fix = match survey::tls_fix(&error) {
+                let fix = match error.tls_fix() {
                     Some(fix) => Advice::CorrectTls.with(fix),
                     None => {
                         Advice::CorrectEndpoints.with("start the member, or correct --endpoints")

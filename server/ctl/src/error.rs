@@ -3,9 +3,11 @@
 use std::process::ExitCode;
 use std::{fmt, io};
 
+use quorate_client::v3::{CallError, ErrorKind};
+use quorate_client::{AttemptError, TlsFault};
 use serde::Deserialize;
 
-use crate::output::errln;
+use crate::output::{errln, printable};
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
@@ -42,6 +44,7 @@ pub(crate) struct Error {
     message: String,
     exit: u8,
     kind: Kind,
+    tls_fault: Option<TlsFault>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,6 +117,7 @@ impl Error {
             message: message.to_string(),
             exit: exit::FAILURE,
             kind,
+            tls_fault: None,
         }
     }
 
@@ -169,6 +173,11 @@ impl Error {
         )
     }
 
+    /// The fix for a connection error, if it is about certificates.
+    pub(crate) fn tls_fix(&self) -> Option<&'static str> {
+        self.tls_fault.map(|fault| fault.advice)
+    }
+
     /// Prints the error and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if self.kind != Kind::Plain {
@@ -192,36 +201,30 @@ impl From<io::Error> for Error {
     }
 }
 
-/// The cause and the fix of a failed TLS handshake, given the text of a connection error.
-pub(crate) fn tls_advice(error: &str) -> Option<&'static str> {
-    const ADVICE: [(&str, &str); 6] = [
-        (
-            "InvalidContentType",
-            "the server does not use TLS on this port; use an http:// endpoint",
-        ),
-        (
-            "UnknownIssuer",
-            "the server's certificate is not signed by a trusted CA; pass that CA as --ca-file",
-        ),
-        (
-            "alert: CertificateRequired",
-            "the server requires a client certificate; pass --cert-file and --key-file",
-        ),
-        (
-            "alert: CertificateExpired",
-            "the certificate in --cert-file has expired or is not valid yet; replace it",
-        ),
-        (
-            "alert: UnknownCA",
-            "the server does not trust the CA of --cert-file; see its --trusted-ca-file",
-        ),
-        (
-            "received fatal alert",
-            "the server refused the handshake, probably over --cert-file; its log has the cause",
-        ),
-    ];
-    let found = ADVICE.iter().find(|(symptom, _)| error.contains(symptom));
-    found.map(|&(_, advice)| advice)
+impl From<AttemptError> for Error {
+    fn from(error: AttemptError) -> Self {
+        Self {
+            tls_fault: TlsFault::of(&error.to_string()),
+            ..Self::unavailable(error)
+        }
+    }
+}
+
+impl From<CallError> for Error {
+    fn from(error: CallError) -> Self {
+        let mut message = printable(&error.message);
+        if let Some(rule) = error.rule {
+            message += &format!(" (the limit of {rule}; see `quoratectl limit list`)");
+        }
+        if let ErrorKind::Tls(fault) = error.kind {
+            message += &format!("; {}", fault.advice);
+        }
+        if error.kind.is_temporary() {
+            Self::unavailable(message).with_exit(exit::FAILURE)
+        } else {
+            Self::new(message)
+        }
+    }
 }
 
 /// Unwraps an argument that clap treats as optional so that the message can be etcdctl's.

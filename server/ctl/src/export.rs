@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_backup::tree::{Entry, Keys, Protection, Tree, Writer, parse_path};
+use quorate_client::v3::{self, ErrorKind, Scan, Subtree};
 use quorate_core::store::{AuthEdit, Path, Value};
 use quorate_proto as pb;
-use tonic::Code;
 
 use crate::atomic_file::{AtomicFile, in_file};
 use crate::client::{Client, pin_cluster};
@@ -18,7 +18,6 @@ use crate::options::{Options, Selection};
 use crate::output::{self, errln, printable_bytes};
 use crate::policy::Policy;
 use crate::subtree::{self, parse_key};
-use crate::v3_client::{self, Scan, Subtree};
 
 #[derive(Args)]
 pub(crate) struct Export {
@@ -114,7 +113,7 @@ impl Export {
 
     /// Writes the keys as they arrive, so that their number does not matter.
     async fn stream_v3(&self, options: &Options, out: impl Write) -> Result<()> {
-        let client = v3_client::Client::new(options).await?;
+        let client = options.v3_client().await?;
         let subtree = Subtree::new(self.key.as_encoded_bytes());
         let mut scan = Scan::new(&client, subtree.ranges());
         let mut next = scan.next().await?;
@@ -162,7 +161,7 @@ impl Contents {
 }
 
 /// 0 for a lease that has ended.
-async fn remaining_seconds(client: &v3_client::Client, id: i64) -> Result<u64> {
+async fn remaining_seconds(client: &v3::Client, id: i64) -> Result<u64> {
     let lease = client
         .call(pb::LeaseTimeToLiveRequest { id, keys: false })
         .await?;
@@ -172,16 +171,13 @@ async fn remaining_seconds(client: &v3_client::Client, id: i64) -> Result<u64> {
 }
 
 /// With authentication on, v3 allows nothing to clients without credentials.
-async fn v3_protection(
-    client: &v3_client::Client,
-    options: &Options,
-) -> Result<Option<Protection>> {
+async fn v3_protection(client: &v3::Client, options: &Options) -> Result<Option<Protection>> {
     let is_enabled = match client.call(pb::AuthStatusRequest {}).await {
         Ok(status) => status.enabled,
-        Err(status) if status.code() == Code::PermissionDenied => true,
+        Err(error) if error.kind == ErrorKind::PermissionDenied => true,
         // etcd 3.4 lacks this call.
-        Err(status) if status.code() == Code::Unimplemented => options.username.is_some(),
-        Err(status) => return Err(status.into()),
+        Err(error) if error.kind == ErrorKind::Unimplemented => options.username.is_some(),
+        Err(error) => return Err(error.into()),
     };
     let members = client.call(pb::MemberListRequest::default()).await?;
     let cluster_id = members.header.unwrap_or_default().cluster_id;

@@ -6,13 +6,13 @@ use std::io::{self, Read as _};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use http::Method;
+use quorate_client::v3::KeyRange;
 
 use crate::client::{Client, Request};
 use crate::error::{Error, Result, required};
 use crate::event::{Event, Node};
 use crate::options::{Format, Options};
 use crate::output::{self, outln};
-use crate::v3_client::{self, KeyRange};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -256,7 +256,7 @@ async fn exact_value(client: &Client, event: &Event) -> Option<Bytes> {
     if !event.is_lossy || !client.is_quorate() {
         return None;
     }
-    let v3 = v3_client::Client::new(client.options()).await.ok()?;
+    let v3 = client.options().v3_client().await.ok()?;
     let request = KeyRange::single(event.node.key.as_bytes()).request();
     let value = v3
         .without_retries()

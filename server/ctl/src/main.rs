@@ -2,8 +2,7 @@
 //!
 //! Commands shared with etcdctl keep its flags, output and exit codes, because scripts depend on
 //! them. `select` chooses between the v2 commands, which `cli` lists with quorate's own, and
-//! those in `v3`. Retries and watch resumption come from `quorate-client` for v2, and from
-//! `v3_client`.
+//! those in `v3`. Retries and watch resumption come from `quorate-client`.
 //!
 //! This crate is a target of the package `quorate`, under its feature `ctl`. As a package of its
 //! own it would be a dependency of the server library, and each edit would recompile that too.
@@ -17,7 +16,6 @@ mod backup;
 mod bench;
 mod cli;
 mod client;
-mod cluster_pin;
 mod completion;
 mod dev;
 mod doctor;
@@ -56,7 +54,6 @@ mod top;
 mod tree;
 mod undo;
 mod v3;
-mod v3_client;
 mod watch;
 mod watcher;
 

@@ -13,10 +13,10 @@ use clap::{Args, ValueEnum};
 use http::{HeaderValue, Uri};
 use quorate::net::dns::Dns;
 use quorate_client::dial::uses_tls;
+use quorate_client::v3::{self, ClusterPin, Login};
 use quorate_client::{GrpcSettings, Trust, parse_bool, parse_duration};
 use serde::Serialize;
 
-use crate::cluster_pin::ClusterPin;
 use crate::error::{Error, Result};
 use crate::output::{self, errln, outln};
 
@@ -329,6 +329,29 @@ impl Options {
             }
         };
         Ok(Some((given.clone(), password.clone())))
+    }
+
+    /// A v3 client that connects on its first call. May prompt for the password.
+    pub(crate) async fn v3_client(&self) -> Result<v3::Client> {
+        let urls = self.endpoint_urls().await?;
+        let mut grpc = self.grpc;
+        grpc.connect_timeout = self.timeout;
+        let mut settings = v3::Settings::new(self.trust()?, grpc, self.total_timeout);
+        if let Some((user, password)) = self.credentials()? {
+            settings.logins.push(Login::new(user, password));
+        }
+        settings.token.clone_from(&self.token);
+        settings.pin.clone_from(&self.pin);
+        if self.debug {
+            settings.debug = output::stderr_line;
+        }
+        settings.on_watch_outage = |cause| {
+            errln!(
+                "Warning: waiting for the cluster: {}",
+                output::printable(cause)
+            );
+        };
+        Ok(v3::Client::new(urls, settings))
     }
 
     /// The `Authorization` header. May prompt for the password.

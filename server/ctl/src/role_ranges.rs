@@ -1,5 +1,6 @@
 //! Adds the v3 ranges of roles to the v2 API's documents, which list only v2 patterns.
 
+use quorate_client::v3::{Client, ErrorKind, KeyRange};
 use quorate_core::store::{Auth, Grant, Role};
 use quorate_proto as pb;
 use quorate_proto::permission::Type;
@@ -8,11 +9,10 @@ use serde_json::{Value, json};
 use crate::error::Result;
 use crate::options::Options;
 use crate::output::printable_bytes;
-use crate::v3_client::{Client, KeyRange};
 
 /// Sets `permissions.v3` in each role of `document` that has ranges.
 pub(crate) async fn add(options: &Options, document: &mut Value) -> Result<()> {
-    let client = Client::new(options).await?.without_retries();
+    let client = options.v3_client().await?.without_retries();
     let mut pending = vec![document];
     while let Some(value) = pending.pop() {
         if let Some(name) = value["role"].as_str() {
@@ -45,8 +45,8 @@ async fn ranges(client: &Client, name: &str, patterns: &Role) -> Result<Vec<Gran
     let permissions = match client.call(pb::AuthRoleGetRequest { role }).await {
         Ok(response) => response.perm,
         // A cluster that does not serve v3 yet has no ranges.
-        Err(status) if status.message() == "etcdserver: not capable" => Vec::new(),
-        Err(status) => return Err(status.into()),
+        Err(error) if error.kind == ErrorKind::NotCapable => Vec::new(),
+        Err(error) => return Err(error.into()),
     };
     let grants = permissions.iter().map(|it| {
         let (read, write) = (it.perm_type() != Type::Write, it.perm_type() != Type::Read);

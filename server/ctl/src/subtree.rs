@@ -7,6 +7,7 @@ use http::Method;
 use quorate_backup::format::Reader;
 use quorate_backup::tree::{self, Entry, Keys, Tree};
 use quorate_client::etcd_index;
+use quorate_client::v3::Subtree;
 use quorate_core::store::backup::Record;
 use quorate_core::store::{AuthEdit, Path};
 
@@ -14,7 +15,6 @@ use crate::client::{Client, Request};
 use crate::error::{Error, KEY_NOT_FOUND, Result};
 use crate::output;
 use crate::snapshot::download;
-use crate::v3_client::Subtree;
 
 /// The v2 error code for a path that leads through a key.
 pub(crate) const NOT_A_DIRECTORY: u64 = 104;

@@ -9,7 +9,7 @@ pub(crate) use quorate::admin::findings::{Report, State, Survey};
 use quorate::admin::status::MemberStatus;
 
 use crate::client::{Client, Member, MemberList, Request, Response};
-use crate::error::{Error, Result, exit, tls_advice};
+use crate::error::{Error, Result, exit};
 
 /// Everything that the members and endpoints can report about their health.
 pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Survey> {
@@ -141,25 +141,25 @@ async fn probe(client: &Client, url: &str, id: &str, depth: Depth) -> Result<Sta
         }
         _ => {}
     }
-    let error = match response.and_then(|response| response.json::<Box<MemberStatus>>()) {
-        Ok(status) if status.id != id => {
-            format!("{url} leads to a different member, {}", status.id)
-        }
-        Ok(status) if depth == Depth::Status => {
-            return Ok(State::Running {
+    let failed = |error: Error| State::Unreachable {
+        error: format!("{url}: {error}"),
+        tls_fix: error.tls_fix(),
+    };
+    Ok(
+        match response.and_then(|response| response.json::<Box<MemberStatus>>()) {
+            Ok(status) if status.id != id => State::Unreachable {
+                error: format!("{url} leads to a different member, {}", status.id),
+                tls_fix: None,
+            },
+            Ok(status) if depth == Depth::Status => State::Running {
                 status,
                 not_ready: None,
                 metrics: Err("not requested".to_owned()),
-            });
-        }
-        Ok(status) => match examine(client, url, status).await {
-            Ok(state) => return Ok(state),
-            Err(error) => format!("{url}: {error}"),
+            },
+            Ok(status) => examine(client, url, status).await.unwrap_or_else(failed),
+            Err(error) => failed(error),
         },
-        Err(error) => format!("{url}: {error}"),
-    };
-    let tls_fix = tls_fix(&error);
-    Ok(State::Unreachable { error, tls_fix })
+    )
 }
 
 async fn examine(client: &Client, url: &str, mut status: Box<MemberStatus>) -> Result<State> {
@@ -197,19 +197,4 @@ async fn failed_checks(client: &Client, url: &str) -> Option<String> {
         Err(error) => error,
     };
     Some(format!("read failed: {url}/readyz: {error}"))
-}
-
-/// The fix for a connection error, if it is about certificates.
-pub(crate) fn tls_fix(error: &str) -> Option<&'static str> {
-    if let Some(advice) = tls_advice(error) {
-        return Some(advice);
-    }
-    let error = error.to_ascii_lowercase();
-    error
-        .contains("certificate")
-        .then_some(if error.contains("expired") {
-            "replace the expired certificate; members reload their files without a restart"
-        } else {
-            "check --ca-file, --cert-file and --key-file, and the names in the member's certificate"
-        })
 }

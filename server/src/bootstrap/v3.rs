@@ -1,19 +1,15 @@
-//! The connection to a v3 discovery service, with login, retries and failover between endpoints.
+//! The requests to a v3 discovery service.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use prost::Message;
-use quorate_client::{Backoff, GrpcClient, GrpcSettings};
+use quorate_client::v3::{Client, KeyRange, Rpc, Settings};
+use quorate_client::{Backoff, GrpcSettings};
 use quorate_proto as pb;
 use quorate_proto::watch_request::RequestUnion;
-use tokio::time::timeout;
-use tonic::{Code, Status};
 use tracing::warn;
 
-use crate::config::{DiscoveryOptions, Login, UsageError};
+use crate::config::{DiscoveryOptions, UsageError};
 
 /// etcd disconnects a client that pings too often, so Go's gRPC client has the same minimum.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -21,94 +17,73 @@ const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// A client for the keys of one token. A request is retried until the service serves or refuses it.
 #[derive(Debug)]
 pub(super) struct V3Service {
-    /// The endpoints in the order to try them. There is at least one.
-    endpoints: VecDeque<(String, GrpcClient)>,
-    /// The client for the first endpoint, once it has logged in.
-    session: Option<GrpcClient>,
-    login: Option<Login>,
-    /// The limit for connecting, logging in and one request.
-    timeout: Duration,
+    client: Client,
     prefix: String,
 }
 
 impl V3Service {
     pub(super) fn new(options: &DiscoveryOptions) -> Result<Self, UsageError> {
-        let mut settings = GrpcSettings::default();
-        settings.connect_timeout = options.dial_timeout;
-        settings.ping_interval = options.keepalive_time.max(PING_INTERVAL_MIN);
-        settings.ping_timeout = options.keepalive_timeout;
-        settings.skips_verification = options.skips_verification;
-        let mut endpoints = VecDeque::new();
+        let mut grpc = GrpcSettings::default();
+        grpc.connect_timeout = options.dial_timeout;
+        grpc.ping_interval = options.keepalive_time.max(PING_INTERVAL_MIN);
+        grpc.ping_timeout = options.keepalive_timeout;
+        grpc.skips_verification = options.skips_verification;
+        let timeout = options.dial_timeout + options.request_timeout;
+        let mut settings = Settings::new(options.trust.clone(), grpc, timeout);
+        settings.logins.extend(options.login.clone());
         for url in &options.endpoints {
-            let client = GrpcClient::with_settings(url, &options.trust, settings);
-            let client = client.map_err(|error| {
-                let error = error.replace("--ca-file", "--discovery-cacert");
+            settings.connection(url).map_err(|error| {
+                let error = error.message.replace("--ca-file", "--discovery-cacert");
                 UsageError::new(format!("cannot configure TLS for discovery: {error}"))
             })?;
-            endpoints.push_back((url.clone(), client));
         }
         Ok(Self {
-            endpoints,
-            session: None,
-            login: options.login.clone(),
-            timeout: options.dial_timeout + options.request_timeout,
+            client: Client::new(options.endpoints.clone(), settings).without_retries(),
             prefix: options.prefix(),
         })
     }
 
     /// The stored cluster size, if there is one.
-    pub(super) async fn size(&mut self) -> Result<Option<String>, UsageError> {
-        let key = format!("{}/_config/size", self.prefix).into();
-        let found = self.range(key, Bytes::new()).await?;
+    pub(super) async fn size(&self) -> Result<Option<String>, UsageError> {
+        let key = KeyRange::single(format!("{}/_config/size", self.prefix).as_bytes());
+        let found = self.call(key.request()).await?;
         let size = found.kvs.first();
         Ok(size.map(|size| String::from_utf8_lossy(&size.value).into_owned()))
     }
 
     /// All registrations.
-    pub(super) async fn members(&mut self) -> Result<pb::RangeResponse, UsageError> {
-        let (start, end) = self.member_range();
-        self.range(start, end).await
+    pub(super) async fn members(&self) -> Result<pb::RangeResponse, UsageError> {
+        self.call(self.member_range().request()).await
     }
 
     /// Creates a registration, or updates it, which keeps its create revision and so its position.
-    pub(super) async fn write(&mut self, id: &str, value: String) -> Result<(), UsageError> {
+    pub(super) async fn write(&self, id: &str, value: String) -> Result<(), UsageError> {
         let request = pb::PutRequest {
-            key: self.member_key(id),
+            key: self.member_key(id).into(),
             value: value.into(),
             ..Default::default()
         };
-        let _: pb::PutResponse = self.call("/etcdserverpb.KV/Put", request).await?;
-        Ok(())
+        self.call(request).await.map(drop)
     }
 
-    pub(super) async fn delete(&mut self, id: &str) -> Result<(), UsageError> {
+    pub(super) async fn delete(&self, id: &str) -> Result<(), UsageError> {
         let request = pb::DeleteRangeRequest {
-            key: self.member_key(id),
+            key: self.member_key(id).into(),
             ..Default::default()
         };
-        let _: pb::DeleteRangeResponse = self.call("/etcdserverpb.KV/DeleteRange", request).await?;
-        Ok(())
+        self.call(request).await.map(drop)
     }
 
     /// Waits for a registration to change after `revision`. Returns `None` if the watch fails.
     pub(super) async fn watch(&self, revision: u64) -> Option<()> {
-        let (key, range_end) = self.member_range();
-        let create = pb::WatchCreateRequest {
-            key,
-            range_end,
-            start_revision: revision.cast_signed().saturating_add(1),
-            ..Default::default()
-        };
+        let start = revision.cast_signed().saturating_add(1);
+        let create = self.member_range().watch_request(start);
         let request_union = Some(RequestUnion::CreateRequest(create));
         let requests = stream::iter([pb::WatchRequest { request_union }]).chain(stream::pending());
-        // Without this, an endpoint that has lost its cluster would keep the watch open and silent.
-        let client = self.session.as_ref()?.with_metadata("hasleader", "true");
-        let client = client.ok()?;
-        let opened =
-            client.streaming::<_, pb::WatchResponse>("/etcdserverpb.Watch/Watch", requests);
+        let opened = self.client.stream("/etcdserverpb.Watch/Watch", requests);
         let mut responses = opened.await.ok()?;
         loop {
-            let response = responses.message().await.ok()??;
+            let response: pb::WatchResponse = responses.message().await.ok()??;
             if response.canceled {
                 return None;
             }
@@ -118,94 +93,35 @@ impl V3Service {
         }
     }
 
-    fn member_key(&self, id: &str) -> Bytes {
-        format!("{}/members/{id}", self.prefix).into()
+    fn member_key(&self, id: &str) -> String {
+        format!("{}/members/{id}", self.prefix)
     }
 
-    /// The range of all member keys. `0` is the byte after `/`.
-    fn member_range(&self) -> (Bytes, Bytes) {
-        let end = format!("{}/members0", self.prefix);
-        (self.member_key(""), end.into())
+    fn member_range(&self) -> KeyRange {
+        KeyRange::prefix(self.member_key("").as_bytes())
     }
 
-    async fn range(
-        &mut self,
-        key: Bytes,
-        range_end: Bytes,
-    ) -> Result<pb::RangeResponse, UsageError> {
-        let request = pb::RangeRequest {
-            key,
-            range_end,
-            ..Default::default()
-        };
-        self.call("/etcdserverpb.KV/Range", request).await
-    }
-
-    /// Sends an idempotent request to one endpoint after another, with a pause after each round.
-    async fn call<Req, Resp>(
-        &mut self,
-        path: &'static str,
-        request: Req,
-    ) -> Result<Resp, UsageError>
-    where
-        Req: Message + Clone + 'static,
-        Resp: Message + Default + 'static,
-    {
-        let (mut backoff, limit) = (Backoff::default(), self.timeout);
+    /// Sends an idempotent request. Even an error that is not temporary is retried, because the
+    /// operator may still be setting the service up.
+    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, UsageError> {
+        let (mut backoff, url) = (Backoff::default(), self.client.urls().join(","));
         loop {
-            for _ in 0..self.endpoints.len() {
-                let status = match timeout(limit, self.attempt(path, request.clone())).await {
-                    Ok(Ok(response)) => return Ok(response),
-                    Ok(Err(status)) => status,
-                    Err(_) => Status::deadline_exceeded(format!("timed out after {limit:?}")),
-                };
-                let (url, reason) = (&self.endpoints[0].0, status.message());
-                if is_refusal(&status) {
-                    return Err(UsageError::new(format!(
-                        "--discovery-endpoints: {url} refused the request: {reason}; check \
-                         --discovery-user and --discovery-password, and that the user may read \
-                         and write the prefix {}/",
-                        self.prefix
-                    )));
-                }
-                warn!(url, reason, "discovery request failed; retrying");
-                // The next attempt logs in again, which also replaces an expired token.
-                self.session = None;
-                self.endpoints.rotate_left(1);
+            let error = match self.client.call_idempotent(request.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            if error.kind.is_rejection() {
+                return Err(UsageError::new(format!(
+                    "--discovery-endpoints: {url} refused the request: {error}; check \
+                     --discovery-user and --discovery-password, and that the user may read and \
+                     write the prefix {}/",
+                    self.prefix
+                )));
             }
+            let reason = error.message;
+            warn!(url, reason, "discovery request failed; retrying");
+            self.client.fail_over().await;
             backoff.wait().await;
         }
     }
-
-    async fn attempt<Req, Resp>(&mut self, path: &'static str, request: Req) -> Result<Resp, Status>
-    where
-        Req: Message + 'static,
-        Resp: Message + Default + 'static,
-    {
-        let client = match self.session.clone() {
-            Some(client) => client,
-            None => self.log_in().await?,
-        };
-        self.session = Some(client.clone());
-        client.unary(path, request).await
-    }
-
-    async fn log_in(&self) -> Result<GrpcClient, Status> {
-        let mut client = self.endpoints[0].1.clone();
-        if let Some(Login { user, password }) = &self.login
-            && let Err(status) = client.authenticate(user, password).await
-            && !status.message().contains("authentication is not enabled")
-        {
-            return Err(status);
-        }
-        Ok(client)
-    }
-}
-
-/// Whether the service refuses the credentials, so that retrying would not help.
-fn is_refusal(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::PermissionDenied | Code::InvalidArgument
-    ) && !status.message().contains("revision of auth store is old")
 }

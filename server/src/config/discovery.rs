@@ -1,9 +1,9 @@
 //! Validates the flags of v3 discovery.
 
-use std::fmt;
 use std::time::Duration;
 
 use quorate_client::Trust;
+use quorate_client::v3::Login;
 
 use super::UsageError;
 use super::flags::Flags;
@@ -34,20 +34,6 @@ pub(crate) struct DiscoveryOptions {
     pub(crate) trust: Trust,
     pub(crate) skips_verification: bool,
     pub(crate) login: Option<Login>,
-}
-
-/// A user of the discovery service.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Login {
-    pub(crate) user: String,
-    pub(crate) password: String,
-}
-
-impl fmt::Debug for Login {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut login = f.debug_struct("Login");
-        login.field("user", &self.user).finish_non_exhaustive()
-    }
 }
 
 impl DiscoveryOptions {
@@ -167,8 +153,6 @@ fn login(flags: &Flags, warnings: &mut Vec<String>) -> Option<Login> {
                     --discovery-password";
         warnings.push(text.to_owned());
     }
-    (!user.is_empty() && !password.is_empty()).then(|| Login {
-        user: user.to_owned(),
-        password: password.to_owned(),
-    })
+    (!user.is_empty() && !password.is_empty())
+        .then(|| Login::new(user.to_owned(), password.to_owned()))
 }

@@ -37,7 +37,7 @@ pub(crate) use access::origin;
 pub use access::{Hosts, Origins};
 pub use cluster::{BootstrapMethod, Cluster, parse_members};
 pub(crate) use command_line::mask_secrets;
-pub(crate) use discovery::{DiscoveryOptions, Login};
+pub(crate) use discovery::DiscoveryOptions;
 pub use extended::Extended;
 pub(crate) use hash_check::HashCheckOptions;
 pub use help::ETCD_VERSION;

@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use quorate_client::v3::KeyRange;
 
 use crate::error::{Error, Result};
 use crate::output::printable_bytes;
-use crate::v3_client::KeyRange;
 
 #[derive(Args)]
 pub(crate) struct KeyFilter {

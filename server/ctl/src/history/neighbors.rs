@@ -2,6 +2,7 @@
 //! operator can see whether it is the intended one.
 
 use quorate_backup::archive::{Neighbor, Restored};
+use quorate_client::v3::KeyRange;
 
 use super::filter::KeyFilter;
 use super::pages::{Next, Pages};
@@ -9,7 +10,6 @@ use super::point::format_time;
 use crate::client::Client;
 use crate::error::Result;
 use crate::output::{errln, printable_bytes};
-use crate::v3_client::KeyRange;
 
 const BEFORE: &str = "  last change before:";
 const AFTER: &str = "  first change after:";

@@ -7,13 +7,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
+use quorate_client::v3::KeyRange;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use crate::client::{Client, Request, Response};
 use crate::error::{Error, Result, exit};
 use crate::request::decode;
-use crate::v3_client::KeyRange;
 
 /// Large enough that the server's limit in bytes usually ends a page.
 const PAGE_EVENTS: usize = 10_000;

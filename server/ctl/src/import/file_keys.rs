@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_backup::tree::{Entry, Keys, Tree};
+use quorate_client::v3::{Client, KeyRange, Scan, Subtree, operation, range_results};
 use quorate_proto as pb;
 use quorate_proto::request_op::Request;
 use tokio::time::Instant;
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 use super::v3::name_keys;
 use crate::error::{Error, Result};
 use crate::output;
-use crate::v3_client::{Client, KeyRange, Scan, Subtree, operation, range_results};
 
 /// Half of the default `--max-txn-ops`.
 const BATCH_KEYS: usize = 64;

@@ -20,6 +20,7 @@ use file_keys::KeyPlan;
 use follow::{Mirror, TTL_GRACE};
 use plan::{Clock, Plan};
 use quorate_backup::tree::{self, Keys, Protection, Tree, in_order_index};
+use quorate_client::v3::Subtree;
 use quorate_core::store::Path;
 use serde_json::json;
 use target::{Target, name_some};
@@ -32,7 +33,6 @@ use crate::options::{Options, Selection};
 use crate::output::{self, errln, outln};
 use crate::policy::Policy;
 use crate::subtree::contains;
-use crate::v3_client::{self, Subtree};
 
 /// How far the target's index is put ahead of a source that is still being written to. Raising it
 /// again at the end would interrupt the watchers that have already moved.
@@ -189,7 +189,7 @@ impl Import {
         let pruned = Some(subtree).filter(|_| self.prune && target.is_none());
         let mut key_plan = None;
         if !keys.is_empty() || pruned.is_some() {
-            let client = v3_client::Client::new(options).await?;
+            let client = options.v3_client().await?;
             let planned = key_plan.insert(KeyPlan::new(client, keys, pruned).await?);
             self.check_conflicts(v3::name_keys(&planned.conflicts))?;
         }

@@ -4,16 +4,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_client::v3::{Client, ErrorKind, KeyRange, Watch, operation, range_results};
 use quorate_proto as pb;
 use quorate_proto::compare::{CompareTarget, TargetUnion};
 use quorate_proto::range_request::{SortOrder, SortTarget};
 use quorate_proto::request_op::Request;
 use tokio::time::{sleep, timeout};
-use tonic::Code;
 
 use super::contender::{Contender, Position, RETRY_PAUSE, retry_transient};
 use crate::error::{Error, Result};
-use crate::v3_client::{Client, KeyRange, Watch, operation, range_results};
 
 pub(crate) struct Queue {
     client: Client,
@@ -116,7 +115,7 @@ impl Queue {
         )
         .await
         {
-            Ok(Err(status)) if status.code() != Code::NotFound => Err(status.into()),
+            Ok(Err(error)) if error.kind != ErrorKind::NotFound => Err(error.into()),
             Ok(_) => Ok(()),
             Err(_) => Err(Error::unavailable("context deadline exceeded")),
         }

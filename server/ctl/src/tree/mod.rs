@@ -6,6 +6,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 use http::Method;
+use quorate_client::v3::Subtree;
 use quorate_proto as pb;
 
 use crate::client::{Client, Request};
@@ -14,7 +15,6 @@ use crate::event::Node;
 use crate::options::{Options, Selection};
 use crate::output::{self, errln, outln, printable};
 use crate::request::clean_path;
-use crate::v3_client::{self, Subtree};
 
 /// Longer values are shortened.
 const VALUE_CHARS_MAX: usize = 60;
@@ -129,7 +129,7 @@ fn count(node: &Node) -> u64 {
 
 /// The number of keys in a subtree, as far as v3 lets this user see them.
 async fn count_in_v3(key: &str, options: &Options) -> u64 {
-    let Ok(client) = v3_client::Client::new(options).await else {
+    let Ok(client) = options.v3_client().await else {
         return 0;
     };
     let (client, mut count) = (client.without_retries(), 0);

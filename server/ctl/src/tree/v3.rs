@@ -4,6 +4,7 @@
 //! therefore read twice at one revision, and only that one fact per line is kept in between.
 
 use quorate_backup::tree::{Entry, to_json};
+use quorate_client::v3::{Client, KeyRange, Scan, Subtree};
 use quorate_core::store::Value;
 use quorate_proto as pb;
 
@@ -11,7 +12,6 @@ use super::{Tree, branches};
 use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, outln, printable_bytes};
-use crate::v3_client::{Client, KeyRange, Scan, Subtree};
 
 /// Keys that are drawn below one heading, without the prefix that they share.
 struct Section {
@@ -35,7 +35,7 @@ struct Splitter {
 }
 
 pub(super) async fn draw(tree: &Tree, options: &Options) -> Result<()> {
-    let client = Client::new(options).await?;
+    let client = options.v3_client().await?;
     let subtree = Subtree::new(tree.key.as_encoded_bytes());
     let drawn = match options.is_json() {
         true => list(tree, &client, &subtree).await,

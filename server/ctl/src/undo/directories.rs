@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
+use quorate_client::v3::{self, KeyRange};
 use quorate_proto as pb;
 
 use super::plan::Step;
@@ -12,14 +13,10 @@ use crate::event::Event;
 use crate::options::Options;
 use crate::output::printable_bytes;
 use crate::request::{Request, clean_path};
-use crate::v3_client::{self, KeyRange};
 
 /// Returns a message for each of the `expiring` directories that holds keys, with the command that
 /// removes its TTL.
-pub(super) async fn check_expiring(
-    client: &v3_client::Client,
-    expiring: &[Bytes],
-) -> Result<Vec<String>> {
+pub(super) async fn check_expiring(client: &v3::Client, expiring: &[Bytes]) -> Result<Vec<String>> {
     let mut problems = Vec::new();
     for directory in expiring {
         if has_keys(client, directory).await? {
@@ -37,7 +34,7 @@ pub(super) async fn check_expiring(
 /// has the same name.
 pub(super) async fn check_shadowed_keys(
     options: &Options,
-    client: &v3_client::Client,
+    client: &v3::Client,
     writes: &[&Step],
 ) -> Result<Vec<String>> {
     let created = writes.iter().filter(|it| it.difference.current.is_none());
@@ -69,7 +66,7 @@ pub(super) async fn check_shadowed_keys(
     Ok(problems)
 }
 
-async fn has_keys(client: &v3_client::Client, directory: &[u8]) -> Result<bool> {
+async fn has_keys(client: &v3::Client, directory: &[u8]) -> Result<bool> {
     let request = pb::RangeRequest {
         count_only: true,
         ..KeyRange::prefix(&[directory, b"/"].concat()).request()

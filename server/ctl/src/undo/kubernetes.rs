@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange};
 use quorate_proto as pb;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
 
 use super::plan::Step;
 use super::report::keys;
 use crate::history::point::now_ms;
 use crate::output::errln;
-use crate::v3_client::{Client, KeyRange};
 
 /// The key of the controller manager's Lease, below the API server's `--etcd-prefix`.
 const LEASE: &[u8] = b"leases/kube-system/kube-controller-manager";
@@ -38,7 +37,7 @@ pub(super) enum Controllers {
 }
 
 /// Warns of what would delete the restored objects again.
-pub(super) async fn check(client: &Client, writes: &[&Step]) -> Result<Controllers, Status> {
+pub(super) async fn check(client: &Client, writes: &[&Step]) -> Result<Controllers, CallError> {
     let targets = || {
         let steps = writes.iter();
         steps.filter_map(|it| Some((&it.key, &it.difference.target.as_ref()?.value)))
@@ -56,14 +55,14 @@ pub(super) async fn check(client: &Client, writes: &[&Step]) -> Result<Controlle
             );
             Controllers::Running
         }
-        Err(status) if status.code() == Code::PermissionDenied => {
+        Err(error) if error.kind == ErrorKind::PermissionDenied => {
             errln!(
                 "Warning: this user may not read the Lease of kube-controller-manager; make sure \
                  that it is stopped, or it may delete the restored objects again"
             );
             Controllers::NotSeen
         }
-        Err(status) => return Err(status),
+        Err(error) => return Err(error),
     };
     if let count @ 1.. = targets().filter(|it| is_terminating(it.1)).count() {
         errln!(
@@ -94,7 +93,7 @@ pub(super) fn is_terminating(value: &[u8]) -> bool {
 
 /// Whether a controller manager is running. Waits to see a renewal of the Lease, because the times
 /// in the Lease come from another machine's clock.
-async fn is_running(client: &Client, object: &[u8]) -> Result<bool, Status> {
+async fn is_running(client: &Client, object: &[u8]) -> Result<bool, CallError> {
     let Some(lease) = find_lease(client, object).await? else {
         return Ok(false);
     };
@@ -122,20 +121,20 @@ async fn is_running(client: &Client, object: &[u8]) -> Result<bool, Status> {
 }
 
 /// Looks for the Lease in each directory above an object.
-async fn find_lease(client: &Client, object: &[u8]) -> Result<Option<pb::KeyValue>, Status> {
+async fn find_lease(client: &Client, object: &[u8]) -> Result<Option<pb::KeyValue>, CallError> {
     let ends = (0..object.len()).filter(|&end| object[end] == b'/');
     let mut result = Ok(None);
     for end in ends.take(PREFIX_DEPTH_MAX) {
         match get(client, &[&object[..=end], LEASE].concat()).await {
             Ok(None) => {}
-            Err(status) if status.code() == Code::PermissionDenied => result = Err(status),
+            Err(error) if error.kind == ErrorKind::PermissionDenied => result = Err(error),
             found => return found,
         }
     }
     result
 }
 
-pub(super) async fn get(client: &Client, key: &[u8]) -> Result<Option<pb::KeyValue>, Status> {
+pub(super) async fn get(client: &Client, key: &[u8]) -> Result<Option<pb::KeyValue>, CallError> {
     let mut found = client.call(KeyRange::single(key).request()).await?;
     Ok(found.kvs.pop())
 }

@@ -21,6 +21,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use quorate_backup::archive;
 use quorate_client::parse_duration;
+use quorate_client::v3::{self};
 
 use crate::archive_flags::ReadOptions;
 use crate::atomic_file::in_file;
@@ -32,7 +33,6 @@ use crate::history::resolve::{Resolver, advice_for_revision};
 use crate::options::Options;
 use crate::output::{self, errln, outln};
 use crate::snapshot::input::Input;
-use crate::v3_client;
 use kubernetes::Controllers;
 use plan::{Expired, Step};
 use report::{Report, keys};
@@ -85,7 +85,7 @@ impl Undo {
             self.to = Some(Point::Time(time));
         }
         let options = &pin_cluster(options).await?;
-        let client = v3_client::Client::new(options).await?;
+        let client = options.v3_client().await?;
         let client = client.with_attempt_timeout(options.timeout);
         let mut report = Report {
             is_json: options.is_json(),
@@ -235,7 +235,7 @@ impl Undo {
 
     async fn compare_backup(
         &self,
-        client: &v3_client::Client,
+        client: &v3::Client,
         from: &Path,
         report: &mut Report,
     ) -> Result<(Comparison, String)> {
@@ -308,7 +308,7 @@ impl Undo {
 }
 
 async fn apply(
-    client: &v3_client::Client,
+    client: &v3::Client,
     writes: &[&Step],
     wait: Duration,
     advice: &str,

@@ -1,7 +1,7 @@
 //! Sends a request for each of many keys, several at a time.
 
 use futures_util::{StreamExt as _, stream};
-use tonic::{Code, Status};
+use quorate_client::v3::{CallError, ErrorKind};
 
 use crate::error::Error;
 
@@ -10,9 +10,9 @@ pub(super) trait Timeout {
     fn may_be_timeout(&self) -> bool;
 }
 
-impl Timeout for Status {
+impl Timeout for CallError {
     fn may_be_timeout(&self) -> bool {
-        self.code() == Code::DeadlineExceeded
+        self.kind == ErrorKind::TimedOut
     }
 }
 

@@ -134,9 +134,9 @@ impl Report {
                 self.expired += 1;
                 self.line("expired", step, "its lease ended during the undo");
             }
-            Outcome::Refused(status) => {
+            Outcome::Refused(error) => {
                 self.refused += 1;
-                self.line("refused", step, &printable(status.message()));
+                self.line("refused", step, &printable(&error.message));
             }
         }
     }

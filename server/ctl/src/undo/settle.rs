@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
+use quorate_client::v3::{CallError, Client, KeyRange};
 use quorate_proto as pb;
-use tonic::Status;
 
 use super::kubernetes::{Controllers, is_terminating};
 use super::pipeline;
 use super::plan::Step;
 use super::write::{Outcome, Written, requests_max};
-use crate::v3_client::{Client, KeyRange};
 
 pub(super) const fn default_wait(controllers: Controllers) -> Duration {
     Duration::from_secs(match controllers {
@@ -26,7 +25,7 @@ pub(super) async fn check(
     client: &Client,
     restored: &[(&Step, Written)],
     mut report: impl FnMut(&Step, Outcome),
-) -> Result<(), Status> {
+) -> Result<(), CallError> {
     let in_flight = requests_max(restored.iter().map(|it| it.0));
     let check = |(step, written)| check_key(client, step, written);
     pipeline::run(restored, in_flight, check, |(step, _), outcome| {
@@ -41,7 +40,7 @@ async fn check_key(
     client: &Client,
     step: &Step,
     written: Written,
-) -> Result<Option<Outcome>, Status> {
+) -> Result<Option<Outcome>, CallError> {
     let Some(target) = &step.difference.target else {
         return Ok(None);
     };

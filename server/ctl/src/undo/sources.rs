@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_backup::format::Contents;
+use quorate_client::v3::{self, Scan};
 use quorate_core::store::backup::Record;
 
 use super::plan::{Difference, Differences, Directories, Expiry, Origin, State};
@@ -16,7 +17,6 @@ use crate::history::pages::{Change, KeyValue, Kind, Next, Pages};
 use crate::history::point::now_ms;
 use crate::history::resolve::Resolved;
 use crate::output::{self, errln};
-use crate::v3_client::{self, Scan};
 
 /// How the cluster differs from an earlier state.
 pub(super) struct Comparison {
@@ -218,7 +218,7 @@ pub(super) fn read_backup(
 
 /// Adds the cluster's keys to the targets from a backup, and returns their revision.
 pub(super) async fn compare_with_cluster(
-    client: &v3_client::Client,
+    client: &v3::Client,
     keys: &KeyFilter,
     differences: &mut Differences,
 ) -> Result<i64> {

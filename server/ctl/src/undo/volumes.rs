@@ -2,18 +2,17 @@
 //! and the reclaim policy `Delete` removes a volume's data soon after its claim.
 
 use prost::Message;
+use quorate_client::v3::{CallError, Client, ErrorKind};
 use serde_json::Value;
-use tonic::{Code, Status};
 
 use super::kubernetes::{decode, get, is_terminating};
 use super::plan::Step;
 use crate::output::printable_bytes;
-use crate::v3_client::Client;
 
 const CLAIMS: &[u8] = b"/persistentvolumeclaims/";
 
 /// Returns a message for each claim among `writes` whose volume is lost, or is being deleted.
-pub(super) async fn find_lost(client: &Client, writes: &[&Step]) -> Result<Vec<String>, Status> {
+pub(super) async fn find_lost(client: &Client, writes: &[&Step]) -> Result<Vec<String>, CallError> {
     let mut problems = Vec::new();
     for step in writes {
         let Some((at, target)) =
@@ -34,7 +33,7 @@ pub(super) async fn find_lost(client: &Client, writes: &[&Step]) -> Result<Vec<S
             Some((target, None)) => Volume::read(&target.value).deletes_data(),
             Some((_, Some(current))) => is_reclaimed(&current.value),
             None => match get(client, &key).await {
-                Err(status) if status.code() == Code::PermissionDenied => continue,
+                Err(error) if error.kind == ErrorKind::PermissionDenied => continue,
                 found => found?.is_none_or(|it| is_reclaimed(&it.value)),
             },
         };

@@ -7,14 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange, operation};
 use quorate_proto as pb;
 use quorate_proto::compare::{CompareTarget, TargetUnion};
 use quorate_proto::request_op::Request;
-use tonic::{Code, Status};
 
 use super::pipeline;
 use super::plan::{Differences, Expiry, State, Step, is_restored};
-use crate::v3_client::{Client, KeyRange, operation};
 
 /// The most requests in flight, and the most bytes of values in them.
 const REQUESTS_MAX: usize = 32;
@@ -29,7 +28,7 @@ pub(super) enum Outcome {
     /// Its lease or TTL has ended since it was checked.
     Expired,
     /// The server refuses this key, but may accept others.
-    Refused(Status),
+    Refused(CallError),
 }
 
 #[derive(Clone, Copy)]
@@ -49,7 +48,7 @@ pub(super) fn requests_max<'a>(steps: impl Iterator<Item = &'a Step>) -> usize {
 pub(super) async fn live_leases(
     client: &Client,
     differences: &Differences,
-) -> Result<BTreeSet<i64>, Status> {
+) -> Result<BTreeSet<i64>, CallError> {
     let targets = differences.values().filter_map(|it| it.target.as_ref());
     let ids = targets.filter_map(|target| match target.expiry {
         Expiry::Lease(id) => Some(id),
@@ -69,7 +68,7 @@ pub(super) async fn apply<'a>(
     client: &Client,
     steps: &[&'a Step],
     report: impl FnMut(&'a Step, Outcome),
-) -> Result<(), Status> {
+) -> Result<(), CallError> {
     let targets = || steps.iter().filter_map(|it| it.difference.target.as_ref());
     // Keys whose TTLs end in the same second share a new lease.
     let start = Instant::now();
@@ -81,7 +80,7 @@ pub(super) async fn apply<'a>(
     let grant = |seconds: u64| async move {
         let ttl = seconds.cast_signed().min(quorate_core::store::v3::TTL_MAX);
         let lease = client.call(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
-        Ok::<_, Status>((seconds, lease.id))
+        Ok::<_, CallError>((seconds, lease.id))
     };
     let grants = stream::iter(ttls.collect::<BTreeSet<_>>()).map(grant);
     let leases: BTreeMap<_, _> = grants.buffered(REQUESTS_MAX).try_collect().await?;
@@ -103,7 +102,7 @@ pub(super) async fn apply<'a>(
     pipeline::run(steps, requests_max(steps.iter().copied()), attempt, report).await
 }
 
-async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Status> {
+async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, CallError> {
     let (key, difference) = (&step.key, &step.difference);
     let request = match &difference.target {
         Some(target) => Request::RequestPut(pb::PutRequest {
@@ -137,16 +136,9 @@ async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Stat
             return Ok(Outcome::Restored(Written { revision, lease }));
         }
         Ok(_) => {}
-        Err(status) if status.code() == Code::NotFound => return Ok(Outcome::Expired),
-        Err(status)
-            if matches!(
-                status.code(),
-                Code::PermissionDenied | Code::InvalidArgument
-            ) =>
-        {
-            return Ok(Outcome::Refused(status));
-        }
-        Err(status) => return Err(status),
+        Err(error) if error.kind == ErrorKind::NotFound => return Ok(Outcome::Expired),
+        Err(error) if error.kind.is_rejection() => return Ok(Outcome::Refused(error)),
+        Err(error) => return Err(error),
     }
     // The guard also fails after an earlier attempt whose response was lost.
     let mut found = client.call(KeyRange::single(key).request()).await?;

@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use quorate_client::parse_bool;
+use quorate_client::v3::{Client, ErrorKind, KeyRange, Rpc};
 use quorate_core::store::Auth;
 use quorate_proto as pb;
 use quorate_proto::permission::Type;
@@ -12,7 +13,6 @@ use super::print::{Format, Printer, Response, Text, go};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::outln;
-use crate::v3_client::{Client, KeyRange, Rpc};
 
 #[derive(Subcommand)]
 pub(super) enum UserCommand {
@@ -344,17 +344,14 @@ impl AuthCommand {
 /// Enables authentication, and first gives the user root its role if it lacks it.
 async fn enable(client: &Client) -> Result<()> {
     match client.call(pb::AuthEnableRequest {}).await {
-        Err(status)
-            if status
-                .message()
-                .ends_with("root user does not have root role") => {}
+        Err(error) if error.kind == ErrorKind::RootLacksRole => {}
         result => return Ok(result.map(drop)?),
     }
     let root = || Auth::ROOT.to_owned();
-    if let Err(status) = client.call(pb::AuthRoleAddRequest { name: root() }).await
-        && !status.message().ends_with("role name already exists")
+    if let Err(error) = client.call(pb::AuthRoleAddRequest { name: root() }).await
+        && error.kind != ErrorKind::NameExists
     {
-        return Err(status.into());
+        return Err(error.into());
     }
     let (user, role) = (root(), root());
     client

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::parse_duration;
+use quorate_client::v3::{Client, KeyRange};
 use quorate_load::{Api, Generator, Plan, Report, Target, Workload};
 use quorate_proto as pb;
 use tokio::runtime::Handle;
@@ -15,7 +16,6 @@ use crate::bench::with_generator;
 use crate::client::{self, Request};
 use crate::error::{Error, Result, exit};
 use crate::output::{errln, outln, printable};
-use crate::v3_client::{Client, KeyRange};
 
 // etcdctl's limits for `perf`.
 const RATE_SHARE_MIN: f64 = 0.9;

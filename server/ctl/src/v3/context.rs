@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::parse_bool;
+use quorate_client::v3::Client;
 
 use super::print::{Format, Printer};
 use crate::error::{Error, Result, exit};
 use crate::options::{Options, parse_timeout, path_or_empty, socket_endpoint, variable};
 use crate::program::OutputVersion;
-use crate::v3_client::Client;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
@@ -253,7 +253,7 @@ impl Context {
                 return Err(Error::bad_arguments(format!("{}: {error}", path.display())));
             }
         }
-        let client = Client::new(options).await;
+        let client = options.v3_client().await;
         client.map_err(|error| error.with_exit(exit::v3::BAD_ARGUMENTS))
     }
 
@@ -261,7 +261,7 @@ impl Context {
     pub(super) async fn connect(&self) -> Result<Client> {
         let client = self.client().await?;
         let login = client.log_in().await;
-        login.map_err(|status| Error::from(status).with_exit(exit::NO_CONNECTION))?;
+        login.map_err(|error| Error::from(error).with_exit(exit::NO_CONNECTION))?;
         Ok(client)
     }
 }

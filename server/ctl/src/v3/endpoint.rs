@@ -6,18 +6,17 @@ use std::time::Instant;
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
 use quorate_backup::etcd::CONVERTED;
+use quorate_client::v3::{Client, ErrorKind, KeyRange, Rpc};
 use quorate_proto as pb;
 use quorate_proto::alarm_request::AlarmAction;
 use quorate_runtime::is_formatted;
 use serde::Serialize;
-use tonic::Code;
 
 use super::context::Context;
 use super::member::known_members;
 use super::print::{Format, Printer, Response, Text, go, to_json, unsupported};
 use crate::error::{Error, Result, exit};
 use crate::output::{self, errln, outln, printable};
-use crate::v3_client::{Client, KeyRange, Rpc};
 
 /// A heading and its cell, or a name and its value in the `fields` format.
 type Column = (&'static str, String);
@@ -268,7 +267,7 @@ async fn check((endpoint, client): &Target) -> Health<'_> {
     let took = format!("{:?}", started.elapsed());
     let error = match read {
         // A refusal also proves that the member has reached a quorum.
-        Err(status) if status.code() != Code::PermissionDenied => Error::from(status).to_string(),
+        Err(error) if error.kind != ErrorKind::PermissionDenied => Error::from(error).to_string(),
         Ok(_) | Err(_) => match client.call(pb::AlarmRequest::default()).await {
             Ok(response) if response.alarms.is_empty() => String::new(),
             Ok(response) => {

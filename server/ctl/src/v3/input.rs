@@ -6,11 +6,11 @@ use std::num::{IntErrorKind, ParseIntError};
 use std::os::unix::ffi::OsStringExt as _;
 
 use clap::{Args, Parser};
+use quorate_client::v3::KeyRange;
 
 use super::print::go;
 use crate::error::{Error, Result};
 use crate::go_flags;
-use crate::v3_client::KeyRange;
 
 /// Parses a signed number. The error is worded as in etcdctl.
 pub(super) fn integer(text: &str, radix: u32) -> std::result::Result<i64, String> {

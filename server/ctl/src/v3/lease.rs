@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
 use prost::Message;
+use quorate_client::v3::CallError;
 use quorate_proto as pb;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -71,13 +72,13 @@ fn parse_id(text: &str) -> Result<i64> {
     })
 }
 
-fn failed(verb: &str, status: tonic::Status) -> Error {
-    Error::new(format!("failed to {verb} lease ({})", Error::from(status)))
+fn failed(verb: &str, error: CallError) -> Error {
+    Error::new(format!("failed to {verb} lease ({})", Error::from(error)))
 }
 
 /// etcdctl gives these commands the exit code of a failed connection for any failed call.
-fn call_failed(status: tonic::Status) -> Error {
-    Error::from(status).with_exit(exit::NO_CONNECTION)
+fn call_failed(error: CallError) -> Error {
+    Error::from(error).with_exit(exit::NO_CONNECTION)
 }
 
 /// Prints a lease response. `members` holds the JSON fields that follow the header's fields in the

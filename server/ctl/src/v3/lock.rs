@@ -6,6 +6,7 @@ use std::ffi::{OsStr, OsString};
 use clap::Args;
 use futures_util::future::join_all;
 use quorate_client::dial::uses_tls;
+use quorate_client::v3::{Client as V3Client, KeyRange};
 use quorate_proto::MemberListRequest;
 
 use super::context::Context;
@@ -16,7 +17,6 @@ use crate::error::{Error, Result};
 use crate::lock::{self, Holder, Limits, Queue, v2, v3};
 use crate::options::{Options, Selection};
 use crate::signals::Signals;
-use crate::v3_client::{self, KeyRange};
 
 #[derive(Args)]
 pub(super) struct Lock {
@@ -117,7 +117,7 @@ async fn hold(
 /// `ETCDCTL_API=3`. Holding only the v3 lock would let two such holders run at once.
 async fn v2_queue(
     context: &Context,
-    v3_client: &v3_client::Client,
+    v3_client: &V3Client,
     holder: &Holder,
     parent: &str,
     name: &OsStr,
@@ -144,7 +144,7 @@ async fn v2_queue(
 }
 
 /// A client for a member that still serves v2, while v2 is being turned off one member at a time.
-async fn other_v2_member(v3_client: &v3_client::Client, options: &Options) -> Option<Client> {
+async fn other_v2_member(v3_client: &V3Client, options: &Options) -> Option<Client> {
     let members = v3_client.call(MemberListRequest::default()).await.ok()?;
     let is_secure = options.has_tls_endpoint();
     let urls = members.members.into_iter().flat_map(|it| it.client_ur_ls);

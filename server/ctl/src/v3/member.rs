@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use quorate_client::dial::uses_tls;
+use quorate_client::v3::Client;
 use quorate_proto as pb;
 
 use super::context::Context;
@@ -11,7 +12,6 @@ use super::print::{Format, Printer, Response, Text};
 use crate::error::{Error, Result};
 use crate::member::{check_name, find, peer_urls};
 use crate::output::{self, double_quoted, errln, outln};
-use crate::v3_client::Client;
 
 const HEADINGS: [&str; 6] = [
     "ID",

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::parse_bool;
+use quorate_client::v3::{Client, KeyRange, Scan, Watch};
 use quorate_proto as pb;
 use quorate_proto::event::EventType;
 
@@ -14,7 +15,6 @@ use super::context::{Context, Globals};
 use super::watch::cancel_reason;
 use crate::error::{Error, Result};
 use crate::output::{outln, printable};
-use crate::v3_client::{Client, KeyRange, Scan, Watch};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 

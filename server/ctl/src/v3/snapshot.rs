@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use quorate::v2::headers::AGE_MS;
+use quorate_client::v3::{CallError, Client};
 use quorate_proto as pb;
 use ring::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use tokio::time::timeout;
@@ -21,7 +22,6 @@ use crate::snapshot::input::InputFile;
 use crate::snapshot::restore::Restore;
 use crate::snapshot::save::warn_unconfirmed;
 use crate::snapshot::summary::Summary;
-use crate::v3_client::Client;
 
 /// A snapshot may take any time as long as data keeps arriving.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,7 +84,8 @@ async fn save(client: &Client, path: &Path) -> Result<()> {
     let progress = output::byte_progress("Saving", None);
     loop {
         let chunk = timeout(IDLE_TIMEOUT, chunks.message()).await;
-        let Some(chunk) = chunk.map_err(|_| Error::new("the member has stopped sending"))?? else {
+        let chunk = chunk.map_err(|_| Error::new("the member has stopped sending"))?;
+        let Some(chunk) = chunk.map_err(CallError::from)? else {
             break;
         };
         file.temporary

@@ -7,6 +7,7 @@ use std::thread;
 
 use clap::{Args, Parser};
 use futures_util::future::select_all;
+use quorate_client::v3::{self, Client, KeyRange};
 use quorate_proto as pb;
 use tokio::process::Command;
 use tokio::sync::mpsc;
@@ -16,7 +17,6 @@ use super::input::{parse_line, read_line};
 use super::print::{Format, Printer, Text, go, to_json};
 use crate::error::{Error, Result, exit};
 use crate::output::{errln, outln, printable, printable_bytes};
-use crate::v3_client::{self, Client, KeyRange};
 
 #[derive(Args)]
 pub(super) struct Watch {
@@ -63,7 +63,7 @@ enum Line {
 
 /// A watch, and what to do with its events.
 struct Subscription {
-    watch: v3_client::Watch,
+    watch: v3::Watch,
     command: Vec<OsString>,
     printer: Printer,
 }
@@ -178,7 +178,7 @@ impl Request {
             ..range.watch_request(self.rev)
         };
         Ok(Subscription {
-            watch: v3_client::Watch::new(client, request),
+            watch: v3::Watch::new(client, request),
             command: self.command,
             printer,
         })

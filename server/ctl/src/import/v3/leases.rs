@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::v3::ErrorKind;
 use quorate_proto as pb;
 use tokio::time::sleep;
-use tonic::Code;
 
 use super::CONCURRENCY;
 use super::cluster::Cluster;
@@ -18,9 +18,7 @@ use crate::output;
 pub(super) type Leases = BTreeMap<i64, i64>;
 
 pub(super) async fn list(cluster: &Cluster) -> Result<BTreeSet<i64>> {
-    let response: pb::LeaseLeasesResponse = cluster
-        .call("/etcdserverpb.Lease/LeaseLeases", pb::LeaseLeasesRequest {})
-        .await?;
+    let response = cluster.call(pb::LeaseLeasesRequest {}).await?;
     Ok(response.leases.iter().map(|lease| lease.id).collect())
 }
 
@@ -50,9 +48,7 @@ pub(super) async fn any_is_running(cluster: &Cluster, ids: &BTreeSet<i64>) -> Re
 
 async fn time_to_live(cluster: &Cluster, id: i64) -> Result<pb::LeaseTimeToLiveResponse> {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-    cluster
-        .call("/etcdserverpb.Lease/LeaseTimeToLive", request)
-        .await
+    cluster.call(request).await
 }
 
 /// Grants the leases that do not exist yet.
@@ -60,13 +56,10 @@ pub(super) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
     let progress = output::count_progress("Granting leases", Some(leases.len() as u64));
     let grants = stream::iter(progress.wrap_iter(leases.iter())).map(async |(&id, &ttl)| {
         let request = pb::LeaseGrantRequest { id, ttl };
-        match cluster
-            .retry("/etcdserverpb.Lease/LeaseGrant", request)
-            .await
-        {
-            Ok(pb::LeaseGrantResponse { .. }) => Ok(()),
-            Err(status) if status.message() == "etcdserver: lease already exists" => Ok(()),
-            Err(status) => Err(cluster.explain(&status)),
+        match cluster.retry(request).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.kind == ErrorKind::LeaseExists => Ok(()),
+            Err(error) => Err(cluster.explain(&error)),
         }
     });
     grants.buffer_unordered(CONCURRENCY).try_collect().await
@@ -76,13 +69,10 @@ pub(super) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
 pub(super) async fn revoke(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<()> {
     let revocations = stream::iter(ids).map(async |&id| {
         let request = pb::LeaseRevokeRequest { id };
-        match cluster
-            .retry("/etcdserverpb.Lease/LeaseRevoke", request)
-            .await
-        {
-            Ok(pb::LeaseRevokeResponse { .. }) => Ok(()),
-            Err(status) if status.code() == Code::NotFound => Ok(()),
-            Err(status) => Err(cluster.explain(&status)),
+        match cluster.retry(request).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(cluster.explain(&error)),
         }
     });
     revocations
@@ -106,12 +96,7 @@ pub(super) async fn keep_alive_during<T>(
     }
     let renew = async |&id: &i64| {
         // The final verification reports a lease that is lost.
-        let _: Result<pb::LeaseKeepAliveResponse> = cluster
-            .call(
-                "/etcdserverpb.Lease/LeaseKeepAlive",
-                pb::LeaseKeepAliveRequest { id },
-            )
-            .await;
+        let _ = cluster.call(pb::LeaseKeepAliveRequest { id }).await;
     };
     let renewals = join_all(by_ttl.iter().map(async |(&ttl, ids)| {
         loop {

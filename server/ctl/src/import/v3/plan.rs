@@ -110,7 +110,7 @@ impl<'a> Plan<'a> {
                 key: key.clone(),
                 ..Default::default()
             };
-            target.call::<pb::DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", request)
+            target.call(request)
         });
         deletes
             .buffer_unordered(CONCURRENCY)
@@ -199,7 +199,7 @@ pub(super) async fn store(target: &Cluster, revision: i64, kvs: Vec<pb::KeyValue
         revision: revision.saturating_add(1),
         kvs,
     };
-    let _: pb::ImportResponse = target.call("/quoratepb.Migration/Import", request).await?;
+    target.call(request).await?;
     Ok(())
 }
 

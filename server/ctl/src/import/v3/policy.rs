@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use quorate_backup::etcd::grant;
+use quorate_client::v3::ErrorKind;
 use quorate_core::store::{Auth, AuthEdit, Role};
 use quorate_proto as pb;
-use tonic::Code;
 
-use super::cluster::{Cluster, is_temporary};
+use super::cluster::Cluster;
 use crate::error::Result;
 use crate::policy::{Policy, user_edit, user_name};
 
@@ -15,14 +15,13 @@ use crate::policy::{Policy, user_edit, user_name};
 pub(super) async fn read(source: &Cluster) -> Result<Policy> {
     let (mut edits, mut is_complete) = (Vec::new(), true);
     if is_enabled(source).await? {
-        let list = source.retry("/etcdserverpb.Auth/UserList", pb::AuthUserListRequest {});
-        let users = match list.await {
+        let users = match source.retry(pb::AuthUserListRequest {}).await {
             Ok(pb::AuthUserListResponse { users, .. }) => users,
-            Err(status) if status.code() == Code::PermissionDenied => {
+            Err(error) if error.kind == ErrorKind::PermissionDenied => {
                 is_complete = false;
                 Vec::from_iter(user_name(source.options()).map(str::to_owned))
             }
-            Err(status) => return Err(source.explain(&status)),
+            Err(error) => return Err(source.explain(&error)),
         };
         edits = read_users(source, users).await?;
     }
@@ -35,24 +34,21 @@ pub(super) async fn read(source: &Cluster) -> Result<Policy> {
 }
 
 pub(super) async fn is_enabled(source: &Cluster) -> Result<bool> {
-    let status = source.retry("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
-    match status.await {
+    match source.retry(pb::AuthStatusRequest {}).await {
         Ok(pb::AuthStatusResponse { enabled, .. }) => Ok(enabled),
-        Err(status) if status.code() == Code::PermissionDenied => Ok(true),
+        Err(error) if error.kind == ErrorKind::PermissionDenied => Ok(true),
         // etcd before 3.5 lacks this call.
-        Err(status) if status.code() == Code::Unimplemented => checks_logins(source).await,
-        Err(status) => Err(source.explain(&status)),
+        Err(error) if error.kind == ErrorKind::Unimplemented => checks_logins(source).await,
+        Err(error) => Err(source.explain(&error)),
     }
 }
 
 /// Like [`is_enabled`], by attempting a login, which adds no entry to etcd's log.
 pub(super) async fn checks_logins(source: &Cluster) -> Result<bool> {
-    let request = pb::AuthenticateRequest::default();
-    let login = source.retry("/etcdserverpb.Auth/Authenticate", request);
-    match login.await {
-        Ok(pb::AuthenticateResponse { .. }) => Ok(true),
-        Err(status) if status.message().ends_with("authentication is not enabled") => Ok(false),
-        Err(status) if is_temporary(&status) => Err(source.explain(&status)),
+    match source.retry(pb::AuthenticateRequest::default()).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.kind == ErrorKind::AuthDisabled => Ok(false),
+        Err(error) if error.kind.is_temporary() => Err(source.explain(&error)),
         Err(_) => Ok(true),
     }
 }
@@ -61,18 +57,17 @@ async fn read_users(source: &Cluster, users: Vec<String>) -> Result<Vec<AuthEdit
     let (mut edits, mut roles) = (vec![AuthEdit::Enabled(true)], BTreeSet::new());
     for name in users {
         let request = pb::AuthUserGetRequest { name: name.clone() };
-        let user: pb::AuthUserGetResponse =
-            source.call("/etcdserverpb.Auth/UserGet", request).await?;
+        let user = source.call(request).await?;
         roles.extend(user.roles.iter().cloned());
         edits.push(user_edit(name, user.roles));
     }
     roles.remove(Auth::ROOT);
     for role in roles {
         let request = pb::AuthRoleGetRequest { role: role.clone() };
-        let permissions = match source.retry("/etcdserverpb.Auth/RoleGet", request).await {
+        let permissions = match source.retry(request).await {
             Ok(pb::AuthRoleGetResponse { perm, .. }) => perm,
-            Err(status) if status.message().ends_with("role name not found") => continue,
-            Err(status) => return Err(source.explain(&status)),
+            Err(error) if error.kind == ErrorKind::NameNotFound => continue,
+            Err(error) => return Err(source.explain(&error)),
         };
         let grants = permissions.iter().filter_map(grant);
         edits.push(AuthEdit::Role(role.clone(), Some(Role::default())));

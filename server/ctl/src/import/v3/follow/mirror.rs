@@ -10,6 +10,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
+use quorate_client::v3::ErrorKind;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_proto as pb;
 use quorate_proto::event::EventType;
@@ -21,7 +22,7 @@ use super::undone::Undone;
 use super::users::SyncTrigger;
 use crate::error::{Error, Result};
 use crate::import::FOLLOW_HEADROOM;
-use crate::import::v3::cluster::{Cluster, RANGE, prefix_range};
+use crate::import::v3::cluster::{Cluster, prefix_range};
 use crate::import::v3::plan::{BATCH_BYTES, name_keys};
 use crate::import::v3::{CONCURRENCY, leases};
 use crate::output::{self, errln};
@@ -260,7 +261,7 @@ impl<'a> Mirror<'a> {
         };
         let (mut first, progress) = (None, output::count_progress("Copying", None));
         loop {
-            let page: pb::RangeResponse = self.source.call(RANGE, request.clone()).await?;
+            let page = self.source.call(request.clone()).await?;
             let start = *first.get_or_insert(page.header.unwrap_or_default().revision);
             let last = page.kvs.last().filter(|_| page.more).map(|kv| &*kv.key);
             let end = last.map_or(Bound::Unbounded, Bound::Included);
@@ -301,7 +302,7 @@ impl<'a> Mirror<'a> {
                 .into(),
             ..Default::default()
         };
-        let response: pb::RangeResponse = self.source.call(RANGE, request).await?;
+        let response = self.source.call(request).await?;
         let mut changes = Changes::new();
         for kv in response.kvs {
             let hash = self.copy_of(&kv).hash;
@@ -359,7 +360,7 @@ impl<'a> Mirror<'a> {
                 key: key.clone(),
                 ..Default::default()
             };
-            (self.target).call::<pb::DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", request)
+            self.target.call(request)
         });
         deletes
             .buffer_unordered(CONCURRENCY)
@@ -426,24 +427,20 @@ impl<'a> Mirror<'a> {
             key: key.clone(),
             ..Default::default()
         };
-        let mut found: pb::RangeResponse = self.target.call(RANGE, request).await?;
+        let mut found = self.target.call(request).await?;
         Ok(found.kvs.pop())
     }
 
     /// Returns the target's new revision.
     async fn import(&self, revision: i64, kvs: Vec<pb::KeyValue>) -> Result<i64> {
         let request = pb::ImportRequest { revision, kvs };
-        match self
-            .target
-            .retry("/quoratepb.Migration/Import", request)
-            .await
-        {
+        match self.target.retry(request).await {
             Ok(pb::ImportResponse { header }) => Ok(header.unwrap_or_default().revision),
             // It expired during an outage, and the next audit grants it again.
-            Err(status) if status.message().ends_with("requested lease not found") => {
-                Err(Error::unavailable(self.target.explain(&status)))
+            Err(error) if error.kind == ErrorKind::NotFound => {
+                Err(Error::unavailable(self.target.explain(&error)))
             }
-            Err(status) => Err(self.target.explain(&status)),
+            Err(error) => Err(self.target.explain(&error)),
         }
     }
 

@@ -18,12 +18,13 @@ use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
+use quorate_client::v3::ErrorKind;
 use quorate_proto as pb;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::cluster::{Cluster, RANGE, prefix_range};
+use super::cluster::{Cluster, prefix_range};
 use super::{Migration, leases, plan};
 use crate::error::{Error, Result};
 use crate::import::access::note_nothing_changed;
@@ -100,7 +101,7 @@ async fn check_contents(
     guard: &Guard<'_>,
 ) -> Result<bool> {
     let has_keys = async |cluster: &Cluster| -> Result<bool> {
-        let response: pb::RangeResponse = cluster.call(RANGE, count(flags.prefix, 0)).await?;
+        let response = cluster.call(count(flags.prefix, 0)).await?;
         Ok(response.count > 0)
     };
     let is_used = guard.replaces_users().await?
@@ -342,12 +343,12 @@ impl Follower<'_> {
         self.mirror.verify_leases().await?;
         self.apply_until(self.source_revision().await?).await?;
 
-        let source = self.source.retry(RANGE, count(b"", self.mirror.revision));
-        let source: pb::RangeResponse = match source.await {
-            Err(status) if status.message().ends_with("has been compacted") => return Ok(false),
-            response => response.map_err(|status| self.source.explain(&status))?,
+        let source = self.source.retry(count(b"", self.mirror.revision));
+        let source = match source.await {
+            Err(error) if error.kind == ErrorKind::Compacted => return Ok(false),
+            response => response.map_err(|error| self.source.explain(&error))?,
         };
-        let target: pb::RangeResponse = self.target.call(RANGE, count(b"", 0)).await?;
+        let target = self.target.call(count(b"", 0)).await?;
         let copied = self.mirror.len().try_into();
         self.mirror.needs_resync |= Ok(source.count) != copied;
         self.mirror.needs_audit |= Ok(target.count) != copied;

@@ -45,10 +45,10 @@ impl SourceWatch {
         let (requests, mut receiver) = mpsc::channel(1);
         send(&requests, create);
         let unsent = stream::poll_fn(move |context| receiver.poll_recv(context));
-        let responses = source.stream("/etcdserverpb.Watch/Watch", unsent).await;
+        let responses = source.stream("/etcdserverpb.Watch/Watch", unsent).await?;
         Ok(Self {
             requests,
-            responses: responses.map_err(|status| source.explain(&status))?,
+            responses,
             is_complete: prefix.is_empty(),
             revision,
             end: None,

@@ -149,8 +149,7 @@ impl<'a> TargetLeases<'a> {
         }
         let checks = stream::iter(ids).map(async |&id| -> Result<()> {
             let request = pb::LeaseTimeToLiveRequest { id, keys: true };
-            let path = "/etcdserverpb.Lease/LeaseTimeToLive";
-            let lease: pb::LeaseTimeToLiveResponse = self.target.call(path, request).await?;
+            let lease = self.target.call(request).await?;
             let keys = lease.keys.iter().map(|key| &**key);
             if let Some(names) = name_keys(keys.filter(|key| !key.starts_with(self.prefix))) {
                 return Err(Error::new(format!(
@@ -176,9 +175,8 @@ impl<'a> TargetLeases<'a> {
             }
             let renew = async |id| {
                 let request = pb::LeaseKeepAliveRequest { id };
-                let path = "/etcdserverpb.Lease/LeaseKeepAlive";
                 // `sync` and `audit` find a lease that is lost.
-                let _: Result<pb::LeaseKeepAliveResponse> = self.target.call(path, request).await;
+                let _ = self.target.call(request).await;
             };
             stream::iter(due)
                 .for_each_concurrent(CONCURRENCY, renew)

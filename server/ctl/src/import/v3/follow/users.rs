@@ -9,13 +9,13 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::stream;
-use prost::Message;
+use prost::Message as _;
 use quorate_backup::etcd::permission;
+use quorate_client::v3::{CallError, ErrorKind, Rpc};
 use quorate_core::store::{Auth, Grant, User};
 use quorate_proto as pb;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tonic::Code;
 
 use crate::error::{Error, Result};
 use crate::import::v3::cluster::Cluster;
@@ -27,24 +27,14 @@ use crate::snapshot::input::Input;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const SKIP: &str = "or pass --skip-users and create the users yourself";
 
-macro_rules! auth_call {
-    ($cluster:expr, $method:literal, $request:expr) => {
-        call($cluster, concat!("/etcdserverpb.Auth/", $method), $request).await?
-    };
-}
-
 /// Sends an auth request. "Already exists" and "not found" are transient errors here: they follow a
 /// repeated request or a concurrent change, and the next attempt lists the names again.
-async fn call<R: Message + Default + 'static>(
-    cluster: &Cluster,
-    path: &'static str,
-    request: impl Message + Clone + 'static,
-) -> Result<R> {
-    cluster.retry(path, request).await.map_err(|status| {
-        let (error, message) = (cluster.explain(&status), status.message());
-        match message.ends_with("name already exists") || message.ends_with("name not found") {
-            true => Error::unavailable(error),
-            false => error,
+async fn call<R: Rpc>(cluster: &Cluster, request: R) -> Result<R::Response> {
+    cluster.retry(request).await.map_err(|error| {
+        if matches!(error.kind, ErrorKind::NameExists | ErrorKind::NameNotFound) {
+            Error::unavailable(cluster.explain(&error))
+        } else {
+            cluster.explain(&error)
         }
     })
 }
@@ -88,14 +78,13 @@ impl<'a> Users<'a> {
         if !policy::is_enabled(self.source).await? {
             return Ok(!policy::is_enabled(self.target).await?);
         }
-        let list = (self.source).retry("/etcdserverpb.Auth/UserList", pb::AuthUserListRequest {});
-        match list.await {
-            Ok(pb::AuthUserListResponse { .. }) => {}
-            Err(status) if status.code() == Code::PermissionDenied => {
+        match self.source.retry(pb::AuthUserListRequest {}).await {
+            Ok(_) => {}
+            Err(error) if error.kind == ErrorKind::PermissionDenied => {
                 let advice = "to copy users, --from-username must have the root role";
                 return Err(Error::new(format!("{advice}; {SKIP}")));
             }
-            Err(status) => return Err(self.source.explain(&status)),
+            Err(error) => return Err(self.source.explain(&error)),
         }
         if !self.can_log_in && self.target.options().cert_file.is_none() {
             return Err(Error::new(format!(
@@ -150,17 +139,16 @@ impl<'a> Users<'a> {
     /// when a password does.
     async fn version(&mut self) -> Result<Vec<u8>> {
         let source = self.source;
-        let status = source.retry("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
-        match status.await {
-            Ok(status @ pb::AuthStatusResponse { .. }) => {
+        match source.retry(pb::AuthStatusRequest {}).await {
+            Ok(status) => {
                 return Ok(pb::AuthStatusResponse {
                     header: None,
                     ..status
                 }
                 .encode_to_vec());
             }
-            Err(status) if status.code() == Code::Unimplemented => self.detects_passwords = false,
-            Err(status) => return Err(source.explain(&status)),
+            Err(error) if error.kind == ErrorKind::Unimplemented => self.detects_passwords = false,
+            Err(error) => return Err(source.explain(&error)),
         }
         let (users, roles) = names(source).await?;
         let mut lines = vec![format!("{}", policy::is_enabled(source).await?)];
@@ -169,17 +157,17 @@ impl<'a> Users<'a> {
         }
         for role in roles {
             let request = pb::AuthRoleGetRequest { role: role.clone() };
-            let found: pb::AuthRoleGetResponse = auth_call!(source, "RoleGet", request);
+            let found = call(source, request).await?;
             lines.push(format!("{role:?} {:?}", found.perm));
         }
         Ok(lines.join("\n").into())
     }
 
     async fn download(&self) -> Result<Arc<Auth>> {
-        let failed = |status| self.source.explain(&status);
+        let failed = |status| self.source.explain(&CallError::from(status));
         let request = stream::iter([pb::SnapshotRequest {}]);
         let messages = (self.source).stream("/etcdserverpb.Maintenance/Snapshot", request);
-        let mut messages = messages.await.map_err(failed)?;
+        let mut messages = messages.await?;
         let unwritable = |error| {
             Error::new(format!(
                 "cannot store the source's snapshot: {error}; set TMPDIR, {SKIP}"
@@ -218,20 +206,19 @@ impl<'a> Users<'a> {
         let (old_users, old_roles) = names(target).await?;
         for role in old_roles.iter().filter(|role| *role != Auth::ROOT) {
             let request = pb::AuthRoleDeleteRequest { role: role.clone() };
-            let _: pb::AuthRoleDeleteResponse = auth_call!(target, "RoleDelete", request);
+            call(target, request).await?;
         }
         for name in auth.roles().keys() {
             if name != Auth::ROOT || !old_roles.contains(name) {
                 let request = pb::AuthRoleAddRequest { name: name.clone() };
-                let _: pb::AuthRoleAddResponse = auth_call!(target, "RoleAdd", request);
+                call(target, request).await?;
             }
             for permission in distinct(auth.grants(name)).iter().filter_map(permission) {
                 let request = pb::AuthRoleGrantPermissionRequest {
                     name: name.clone(),
                     perm: Some(permission),
                 };
-                let _: pb::AuthRoleGrantPermissionResponse =
-                    auth_call!(target, "RoleGrantPermission", request);
+                call(target, request).await?;
             }
         }
         let mut demoted = Vec::new();
@@ -251,7 +238,7 @@ impl<'a> Users<'a> {
                 name: name.clone(),
                 role: Auth::ROOT.to_owned(),
             };
-            let _: pb::AuthUserRevokeRoleResponse = auth_call!(target, "UserRevokeRole", request);
+            call(target, request).await?;
         }
         for name in old_users
             .iter()
@@ -260,8 +247,7 @@ impl<'a> Users<'a> {
             self.delete(name).await?;
         }
         if auth.is_enabled() {
-            let _: pb::AuthEnableResponse =
-                auth_call!(target, "AuthEnable", pb::AuthEnableRequest {});
+            call(target, pb::AuthEnableRequest {}).await?;
             target.forget_login().await;
         }
         Ok(())
@@ -281,7 +267,7 @@ impl<'a> Users<'a> {
                 options: Some(pb::UserAddOptions { no_password }),
                 ..Default::default()
             };
-            let _: pb::AuthUserAddResponse = auth_call!(target, "UserAdd", request);
+            call(target, request).await?;
         }
         // Without a hash, this locks the user out.
         if exists || !has_hash {
@@ -290,8 +276,7 @@ impl<'a> Users<'a> {
                 hashed_password,
                 ..Default::default()
             };
-            let _: pb::AuthUserChangePasswordResponse =
-                auth_call!(target, "UserChangePassword", request);
+            call(target, request).await?;
         }
         let implied = (name == Auth::ROOT && auth.is_enabled()).then(|| name.to_owned());
         for role in user.roles.iter().flatten().chain(&implied) {
@@ -300,7 +285,7 @@ impl<'a> Users<'a> {
                     user: name.to_owned(),
                     role: role.clone(),
                 };
-                let _: pb::AuthUserGrantRoleResponse = auth_call!(target, "UserGrantRole", request);
+                call(target, request).await?;
             }
         }
         Ok(())
@@ -315,7 +300,7 @@ impl<'a> Users<'a> {
         let request = pb::AuthUserDeleteRequest {
             name: name.to_owned(),
         };
-        let _: pb::AuthUserDeleteResponse = auth_call!(self.target, "UserDelete", request);
+        call(self.target, request).await?;
         Ok(())
     }
 }
@@ -337,10 +322,8 @@ fn distinct(grants: &[Grant]) -> Vec<Grant> {
 
 /// The names of a cluster's users, and of its roles.
 async fn names(cluster: &Cluster) -> Result<(BTreeSet<String>, BTreeSet<String>)> {
-    let users: pb::AuthUserListResponse =
-        auth_call!(cluster, "UserList", pb::AuthUserListRequest {});
-    let roles: pb::AuthRoleListResponse =
-        auth_call!(cluster, "RoleList", pb::AuthRoleListRequest {});
+    let users = call(cluster, pb::AuthUserListRequest {}).await?;
+    let roles = call(cluster, pb::AuthRoleListRequest {}).await?;
     Ok((
         BTreeSet::from_iter(users.users),
         BTreeSet::from_iter(roles.roles),
@@ -351,6 +334,6 @@ async fn roles_of(cluster: &Cluster, name: &str) -> Result<Vec<String>> {
     let request = pb::AuthUserGetRequest {
         name: name.to_owned(),
     };
-    let user: pb::AuthUserGetResponse = auth_call!(cluster, "UserGet", request);
+    let user = call(cluster, request).await?;
     Ok(user.roles)
 }

@@ -4,28 +4,31 @@ use std::collections::VecDeque;
 
 use prost::Message as _;
 use quorate_proto as pb;
-use tonic::{Code, Status};
 
-use super::{Client, KeyRange};
+use super::{CallError, Client, ErrorKind, KeyRange};
 
 /// The size that pages approach. A request can limit only the number of keys, so pages start small.
 const PAGE_BYTES: usize = 4 << 20;
 const FIRST_PAGE_KEYS: usize = 32;
 const PAGE_KEYS_MAX: usize = 2048;
 
-pub(crate) struct Scan<'a> {
+/// The keys of some ranges, in order.
+#[derive(Debug)]
+pub struct Scan<'a> {
     client: &'a Client,
     /// The parts of the ranges that have not been read.
     ranges: VecDeque<KeyRange>,
     page: std::vec::IntoIter<pb::KeyValue>,
     limit: usize,
     /// The revision to read at. If it is 0, the first page sets it to the current one.
-    pub(crate) revision: i64,
-    pub(crate) keys_only: bool,
+    pub revision: i64,
+    /// Whether to leave out the values.
+    pub keys_only: bool,
 }
 
 impl<'a> Scan<'a> {
-    pub(crate) fn new(client: &'a Client, ranges: Vec<KeyRange>) -> Self {
+    /// Reads nothing before the first [`Self::next`].
+    pub fn new(client: &'a Client, ranges: Vec<KeyRange>) -> Self {
         Self {
             client,
             ranges: ranges.into(),
@@ -37,7 +40,7 @@ impl<'a> Scan<'a> {
     }
 
     /// The next key, or `None` after the last.
-    pub(crate) async fn next(&mut self) -> Result<Option<pb::KeyValue>, Status> {
+    pub async fn next(&mut self) -> Result<Option<pb::KeyValue>, CallError> {
         loop {
             if let Some(kv) = self.page.next() {
                 return Ok(Some(kv));
@@ -48,13 +51,13 @@ impl<'a> Scan<'a> {
             // A user with access to `/app/` can read the subtree `/app`, except for its root.
             let is_optional = range.end.is_empty() && !self.ranges.is_empty();
             match self.read(range).await {
-                Err(status) if is_optional && status.code() == Code::PermissionDenied => {}
+                Err(error) if is_optional && error.kind == ErrorKind::PermissionDenied => {}
                 result => result?,
             }
         }
     }
 
-    async fn read(&mut self, range: KeyRange) -> Result<(), Status> {
+    async fn read(&mut self, range: KeyRange) -> Result<(), CallError> {
         let request = pb::RangeRequest {
             limit: self.limit.try_into().unwrap_or(i64::MAX),
             revision: self.revision,

@@ -1,20 +1,20 @@
 //! A watch that continues at another member after a failure, through outages of any length.
 
 use futures_util::stream;
-use quorate_client::Backoff;
 use quorate_proto as pb;
 use quorate_proto::watch_request::RequestUnion;
 use tokio::sync::mpsc;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Streaming};
 
-use super::retry::{is_temporary, is_temporary_refusal};
-use super::{Client, Session};
-use crate::output::{errln, printable};
+use super::{CallError, Client, ErrorKind, Session};
+use crate::backoff::Backoff;
 
 /// After this many failures in a row, the user is told why nothing is printed.
 const QUIET_FAILURES: u32 = 4;
 
-pub(crate) struct Watch {
+/// The changes to a range.
+#[derive(Debug)]
+pub struct Watch {
     client: Client,
     /// Its `start_revision` is the first revision that has not been delivered.
     request: pb::WatchCreateRequest,
@@ -23,6 +23,7 @@ pub(crate) struct Watch {
     failures: u32,
 }
 
+#[derive(Debug)]
 struct OpenStream {
     session: Session,
     requests: mpsc::Sender<pb::WatchRequest>,
@@ -30,7 +31,8 @@ struct OpenStream {
 }
 
 impl Watch {
-    pub(crate) fn new(client: &Client, request: pb::WatchCreateRequest) -> Self {
+    /// Starts with the first [`Self::next`].
+    pub fn new(client: &Client, request: pb::WatchCreateRequest) -> Self {
         Self {
             client: client.clone(),
             request,
@@ -41,7 +43,7 @@ impl Watch {
     }
 
     /// Makes the member report its revision, unless the watch is between members.
-    pub(crate) fn request_progress(&self) {
+    pub fn request_progress(&self) {
         if let Some(stream) = &self.stream {
             let request_union = Some(RequestUnion::ProgressRequest(Default::default()));
             let _ = stream.requests.try_send(pb::WatchRequest { request_union });
@@ -50,37 +52,30 @@ impl Watch {
 
     /// Returns the next response. Each reconnection yields another one with `created` set, and one
     /// with `canceled` set is the last. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
+    pub async fn next(&mut self) -> Result<pb::WatchResponse, CallError> {
         loop {
             let cause = match self.receive().await {
-                Ok(response) if is_temporary_refusal(&response.cancel_reason) => {
+                Ok(response)
+                    if ErrorKind::of(Code::Unknown, &response.cancel_reason).had_no_effect() =>
+                {
                     response.cancel_reason
                 }
                 Ok(response) => return Ok(self.advance(response)),
-                Err(status) if self.can_resume(&status) => status.message().to_owned(),
-                Err(status) => return Err(status),
+                Err(error) if error.kind.is_temporary() => error.message,
+                Err(error) => return Err(error),
             };
             if let Some(stream) = self.stream.take() {
                 self.client.abandon(&stream.session);
             }
             self.failures = self.failures.saturating_add(1);
             if self.failures == QUIET_FAILURES {
-                errln!("Warning: waiting for the cluster: {}", printable(&cause));
+                (self.client.settings.on_watch_outage)(&cause);
             }
             self.backoff.wait().await;
         }
     }
 
-    fn can_resume(&self, status: &Status) -> bool {
-        // An open stream reports a broken connection with various codes.
-        let is_broken = matches!(
-            status.code(),
-            Code::Unknown | Code::Internal | Code::Cancelled
-        );
-        is_temporary(status) || is_broken && self.stream.is_some()
-    }
-
-    async fn receive(&mut self) -> Result<pb::WatchResponse, Status> {
+    async fn receive(&mut self) -> Result<pb::WatchResponse, CallError> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => {
@@ -88,7 +83,7 @@ impl Watch {
                 let request_union = Some(RequestUnion::CreateRequest(self.request.clone()));
                 let _ = requests.try_send(pb::WatchRequest { request_union });
                 let unsent = stream::poll_fn(move |context| receiver.poll_recv(context));
-                let opened = self.client.stream("/etcdserverpb.Watch/Watch", unsent);
+                let opened = self.client.open_stream("/etcdserverpb.Watch/Watch", unsent);
                 let (session, responses) = opened.await?;
                 self.stream.insert(OpenStream {
                     session,
@@ -97,8 +92,14 @@ impl Watch {
                 })
             }
         };
-        let response = stream.responses.message().await?;
-        response.ok_or_else(|| Status::unavailable("the member closed the watch"))
+        let broken = |message: &str| CallError::new(ErrorKind::Unavailable, message);
+        // An open stream reports a broken connection with various codes.
+        let codes = [Code::Unknown, Code::Internal, Code::Cancelled];
+        match stream.responses.message().await {
+            Ok(response) => response.ok_or_else(|| broken("the member closed the watch")),
+            Err(status) if codes.contains(&status.code()) => Err(broken(status.message())),
+            Err(status) => Err(status.into()),
+        }
     }
 
     /// Records where to resume after this response.

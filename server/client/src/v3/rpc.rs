@@ -5,8 +5,10 @@ use quorate_proto as pb;
 use quorate_proto::request_op::Request;
 use quorate_proto::response_op::Response;
 
+/// How a request may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+#[non_exhaustive]
+pub enum Kind {
     /// Must not be applied twice.
     Write,
     /// Needs a leader, and may be sent again.
@@ -16,10 +18,13 @@ pub(crate) enum Kind {
 }
 
 /// A request that [`Client::call`](super::Client::call) can send.
-pub(crate) trait Rpc: Message + Clone + 'static {
+pub trait Rpc: Message + Clone + 'static {
+    /// The method's response.
     type Response: Message + Default + 'static;
+    /// The method's gRPC path.
     const PATH: &'static str;
 
+    /// How this request may be retried.
     fn kind(&self) -> Kind;
 }
 
@@ -58,6 +63,7 @@ methods! {
     "Maintenance/MoveLeader": MoveLeaderRequest -> MoveLeaderResponse, Write;
     "Auth/AuthEnable": AuthEnableRequest -> AuthEnableResponse, Write;
     "Auth/AuthDisable": AuthDisableRequest -> AuthDisableResponse, Write;
+    "Auth/Authenticate": AuthenticateRequest -> AuthenticateResponse, Repeatable;
     "Auth/AuthStatus": AuthStatusRequest -> AuthStatusResponse, Repeatable;
     "Auth/UserAdd": AuthUserAddRequest -> AuthUserAddResponse, Write;
     "Auth/UserGet": AuthUserGetRequest -> AuthUserGetResponse, Repeatable;
@@ -101,15 +107,24 @@ impl Rpc for pb::MemberListRequest {
     }
 }
 
+impl Rpc for pb::ImportRequest {
+    type Response = pb::ImportResponse;
+    const PATH: &'static str = "/quoratepb.Migration/Import";
+
+    fn kind(&self) -> Kind {
+        Kind::Write
+    }
+}
+
 /// A request as an operation of a transaction.
-pub(crate) const fn operation(request: Request) -> pb::RequestOp {
+pub const fn operation(request: Request) -> pb::RequestOp {
     pb::RequestOp {
         request: Some(request),
     }
 }
 
 /// The first key that each Range of a transaction has found.
-pub(crate) fn range_results(txn: pb::TxnResponse) -> impl Iterator<Item = Option<pb::KeyValue>> {
+pub fn range_results(txn: pb::TxnResponse) -> impl Iterator<Item = Option<pb::KeyValue>> {
     txn.responses.into_iter().filter_map(|result| {
         let Some(Response::ResponseRange(range)) = result.response else {
             return None;

@@ -8,38 +8,43 @@ const ZERO: Bytes = Bytes::from_static(b"\0");
 
 /// A key, or the keys from `key` up to but excluding `end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct KeyRange {
-    pub(crate) key: Bytes,
+#[non_exhaustive]
+pub struct KeyRange {
+    /// The first key.
+    pub key: Bytes,
     /// Empty for a single key.
-    pub(crate) end: Bytes,
+    pub end: Bytes,
 }
 
 impl KeyRange {
-    pub(crate) fn new(key: &[u8], end: &[u8]) -> Self {
+    /// A range in the form of etcd's requests.
+    pub fn new(key: &[u8], end: &[u8]) -> Self {
         Self {
             key: Bytes::copy_from_slice(key),
             end: Bytes::copy_from_slice(end),
         }
     }
 
-    pub(crate) fn single(key: &[u8]) -> Self {
+    /// Only `key`.
+    pub fn single(key: &[u8]) -> Self {
         Self::new(key, b"")
     }
 
     /// `key` and all greater keys.
-    pub(crate) fn starting_at(key: &[u8]) -> Self {
+    pub fn starting_at(key: &[u8]) -> Self {
         Self::new(key.max(b"\0"), &ZERO)
     }
 
     /// The keys that start with `prefix`.
-    pub(crate) fn prefix(prefix: &[u8]) -> Self {
+    pub fn prefix(prefix: &[u8]) -> Self {
         match prefix.iter().rposition(|&byte| byte < 0xff) {
             Some(last) => Self::new(prefix, &[&prefix[..last], &[prefix[last] + 1]].concat()),
             None => Self::starting_at(prefix),
         }
     }
 
-    pub(crate) fn request(self) -> pb::RangeRequest {
+    /// A request for all its keys and values.
+    pub fn request(self) -> pb::RangeRequest {
         pb::RangeRequest {
             key: self.key,
             range_end: self.end,
@@ -48,7 +53,7 @@ impl KeyRange {
     }
 
     /// A request for the changes from `start_revision` on, or from now if that is 0.
-    pub(crate) fn watch_request(self, start_revision: i64) -> pb::WatchCreateRequest {
+    pub fn watch_request(self, start_revision: i64) -> pb::WatchCreateRequest {
         pb::WatchCreateRequest {
             key: self.key,
             range_end: self.end,
@@ -58,7 +63,7 @@ impl KeyRange {
     }
 
     /// The range as `etcdctl role get` shows it.
-    pub(crate) fn describe(&self) -> Vec<u8> {
+    pub fn describe(&self) -> Vec<u8> {
         let (key, end) = (&self.key[..], &self.end[..]);
         if end.is_empty() {
             return key.to_vec();
@@ -75,29 +80,32 @@ impl KeyRange {
 }
 
 /// A key and the keys that continue it with a slash. The subtree `/` has every key.
-#[derive(Clone)]
-pub(crate) struct Subtree {
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Subtree {
     /// Without a final slash, so empty for `/`.
-    pub(crate) root: Vec<u8>,
+    pub root: Vec<u8>,
 }
 
 impl Subtree {
-    pub(crate) fn new(key: &[u8]) -> Self {
+    /// Ignores a final slash.
+    pub fn new(key: &[u8]) -> Self {
         let root = key.strip_suffix(b"/").unwrap_or(key).to_vec();
         Self { root }
     }
 
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+    /// Whether `key` is the root or below it.
+    pub fn contains(&self, key: &[u8]) -> bool {
         self.root.is_empty() || matches!(key.strip_prefix(&*self.root), Some([] | [b'/', ..]))
     }
 
     /// The keys that start with the root and a slash.
-    pub(crate) fn descendants(&self) -> KeyRange {
+    pub fn descendants(&self) -> KeyRange {
         KeyRange::prefix(&[&*self.root, b"/"].concat())
     }
 
     /// All its keys, in order.
-    pub(crate) fn ranges(&self) -> Vec<KeyRange> {
+    pub fn ranges(&self) -> Vec<KeyRange> {
         match self.root.is_empty() {
             true => vec![KeyRange::prefix(b"")],
             false => vec![KeyRange::single(&self.root), self.descendants()],

@@ -1,0 +1,403 @@
+//! A client for the v3 API of a cluster: failover, login, paged reads and resuming watches.
+//!
+//! Invariants:
+//! - A write that may have arrived is never sent again, unless the caller declares it idempotent.
+//!   Each new connection is health-checked first, so that no write goes to a member that is down.
+//! - A [`Watch`] yields each event once and in order, or ends. It never skips one.
+//! - A [`Scan`] reads all its pages at one revision.
+
+mod error;
+mod keys;
+mod pin;
+mod rpc;
+mod scan;
+mod settings;
+mod watch;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{Stream, StreamExt as _};
+use prost::Message;
+use quorate_proto as pb;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::{Code, Streaming};
+
+pub use error::{CallError, ErrorKind};
+pub use keys::{KeyRange, Subtree};
+pub use pin::{ClusterPin, PIN_TIMEOUT};
+pub use rpc::{Kind, Rpc, operation, range_results};
+pub use scan::Scan;
+pub use settings::{Login, Settings};
+pub use watch::Watch;
+
+use crate::grpc::GrpcClient;
+use crate::headers::CONFIRMS_SAVE;
+use crate::tls_fault::TlsFault;
+
+/// The delay between connection attempts to successive endpoints. A member that has stepped aside
+/// (turns clients away because it cannot keep up) delays its handshakes for longer than this.
+const DIAL_STAGGER: Duration = Duration::from_millis(250);
+
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// Clones share one connection and one login.
+#[derive(Clone, Debug)]
+pub struct Client {
+    urls: Arc<[String]>,
+    settings: Arc<Settings>,
+    /// The limit for one attempt of a call that may be repeated.
+    attempt_timeout: Duration,
+    retries: bool,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    session: Option<Session>,
+    /// The number of sessions so far.
+    count: u64,
+    /// The endpoint to try first.
+    preferred: usize,
+}
+
+/// A connection to one member, after the login.
+#[derive(Clone, Debug)]
+struct Session {
+    number: u64,
+    endpoint: usize,
+    grpc: GrpcClient,
+}
+
+impl Client {
+    /// Creates a client that connects on its first call.
+    pub fn new(urls: Vec<String>, mut settings: Settings) -> Self {
+        // Every new connection must pass the check of the cluster ID.
+        settings.grpc.reconnects &= settings.pin.is_none();
+        Self {
+            urls: urls.into(),
+            attempt_timeout: settings.total_timeout,
+            settings: Arc::new(settings),
+            retries: true,
+            state: Arc::default(),
+        }
+    }
+
+    /// A client with the same settings that uses only this URL.
+    pub fn at(&self, url: &str) -> Self {
+        Self {
+            urls: Arc::new([url.to_owned()]),
+            state: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Sets how long a repeatable call waits for one member before it tries another.
+    pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
+        Self {
+            attempt_timeout,
+            ..self
+        }
+    }
+
+    /// Fails at the first error. After a temporary one, the next call tries another member.
+    pub fn without_retries(self) -> Self {
+        Self {
+            retries: false,
+            ..self
+        }
+    }
+
+    /// The endpoints.
+    pub fn urls(&self) -> &[String] {
+        &self.urls
+    }
+
+    /// Connects and logs in, if there are credentials.
+    pub async fn log_in(&self) -> Result<(), CallError> {
+        if self.settings.logins.is_empty() {
+            return Ok(());
+        }
+        self.retry(Kind::Local, |_| async { Ok(()) }).await
+    }
+
+    /// Sends a request, and retries it as far as that is safe.
+    pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        self.unary(request.kind(), request).await
+    }
+
+    /// Sends a write that does no harm if it is applied twice.
+    pub async fn call_idempotent<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        self.unary(Kind::Repeatable, request).await
+    }
+
+    /// Reads a range through RangeStream, and joins its messages. A retry starts over.
+    pub async fn range_stream(
+        &self,
+        request: pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, CallError> {
+        self.retry(request.kind(), |grpc| {
+            let requests = futures_util::stream::iter([request.clone()]);
+            async move {
+                let mut parts: Streaming<pb::RangeStreamResponse> = grpc
+                    .streaming("/etcdserverpb.KV/RangeStream", requests)
+                    .await?;
+                let mut joined = pb::RangeResponse::default();
+                while let Some(part) = parts.message().await? {
+                    let mut part = part.range_response.unwrap_or_default();
+                    joined.kvs.append(&mut part.kvs);
+                    // Only the last message has the other fields.
+                    joined = pb::RangeResponse {
+                        kvs: joined.kvs,
+                        ..part
+                    };
+                }
+                Ok(joined)
+            }
+        })
+        .await
+    }
+
+    /// Starts the download of a snapshot.
+    pub async fn snapshot(
+        &self,
+    ) -> Result<tonic::Response<Streaming<pb::SnapshotResponse>>, CallError> {
+        self.retry(Kind::Local, |grpc| async move {
+            let request = futures_util::stream::iter([pb::SnapshotRequest {}]);
+            // The confirmation goes over HTTP, where quoratectl does not send tokens.
+            let grpc = match self.settings.token {
+                Some(_) => grpc,
+                None => grpc.with_metadata(CONFIRMS_SAVE, "true")?,
+            };
+            let path = "/etcdserverpb.Maintenance/Snapshot";
+            Ok(grpc.streaming_with_metadata(path, request).await?)
+        })
+        .await
+    }
+
+    /// Opens a stream at a member that has a leader, without retrying. A member that loses its
+    /// leader ends it.
+    pub async fn stream<R: Message + Default + 'static>(
+        &self,
+        path: &'static str,
+        requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
+    ) -> Result<Streaming<R>, CallError> {
+        let (_, responses) = self.open_stream(path, requests).await?;
+        Ok(responses)
+    }
+
+    /// Makes the next call connect and log in again, starting with the next endpoint.
+    pub async fn fail_over(&self) {
+        self.state.lock().await.session = None;
+    }
+
+    /// Makes the next call connect and log in again, starting with the same endpoint.
+    pub async fn forget_login(&self) {
+        let mut state = self.state.lock().await;
+        if let Some(session) = state.session.take() {
+            state.preferred = session.endpoint;
+        }
+    }
+
+    async fn unary<R: Rpc>(&self, kind: Kind, request: R) -> Result<R::Response, CallError> {
+        (self.settings.debug)(format_args!("Calling {}", R::PATH));
+        self.retry(kind, |grpc| {
+            let request = request.clone();
+            async move { Ok(grpc.unary(R::PATH, request).await?) }
+        })
+        .await
+    }
+
+    async fn retry<T, F>(
+        &self,
+        kind: Kind,
+        attempt: impl Fn(GrpcClient) -> F,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        let deadline = Instant::now() + self.settings.total_timeout;
+        let (mut pause, mut cause) = (PAUSE_MIN, "no endpoint responded".to_owned());
+        let mut may_log_in = self.settings.logs_in_when_denied && !self.settings.logins.is_empty();
+        while let Ok(session) = timeout_at(deadline, self.session(kind)).await {
+            let error = match session {
+                Ok(session) => {
+                    let limit = match kind {
+                        Kind::Write => deadline,
+                        Kind::Repeatable | Kind::Local => {
+                            deadline.min(Instant::now() + self.attempt_timeout)
+                        }
+                    };
+                    let call = attempt(for_kind(&session.grpc, kind)?);
+                    let mut error = match timeout_at(limit, call).await {
+                        Ok(Err(error)) if error.kind.is_temporary() => error,
+                        Ok(Err(CallError {
+                            kind: ErrorKind::NoUser | ErrorKind::PermissionDenied,
+                            ..
+                        })) if may_log_in => {
+                            may_log_in = false;
+                            self.abandon(&session);
+                            continue;
+                        }
+                        Ok(result) => return result,
+                        Err(_) => CallError::timed_out(&self.no_response(session.endpoint)),
+                    };
+                    self.abandon(&session);
+                    if kind == Kind::Write && !error.kind.had_no_effect() {
+                        error.message += "; the request may have been applied";
+                        return Err(error);
+                    }
+                    error
+                }
+                Err(error) if error.kind.is_temporary() => error,
+                Err(error) => return Err(error),
+            };
+            let reason = error.message.escape_debug();
+            (self.settings.debug)(format_args!("Attempt failed: {reason}"));
+            if !self.retries {
+                return Err(error);
+            }
+            cause = error.message;
+            if Instant::now() + pause >= deadline {
+                break;
+            }
+            sleep(pause).await;
+            pause = PAUSE_MAX.min(2 * pause);
+        }
+        Err(CallError::timed_out(&cause))
+    }
+
+    async fn open_stream<R: Message + Default + 'static>(
+        &self,
+        path: &'static str,
+        requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
+    ) -> Result<(Session, Streaming<R>), CallError> {
+        let session = timeout(self.settings.total_timeout, self.session(Kind::Repeatable)).await;
+        let session = session.map_err(|_| CallError::timed_out("no endpoint responded"))??;
+        let grpc = for_kind(&session.grpc, Kind::Repeatable)?;
+        let error = match timeout(self.attempt_timeout, grpc.streaming(path, requests)).await {
+            Ok(Ok(responses)) => return Ok((session, responses)),
+            Ok(Err(status)) => status.into(),
+            Err(_) => CallError::timed_out(&self.no_response(session.endpoint)),
+        };
+        self.abandon(&session);
+        Err(error)
+    }
+
+    /// The current session, or a new one.
+    async fn session(&self, kind: Kind) -> Result<Session, CallError> {
+        let mut state = self.state.lock().await;
+        if let Some(session) = &state.session {
+            return Ok(session.clone());
+        }
+        let (endpoint, mut grpc) = self.dial(state.preferred).await?;
+        // Whenever this session ends, even during the login, the next endpoint is tried first.
+        state.preferred = endpoint + 1;
+        if let Some(token) = &self.settings.token {
+            grpc = grpc.with_metadata("token", token)?;
+        }
+        if let Some(token) = self.authenticate(for_kind(&grpc, kind)?).await? {
+            grpc = grpc.with_metadata("token", &token)?;
+        }
+        if let Some(pin) = &self.settings.pin {
+            pin.check_connection(&grpc).await?;
+        }
+        state.count += 1;
+        let session = Session {
+            number: state.count,
+            endpoint,
+            grpc,
+        };
+        Ok(state.session.insert(session).clone())
+    }
+
+    /// The token of the first login that the cluster accepts, if there are any and it needs one.
+    async fn authenticate(&self, grpc: GrpcClient) -> Result<Option<String>, CallError> {
+        let mut result = Ok(None);
+        for Login { user, password } in &self.settings.logins {
+            let request = pb::AuthenticateRequest {
+                name: user.clone(),
+                password: password.clone(),
+            };
+            let response = grpc.unary(pb::AuthenticateRequest::PATH, request).await;
+            match response.map_err(CallError::from) {
+                Ok(pb::AuthenticateResponse { token, .. }) => return Ok(Some(token)),
+                Err(error) if error.kind == ErrorKind::AuthDisabled => return Ok(None),
+                Err(error) if error.kind.is_temporary() => return Err(error),
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+
+    /// Makes the next call connect and log in again, unless another call has already done so.
+    fn abandon(&self, failed: &Session) {
+        // The lock is held for long only while a new session is being opened.
+        if let Ok(mut state) = self.state.try_lock() {
+            state.session.take_if(|it| it.number == failed.number);
+        }
+    }
+
+    /// Connects to the endpoint that responds first, starting with `preferred`.
+    async fn dial(&self, preferred: usize) -> Result<(usize, GrpcClient), CallError> {
+        let count = self.urls.len();
+        let mut waiting = preferred..preferred + count;
+        let (mut attempts, mut reasons) = (FuturesUnordered::new(), Vec::new());
+        loop {
+            if let Some(next) = waiting.next() {
+                attempts.push(self.probe(next % count));
+            }
+            tokio::select! {
+                result = attempts.next() => match result {
+                    Some(Ok(connected)) => return Ok(connected),
+                    Some(Err(error)) if !error.kind.is_outage() => return Err(error),
+                    Some(Err(error)) => reasons.push(error.message),
+                    None => break,
+                },
+                () = sleep(DIAL_STAGGER), if !waiting.is_empty() => {}
+            }
+        }
+        let permanent = |reason: &String| TlsFault::of(reason).filter(|it| it.is_permanent);
+        let faults: Option<Vec<_>> = reasons.iter().map(permanent).collect();
+        let kind = match faults.as_deref() {
+            Some(&[fault, ..]) => ErrorKind::Tls(fault),
+            Some([]) | None => ErrorKind::Unavailable,
+        };
+        Err(CallError::new(kind, reasons.join("; ")))
+    }
+
+    async fn probe(&self, endpoint: usize) -> Result<(usize, GrpcClient), CallError> {
+        let url = &self.urls[endpoint];
+        let grpc = self.settings.connection(url)?;
+        let limit = match self.urls.len() {
+            1 => self.settings.total_timeout,
+            _ => self.settings.grpc.connect_timeout,
+        };
+        let request = pb::HealthCheckRequest::default();
+        let check =
+            grpc.unary::<_, pb::HealthCheckResponse>("/grpc.health.v1.Health/Check", request);
+        let reason = match timeout(limit, check).await {
+            Ok(Err(status)) if status.code() == Code::Unavailable => {
+                format!("{url}: {}", status.message())
+            }
+            Ok(_) => return Ok((endpoint, grpc)),
+            Err(_) => self.no_response(endpoint),
+        };
+        Err(CallError::new(ErrorKind::Unavailable, reason))
+    }
+
+    fn no_response(&self, endpoint: usize) -> String {
+        format!("no response from {}", self.urls[endpoint])
+    }
+}
+
+/// Makes a member without a leader refuse the call at once, so that another one can take it.
+fn for_kind(grpc: &GrpcClient, kind: Kind) -> Result<GrpcClient, CallError> {
+    match kind {
+        Kind::Write | Kind::Repeatable => Ok(grpc.with_metadata("hasleader", "true")?),
+        Kind::Local => Ok(grpc.clone()),
+    }
+}
