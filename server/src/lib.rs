@@ -13,7 +13,7 @@
 //! | `backup_stream` | Sends a backup for either front end |
 //! | `peer_probe` | Finds out which peers are down while there is no leader |
 //! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
-//! | [`http`], [`tls`] | Listeners, bodies, the HTTP client; certificates |
+//! | [`http`], [`tls`] | Listeners and bodies; certificates |
 //! | [`telemetry`], `admission` | Logs and metrics; the limits on clients |
 //! | `usage` | Counts by prefix and client, for `du` and `top` |
 //! | [`config`], [`net`] | Flags; sockets and DNS |

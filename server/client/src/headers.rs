@@ -16,3 +16,5 @@ pub const FAILOVER: HeaderName = HeaderName::from_static("x-quorate-failover");
 /// Sent by a client that calls `PUT /admin/backup` once it has stored the file. Its download counts
 /// as a backup only then.
 pub const CONFIRMS_SAVE: &str = "x-quorate-confirms-save";
+/// Identifies a member list, for use in a long poll.
+pub const MEMBERS_VERSION: &str = "x-quorate-members-version";

@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+mod api_client;
 mod attempt;
 mod backoff;
 mod connector;
@@ -21,6 +22,7 @@ mod grpc;
 pub mod headers;
 pub mod http1;
 mod http3;
+pub mod members;
 mod outgoing;
 pub mod quic;
 mod request_ids;
@@ -30,6 +32,7 @@ mod unverified;
 pub mod v3;
 mod watch;
 
+pub use api_client::{ApiClient, ApiResponse};
 pub use attempt::{AttemptError, ResponseBody};
 pub use backoff::Backoff;
 pub use connector::{Connector, Trust, tls_config};

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
+use quorate_client::{ApiClient, ApiResponse};
 use quorate_proto::RangeResponse;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
@@ -16,7 +17,6 @@ use url::Url;
 use super::BootstrapError;
 use super::v3::V3Service;
 use crate::config::{BootstrapMethod, Cluster, UsageError, parse_members};
-use crate::http::client::{Answer, ApiClient};
 
 /// The timeout for a request to a v2 discovery service.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -484,7 +484,7 @@ impl V2Service {
         method: Method,
         path: &str,
         form: &str,
-    ) -> Result<Answer, DiscoveryError> {
+    ) -> Result<ApiResponse, DiscoveryError> {
         let url = format!("{}{path}", self.url);
         let mut backoff = BACKOFF_INITIAL;
         loop {
@@ -508,7 +508,7 @@ impl V2Service {
         url: &str,
         form: &str,
         timeout: Duration,
-    ) -> Result<Answer, String> {
+    ) -> Result<ApiResponse, String> {
         let mut url = url.to_owned();
         for _ in 0..=REDIRECTS_MAX {
             let answer = self.client.ask(method.clone(), &url, form, timeout).await?;
@@ -527,7 +527,7 @@ impl V2Service {
     }
 
     /// The `node` of a successful response.
-    fn node<'a>(&self, answer: &'a Answer) -> Result<&'a Value, DiscoveryError> {
+    fn node<'a>(&self, answer: &'a ApiResponse) -> Result<&'a Value, DiscoveryError> {
         if answer.status.is_success() && answer.body["node"].is_object() {
             return Ok(&answer.body["node"]);
         }
@@ -573,13 +573,6 @@ impl Candidate {
             created: 0,
             members: self.members(),
         }
-    }
-}
-
-impl Answer {
-    /// The etcd error code, if the response is an error.
-    fn error(&self) -> Option<u64> {
-        self.body["errorCode"].as_u64()
     }
 }
 

@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
+use quorate_client::ApiClient;
+use quorate_client::members::{self, MemberUrls};
 use quorate_runtime::LogThrottle;
 use quorate_util::random;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
@@ -11,8 +13,6 @@ use tracing::{debug, warn};
 use super::Relay;
 use super::pool::Endpoint;
 use crate::config::gateway::{Options, Source, target};
-use crate::http::client::{ApiClient, MemberUrls};
-use crate::http::member_watch;
 use crate::net::dns::{Dns, DnsError};
 
 /// The total time allowed for the DNS lookups at startup.
@@ -213,8 +213,7 @@ impl Members {
             let client = ApiClient::new(scheme == "https", options.trusted_ca.as_deref()).ok()?;
             for endpoint in &order {
                 let url = format!("{scheme}://{}", endpoint.address());
-                let Ok(response) =
-                    member_watch::get_members(&client, &url, "", MEMBERS_TIMEOUT).await
+                let Ok(response) = members::get_members(&client, &url, "", MEMBERS_TIMEOUT).await
                 else {
                     continue;
                 };
@@ -244,7 +243,7 @@ impl Members {
         loop {
             relay.set_endpoints(with_fallbacks(self.endpoints(), configured));
             let (urls, version) =
-                member_watch::next_change(&self.client, &self.urls, self.version.as_deref()).await;
+                members::next_change(&self.client, &self.urls, self.version.as_deref()).await;
             (self.urls, self.version) = (urls.clients, Some(version));
         }
     }

@@ -1,10 +1,9 @@
-//! HTTP server and client plumbing, independent of any API.
+//! HTTP server plumbing, independent of any API.
 
 pub mod access;
 mod authority;
 pub mod body;
 pub mod body_reader;
-pub(crate) mod client;
 pub(crate) mod client_library;
 mod connection;
 pub(crate) mod cross_site;
@@ -17,7 +16,6 @@ mod input;
 pub(crate) mod json;
 pub mod lenient;
 mod listener;
-pub(crate) mod member_watch;
 mod meter;
 mod pacing;
 pub mod reply;

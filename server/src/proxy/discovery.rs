@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http::Method;
+use quorate_client::ApiClient;
+use quorate_client::members::{self, MemberUrls};
 use quorate_runtime::LogThrottle;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -14,8 +16,6 @@ use tracing::{info, warn};
 use super::Proxy;
 use crate::bootstrap;
 use crate::config::{BootstrapMethod, Cluster, Options};
-use crate::http::client::{ApiClient, MemberUrls};
-use crate::http::member_watch;
 
 /// The timeout for fetching the member list from one URL.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -113,7 +113,7 @@ impl Finder {
             let (client, _) = proxy.api_clients();
             let mut members = self.known.clients.clone();
             members.retain(|url| !proxy.own.matches_url(url));
-            let change = member_watch::next_change(&client, &members, self.version.as_deref());
+            let change = members::next_change(&client, &members, self.version.as_deref());
             tokio::select! {
                 (urls, version) = change => {
                     proxy.set_endpoints(&urls.clients, true);

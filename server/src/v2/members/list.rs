@@ -1,13 +1,13 @@
 //! Builds the member list from the replicated membership and the published names and URLs.
 
 use http::{HeaderValue, StatusCode};
+use quorate_client::headers::MEMBERS_VERSION;
 use quorate_core::NodeId;
 use quorate_core::membership::ClusterFormat;
 use quorate_runtime::Node;
 use ring::digest;
 use serde::{Serialize, Serializer};
 
-use crate::http::client::MEMBERS_VERSION;
 use crate::http::reply::{self, Failure, Reply};
 
 /// An entry of `/v2/members`.

@@ -7,38 +7,45 @@ use http::header::{CONTENT_TYPE, LOCATION};
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::client::legacy::connect::HttpConnector;
-use quorate_client::http1::{Hosts, HttpClient, carrier, causes, is_quorate};
-use quorate_runtime::tls::{PemFile, Verifier};
+use quorate_tls::{PemFile, Verifier};
 use rustls::ALL_VERSIONS;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use crate::headers::MEMBERS_VERSION;
+use crate::http1::{Hosts, HttpClient, carrier, causes, is_quorate};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The size limit for a response body.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// The header that identifies a member list, for use in a long poll.
-pub(crate) const MEMBERS_VERSION: &str = "x-quorate-members-version";
-
 /// Sends requests and parses their JSON responses.
 #[derive(Clone, Debug)]
-pub(crate) struct ApiClient(HttpClient);
+pub struct ApiClient(HttpClient);
 
 /// A parsed response.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: StatusCode,
+#[non_exhaustive]
+pub struct ApiResponse {
+    /// The HTTP status.
+    pub status: StatusCode,
     /// The target of a redirect, possibly relative.
-    pub(crate) location: Option<String>,
+    pub location: Option<String>,
     /// `X-Etcd-Index`, or 0 if it is absent.
-    pub(crate) index: u64,
+    pub index: u64,
     /// Whether the server is quorate rather than etcd.
-    pub(crate) is_quorate: bool,
+    pub is_quorate: bool,
     /// The [`MEMBERS_VERSION`] header.
-    pub(crate) members_version: Option<String>,
+    pub members_version: Option<String>,
     /// Null if the body is not JSON.
-    pub(crate) body: Value,
+    pub body: Value,
+}
+
+impl ApiResponse {
+    /// The etcd error code, if the response is an error.
+    pub fn error(&self) -> Option<u64> {
+        self.body["errorCode"].as_u64()
+    }
 }
 
 impl ApiClient {
@@ -48,7 +55,7 @@ impl ApiClient {
     /// # Errors
     ///
     /// The CAs cannot be read.
-    pub(crate) fn new(uses_tls: bool, trusted_ca: Option<&Path>) -> Result<Self, String> {
+    pub fn new(uses_tls: bool, trusted_ca: Option<&Path>) -> Result<Self, String> {
         let verifier = if uses_tls {
             Verifier::new(&PemFile::read_ca(trusted_ca, "--trusted-ca-file")?)?
         } else {
@@ -60,7 +67,7 @@ impl ApiClient {
     }
 
     /// Wraps an existing HTTP client.
-    pub(crate) const fn from_client(client: HttpClient) -> Self {
+    pub const fn from_client(client: HttpClient) -> Self {
         Self(client)
     }
 
@@ -69,13 +76,13 @@ impl ApiClient {
     /// # Errors
     ///
     /// A one-line message if the request fails or times out.
-    pub(crate) async fn ask(
+    pub async fn ask(
         &self,
         method: Method,
         url: &str,
         form: &str,
         timeout: Duration,
-    ) -> Result<Answer, String> {
+    ) -> Result<ApiResponse, String> {
         let uri: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
         let mut request = Request::builder().method(method).uri(uri);
         if !form.is_empty() {
@@ -93,7 +100,7 @@ impl ApiClient {
                 .headers
                 .get(LOCATION)
                 .filter(|_| head.status.is_redirection());
-            Ok(Answer {
+            Ok(ApiResponse {
                 status: head.status,
                 location: location
                     .and_then(|url| url.to_str().ok())
@@ -114,38 +121,4 @@ impl ApiClient {
             .await
             .map_err(timed_out)?
     }
-}
-
-/// The member URLs in a response from `/v2/members` or a peer's `/members`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct MemberUrls {
-    #[serde(rename = "PeerURLs")]
-    pub(crate) peers: Vec<String>,
-    #[serde(rename = "ClientURLs")]
-    pub(crate) clients: Vec<String>,
-}
-
-impl MemberUrls {
-    pub(crate) fn read(body: &Value) -> Self {
-        let urls = |kind: &str| {
-            let urls = members(body).flat_map(|member| member[kind].as_array());
-            let urls = urls.flatten().filter_map(Value::as_str);
-            urls.map(str::to_owned).collect()
-        };
-        Self {
-            peers: urls("peerURLs"),
-            clients: urls("clientURLs"),
-        }
-    }
-
-    /// Whether every member in the response has published its client URLs.
-    pub(crate) fn all_have_client_urls(body: &Value) -> bool {
-        members(body).all(|member| member["clientURLs"].get(0).is_some())
-    }
-}
-
-fn members(body: &Value) -> impl Iterator<Item = &Value> {
-    let members = body.as_array().or_else(|| body["members"].as_array());
-    members.into_iter().flatten()
 }
