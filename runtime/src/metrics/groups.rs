@@ -6,45 +6,59 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use quorate_core::V2Index;
 use quorate_core::raft::{Role, Status};
 use quorate_core::store::StoreStats;
+use quorate_storage::metrics;
 use quorate_storage::metrics::gauge;
 
-/// etcd's `etcd_server_*` metrics, and others from core's status.
-#[derive(Default)]
-pub(crate) struct RaftMetrics {
-    pub(crate) id: Family<IdLabel, Gauge>,
-    pub(crate) has_leader: Gauge,
-    pub(crate) is_leader: Gauge,
-    pub(crate) is_learner: Gauge,
-    pub(crate) stepped_aside: Gauge,
-    pub(crate) leader_changes: Counter,
-    pub(crate) committed: Gauge,
-    pub(crate) applied: Gauge,
-    pub(crate) pending: Gauge,
-    pub(crate) failed: Counter,
-    pub(crate) reads_failed: Counter,
-    pub(crate) term: Gauge,
-    pub(crate) state_hash: Gauge,
-    pub(crate) inbox: Gauge,
-    pub(crate) faults: Counter,
-    pub(crate) busy: Counter,
-    pub(crate) slow_rounds: Counter,
-    pub(crate) late_heartbeats: Counter,
+metrics! {
+    /// etcd's `etcd_server_*` metrics, and others from core's status.
+    pub(crate) struct RaftMetrics {
+        id: Family<IdLabel, Gauge> => "etcd_server_id", "This member's ID, as a label";
+        has_leader: Gauge => "etcd_server_has_leader", "Whether a leader is known: 1 or 0";
+        is_leader: Gauge => "etcd_server_is_leader", "Whether this member is the leader: 1 or 0";
+        is_learner: Gauge => "etcd_server_is_learner", "Whether this member is a learner: 1 or 0";
+        stepped_aside: Gauge => "quorate_stepped_aside",
+            "Whether this member sends its clients to other members: 1 or 0";
+        leader_changes: Counter => "etcd_server_leader_changes_seen", "Leader changes seen";
+        // etcd's names end in _total though they are gauges.
+        committed: Gauge => "etcd_server_proposals_committed_total", "Raft commit index";
+        applied: Gauge => "etcd_server_proposals_applied_total", "Raft applied index";
+        pending: Gauge => "etcd_server_proposals_pending", "Proposals waiting to be committed";
+        failed: Counter => "etcd_server_proposals_failed",
+            "Writes refused or dropped before they reached the store";
+        reads_failed: Counter => "etcd_server_read_indexes_failed",
+            "Reads refused or dropped before they reached the store";
+        term: Gauge => "quorate_term", "Current Raft term";
+        state_hash: Gauge => "quorate_state_hash",
+            "Low 53 bits of the state hash; equal on all members at the same applied index, but 0 \
+             while a large removal is being recorded";
+        inbox: Gauge => "quorate_inbox", "Requests queued for the event loop";
+        faults: Counter => "quorate_peer_faults", "Peer messages that violated the Raft protocol";
+        busy: Counter => "quorate_busy", "Requests refused because the queue was full";
+        slow_rounds: Counter => "etcd_server_slow_apply",
+            "Iterations of the event loop, which applies entries, that took over 100 ms";
+        late_heartbeats: Counter => "etcd_server_heartbeat_send_failures",
+            "Iterations of the leader's event loop that took longer than a heartbeat interval";
+    }
 }
 
-/// etcd's `etcd_debugging_store_*` metrics, except for reads, which the server crate counts.
-#[derive(Default)]
-pub(crate) struct StoreMetrics {
-    pub(crate) keys: Gauge,
-    pub(crate) revision: Gauge,
-    pub(crate) writes: Family<Action, Counter>,
-    pub(crate) writes_failed: Family<Action, Counter>,
-    pub(crate) expires: Counter,
-    pub(crate) watch_requests: Counter,
-    pub(crate) watchers: Gauge,
+metrics! {
+    /// etcd's `etcd_debugging_store_*` metrics, except for reads, which the server crate counts.
+    pub(crate) struct StoreMetrics {
+        // v2 and v3 share one store, so its keys are counted under etcd's v3 name.
+        keys: Gauge => "etcd_debugging_mvcc_keys_total", "Keys in the store";
+        revision: Gauge
+            => "quorate_v2_index", "Current v2 index, which differs from the v3 revision";
+        writes: Family<Action, Counter>
+            => "etcd_debugging_store_writes", "Successful writes, by action";
+        writes_failed: Family<Action, Counter>
+            => "etcd_debugging_store_writes_failed", "Failed writes, by action";
+        expires: Counter => "etcd_debugging_store_expires", "Keys and directories that expired";
+        watch_requests: Counter => "etcd_debugging_store_watch_requests", "Watch requests received";
+        watchers: Gauge => "etcd_debugging_store_watchers", "Open watches";
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -58,109 +72,6 @@ pub(crate) struct IdLabel {
 }
 
 impl RaftMetrics {
-    pub(super) fn registered(registry: &mut Registry) -> Self {
-        let all = Self::default();
-        let gauges = [
-            (
-                "etcd_server_has_leader",
-                "Whether a leader is known: 1 or 0",
-                &all.has_leader,
-            ),
-            (
-                "etcd_server_is_leader",
-                "Whether this member is the leader: 1 or 0",
-                &all.is_leader,
-            ),
-            (
-                "etcd_server_is_learner",
-                "Whether this member is a learner: 1 or 0",
-                &all.is_learner,
-            ),
-            (
-                "quorate_stepped_aside",
-                "Whether this member sends its clients to other members: 1 or 0",
-                &all.stepped_aside,
-            ),
-            // etcd's names end in _total though they are gauges.
-            (
-                "etcd_server_proposals_committed_total",
-                "Raft commit index",
-                &all.committed,
-            ),
-            (
-                "etcd_server_proposals_applied_total",
-                "Raft applied index",
-                &all.applied,
-            ),
-            (
-                "etcd_server_proposals_pending",
-                "Proposals waiting to be committed",
-                &all.pending,
-            ),
-            ("quorate_term", "Current Raft term", &all.term),
-            (
-                "quorate_state_hash",
-                "Low 53 bits of the state hash; equal on all members at the same applied index, \
-                 but 0 while a large removal is being recorded",
-                &all.state_hash,
-            ),
-            (
-                "quorate_inbox",
-                "Requests queued for the event loop",
-                &all.inbox,
-            ),
-        ];
-        for (name, help, gauge) in gauges {
-            registry.register(name, help, gauge.clone());
-        }
-        let counters = [
-            (
-                "etcd_server_leader_changes_seen",
-                "Leader changes seen",
-                &all.leader_changes,
-            ),
-            (
-                "etcd_server_proposals_failed",
-                "Writes refused or dropped before they reached the store",
-                &all.failed,
-            ),
-            (
-                "etcd_server_read_indexes_failed",
-                "Reads refused or dropped before they reached the store",
-                &all.reads_failed,
-            ),
-            (
-                "quorate_peer_faults",
-                "Peer messages that violated the Raft protocol",
-                &all.faults,
-            ),
-            (
-                "quorate_busy",
-                "Requests refused because the queue was full",
-                &all.busy,
-            ),
-            (
-                "etcd_server_slow_apply",
-                "Iterations of the event loop, which applies entries, that took over 100 ms",
-                &all.slow_rounds,
-            ),
-            (
-                "etcd_server_heartbeat_send_failures",
-                "Iterations of the leader's event loop that took longer than a heartbeat interval",
-                &all.late_heartbeats,
-            ),
-        ];
-        for (name, help, counter) in counters {
-            registry.register(name, help, counter.clone());
-        }
-        registry.register(
-            "etcd_server_id",
-            "This member's ID, as a label",
-            all.id.clone(),
-        );
-        all
-    }
-
     /// Updates the metrics from core's status.
     pub(crate) fn publish(&self, status: &Status, inbox: usize) {
         let server_id = status.id.to_string();
@@ -179,52 +90,6 @@ impl RaftMetrics {
 }
 
 impl StoreMetrics {
-    pub(super) fn registered(registry: &mut Registry) -> Self {
-        let all = Self::default();
-        let families = [
-            (
-                "etcd_debugging_store_writes",
-                "Successful writes, by action",
-                &all.writes,
-            ),
-            (
-                "etcd_debugging_store_writes_failed",
-                "Failed writes, by action",
-                &all.writes_failed,
-            ),
-        ];
-        for (name, help, family) in families {
-            registry.register(name, help, family.clone());
-        }
-        registry.register(
-            "etcd_debugging_store_expires",
-            "Keys and directories that expired",
-            all.expires.clone(),
-        );
-        registry.register(
-            "etcd_debugging_store_watch_requests",
-            "Watch requests received",
-            all.watch_requests.clone(),
-        );
-        registry.register(
-            "etcd_debugging_store_watchers",
-            "Open watches",
-            all.watchers.clone(),
-        );
-        // v2 and v3 share one store, so its keys are counted under etcd's v3 name.
-        registry.register(
-            "etcd_debugging_mvcc_keys_total",
-            "Keys in the store",
-            all.keys.clone(),
-        );
-        registry.register(
-            "quorate_v2_index",
-            "Current v2 index, which differs from the v3 revision",
-            all.revision.clone(),
-        );
-        all
-    }
-
     /// Updates the metrics from the store's counters.
     pub(crate) fn publish(
         &self,

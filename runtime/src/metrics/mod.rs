@@ -59,6 +59,7 @@ impl Metrics {
         let v3 = V3Metrics::registered(&mut registry);
         let hashes = HashMetrics::registered(&mut registry);
         let peers = Arc::new(PeerMetrics::registered(&mut registry));
+        peers.exported.register(&mut registry);
         let longest_pause_gauge = Gauge::<f64, AtomicU64>::default();
         registry.register(
             "quorate_driver_pause_seconds_max",

@@ -10,56 +10,65 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::Registry;
+use prometheus_client::metrics::histogram::Histogram;
 use quorate_core::{Index, MemberIdentity, NodeId};
+use quorate_storage::metrics;
+use quorate_storage::metrics::histogram;
 
 use super::gauge;
 
-#[derive(Debug, Default)]
-pub(crate) struct PeerMetrics {
-    pub(crate) connected: Family<PeerLabel, Gauge>,
-    pub(crate) disconnected: Family<PeerLabel, Counter>,
-    pub(crate) sent: Family<PeerLabel, Counter>,
-    pub(crate) sent_bytes: Family<PeerLabel, Counter>,
-    pub(crate) send_failures: Family<PeerLabel, Counter>,
-    pub(crate) received: Family<PeerLabel, Counter>,
-    pub(crate) received_bytes: Family<PeerLabel, Counter>,
-    pub(crate) dropped: Family<DropLabel, Counter>,
-    pub(crate) refused: Family<RefusalLabel, Counter>,
-    pub(crate) dials_failed: Family<PeerLabel, Counter>,
-    exported: ExportedMetrics,
+metrics! {
+    pub(crate) struct PeerMetrics {
+        connected: Family<PeerLabel, Gauge>;
+        disconnected: Family<PeerLabel, Counter>;
+        sent: Family<PeerLabel, Counter>
+            => "quorate_peer_messages_sent", "Raft messages sent to the peer";
+        sent_bytes: Family<PeerLabel, Counter>;
+        send_failures: Family<PeerLabel, Counter>;
+        received: Family<PeerLabel, Counter>
+            => "quorate_peer_messages_received", "Raft messages received from the peer";
+        received_bytes: Family<PeerLabel, Counter>;
+        dropped: Family<DropLabel, Counter>
+            => "quorate_peer_messages_dropped", "Messages dropped, by queue and reason";
+        refused: Family<RefusalLabel, Counter>
+            => "quorate_peer_refused", "Peer connections refused, by reason and refusing side";
+        dials_failed: Family<PeerLabel, Counter>
+            => "quorate_peer_dials_failed", "Failed attempts to connect to the peer";
+        exported: ExportedMetrics;
+    }
 }
 
-/// The metrics that are exported under etcd's names and labels, and replication lag.
-#[derive(Debug, Default)]
-struct ExportedMetrics {
-    connected: Family<Labels<3>, Gauge>,
-    disconnected: Family<Labels<3>, Counter>,
-    sent_bytes: Family<Labels<2>, Counter>,
-    send_failures: Family<Labels<2>, Counter>,
-    received_bytes: Family<Labels<2>, Counter>,
-    round_trip: RoundTripTimes,
-    snapshots_in_flight: Family<Labels<2>, Gauge>,
-    snapshots_sent: Family<Labels<2>, Counter>,
-    snapshots_failed: Family<Labels<2>, Counter>,
-    lag: Family<PeerLabel, Gauge>,
+metrics! {
+    /// The metrics that are exported under etcd's names and labels, and replication lag.
+    pub(crate) struct ExportedMetrics {
+        connected: Family<Labels<3>, Gauge>
+            => "etcd_network_active_peers", "Whether the peer is connected: 1 or 0";
+        disconnected: Family<Labels<3>, Counter>
+            => "etcd_network_disconnected_peers", "Disconnections from the peer";
+        sent_bytes: Family<Labels<2>, Counter>
+            => "etcd_network_peer_sent_bytes", "Message bytes sent to the peer";
+        send_failures: Family<Labels<2>, Counter>
+            => "etcd_network_peer_sent_failures", "Messages to the peer that were dropped";
+        received_bytes: Family<Labels<2>, Counter>
+            => "etcd_network_peer_received_bytes", "Message bytes received from the peer";
+        // In etcd's buckets.
+        round_trip: Family<Labels<2>, Histogram> =
+            Family::new_with_constructor(|| histogram(0.0001, 16))
+            => "etcd_network_peer_round_trip_time_seconds",
+            "Round-trip time to the peer, sampled every second";
+        snapshots_in_flight: Family<Labels<2>, Gauge>
+            => "etcd_network_snapshot_send_inflights_total", "Snapshots being sent to the peer";
+        snapshots_sent: Family<Labels<2>, Counter>
+            => "etcd_network_snapshot_send_success", "Snapshots sent successfully";
+        snapshots_failed: Family<Labels<2>, Counter>
+            => "etcd_network_snapshot_send_failures", "Failed snapshot transfers";
+        lag: Family<PeerLabel, Gauge> => "quorate_follower_lag_entries",
+            "Log entries the follower has not yet acknowledged; reported by the leader";
+    }
 }
 
 /// Labels as pairs, because etcd's label names (`To`, `From`) are not snake-case field names.
 type Labels<const N: usize> = [(&'static str, String); N];
-
-/// Round trip times, in etcd's buckets.
-#[derive(Debug)]
-struct RoundTripTimes(Family<Labels<2>, Histogram, fn() -> Histogram>);
-
-impl Default for RoundTripTimes {
-    fn default() -> Self {
-        Self(Family::new_with_constructor(|| {
-            Histogram::new(exponential_buckets(0.0001, 2.0, 16))
-        }))
-    }
-}
 
 /// A peer's name. Only names from the configuration or the membership become labels, which bounds
 /// the number of series.
@@ -83,42 +92,6 @@ pub(crate) struct RefusalLabel {
 }
 
 impl PeerMetrics {
-    pub(super) fn registered(registry: &mut Registry) -> Self {
-        let all = Self::default();
-        let families = [
-            (
-                "quorate_peer_messages_sent",
-                "Raft messages sent to the peer",
-                &all.sent,
-            ),
-            (
-                "quorate_peer_messages_received",
-                "Raft messages received from the peer",
-                &all.received,
-            ),
-            (
-                "quorate_peer_dials_failed",
-                "Failed attempts to connect to the peer",
-                &all.dials_failed,
-            ),
-        ];
-        for (name, help, family) in families {
-            registry.register(name, help, family.clone());
-        }
-        registry.register(
-            "quorate_peer_messages_dropped",
-            "Messages dropped, by queue and reason",
-            all.dropped.clone(),
-        );
-        registry.register(
-            "quorate_peer_refused",
-            "Peer connections refused, by reason and refusing side",
-            all.refused.clone(),
-        );
-        all.exported.register(registry);
-        all
-    }
-
     /// Copies the counts by name into etcd's series, which are labeled by ID.
     pub(crate) fn publish(&self, peers: &BTreeMap<NodeId, MemberIdentity>, me: NodeId) {
         let exported = &self.exported;
@@ -152,7 +125,7 @@ impl PeerMetrics {
         exported.received_bytes.remove(&labels("From", node, name));
         exported.sent_bytes.remove(&to);
         exported.send_failures.remove(&to);
-        exported.round_trip.0.remove(&to);
+        exported.round_trip.remove(&to);
         exported.snapshots_in_flight.remove(&to);
         exported.snapshots_sent.remove(&to);
         exported.snapshots_failed.remove(&to);
@@ -190,7 +163,7 @@ impl PeerMetrics {
 
     /// Records a sample of the round-trip time to a member.
     pub(crate) fn record_round_trip(&self, to: NodeId, name: &str, seconds: f64) {
-        let times = &self.exported.round_trip.0;
+        let times = &self.exported.round_trip;
         times
             .get_or_create(&labels("To", to, name))
             .observe(seconds);
@@ -213,66 +186,6 @@ impl PeerMetrics {
             &exported.snapshots_failed
         };
         count.get_or_create(&to).inc();
-    }
-}
-
-impl ExportedMetrics {
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "etcd_network_active_peers",
-            "Whether the peer is connected: 1 or 0",
-            self.connected.clone(),
-        );
-        registry.register(
-            "etcd_network_disconnected_peers",
-            "Disconnections from the peer",
-            self.disconnected.clone(),
-        );
-        registry.register(
-            "etcd_network_peer_round_trip_time_seconds",
-            "Round-trip time to the peer, sampled every second",
-            self.round_trip.0.clone(),
-        );
-        registry.register(
-            "etcd_network_snapshot_send_inflights_total",
-            "Snapshots being sent to the peer",
-            self.snapshots_in_flight.clone(),
-        );
-        registry.register(
-            "quorate_follower_lag_entries",
-            "Log entries the follower has not yet acknowledged; reported by the leader",
-            self.lag.clone(),
-        );
-        let counters = [
-            (
-                "etcd_network_peer_sent_bytes",
-                "Message bytes sent to the peer",
-                &self.sent_bytes,
-            ),
-            (
-                "etcd_network_peer_sent_failures",
-                "Messages to the peer that were dropped",
-                &self.send_failures,
-            ),
-            (
-                "etcd_network_peer_received_bytes",
-                "Message bytes received from the peer",
-                &self.received_bytes,
-            ),
-            (
-                "etcd_network_snapshot_send_success",
-                "Snapshots sent successfully",
-                &self.snapshots_sent,
-            ),
-            (
-                "etcd_network_snapshot_send_failures",
-                "Failed snapshot transfers",
-                &self.snapshots_failed,
-            ),
-        ];
-        for (name, help, family) in counters {
-            registry.register(name, help, family.clone());
-        }
     }
 }
 

@@ -5,75 +5,30 @@ use std::sync::{Mutex, PoisonError};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use quorate_core::{Duration, Instant, Replica};
+use quorate_storage::metrics;
 
 use super::gauge;
 
 /// The shortest time between two walks over all watches.
 const WATCH_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Default)]
-pub(crate) struct V3Metrics {
-    granted: Counter,
-    renewed: Counter,
-    revoked: Counter,
-    expired: Counter,
-    slow_watches: Gauge,
-    pending_revisions: Gauge,
-    auth_revision: Gauge,
-    next_watch_scan: Mutex<Instant>,
+metrics! {
+    pub(crate) struct V3Metrics {
+        granted: Counter => "etcd_debugging_lease_granted", "v3 leases granted";
+        renewed: Counter => "etcd_debugging_lease_renewed", "v3 lease renewals";
+        revoked: Counter => "etcd_debugging_lease_revoked", "v3 leases revoked or expired";
+        expired: Counter => "etcd_debugging_server_lease_expired", "v3 leases expired";
+        slow_watches: Gauge
+            => "etcd_debugging_mvcc_slow_watcher_total", "v3 watches that are behind the store";
+        pending_revisions: Gauge => "etcd_debugging_mvcc_pending_events_total",
+            "Revisions that slow v3 watches have yet to scan for events";
+        auth_revision: Gauge => "etcd_debugging_auth_revision", "Version of the users and roles";
+        next_watch_scan: Mutex<Instant>;
+    }
 }
 
 impl V3Metrics {
-    pub(super) fn registered(registry: &mut Registry) -> Self {
-        let all = Self::default();
-        for (name, help, counter) in [
-            (
-                "etcd_debugging_lease_granted",
-                "v3 leases granted",
-                &all.granted,
-            ),
-            (
-                "etcd_debugging_lease_renewed",
-                "v3 lease renewals",
-                &all.renewed,
-            ),
-            (
-                "etcd_debugging_lease_revoked",
-                "v3 leases revoked or expired",
-                &all.revoked,
-            ),
-            (
-                "etcd_debugging_server_lease_expired",
-                "v3 leases expired",
-                &all.expired,
-            ),
-        ] {
-            registry.register(name, help, counter.clone());
-        }
-        for (name, help, gauge) in [
-            (
-                "etcd_debugging_mvcc_slow_watcher_total",
-                "v3 watches that are behind the store",
-                &all.slow_watches,
-            ),
-            (
-                "etcd_debugging_mvcc_pending_events_total",
-                "Revisions that slow v3 watches have yet to scan for events",
-                &all.pending_revisions,
-            ),
-            (
-                "etcd_debugging_auth_revision",
-                "Version of the users and roles",
-                &all.auth_revision,
-            ),
-        ] {
-            registry.register(name, help, gauge.clone());
-        }
-        all
-    }
-
     /// Copies the current values.
     pub(crate) fn publish(&self, now: Instant, replica: &Replica) {
         let store = replica.store();

@@ -1,4 +1,4 @@
-//! The Prometheus metrics of the storage workers.
+//! The Prometheus metrics of the storage workers, and the macro that defines those of every crate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,6 +7,47 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 pub use prometheus_client::registry::Registry;
+
+/// Defines a struct of metrics, with one row for each: `field: Type => "name", "help";`.
+///
+/// `= value` after the type replaces the default. A second `=> "name", "help"` exports the same
+/// metric under another name, and a field without a name is not exported. The registry adds
+/// `_total` to a counter's name.
+#[macro_export]
+macro_rules! metrics {
+    (@initial) => { Default::default() };
+    (@initial $value:expr) => { $value };
+    ($(#[$doc:meta])* $vis:vis struct $table:ident {$(
+        $(#[$field_doc:meta])*
+        $field:ident: $kind:ty $(= $value:expr)? $(=> $name:literal, $help:literal)*;
+    )*}) => {
+        $(#[$doc])*
+        #[derive(Debug)]
+        $vis struct $table {
+            $($(#[$field_doc])* $(#[doc = $help])* $vis $field: $kind,)*
+        }
+
+        impl Default for $table {
+            fn default() -> Self {
+                Self { $($field: $crate::metrics!(@initial $($value)?),)* }
+            }
+        }
+
+        impl $table {
+            /// Creates the metrics in `registry`.
+            $vis fn registered(registry: &mut $crate::metrics::Registry) -> Self {
+                let all = Self::default();
+                all.register(registry);
+                all
+            }
+
+            /// Exports the metrics through `registry`.
+            $vis fn register(&self, registry: &mut $crate::metrics::Registry) {
+                $($(registry.register($name, $help, self.$field.clone());)*)*
+            }
+        }
+    };
+}
 
 /// All metrics of one member's storage.
 #[derive(Debug)]
@@ -30,231 +71,75 @@ impl Metrics {
     }
 }
 
-/// Metrics of disk space and corruption.
-#[derive(Debug, Default)]
-#[expect(missing_docs, reason = "`registered` describes each")]
-pub struct FileMetrics {
-    pub pressure: Gauge,
-    pub backup_log_bytes: Gauge,
-    pub corrupt_files: Gauge,
-    pub evicted_bytes: Counter,
-    pub scrubbed_bytes: Counter,
-    pub scrub_passes: Counter,
-    pub corruptions: Counter,
-    pub repairs: Counter,
-    pub lost_slices: Counter,
-}
-
-impl FileMetrics {
-    fn registered(registry: &mut Registry) -> Self {
-        let all = Self::default();
-        let gauges = [
-            (
-                "quorate_disk_pressure",
-                "Whether disk space is low even after evicting history: 1 or 0",
-                &all.pressure,
-            ),
-            (
-                "quorate_backup_log_bytes",
-                "Size of the log that is retained for a continuous backup",
-                &all.backup_log_bytes,
-            ),
-            (
-                "quorate_value_files_corrupt",
-                "Corrupt or missing value files that await repair",
-                &all.corrupt_files,
-            ),
-        ];
-        for (name, help, gauge) in gauges {
-            registry.register(name, help, gauge.clone());
-        }
-        let counters = [
-            (
-                "quorate_history_evicted_bytes",
-                "Bytes of history discarded early to free disk space",
-                &all.evicted_bytes,
-            ),
-            (
-                "quorate_scrub_bytes",
-                "Bytes of value files and history verified in the background",
-                &all.scrubbed_bytes,
-            ),
-            (
-                "quorate_scrub_passes",
-                "Completed background verifications of all value files and history",
-                &all.scrub_passes,
-            ),
-            (
-                "quorate_value_file_corruptions",
-                "Value files found corrupt or missing",
-                &all.corruptions,
-            ),
-            (
-                "quorate_value_file_repairs",
-                "Corrupt or missing value files that were replaced",
-                &all.repairs,
-            ),
-            (
-                "quorate_history_lost_slices",
-                "History slices dropped because of corruption",
-                &all.lost_slices,
-            ),
-        ];
-        for (name, help, counter) in counters {
-            registry.register(name, help, counter.clone());
-        }
-        all
+metrics! {
+    /// Metrics of disk space and corruption.
+    pub struct FileMetrics {
+        pressure: Gauge => "quorate_disk_pressure",
+            "Whether disk space is low even after evicting history: 1 or 0";
+        backup_log_bytes: Gauge => "quorate_backup_log_bytes",
+            "Size of the log that is retained for a continuous backup";
+        corrupt_files: Gauge
+            => "quorate_value_files_corrupt", "Corrupt or missing value files that await repair";
+        evicted_bytes: Counter => "quorate_history_evicted_bytes",
+            "Bytes of history discarded early to free disk space";
+        scrubbed_bytes: Counter
+            => "quorate_scrub_bytes", "Bytes of value files and history verified in the background";
+        scrub_passes: Counter => "quorate_scrub_passes",
+            "Completed background verifications of all value files and history";
+        corruptions: Counter
+            => "quorate_value_file_corruptions", "Value files found corrupt or missing";
+        repairs: Counter
+            => "quorate_value_file_repairs", "Corrupt or missing value files that were replaced";
+        lost_slices: Counter
+            => "quorate_history_lost_slices", "History slices dropped because of corruption";
     }
 }
 
-/// Metrics of the WAL thread.
-#[derive(Debug)]
-#[expect(missing_docs, reason = "`registered` describes each")]
-pub struct LogMetrics {
-    pub written_bytes: Gauge,
-    pub sync_seconds: Histogram,
-    /// The count and sum of `sync_seconds`, which the histogram does not expose.
-    pub syncs: Counter,
-    pub sync_time: Counter<f64, AtomicU64>,
-    pub batch_entries: Histogram,
-    pub disk_bytes: Gauge,
-    pub full: Gauge,
+metrics! {
+    /// Metrics of the WAL thread.
+    pub struct LogMetrics {
+        written_bytes: Gauge => "etcd_disk_wal_write_bytes_total", "Bytes written to the WAL";
+        // etcd's buckets for the same histogram.
+        sync_seconds: Histogram = histogram(0.001, 14) => "etcd_disk_wal_fsync_duration_seconds",
+            "Latency of writing and syncing one WAL batch"
+            // Requests wait for this sync as for etcd's commit, and never for a checkpoint.
+            => "etcd_disk_backend_commit_duration_seconds",
+            "The same as etcd_disk_wal_fsync_duration_seconds";
+        /// The count of `sync_seconds`, which the histogram does not expose.
+        syncs: Counter;
+        /// Its sum.
+        sync_time: Counter<f64, AtomicU64>;
+        batch_entries: Histogram = histogram(1.0, 13)
+            => "quorate_wal_batch_entries", "Entries per WAL sync";
+        disk_bytes: Gauge => "quorate_wal_disk_bytes",
+            "Disk space used by WAL segments, including preallocated ones";
+        full: Gauge => "quorate_disk_full", "Whether the disk is full: 1 or 0";
+    }
 }
 
-/// Metrics of the checkpoint thread.
-#[derive(Debug)]
-#[expect(missing_docs, reason = "`registered` describes each")]
-pub struct CheckpointMetrics {
-    pub done: Counter,
-    pub failed: Counter,
-    pub reopened: Counter,
-    pub seconds: Histogram,
-    pub seconds_max: Gauge<f64, AtomicU64>,
-    /// The sum of `seconds`, which the histogram does not expose.
-    pub nanos: AtomicU64,
-    pub bytes: Counter,
-    pub slice_bytes: Counter,
-    pub table_bytes: Gauge,
-    pub level0: Gauge,
-    pub compactions: Gauge,
-}
-
-impl LogMetrics {
-    fn registered(registry: &mut Registry) -> Self {
-        let all = Self {
-            // etcd's buckets for the same histogram.
-            sync_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
-            batch_entries: Histogram::new(exponential_buckets(1.0, 2.0, 13)),
-            syncs: Counter::default(),
-            sync_time: Counter::default(),
-            written_bytes: Gauge::default(),
-            disk_bytes: Gauge::default(),
-            full: Gauge::default(),
-        };
-        registry.register(
-            "etcd_disk_wal_fsync_duration_seconds",
-            "Latency of writing and syncing one WAL batch",
-            all.sync_seconds.clone(),
-        );
-        // Requests wait for this sync as they do for etcd's commit, and never for a checkpoint.
-        registry.register(
-            "etcd_disk_backend_commit_duration_seconds",
-            "The same as etcd_disk_wal_fsync_duration_seconds",
-            all.sync_seconds.clone(),
-        );
-        registry.register(
-            "quorate_wal_batch_entries",
-            "Entries per WAL sync",
-            all.batch_entries.clone(),
-        );
-        registry.register(
-            "etcd_disk_wal_write_bytes_total",
-            "Bytes written to the WAL",
-            all.written_bytes.clone(),
-        );
-        registry.register(
-            "quorate_wal_disk_bytes",
-            "Disk space used by WAL segments, including preallocated ones",
-            all.disk_bytes.clone(),
-        );
-        registry.register(
-            "quorate_disk_full",
-            "Whether the disk is full: 1 or 0",
-            all.full.clone(),
-        );
-        all
+metrics! {
+    /// Metrics of the checkpoint thread.
+    pub struct CheckpointMetrics {
+        done: Counter => "quorate_checkpoints", "Completed checkpoints";
+        failed: Counter => "quorate_checkpoints_failed", "Checkpoints that failed";
+        reopened: Counter => "quorate_tables_reopened",
+            "Times the table store was reopened after an error or to free disk space";
+        seconds: Histogram = histogram(0.001, 16)
+            => "quorate_checkpoint_seconds", "Checkpoint duration";
+        seconds_max: Gauge<f64, AtomicU64>
+            => "quorate_checkpoint_seconds_max", "Longest checkpoint duration";
+        /// The sum of `seconds`, which the histogram does not expose.
+        nanos: AtomicU64;
+        bytes: Counter => "quorate_checkpoint_bytes", "Bytes of changed rows written";
+        slice_bytes: Counter => "quorate_history_bytes", "Bytes of history slices written";
+        table_bytes: Gauge => "quorate_table_bytes", "Bytes of the tables on disk";
+        level0: Gauge => "quorate_table_level0", "Level 0 tables waiting for compaction";
+        compactions: Gauge => "quorate_table_compactions",
+            "Compactions completed since the table store was opened";
     }
 }
 
 impl CheckpointMetrics {
-    fn registered(registry: &mut Registry) -> Self {
-        let all = Self {
-            done: Counter::default(),
-            failed: Counter::default(),
-            reopened: Counter::default(),
-            seconds: Histogram::new(exponential_buckets(0.001, 2.0, 16)),
-            seconds_max: Gauge::default(),
-            nanos: AtomicU64::new(0),
-            bytes: Counter::default(),
-            slice_bytes: Counter::default(),
-            table_bytes: Gauge::default(),
-            level0: Gauge::default(),
-            compactions: Gauge::default(),
-        };
-        let counters = [
-            ("quorate_checkpoints", "Completed checkpoints", &all.done),
-            (
-                "quorate_checkpoints_failed",
-                "Checkpoints that failed",
-                &all.failed,
-            ),
-            (
-                "quorate_tables_reopened",
-                "Times the table store was reopened after an error or to free disk space",
-                &all.reopened,
-            ),
-            (
-                "quorate_checkpoint_bytes",
-                "Bytes of changed rows written",
-                &all.bytes,
-            ),
-            (
-                "quorate_history_bytes",
-                "Bytes of history slices written",
-                &all.slice_bytes,
-            ),
-        ];
-        for (name, help, counter) in counters {
-            registry.register(name, help, counter.clone());
-        }
-        registry.register(
-            "quorate_checkpoint_seconds",
-            "Checkpoint duration",
-            all.seconds.clone(),
-        );
-        registry.register(
-            "quorate_checkpoint_seconds_max",
-            "Longest checkpoint duration",
-            all.seconds_max.clone(),
-        );
-        registry.register(
-            "quorate_table_bytes",
-            "Bytes of the tables on disk",
-            all.table_bytes.clone(),
-        );
-        registry.register(
-            "quorate_table_level0",
-            "Level 0 tables waiting for compaction",
-            all.level0.clone(),
-        );
-        registry.register(
-            "quorate_table_compactions",
-            "Compactions completed since the table store was opened",
-            all.compactions.clone(),
-        );
-        all
-    }
-
     /// Records a completed checkpoint that wrote `bytes` of rows.
     pub fn count(&self, bytes: u64, took: Duration) {
         self.done.inc();
@@ -266,6 +151,11 @@ impl CheckpointMetrics {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
     }
+}
+
+/// A histogram with `count` buckets, whose limits double from `first` on.
+pub fn histogram(first: f64, count: u16) -> Histogram {
+    Histogram::new(exponential_buckets(first, 2.0, count))
 }
 
 /// Converts a count to a gauge's value, saturating.

@@ -13,6 +13,7 @@ use prometheus_client::registry::Registry;
 use quorate_core::session::{Need, Permit};
 use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{Allowance, Auth, AuthEdit, Rule, Subject};
+use quorate_storage::metrics;
 use serde_json::{Map, Value, json};
 
 use super::history::{parameter, uncached};
@@ -156,67 +157,52 @@ async fn change(
     result.map_err(failed)
 }
 
+type Labels = Vec<(&'static str, String)>;
+
+metrics! {
+    struct Metrics {
+        allowed: Family<Labels, Gauge> => "quorate_rule_limit", "Quota or rate of a rule";
+        used: Family<Labels, Gauge> => "quorate_rule_used", "Use of a rule's quota";
+        waiting: Family<Labels, Gauge>
+            => "quorate_rule_waiting", "Calls that wait for a rule's rate";
+        admitted: Family<Labels, Counter>
+            => "quorate_rule_admitted", "Calls and bytes that a rule's rate admitted";
+        delayed: Family<Labels, Counter>
+            => "quorate_rule_delayed", "Calls that waited for a rule's rate";
+        refused: Family<Labels, Counter>
+            => "quorate_rule_refused", "Calls that a rule's quota or rate refused";
+    }
+}
+
 /// Adds the metrics of these rules to the registry of one scrape.
 pub(super) fn register_metrics(registry: &mut Registry, rules: &[RuleUse]) {
-    type Labels = Vec<(&'static str, String)>;
     if rules.is_empty() {
         return;
     }
-    let [allowed, used, waiting] = [(); 3].map(|()| Family::<Labels, Gauge>::default());
-    let [admitted, delayed, refused] = [(); 3].map(|()| Family::<Labels, Counter>::default());
+    let all = Metrics::registered(registry);
     for rule in rules {
         let labels = vec![("id", rule.id.to_string()), ("rule", rule.label.clone())];
         let with_unit = |unit: &str| [labels.clone(), vec![("unit", unit.to_owned())]].concat();
         for (family, labels, value) in [
-            (&allowed, with_unit("bytes"), rule.bytes),
-            (&allowed, with_unit("keys"), rule.keys),
-            (&allowed, with_unit("calls/s"), rule.calls_per_second),
-            (&allowed, with_unit("bytes/s"), rule.bytes_per_second),
-            (&used, with_unit("bytes"), rule.used_bytes),
-            (&used, with_unit("keys"), rule.used_keys),
-            (&waiting, labels.clone(), Some(rule.waiting)),
+            (&all.allowed, with_unit("bytes"), rule.bytes),
+            (&all.allowed, with_unit("keys"), rule.keys),
+            (&all.allowed, with_unit("calls/s"), rule.calls_per_second),
+            (&all.allowed, with_unit("bytes/s"), rule.bytes_per_second),
+            (&all.used, with_unit("bytes"), rule.used_bytes),
+            (&all.used, with_unit("keys"), rule.used_keys),
+            (&all.waiting, labels.clone(), Some(rule.waiting)),
         ] {
             if let Some(value) = value {
                 (family.get_or_create(&labels)).set(value.try_into().unwrap_or(i64::MAX));
             }
         }
         for (family, labels, value) in [
-            (&admitted, with_unit("calls"), rule.admitted),
-            (&admitted, with_unit("bytes"), rule.admitted_bytes),
-            (&delayed, labels.clone(), rule.delayed),
-            (&refused, labels.clone(), rule.refused),
+            (&all.admitted, with_unit("calls"), rule.admitted),
+            (&all.admitted, with_unit("bytes"), rule.admitted_bytes),
+            (&all.delayed, labels.clone(), rule.delayed),
+            (&all.refused, labels.clone(), rule.refused),
         ] {
             family.get_or_create(&labels).inc_by(value);
         }
-    }
-    for (name, help, family) in [
-        ("quorate_rule_limit", "Quota or rate of a rule", allowed),
-        ("quorate_rule_used", "Use of a rule's quota", used),
-        (
-            "quorate_rule_waiting",
-            "Calls that wait for a rule's rate",
-            waiting,
-        ),
-    ] {
-        registry.register(name, help, family);
-    }
-    for (name, help, family) in [
-        (
-            "quorate_rule_admitted",
-            "Calls and bytes that a rule's rate admitted",
-            admitted,
-        ),
-        (
-            "quorate_rule_delayed",
-            "Calls that waited for a rule's rate",
-            delayed,
-        ),
-        (
-            "quorate_rule_refused",
-            "Calls that a rule's quota or rate refused",
-            refused,
-        ),
-    ] {
-        registry.register(name, help, family);
     }
 }

@@ -420,7 +420,7 @@ impl Account {
         };
         let place = self.update(|core, now, id| core.wait(now, id, kind, bytes, waiter));
         let _place = Queued(self, place.or(Err(NoCharge::NotQueued))?, Instant::now());
-        self.0.budget.waits.inc();
+        self.0.budget.metrics.waits.inc();
         receiver.await.or(Err(NoCharge::Revoked))
     }
 

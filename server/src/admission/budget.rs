@@ -10,6 +10,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_core::session::{Admission, AdmissionOutput, Cause, Eviction, Measure, Vacancy};
 use quorate_runtime::Node;
+use quorate_storage::metrics;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -48,11 +49,22 @@ pub(crate) struct Budget {
     resident: OnceLock<Resident>,
     activity: OnceLock<Arc<Activity>>,
     report: Arc<Report>,
-    used: Gauge,
-    pub(super) waits: Counter,
-    refusals: Counter,
-    evictions: Counter,
-    displaced: Counter,
+    pub(super) metrics: Metrics,
+}
+
+metrics! {
+    pub(super) struct Metrics {
+        used: Gauge => "quorate_client_memory_used_bytes", "Memory that clients hold";
+        waits: Counter => "quorate_client_memory_waits",
+            "Requests, messages and connections that had to wait for memory";
+        refusals: Counter => "quorate_client_memory_refusals",
+            "Requests, watches and connections refused for lack of memory";
+        evictions: Counter => "quorate_client_memory_evictions",
+            "Streams ended and connections closed to free memory";
+        displaced: Counter => "quorate_client_connections_displaced",
+            "Connections that were idle or had no login, and were closed to make room for others";
+        limit: Gauge => "quorate_client_memory_limit_bytes", "The memory budget for clients";
+    }
 }
 
 impl Budget {
@@ -94,11 +106,7 @@ impl Budget {
             resident: OnceLock::new(),
             activity: OnceLock::new(),
             report,
-            used: Gauge::default(),
-            waits: Counter::default(),
-            refusals: Counter::default(),
-            evictions: Counter::default(),
-            displaced: Counter::default(),
+            metrics: Metrics::default(),
         })
     }
 
@@ -150,37 +158,8 @@ impl Budget {
 
     /// `limit` is `--client-memory-bytes`, which includes the part for the metrics ports.
     pub(crate) fn register_metrics(&self, registry: &mut Registry, limit: usize) {
-        let gauge: Gauge = Gauge::default();
-        gauge.set(limit as i64);
-        let help = "The memory budget for clients";
-        registry.register("quorate_client_memory_limit_bytes", help, gauge);
-        let help = "Memory that clients hold";
-        registry.register("quorate_client_memory_used_bytes", help, self.used.clone());
-        for (name, help, counter) in [
-            (
-                "quorate_client_memory_waits",
-                "Requests, messages and connections that had to wait for memory",
-                &self.waits,
-            ),
-            (
-                "quorate_client_memory_refusals",
-                "Requests, watches and connections refused for lack of memory",
-                &self.refusals,
-            ),
-            (
-                "quorate_client_memory_evictions",
-                "Streams ended and connections closed to free memory",
-                &self.evictions,
-            ),
-            (
-                "quorate_client_connections_displaced",
-                "Connections that were idle or had no login, and were closed to make room for \
-                 others",
-                &self.displaced,
-            ),
-        ] {
-            registry.register(name, help, counter.clone());
-        }
+        self.metrics.limit.set(limit as i64);
+        self.metrics.register(registry);
         self.report.register_metrics(registry);
     }
 
@@ -262,7 +241,7 @@ impl Budget {
         let now = quorate_core::Instant::default() + self.started.elapsed();
         let result = change(&mut core, now);
         let outputs = core.is_strained().then(|| core.poll(now));
-        self.used.set(core.used() as i64);
+        self.metrics.used.set(core.used() as i64);
         self.is_plentiful
             .store(core.is_plentiful(), Ordering::Relaxed);
         for is_guest in [false, true] {
@@ -291,7 +270,7 @@ impl Budget {
         owner: &str,
     ) {
         if (limit, action) == (Limit::Memory, Action::Refused) {
-            self.refusals.inc();
+            self.metrics.refusals.inc();
         }
         if let Some(activity) = self.activity() {
             activity.add_refusal(limit.name());
@@ -314,9 +293,9 @@ impl Budget {
             Measure::Close | _ => Action::Closed,
         };
         if eviction.is_displaced {
-            self.displaced.inc();
+            self.metrics.displaced.inc();
         } else if limit != Limit::Connections {
-            self.evictions.inc();
+            self.metrics.evictions.inc();
         }
         self.record(limit, action, victim.account().client(), &eviction.owner);
         victim.evict(eviction.measure, limit);

@@ -10,6 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use quorate_runtime::encode_metrics;
+use quorate_storage::metrics;
 
 use crate::telemetry::process::ProcessMetrics;
 
@@ -17,9 +18,18 @@ use crate::telemetry::process::ProcessMetrics;
 pub(super) struct Counts {
     registry: Mutex<Registry>,
     process: ProcessMetrics,
-    requests: Family<MethodLabel, Counter>,
-    handled: Family<StatusLabel, Counter>,
-    dropped: Family<MethodLabel, Counter>,
+    requests: Requests,
+}
+
+metrics! {
+    struct Requests {
+        received: Family<MethodLabel, Counter>
+            => "etcd_proxy_requests", "Client requests received, by method";
+        handled: Family<StatusLabel, Counter>
+            => "etcd_proxy_handled", "Requests completed, by method and status";
+        dropped: Family<MethodLabel, Counter>
+            => "etcd_proxy_dropped", "Requests dropped because no member responded, by method";
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -36,50 +46,38 @@ struct StatusLabel {
 impl Counts {
     pub(super) fn new(data_dir: PathBuf) -> Self {
         let mut registry = Registry::default();
-        let (requests, handled, dropped) =
-            (Family::default(), Family::default(), Family::default());
-        registry.register(
-            "etcd_proxy_requests",
-            "Client requests received, by method",
-            Family::clone(&requests),
-        );
-        registry.register(
-            "etcd_proxy_handled",
-            "Requests completed, by method and status",
-            Family::clone(&handled),
-        );
-        registry.register(
-            "etcd_proxy_dropped",
-            "Requests dropped because no member responded, by method",
-            Family::clone(&dropped),
-        );
+        let requests = Requests::registered(&mut registry);
         let process = ProcessMetrics::registered(&mut registry, data_dir);
         Self {
             registry: Mutex::new(registry),
             process,
             requests,
-            handled,
-            dropped,
         }
     }
 
     /// Counts a received request.
     pub(super) fn received(&self, method: &Method) {
         let method = name(method);
-        self.requests.get_or_create(&MethodLabel { method }).inc();
+        self.requests
+            .received
+            .get_or_create(&MethodLabel { method })
+            .inc();
     }
 
     /// Counts a completed request.
     pub(super) fn completed(&self, method: &Method, status: StatusCode) {
         let (method, code) = (name(method), status.as_u16());
         let label = StatusLabel { code, method };
-        self.handled.get_or_create(&label).inc();
+        self.requests.handled.get_or_create(&label).inc();
     }
 
     /// Counts a request to which no member responded.
     pub(super) fn dropped(&self, method: &Method) {
         let method = name(method);
-        self.dropped.get_or_create(&MethodLabel { method }).inc();
+        self.requests
+            .dropped
+            .get_or_create(&MethodLabel { method })
+            .inc();
     }
 
     /// Encodes all metrics in the Prometheus text format.

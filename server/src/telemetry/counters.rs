@@ -9,8 +9,10 @@ use http::StatusCode;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use quorate_storage::metrics;
+use quorate_storage::metrics::histogram;
 
 use crate::telemetry::timing::{Kind, Times};
 
@@ -22,11 +24,27 @@ pub struct Counters {
     watchers: Arc<AtomicU64>,
     /// Indexed by `Kind`.
     requests: [Requests; Kind::ALL.len()],
-    failed: Family<FailureLabel, Counter>,
-    healthy: Counter,
-    unhealthy: Counter,
+    metrics: Metrics,
     /// The durations of the three `Phases`, with `--metrics extensive`.
     phases: Option<[Histogram; 3]>,
+}
+
+metrics! {
+    struct Metrics {
+        failed: Family<FailureLabel, Counter>
+            => "etcd_http_failed", "Failed key requests, excluding watches, by method and status";
+        received: Family<KindLabel, Counter>
+            => "etcd_http_received", "Valid key requests received, excluding watches, by method";
+        seconds: Family<KindLabel, Histogram> = Family::new_with_constructor(duration_histogram)
+            => "etcd_http_successful_duration_seconds",
+            "Duration of successful key requests, by method";
+        reads: Family<ActionLabel, Counter>
+            => "etcd_debugging_store_reads", "Successful store reads, by action";
+        failed_reads: Family<ActionLabel, Counter>
+            => "etcd_debugging_store_reads_failed", "Failed store reads, by action";
+        healthy: Counter => "etcd_server_health_success", "Successful /health checks";
+        unhealthy: Counter => "etcd_server_health_failures", "Failed /health checks";
+    }
 }
 
 /// Counts of successful and failed reads.
@@ -71,31 +89,20 @@ pub struct Open(Arc<AtomicU64>);
 impl Counters {
     /// Registers the counters. `extensive` adds phase histograms, at a small cost per request.
     pub fn registered(registry: &mut Registry, extensive: bool) -> Self {
-        let failed = Family::default();
-        registry.register(
-            "etcd_http_failed",
-            "Failed key requests, excluding watches, by method and status",
-            failed.clone(),
-        );
-        let healthy = Counter::default();
-        registry.register(
-            "etcd_server_health_success",
-            "Successful /health checks",
-            healthy.clone(),
-        );
-        let unhealthy = Counter::default();
-        registry.register(
-            "etcd_server_health_failures",
-            "Failed /health checks",
-            unhealthy.clone(),
-        );
+        let metrics = Metrics::registered(registry);
+        let reads = |action| Reads {
+            succeeded: metrics.reads.get_or_create_owned(&ActionLabel { action }),
+            failed: (metrics.failed_reads).get_or_create_owned(&ActionLabel { action }),
+        };
+        let requests = |method| Requests {
+            received: metrics.received.get_or_create_owned(&KindLabel { method }),
+            seconds: metrics.seconds.get_or_create_owned(&KindLabel { method }),
+        };
         Self {
-            reads: reads(registry),
+            reads: ["get", "getRecursive"].map(reads),
             watchers: Arc::default(),
-            requests: requests(registry),
-            failed,
-            healthy,
-            unhealthy,
+            requests: Kind::ALL.map(|kind| requests(kind.label())),
+            metrics,
             phases: extensive.then(|| phases(registry)),
         }
     }
@@ -120,7 +127,7 @@ impl Counters {
         if status.is_client_error() || status.is_server_error() {
             let (code, method) = (status.as_u16(), kind.label());
             let label = FailureLabel { code, method };
-            self.failed.get_or_create(&label).inc();
+            self.metrics.failed.get_or_create(&label).inc();
         } else {
             requests.seconds.observe(times.whole.as_secs_f64());
         }
@@ -134,9 +141,9 @@ impl Counters {
     /// Counts a health check.
     pub fn health(&self, is_healthy: bool) {
         if is_healthy {
-            self.healthy.inc();
+            self.metrics.healthy.inc();
         } else {
-            self.unhealthy.inc();
+            self.metrics.unhealthy.inc();
         }
     }
 
@@ -170,52 +177,6 @@ impl Drop for Open {
     }
 }
 
-fn reads(registry: &mut Registry) -> [Reads; 2] {
-    let succeeded = Family::<ActionLabel, Counter>::default();
-    let failed = Family::<ActionLabel, Counter>::default();
-    registry.register(
-        "etcd_debugging_store_reads",
-        "Successful store reads, by action",
-        succeeded.clone(),
-    );
-    registry.register(
-        "etcd_debugging_store_reads_failed",
-        "Failed store reads, by action",
-        failed.clone(),
-    );
-    ["get", "getRecursive"].map(|action| {
-        let label = ActionLabel { action };
-        Reads {
-            succeeded: succeeded.get_or_create_owned(&label),
-            failed: failed.get_or_create_owned(&label),
-        }
-    })
-}
-
-fn requests(registry: &mut Registry) -> [Requests; Kind::ALL.len()] {
-    let received = Family::<KindLabel, Counter>::default();
-    registry.register(
-        "etcd_http_received",
-        "Valid key requests received, excluding watches, by method",
-        received.clone(),
-    );
-    let seconds = Family::<KindLabel, Histogram, _>::new_with_constructor(duration_histogram);
-    let requests = Kind::ALL.map(|kind| {
-        let method = kind.label();
-        let label = KindLabel { method };
-        Requests {
-            received: received.get_or_create_owned(&label),
-            seconds: seconds.get_or_create_owned(&label),
-        }
-    });
-    registry.register(
-        "etcd_http_successful_duration_seconds",
-        "Duration of successful key requests, by method",
-        seconds,
-    );
-    requests
-}
-
 fn phases(registry: &mut Registry) -> [Histogram; 3] {
     let seconds = Family::<PhaseLabel, Histogram, _>::new_with_constructor(duration_histogram);
     let phases = ["body", "member", "answer"]
@@ -231,5 +192,5 @@ fn phases(registry: &mut Registry) -> [Histogram; 3] {
 
 /// A histogram with etcd's buckets for request durations.
 fn duration_histogram() -> Histogram {
-    Histogram::new(exponential_buckets(0.0005, 2.0, 13))
+    histogram(0.0005, 13)
 }

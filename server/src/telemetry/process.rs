@@ -12,6 +12,7 @@ use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use quorate_storage::metrics;
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
@@ -37,12 +38,22 @@ pub struct ProcessMetrics {
     pub(crate) peers: OnceLock<JsonClient>,
     pub(crate) traffic: AssertUnwindSafe<Arc<Mutex<CachedTraffic>>>,
     data_dir: PathBuf,
-    cpu_seconds: Counter<f64, AtomicU64>,
-    resident: Gauge,
-    virtual_memory: Gauge,
-    open_files: Gauge,
-    files_max: Gauge,
-    disk_free: Gauge,
+    values: Values,
+}
+
+metrics! {
+    struct Values {
+        cpu_seconds: Counter<f64, AtomicU64>
+            => "process_cpu_seconds", "User and system CPU time, in seconds";
+        resident: Gauge => "process_resident_memory_bytes", "Resident memory, in bytes";
+        virtual_memory: Gauge => "process_virtual_memory_bytes", "Virtual memory, in bytes";
+        open_files: Gauge => "process_open_fds", "Open file descriptors";
+        files_max: Gauge => "process_max_fds", "Limit on open file descriptors";
+        disk_free: Gauge => "quorate_disk_free_bytes",
+            "Free space on the data directory's file system, in bytes";
+        started: Gauge<f64, AtomicU64>
+            => "process_start_time_seconds", "Process start time, in seconds since the Unix epoch";
+    }
 }
 
 impl ProcessMetrics {
@@ -56,69 +67,23 @@ impl ProcessMetrics {
             peers: OnceLock::new(),
             traffic: AssertUnwindSafe::default(),
             data_dir,
-            cpu_seconds: Counter::default(),
-            resident: Gauge::default(),
-            virtual_memory: Gauge::default(),
-            open_files: Gauge::default(),
-            files_max: Gauge::default(),
-            disk_free: Gauge::default(),
+            values: Values::registered(registry),
         };
-        registry.register(
-            "process_cpu_seconds",
-            "User and system CPU time, in seconds",
-            metrics.cpu_seconds.clone(),
-        );
-        let gauges = [
-            (
-                "process_resident_memory_bytes",
-                "Resident memory, in bytes",
-                &metrics.resident,
-            ),
-            (
-                "process_virtual_memory_bytes",
-                "Virtual memory, in bytes",
-                &metrics.virtual_memory,
-            ),
-            (
-                "process_open_fds",
-                "Open file descriptors",
-                &metrics.open_files,
-            ),
-            (
-                "process_max_fds",
-                "Limit on open file descriptors",
-                &metrics.files_max,
-            ),
-            (
-                "quorate_disk_free_bytes",
-                "Free space on the data directory's file system, in bytes",
-                &metrics.disk_free,
-            ),
-        ];
-        for (name, help, gauge) in gauges {
-            registry.register(name, help, gauge.clone());
-        }
-        let started = Gauge::<f64, AtomicU64>::default();
         if let Some(since) = started_at() {
-            started.set(since.as_secs_f64());
+            metrics.values.started.set(since.as_secs_f64());
         }
-        registry.register(
-            "process_start_time_seconds",
-            "Process start time, in seconds since the Unix epoch",
-            started,
-        );
         metrics
     }
 
     /// Refreshes the metrics. Blocks, for longer with thousands of open files.
     pub fn look(&self) {
         let cpu = cpu_time().as_secs_f64();
-        let bits = self.cpu_seconds.inner();
+        let bits = self.values.cpu_seconds.inner();
         bits.store(cpu.to_bits(), Ordering::Relaxed);
         if let Ok(status) = fs::read_to_string("/proc/self/status") {
             for (field, gauge) in [
-                ("VmRSS:", &self.resident),
-                ("VmSize:", &self.virtual_memory),
+                ("VmRSS:", &self.values.resident),
+                ("VmSize:", &self.values.virtual_memory),
             ] {
                 if let Some(bytes) = kibibytes(&status, field) {
                     gauge.set(bytes);
@@ -127,15 +92,18 @@ impl ProcessMetrics {
         }
         if let Ok(files) = fs::read_dir("/proc/self/fd") {
             // Exclude the descriptor that is used to read this directory.
-            set(&self.open_files, files.count().saturating_sub(1) as u64);
+            set(
+                &self.values.open_files,
+                files.count().saturating_sub(1) as u64,
+            );
         }
         set(
-            &self.files_max,
+            &self.values.files_max,
             getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         );
         if let Ok(disk) = statvfs(&self.data_dir) {
             let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-            set(&self.disk_free, free);
+            set(&self.values.disk_free, free);
         }
     }
 }
@@ -207,12 +175,15 @@ mod tests {
     fn the_metrics_describe_this_process() {
         let process = ProcessMetrics::registered(&mut Registry::default(), "/".into());
         process.look();
-        assert!(process.cpu_seconds.get() > 0.0);
-        assert!(process.resident.get() > 1 << 20);
-        assert!(process.virtual_memory.get() >= process.resident.get());
-        let files = process.open_files.get();
-        assert!(files >= 3 && files <= process.files_max.get(), "{files}");
-        assert!(process.disk_free.get() > 0);
+        assert!(process.values.cpu_seconds.get() > 0.0);
+        assert!(process.values.resident.get() > 1 << 20);
+        assert!(process.values.virtual_memory.get() >= process.values.resident.get());
+        let files = process.values.open_files.get();
+        assert!(
+            files >= 3 && files <= process.values.files_max.get(),
+            "{files}"
+        );
+        assert!(process.values.disk_free.get() > 0);
         let began =
             SystemTime::UNIX_EPOCH + started_at().expect("the system reports the start time");
         let age = SystemTime::now()

@@ -7,9 +7,11 @@ use http::HeaderMap;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::{Metric, Registry};
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 use quorate_core::store::v3::{Op, Request};
+use quorate_storage::metrics;
+use quorate_storage::metrics::histogram;
 use tonic::Code;
 
 use super::error::code_name;
@@ -36,23 +38,45 @@ const USUAL_METHODS: [&str; 3] = ["Authenticate", "MemberList", "Status"];
 /// A range that takes longer counts as slow. etcd repeats its read index request after this time.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
-/// The metrics of all services.
-#[derive(Debug)]
-pub(super) struct Metrics {
-    /// In the order of the method table.
-    methods: Vec<Arc<MethodMetrics>>,
-    client_requests: Family<[(&'static str, &'static str); 2], Counter>,
-    request_durations: Family<[(&'static str, String); 2], Histogram>,
-    range_durations: Family<[(&'static str, String); 1], Histogram>,
-    /// The series of those two families for successful requests, by [`RequestKind`].
-    success_durations: [OnceLock<(Histogram, Option<Histogram>)>; 8],
-    pub(super) ranges: Counter,
-    pub(super) puts: Counter,
-    pub(super) deletes: Counter,
-    pub(super) txns: Counter,
-    pub(super) events: Counter,
-    pub(super) watch_streams: Gauge,
-    pub(super) watches: Gauge,
+metrics! {
+    /// The metrics of all services.
+    pub(super) struct Metrics {
+        started: Family<Labels, Counter> => "grpc_server_started", "v3 calls started";
+        handled: Family<Labels, Counter>
+            => "grpc_server_handled", "v3 calls completed, by status code";
+        received: Family<Labels, Counter> => "grpc_server_msg_received", "v3 request messages";
+        sent: Family<Labels, Counter> => "grpc_server_msg_sent", "v3 response messages";
+        received_bytes: Counter => "etcd_network_client_grpc_received_bytes", "Size of v3 requests";
+        sent_bytes: Counter => "etcd_network_client_grpc_sent_bytes", "Size of v3 responses";
+        durations: Family<Labels, Histogram> =
+            Family::new_with_constructor(|| histogram(0.000_125, 17))
+            => "grpc_server_handling_seconds", "Duration of v3 calls";
+        request_durations: Family<[(&'static str, String); 2], Histogram> =
+            Family::new_with_constructor(|| histogram(0.001, 14))
+            => "etcd_server_request_duration_seconds",
+            "Duration of v3 KV requests, lease grants and revocations";
+        range_durations: Family<[(&'static str, String); 1], Histogram> =
+            Family::new_with_constructor(|| histogram(0.0001, 20))
+            => "etcd_server_range_duration_seconds",
+            "Duration of v3 ranges, including the wait for the leader";
+        client_requests: Family<[(&'static str, &'static str); 2], Counter>
+            => "etcd_server_client_requests", "v3 calls, by type and the client's API version";
+        slow_reads: Counter => "etcd_server_slow_read_indexes",
+            "v3 ranges that took longer than 500 ms, including the wait for the leader";
+        ranges: Counter
+            => "etcd_mvcc_range", "v3 ranges served"
+            => "etcd_debugging_mvcc_range", "The same as etcd_mvcc_range_total";
+        puts: Counter => "etcd_mvcc_put", "v3 puts served";
+        deletes: Counter => "etcd_mvcc_delete", "v3 deletes served";
+        txns: Counter => "etcd_mvcc_txn", "v3 transactions served";
+        events: Counter => "etcd_debugging_mvcc_events", "v3 events sent";
+        watch_streams: Gauge => "etcd_debugging_mvcc_watch_stream_total", "Open v3 watch streams";
+        watches: Gauge => "etcd_debugging_mvcc_watcher_total", "Open v3 watches";
+        /// The series of request and range durations for successful requests, by [`RequestKind`].
+        success_durations: [OnceLock<(Histogram, Option<Histogram>)>; 8];
+        /// In the order of the method table.
+        methods: Vec<Arc<MethodMetrics>>;
+    }
 }
 
 /// The series of one method, resolved once to keep label lookups off the request path.
@@ -107,12 +131,6 @@ enum RequestKind {
     LeaseRevoke,
 }
 
-fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
-    let metric = M::default();
-    registry.register(name, help, metric.clone());
-    metric
-}
-
 fn with_code(labels: &Labels, code: Code) -> Labels {
     [&[("grpc_code", code_name(code))], &labels[..]].concat()
 }
@@ -123,51 +141,7 @@ impl Metrics {
         registry: &mut Registry,
         methods: impl Iterator<Item = [&'static str; 3]>,
     ) -> Self {
-        let [started, handled, received, sent]: [Family<Labels, Counter>; 4] = [
-            ("grpc_server_started", "v3 calls started"),
-            ("grpc_server_handled", "v3 calls completed, by status code"),
-            ("grpc_server_msg_received", "v3 request messages"),
-            ("grpc_server_msg_sent", "v3 response messages"),
-        ]
-        .map(|(name, help)| register(registry, name, help));
-        let [received_bytes, sent_bytes]: [Counter; 2] = [
-            (
-                "etcd_network_client_grpc_received_bytes",
-                "Size of v3 requests",
-            ),
-            (
-                "etcd_network_client_grpc_sent_bytes",
-                "Size of v3 responses",
-            ),
-        ]
-        .map(|(name, help)| register(registry, name, help));
-        let durations: Family<Labels, Histogram> = Family::new_with_constructor(|| {
-            Histogram::new(exponential_buckets(0.000_125, 2.0, 17))
-        });
-        registry.register(
-            "grpc_server_handling_seconds",
-            "Duration of v3 calls",
-            durations.clone(),
-        );
-        let request_durations: Family<_, Histogram> =
-            Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.001, 2.0, 14)));
-        registry.register(
-            "etcd_server_request_duration_seconds",
-            "Duration of v3 KV requests, lease grants and revocations",
-            request_durations.clone(),
-        );
-        let range_durations: Family<_, Histogram> =
-            Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.0001, 2.0, 20)));
-        registry.register(
-            "etcd_server_range_duration_seconds",
-            "Duration of v3 ranges, including the wait for the leader",
-            range_durations.clone(),
-        );
-        let help = "v3 ranges that took longer than 500 ms, including the wait for the leader";
-        let slow_reads: Counter = register(registry, "etcd_server_slow_read_indexes", help);
-        let ranges: Counter = register(registry, "etcd_mvcc_range", "v3 ranges served");
-        let help = "The same as etcd_mvcc_range_total";
-        registry.register("etcd_debugging_mvcc_range", help, ranges.clone());
+        let mut all = Self::registered(registry);
         let methods = methods.map(|[service, method, kind]| {
             let labels = vec![
                 ("grpc_method", method.to_owned()),
@@ -177,50 +151,28 @@ impl Metrics {
             let is_usual = USUAL_SERVICES.contains(&service) || USUAL_METHODS.contains(&method);
             let codes = (Code::Cancelled as i32..=Code::Unauthenticated as i32).map(Code::from);
             for code in codes.filter(|&code| is_usual || code == Code::Unavailable) {
-                handled.get_or_create_owned(&with_code(&labels, code));
+                all.handled.get_or_create_owned(&with_code(&labels, code));
             }
             Arc::new(MethodMetrics {
                 is_unary: kind == "unary",
                 by_version: Default::default(),
-                slow_reads: (method == "Range").then(|| slow_reads.clone()),
-                started: started.get_or_create_owned(&labels),
-                succeeded: handled.get_or_create_owned(&with_code(&labels, Code::Ok)),
-                handled: handled.clone(),
-                received: received.get_or_create_owned(&labels),
-                sent: sent.get_or_create_owned(&labels),
-                received_bytes: received_bytes.clone(),
-                sent_bytes: sent_bytes.clone(),
-                durations: durations.clone(),
+                slow_reads: (method == "Range").then(|| all.slow_reads.clone()),
+                started: all.started.get_or_create_owned(&labels),
+                succeeded: all
+                    .handled
+                    .get_or_create_owned(&with_code(&labels, Code::Ok)),
+                handled: all.handled.clone(),
+                received: all.received.get_or_create_owned(&labels),
+                sent: all.sent.get_or_create_owned(&labels),
+                received_bytes: all.received_bytes.clone(),
+                sent_bytes: all.sent_bytes.clone(),
+                durations: all.durations.clone(),
                 duration: OnceLock::new(),
                 labels,
             })
         });
-        Self {
-            methods: methods.collect(),
-            client_requests: register(
-                registry,
-                "etcd_server_client_requests",
-                "v3 calls, by type and the client's API version",
-            ),
-            request_durations,
-            range_durations,
-            success_durations: Default::default(),
-            ranges,
-            puts: register(registry, "etcd_mvcc_put", "v3 puts served"),
-            deletes: register(registry, "etcd_mvcc_delete", "v3 deletes served"),
-            txns: register(registry, "etcd_mvcc_txn", "v3 transactions served"),
-            events: register(registry, "etcd_debugging_mvcc_events", "v3 events sent"),
-            watch_streams: register(
-                registry,
-                "etcd_debugging_mvcc_watch_stream_total",
-                "Open v3 watch streams",
-            ),
-            watches: register(
-                registry,
-                "etcd_debugging_mvcc_watcher_total",
-                "Open v3 watches",
-            ),
-        }
+        all.methods = methods.collect();
+        all
     }
 
     /// Starts to time a request, which counts as failed until it is marked otherwise.
