@@ -3,9 +3,10 @@
 use clap::{Parser, Subcommand};
 
 use crate::options::Options;
+use crate::v2::{auth, health, keys, watch};
 use crate::{
-    auth, backup, bench, dev, doctor, du, export, health, history, import, keys, limit, lock,
-    member, purge, rollout, snapshot, top, tree, undo, watch,
+    backup, bench, dev, doctor, du, export, history, import, limit, lock, member, purge, rollout,
+    snapshot, top, tree, undo,
 };
 
 /// Command-line client for quorate and etcd

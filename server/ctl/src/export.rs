@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::options::{Options, Selection};
 use crate::output::{self, errln, printable_bytes};
 use crate::policy::Policy;
-use crate::subtree::{self, parse_key};
+use crate::v2::subtree::{self, parse_key};
 
 #[derive(Args)]
 pub(crate) struct Export {

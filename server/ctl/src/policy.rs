@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::client::{Client, Request};
 use crate::error::Result;
 use crate::options::Options;
-use crate::subtree;
+use crate::v2::subtree;
 
 /// The access rules of a cluster.
 #[derive(Clone)]

@@ -20,8 +20,8 @@ use crate::error::{Error, Result};
 use crate::event::Event;
 use crate::output::{self, errln};
 use crate::signals::Signals;
-use crate::subtree::{contains, parse_key};
-use crate::watcher::Watcher;
+use crate::v2::subtree::{contains, parse_key};
+use crate::v2::watcher::Watcher;
 
 /// Watches do not report TTL refreshes. A copy therefore gets this much extra time, and the source
 /// is listed again when half of it is used up. Expiry still arrives on time, as an event.

@@ -32,7 +32,7 @@ use crate::file_kind;
 use crate::options::{Options, Selection};
 use crate::output::{self, errln, outln};
 use crate::policy::Policy;
-use crate::subtree::contains;
+use crate::v2::subtree::contains;
 
 /// How far the target's index is put ahead of a source that is still being written to. Raising it
 /// again at the end would interrupt the watchers that have already moved.

@@ -15,7 +15,7 @@ use crate::client::{Client, Request, pin_cluster};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::policy::Policy;
-use crate::subtree::{self, parse_key};
+use crate::v2::subtree::{self, parse_key};
 
 #[derive(Args)]
 #[command(next_help_heading = "With --from or --from-v3")]

@@ -13,7 +13,7 @@ use super::plan::{Clock, Plan, ROUNDING, Write, is_same};
 use crate::client::{Client, Request};
 use crate::error::{Error, KEY_NOT_FOUND, Result};
 use crate::output;
-use crate::subtree::{self, NOT_A_DIRECTORY};
+use crate::v2::subtree::{self, NOT_A_DIRECTORY};
 
 /// The v2 error code for overwriting a directory.
 const NOT_A_FILE: u64 = 102;

@@ -9,7 +9,7 @@ use super::contender::{Contender, Position, RETRY_PAUSE, retry_transient};
 use crate::client::{Client, Request};
 use crate::error::{KEY_NOT_FOUND, Result};
 use crate::event::Node;
-use crate::watcher::Watcher;
+use crate::v2::watcher::Watcher;
 
 /// The length of an in-order key's name.
 const IN_ORDER_DIGITS: usize = 20;

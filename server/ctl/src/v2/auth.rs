@@ -5,12 +5,12 @@ use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
 
+use super::{guests, role_ranges};
 use crate::client::{Client, Request};
 use crate::error::{Error, Result, required};
 use crate::options::{Options, Selection};
 use crate::output::errln;
 use crate::request::clean_path;
-use crate::{guests, role_ranges};
 
 #[derive(Subcommand)]
 pub(crate) enum UserCommand {

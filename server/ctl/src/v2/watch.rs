@@ -6,12 +6,12 @@ use clap::Args;
 use tokio::process::Command;
 use tokio::signal::ctrl_c;
 
+use super::keys::Key;
+use super::watcher::Watcher;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::keys::Key;
 use crate::options::Options;
 use crate::output::{errln, outln};
-use crate::watcher::Watcher;
 
 #[derive(Args)]
 pub(crate) struct Watch {
