@@ -44,7 +44,7 @@
 //! | `storage`, `status` | Creating and opening the data directory; status reports |
 //! | `config` | Options |
 //! | `transport` | QUIC connections to peers |
-//! | `metrics`, `identity`, `error`, `util` | Shared building blocks |
+//! | `metrics`, `identity`, `error`, `times`, `util` | Shared building blocks |
 //! | `tls` | Re-exports from the inner crate `quorate-tls` |
 #![forbid(unsafe_code)]
 
@@ -63,6 +63,7 @@ mod status;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod times;
 pub mod tls;
 mod transport;
 mod util;
@@ -99,6 +100,7 @@ pub use storage::directory::state::{
 #[doc(hidden)]
 pub use storage::force_new::{forced_from, skip_log_entries};
 pub use storage::local_state::LocalState;
+pub use times::time_map::{Located, TimeMap};
 pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 #[doc(hidden)]
 pub use transport::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
@@ -107,4 +109,3 @@ pub use util::fair_semaphore::Owner;
 pub use util::fair_semaphore::{FairPermit, FairSemaphore};
 #[doc(hidden)]
 pub use util::runtime_thread::RuntimeThread;
-pub use util::time_map::{Located, TimeMap};

@@ -10,8 +10,8 @@ use quorate_core::store::Store;
 use quorate_core::{ClusterTime, Duration, Index, Instant, LogId, NodeId};
 
 use super::Driver;
-use crate::util::time_map::origin;
-use crate::util::timeline::{Span, Timeline};
+use crate::times::time_map::origin;
+use crate::times::timeline::{Span, Timeline};
 
 /// How far the offset between the clocks may move before the leader starts a new span.
 const DRIFT_MAX_MS: u64 = 100;

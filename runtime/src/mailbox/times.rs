@@ -4,7 +4,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::inbox::Inbox;
-use crate::util::timeline::Timeline;
+use crate::times::timeline::Timeline;
 
 #[derive(Debug)]
 pub(crate) struct SharedTimes {

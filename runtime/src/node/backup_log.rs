@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::Node;
 use crate::storage::backup_ages::BackupKind;
-use crate::util::timeline::Timeline;
+use crate::times::timeline::Timeline;
 
 /// The most entries, and the most bytes, that one request takes from the Raft log in memory.
 const RECENT_ENTRIES_MAX: u64 = 32_768;

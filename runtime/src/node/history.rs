@@ -16,9 +16,9 @@ use super::Node;
 use super::v3::V3Error;
 use crate::mailbox::Shared;
 use crate::mailbox::v3::QUEUED_SCANS_MAX;
+use crate::times::time_map::Located;
+use crate::times::timeline::Dates;
 use crate::util::fair_semaphore::Owner;
-use crate::util::time_map::Located;
-use crate::util::timeline::Dates;
 
 /// The pause between checks whether a large removal has been recorded.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(10);

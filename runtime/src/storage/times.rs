@@ -6,7 +6,7 @@ use tracing::warn;
 
 use super::directory::TIMES;
 use crate::error::StartError;
-use crate::util::timeline::Timeline;
+use crate::times::timeline::Timeline;
 
 const VERSION: u8 = 1;
 
@@ -42,7 +42,7 @@ mod tests {
     use quorate_core::ClusterTime;
 
     use super::*;
-    use crate::util::timeline::Span;
+    use crate::times::timeline::Span;
 
     #[test]
     fn version_1_keeps_its_encoding() {

@@ -35,7 +35,7 @@ use super::peer::Peer;
 use super::queue::Queue;
 use super::refusal::{CODE_SHUTDOWN, CODE_UNWANTED, Failure, RemoteName};
 use super::{Arrival, Lane, lane};
-use crate::util::timeline::{self, Timeline};
+use crate::times::timeline::{self, Timeline};
 
 /// The receive window of one stream.
 pub(super) const STREAM_BYTES: u32 = 8 << 20;

@@ -4,5 +4,3 @@ pub(crate) mod background;
 pub(crate) mod clock;
 pub(crate) mod fair_semaphore;
 pub(crate) mod runtime_thread;
-pub(crate) mod time_map;
-pub(crate) mod timeline;

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::*;
-use crate::util::timeline::{Span, Timeline};
+use crate::times::timeline::{Span, Timeline};
 
 const HOUR: i64 = 3_600_000;
 const START: i64 = 1_800_000_000_000;

@@ -146,7 +146,7 @@ mod tests {
     use quorate_core::time::certain;
 
     use super::*;
-    use crate::util::time_map::origin;
+    use crate::times::time_map::origin;
 
     fn stamp(seconds: u64) -> ClusterTime {
         ClusterTime::ZERO + certain(Duration::from_secs(seconds))
