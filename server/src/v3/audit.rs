@@ -8,10 +8,10 @@ use quorate_proto as pb;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use super::auth::is_failed_login;
 use super::call::Call;
 use super::methods::{METHOD_DESCRIPTORS, METHODS, decode};
 use super::request_summary::{self, has_write};
+use super::services::auth::is_failed_login;
 use crate::auth::caller::AuthError;
 use crate::telemetry::security::{Details, Event, Extent, Kind, Outcome, shorten};
 

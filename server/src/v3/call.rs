@@ -13,8 +13,9 @@ use quorate_runtime::{Node, Owner, V3Header, WatchChannel};
 use tonic::Status;
 
 use super::api::Api;
-use super::large_response::LargeResponse;
-use super::{error, grpc, json};
+use super::error;
+use super::wire::large_response::LargeResponse;
+use super::wire::{grpc, json};
 use crate::admission::{Account, Charge};
 use crate::auth::caller::{AuthError, Caller};
 use crate::auth::owner;

@@ -16,10 +16,10 @@ use quorate_core::{Failover, RequestError};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use super::auth::is_failed_login;
 use super::call::{Call, Format, requires_leader};
 use super::error;
 use super::methods::{Handler, Method};
+use super::services::auth::is_failed_login;
 use crate::admission::Limit;
 use crate::http::client_library::{is_grpc_go, v3_failover};
 

@@ -9,9 +9,10 @@ use quorate_proto::response_op::Response;
 use quorate_proto::watch_request::RequestUnion;
 
 use super::call::Format;
-use super::json_stream::JsonScanner;
 use super::methods::{METHOD_DESCRIPTORS, decode};
-use super::{convert, import, json};
+use super::services::import;
+use super::wire::json_stream::JsonScanner;
+use super::wire::{convert, json};
 
 /// A method of any service.
 #[derive(Clone, Copy, Debug)]

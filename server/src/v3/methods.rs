@@ -11,9 +11,11 @@ use quorate_proto::DESCRIPTORS;
 use quorate_proto::request_op::Request;
 use tonic::Status;
 
-use super::auth::{self, roles, users};
 use super::call::{Call, Encoded, Messages, Unary};
-use super::{cluster, election, health, import, kv, lease, lock, maintenance, range_stream, watch};
+use super::services::auth::{self, roles, users};
+use super::services::{
+    cluster, election, health, import, kv, lease, lock, maintenance, range_stream, watch,
+};
 use crate::admission::ChargeKind;
 
 /// One method of a service.

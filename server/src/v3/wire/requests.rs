@@ -14,15 +14,17 @@ use quorate_core::RequestError;
 use tokio::task::coop::consume_budget;
 use tonic::{Code, Status};
 
-use super::call::{Call, Format, INLINE_BYTES_MAX, Messages};
 use super::grpc::Payload;
 use super::json_stream::JsonScanner;
-use super::methods::METHODS;
-use super::wake_filter::WakeFilter;
-use super::{error, grpc, import, json};
+use super::{grpc, json};
 use crate::admission::{Charge, ChargeKind};
 use crate::http::RequestBody;
 use crate::http::body_reader::{BodyError, DeclaredLength, hold_body};
+use crate::v3::call::{Call, Format, INLINE_BYTES_MAX, Messages};
+use crate::v3::error;
+use crate::v3::methods::METHODS;
+use crate::v3::services::import;
+use crate::v3::wake_filter::WakeFilter;
 
 /// The limit for a watch or keepalive request, which holds at most two keys.
 const STREAM_MESSAGE_BYTES_MAX: usize = 128 << 10;
@@ -41,7 +43,7 @@ const INLINE_ALLOWANCE_BYTES: usize = 1 << 10;
 const OPERATION_BYTES: usize = 256;
 
 /// Reads the only message of a call.
-pub(super) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result<Bytes, Status> {
+pub(crate) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result<Bytes, Status> {
     let limit = call.api.message_bytes_max;
     let expects_continue = call.head.headers.contains_key(EXPECT);
     let length =
@@ -157,7 +159,7 @@ fn body_error(error: BodyError, limit: usize) -> Status {
 
 /// The body of a streaming call. What it has buffered counts against the memory budget.
 #[derive(Clone)]
-pub(super) struct RequestStream(Arc<Mutex<Reader>>);
+pub(crate) struct RequestStream(Arc<Mutex<Reader>>);
 
 struct Reader {
     chunks: Messages<Bytes>,
@@ -176,7 +178,7 @@ struct Framer {
 }
 
 impl RequestStream {
-    pub(super) fn new(call: &Call, body: impl RequestBody) -> Self {
+    pub(crate) fn new(call: &Call, body: impl RequestBody) -> Self {
         let chunks = BodyDataStream::new(body)
             .map_err(|_| Status::cancelled(BodyError::Broken.to_string()))
             .boxed();
@@ -190,7 +192,7 @@ impl RequestStream {
     }
 
     /// The messages, which only the stream passed to [`Self::read_ahead_of`] may poll.
-    pub(super) fn messages(&self, call: Arc<Call>) -> Messages<Bytes> {
+    pub(crate) fn messages(&self, call: Arc<Call>) -> Messages<Bytes> {
         let this = self.clone();
         let payloads = stream::poll_fn(move |context| this.reader().poll_message(context));
         let decode = move |payload: Payload| {
@@ -211,7 +213,7 @@ impl RequestStream {
 
     /// Keeps reading the body while the handler is busy. h2 counts 256 bytes for each unread frame,
     /// however small, and closes the whole connection when they add up.
-    pub(super) fn read_ahead_of<T: 'static>(self, mut responses: Messages<T>) -> Messages<T> {
+    pub(crate) fn read_ahead_of<T: 'static>(self, mut responses: Messages<T>) -> Messages<T> {
         stream::poll_fn(move |context| {
             self.reader().fill(context);
             responses.poll_next_unpin(context)

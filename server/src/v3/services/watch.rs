@@ -19,17 +19,19 @@ use quorate_proto::{self as pb, WatchResponse};
 use quorate_runtime::WatchChannel;
 use tonic::Status;
 
-use super::call::{Call, Encoded, INLINE_BYTES_MAX, Messages, UNCHECKED_BYTES_MAX};
+use super::watch_events;
 use super::watch_ticks::{Tick, Ticks};
-use super::{audit, convert, error, watch_events};
 use crate::admission::{Charge, ChargeKind};
 use crate::auth::caller::AuthError;
 use crate::auth::driver::admit;
+use crate::v3::call::{Call, Encoded, INLINE_BYTES_MAX, Messages, UNCHECKED_BYTES_MAX};
+use crate::v3::wire::convert;
+use crate::v3::{audit, error};
 
 /// The most notifications that are combined without returning to the scheduler.
 const NOTIFICATIONS_PER_TURN: usize = 4096;
 
-pub(super) fn watch(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Messages<Encoded> {
+pub(crate) fn watch(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Messages<Encoded> {
     stream::try_unfold(
         Box::new(Session::new(call, requests)),
         |mut session| async move { Ok(Some((session.next().await?, session))) },

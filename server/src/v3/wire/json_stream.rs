@@ -9,7 +9,7 @@ use crate::parse_work;
 
 /// The progress through the message at the start of a buffer.
 #[derive(Debug, Default)]
-pub(super) struct JsonScanner {
+pub(crate) struct JsonScanner {
     scanned: usize,
     depth: usize,
     is_in_string: bool,
@@ -19,7 +19,7 @@ pub(super) struct JsonScanner {
 impl JsonScanner {
     /// Removes the first message from `buffer`, if it is complete or cannot become valid. Between
     /// calls, the buffer may only grow.
-    pub(super) fn take_message(&mut self, buffer: &mut BytesMut) -> Option<Bytes> {
+    pub(crate) fn take_message(&mut self, buffer: &mut BytesMut) -> Option<Bytes> {
         if self.scanned == 0 {
             let spaces = buffer.iter().take_while(|it| is_space(**it)).count();
             parse_work::count(spaces);

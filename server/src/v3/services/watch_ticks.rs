@@ -8,19 +8,19 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sleep};
 
-use super::wake_filter::WakeFilter;
+use crate::v3::wake_filter::WakeFilter;
 
 /// How often unused extra credit is taken back from a watch. Credit is the bytes of events that the
 /// member may queue for the watch.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) enum Tick {
+pub(crate) enum Tick {
     AuthChange,
     Trim,
     Progress,
 }
 
-pub(super) struct Ticks {
+pub(crate) struct Ticks {
     filter: WakeFilter,
     auth_changes: BoxStream<'static, ()>,
     progress: Interval,
@@ -28,7 +28,7 @@ pub(super) struct Ticks {
 }
 
 impl Ticks {
-    pub(super) fn new(auth_changes: watch::Receiver<()>, progress_interval: Duration) -> Self {
+    pub(crate) fn new(auth_changes: watch::Receiver<()>, progress_interval: Duration) -> Self {
         let mut progress = interval_at(Instant::now() + progress_interval, progress_interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let next = |mut changes: watch::Receiver<()>| async move {
@@ -43,7 +43,7 @@ impl Ticks {
     }
 
     /// Polls for the next tick. The trim timer starts only if the stream `has_extra_credit`.
-    pub(super) fn poll(&mut self, context: &Context<'_>, has_extra_credit: bool) -> Poll<Tick> {
+    pub(crate) fn poll(&mut self, context: &Context<'_>, has_extra_credit: bool) -> Poll<Tick> {
         if has_extra_credit && self.trim.is_none() {
             self.trim = Some(Box::pin(sleep(TRIM_INTERVAL)));
             self.filter.reset();

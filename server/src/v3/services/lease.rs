@@ -13,11 +13,12 @@ use quorate_proto as pb;
 use quorate_runtime::{V3Error, V3Header};
 use tonic::Status;
 
-use super::call::{Call, Encoded, Messages};
-use super::execute::{completion, execute};
-use super::{convert, error};
 use crate::admission::Charge;
 use crate::auth::driver;
+use crate::v3::call::{Call, Encoded, Messages};
+use crate::v3::error;
+use crate::v3::execute::{completion, execute};
+use crate::v3::wire::convert;
 
 /// The keepalives of one stream that may wait for the log together. Core batches them.
 const KEEPALIVES_MAX: usize = 512;
@@ -25,7 +26,7 @@ const KEEPALIVES_MAX: usize = 512;
 /// The approximate memory of a waiting keepalive.
 const KEEPALIVE_BYTES: usize = 1024;
 
-pub(super) async fn grant(
+pub(crate) async fn grant(
     call: &Call,
     request: pb::LeaseGrantRequest,
 ) -> Result<pb::LeaseGrantResponse, Status> {
@@ -42,7 +43,7 @@ pub(super) async fn grant(
     })
 }
 
-pub(super) async fn revoke(
+pub(crate) async fn revoke(
     call: &Call,
     request: pb::LeaseRevokeRequest,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
@@ -54,7 +55,7 @@ pub(super) async fn revoke(
 
 /// Responds in request order, and ends when the requests do. Keepalives that have arrived together
 /// are authorized and submitted as one group, since that costs more than renewing a lease.
-pub(super) fn keep_alive(
+pub(crate) fn keep_alive(
     call: Arc<Call>,
     requests: Messages<pb::LeaseKeepAliveRequest>,
 ) -> Messages<Encoded> {
@@ -163,7 +164,7 @@ fn is_behind(call: &Call) -> bool {
     )
 }
 
-pub(super) async fn time_to_live(
+pub(crate) async fn time_to_live(
     call: &Call,
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
@@ -181,7 +182,7 @@ pub(super) async fn time_to_live(
     })
 }
 
-pub(super) async fn list(
+pub(crate) async fn list(
     call: &Call,
     _: pb::LeaseLeasesRequest,
 ) -> Result<pb::LeaseLeasesResponse, Status> {

@@ -16,21 +16,21 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 use tracing::warn;
 
-use super::call::{Call, Messages};
-use super::error::{etcd, from_request, invalid, precondition};
-use super::execute::execute;
-use super::grpc;
 use crate::admission::Limit;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::state::is_out_of_space;
+use crate::v3::call::{Call, Messages};
+use crate::v3::error::{etcd, from_request, invalid, precondition};
+use crate::v3::execute::execute;
+use crate::v3::wire::grpc;
 use crate::version::Versions;
 
 /// The timeout of a defragmentation whose client has set none.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(60);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn status(
+pub(crate) async fn status(
     call: &Call,
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Status> {
@@ -68,7 +68,7 @@ pub(super) async fn status(
 }
 
 /// An alarm reports what this member has observed. Unlike in etcd, it blocks nothing itself.
-pub(super) async fn alarm(
+pub(crate) async fn alarm(
     call: &Call,
     request: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Status> {
@@ -130,7 +130,7 @@ fn alarms(node: &Node, diagnostics: &Diagnostics) -> Vec<pb::AlarmMember> {
 
 /// Frees disk space. If that outlasts the call, the call succeeds and the work continues, because
 /// jobs that run it routinely must not fail with the size of the store.
-pub(super) async fn defragment(
+pub(crate) async fn defragment(
     call: &Call,
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Status> {
@@ -153,12 +153,12 @@ pub(super) async fn defragment(
     })
 }
 
-pub(super) async fn hash(call: &Call, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
+pub(crate) async fn hash(call: &Call, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
     let pb::HashKvResponse { header, hash, .. } = hash_kv(call, Default::default()).await?;
     Ok(pb::HashResponse { header, hash })
 }
 
-pub(super) async fn hash_kv(
+pub(crate) async fn hash_kv(
     call: &Call,
     request: pb::HashKvRequest,
 ) -> Result<pb::HashKvResponse, Status> {
@@ -183,7 +183,7 @@ pub(super) async fn hash_kv(
 
 /// Streams a snapshot. Its size is not known in advance, so `remaining_bytes` counts only the
 /// next message. It is zero exactly in the last one.
-pub(super) async fn snapshot(
+pub(crate) async fn snapshot(
     call: Arc<Call>,
     _: pb::SnapshotRequest,
 ) -> Result<Messages<pb::SnapshotResponse>, Status> {
@@ -240,7 +240,7 @@ pub(super) async fn snapshot(
     Ok(messages.boxed())
 }
 
-pub(super) async fn move_leader(
+pub(crate) async fn move_leader(
     call: &Call,
     request: pb::MoveLeaderRequest,
 ) -> Result<pb::MoveLeaderResponse, Status> {

@@ -11,11 +11,13 @@ use quorate_proto as pb;
 use quorate_runtime::WatchChannel;
 use tonic::Status;
 
-use super::call::{Call, Messages};
-use super::execute::execute;
-use super::{convert, error, waiters};
+use super::waiters;
+use crate::v3::call::{Call, Messages};
+use crate::v3::error;
+use crate::v3::execute::execute;
+use crate::v3::wire::convert;
 
-pub(super) async fn campaign(
+pub(crate) async fn campaign(
     call: &Call,
     request: pb::CampaignRequest,
 ) -> Result<pb::CampaignResponse, Status> {
@@ -34,7 +36,7 @@ pub(super) async fn campaign(
 }
 
 /// Updates the leader's value, unless its key has been deleted or replaced.
-pub(super) async fn proclaim(
+pub(crate) async fn proclaim(
     call: &Call,
     request: pb::ProclaimRequest,
 ) -> Result<pb::ProclaimResponse, Status> {
@@ -48,7 +50,7 @@ pub(super) async fn proclaim(
     })
 }
 
-pub(super) async fn resign(
+pub(crate) async fn resign(
     call: &Call,
     request: pb::ResignRequest,
 ) -> Result<pb::ResignResponse, Status> {
@@ -58,7 +60,7 @@ pub(super) async fn resign(
     })
 }
 
-pub(super) async fn leader(
+pub(crate) async fn leader(
     call: &Call,
     request: pb::LeaderRequest,
 ) -> Result<pb::LeaderResponse, Status> {
@@ -71,7 +73,7 @@ pub(super) async fn leader(
 }
 
 /// Streams the current leader, then each proclamation and each new leader.
-pub(super) async fn observe(
+pub(crate) async fn observe(
     call: Arc<Call>,
     request: pb::LeaderRequest,
 ) -> Result<Messages<pb::LeaderResponse>, Status> {

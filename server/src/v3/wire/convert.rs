@@ -11,10 +11,10 @@ use quorate_proto::response_op::Response;
 use quorate_proto::watch_create_request::FilterType;
 use tonic::Status;
 
-use super::error;
+use crate::v3::error;
 
 /// Converts an operation. The protobuf decoder has already limited its depth.
-pub(super) fn op(request: Request) -> Result<Op, Status> {
+pub(crate) fn op(request: Request) -> Result<Op, Status> {
     Ok(match request {
         Request::RequestRange(request) => Op::Range(range(&request)?),
         Request::RequestPut(put) => Op::Put(v3::Put {
@@ -104,7 +104,7 @@ fn compare(compare: pb::Compare) -> Result<v3::Compare, Status> {
     })
 }
 
-pub(super) fn watch(request: &pb::WatchCreateRequest) -> v3::Watch {
+pub(crate) fn watch(request: &pb::WatchCreateRequest) -> v3::Watch {
     // As in etcd, an empty key stands for the smallest valid key.
     let key: &[u8] = if request.key.is_empty() {
         b"\0"
@@ -120,7 +120,7 @@ pub(super) fn watch(request: &pb::WatchCreateRequest) -> v3::Watch {
 }
 
 /// Converts a result. Without `header`, it gets the reduced header of a step in a transaction.
-pub(super) fn result(outcome: OpResult, header: Option<pb::ResponseHeader>) -> Response {
+pub(crate) fn result(outcome: OpResult, header: Option<pb::ResponseHeader>) -> Response {
     let header = |revision| {
         header.or(Some(pb::ResponseHeader {
             revision,
@@ -165,7 +165,7 @@ pub(super) fn result(outcome: OpResult, header: Option<pb::ResponseHeader>) -> R
     }
 }
 
-pub(super) fn key_value(kv: v3::KeyValue) -> pb::KeyValue {
+pub(crate) fn key_value(kv: v3::KeyValue) -> pb::KeyValue {
     pb::KeyValue {
         key: bytes(kv.key),
         create_revision: kv.create_revision,
@@ -177,7 +177,7 @@ pub(super) fn key_value(kv: v3::KeyValue) -> pb::KeyValue {
 }
 
 /// Shares the store's allocation.
-pub(super) fn bytes(value: Value) -> Bytes {
+pub(crate) fn bytes(value: Value) -> Bytes {
     struct Owner(Value);
 
     impl AsRef<[u8]> for Owner {

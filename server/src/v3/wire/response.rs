@@ -14,19 +14,20 @@ use http_body_util::StreamBody;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 
-use super::api::Availability;
-use super::call::{Call, Encoded, Format, Messages, Unary};
-use super::metrics::{CallMetrics, MethodMetrics};
-use super::wake_filter::WakeFilter;
-use super::{audit, error, failover, grpc, json};
+use super::{grpc, json};
 use crate::http::body::{Aborted, Body};
 use crate::http::reply::{self, Reply};
+use crate::v3::api::Availability;
+use crate::v3::call::{Call, Encoded, Format, Messages, Unary};
+use crate::v3::metrics::{CallMetrics, MethodMetrics};
+use crate::v3::wake_filter::WakeFilter;
+use crate::v3::{audit, error, failover};
 
 /// Small gRPC messages that are ready together share an HTTP/2 frame of up to this size.
 const BATCH_BYTES_MAX: usize = 16 << 10;
 
 /// The response to a call that failed before its first message.
-pub(super) fn failure(format: Format, status: Status) -> Reply {
+pub(crate) fn failure(format: Format, status: Status) -> Reply {
     match format {
         Format::Grpc(_) => grpc::refusal(status),
         Format::Json(method) if method.is_server_streaming() => {
@@ -36,7 +37,7 @@ pub(super) fn failure(format: Format, status: Status) -> Reply {
     }
 }
 
-pub(super) fn unary(call: &Call, response: Unary, metrics: &MethodMetrics) -> Reply {
+pub(crate) fn unary(call: &Call, response: Unary, metrics: &MethodMetrics) -> Reply {
     let message = match response {
         Unary::Encoded(message) => message,
         Unary::Large(chunks) => {
@@ -58,7 +59,7 @@ pub(super) fn unary(call: &Call, response: Unary, metrics: &MethodMetrics) -> Re
     }
 }
 
-pub(super) async fn streaming(
+pub(crate) async fn streaming(
     call: Arc<Call>,
     messages: Messages<Encoded>,
     deadline: Option<Instant>,

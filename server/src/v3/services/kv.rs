@@ -7,29 +7,30 @@ use quorate_proto as pb;
 use quorate_proto::response_op::Response;
 use tonic::Status;
 
-use super::call::{Call, Encoded, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX, Unary};
-use super::execute::{execute, execute_charged};
-use super::grpc::Encoding;
-use super::large_response::{CHUNK_BYTES, LargeResponse};
-use super::metrics::Metrics;
-use super::{convert, error};
 use crate::admission::{Charge, ChargeKind, Refused};
 use crate::config::LocalReads;
+use crate::v3::call::{Call, Encoded, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX, Unary};
+use crate::v3::error;
+use crate::v3::execute::{execute, execute_charged};
+use crate::v3::metrics::Metrics;
+use crate::v3::wire::convert;
+use crate::v3::wire::grpc::Encoding;
+use crate::v3::wire::large_response::{CHUNK_BYTES, LargeResponse};
 
 /// The memory that encoding a key as JSON takes, besides its bytes.
 const TRANSCODED_KEY_BYTES: usize = 512;
 
 /// The result of an operation, before it is encoded.
-pub(super) struct Evaluated {
-    pub(super) result: OpResult,
-    pub(super) header: Option<pb::ResponseHeader>,
+pub(crate) struct Evaluated {
+    pub(crate) result: OpResult,
+    pub(crate) header: Option<pb::ResponseHeader>,
     is_write: bool,
     /// Covers the memory of a large result.
-    pub(super) charge: Option<Charge>,
+    pub(crate) charge: Option<Charge>,
 }
 
 /// Range, Put, DeleteRange and Txn.
-pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result<Unary, Status> {
+pub(crate) async fn run(call: &Call, request: pb::request_op::Request) -> Result<Unary, Status> {
     let Evaluated {
         result,
         header,
@@ -49,7 +50,7 @@ pub(super) async fn run(call: &Call, request: pb::request_op::Request) -> Result
     Box::pin(respond_large(call, result, header, is_write, charge)).await
 }
 
-pub(super) async fn evaluate(
+pub(crate) async fn evaluate(
     call: &Call,
     request: pb::request_op::Request,
 ) -> Result<Evaluated, Status> {
@@ -125,7 +126,7 @@ fn encode(
     }
 }
 
-pub(super) async fn compact(
+pub(crate) async fn compact(
     call: &Call,
     request: pb::CompactionRequest,
 ) -> Result<pb::CompactionResponse, Status> {

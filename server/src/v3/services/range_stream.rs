@@ -13,13 +13,15 @@ use quorate_proto::request_op::Request;
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use super::call::{Call, Messages};
-use super::large_response::{CHUNK_BYTES, INLINE_FREES_MAX, kv_length};
-use super::outdated::{Sample, Unsent};
-use super::{convert, error, kv};
+use super::kv;
 use crate::admission::ChargeKind;
+use crate::v3::call::{Call, Messages};
+use crate::v3::error;
+use crate::v3::outdated::{Sample, Unsent};
+use crate::v3::wire::convert;
+use crate::v3::wire::large_response::{CHUNK_BYTES, INLINE_FREES_MAX, kv_length};
 
-pub(super) async fn range_stream(
+pub(crate) async fn range_stream(
     call: Arc<Call>,
     request: pb::RangeRequest,
 ) -> Result<Messages<pb::RangeStreamResponse>, Status> {

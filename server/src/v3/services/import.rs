@@ -4,22 +4,22 @@ use quorate_core::store::{Value, v3};
 use quorate_proto as pb;
 use tonic::Status;
 
-use super::call::Call;
-use super::execute::execute;
+use crate::v3::call::Call;
+use crate::v3::execute::execute;
 
 /// More than the revisions, version and lease that accompany one key.
 const METADATA_BYTES: usize = 128;
 
 /// How far a request may exceed `--max-request-bytes`, so that every value that a put can store
 /// can also be imported.
-pub(super) fn extra_bytes(call: &Call) -> usize {
+pub(crate) fn extra_bytes(call: &Call) -> usize {
     match call.head.uri.path() {
         "/quoratepb.Migration/Import" => METADATA_BYTES,
         _ => 0,
     }
 }
 
-pub(super) async fn import(
+pub(crate) async fn import(
     call: &Call,
     request: pb::ImportRequest,
 ) -> Result<pb::ImportResponse, Status> {
@@ -27,7 +27,7 @@ pub(super) async fn import(
     Ok(pb::ImportResponse { header })
 }
 
-pub(super) fn convert(request: pb::ImportRequest) -> v3::Request {
+pub(crate) fn convert(request: pb::ImportRequest) -> v3::Request {
     let kvs = request.kvs.into_iter().map(|kv| v3::KeyValue {
         key: Value::new(&kv.key),
         value: Value::new(&kv.value),

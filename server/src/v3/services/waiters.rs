@@ -11,11 +11,11 @@ use quorate_runtime::V3Header;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::call::Call;
-use super::error::{from_request, stopped};
-use super::execute::execute;
 use crate::admission::ChargeKind;
 use crate::auth::caller::AuthError;
+use crate::v3::call::Call;
+use crate::v3::error::{from_request, stopped};
+use crate::v3::execute::execute;
 
 type Acquired = Result<(V3Header, Ticket), Status>;
 
@@ -24,7 +24,7 @@ const WAITER_BYTES: usize = 8 << 10;
 const NAME_COPIES: usize = 8;
 
 /// Joins the queue and waits to be first.
-pub(super) async fn acquire(
+pub(crate) async fn acquire(
     call: &Call,
     name: &[u8],
     lease: i64,
@@ -102,7 +102,7 @@ async fn contend(
     }
 }
 
-pub(super) fn status(error: QueueError) -> Status {
+pub(crate) fn status(error: QueueError) -> Status {
     match error {
         QueueError::Expired => Status::unknown("mutex: session is expired"),
         QueueError::Canceled => Status::cancelled("context canceled"),

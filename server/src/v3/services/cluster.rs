@@ -9,10 +9,10 @@ use quorate_runtime::{Node, View};
 use tonic::{Code, Status};
 use tracing::warn;
 
-use super::call::Call;
-use super::error::{etcd, from_request, invalid, precondition};
+use crate::v3::call::Call;
+use crate::v3::error::{etcd, from_request, invalid, precondition};
 
-pub(super) async fn list(
+pub(crate) async fn list(
     call: &Call,
     request: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Status> {
@@ -28,7 +28,7 @@ pub(super) async fn list(
     })
 }
 
-pub(super) async fn add(
+pub(crate) async fn add(
     call: &Call,
     request: pb::MemberAddRequest,
 ) -> Result<pb::MemberAddResponse, Status> {
@@ -46,7 +46,7 @@ pub(super) async fn add(
     })
 }
 
-pub(super) async fn remove(
+pub(crate) async fn remove(
     call: &Call,
     request: pb::MemberRemoveRequest,
 ) -> Result<pb::MemberRemoveResponse, Status> {
@@ -60,7 +60,7 @@ pub(super) async fn remove(
     })
 }
 
-pub(super) async fn update(
+pub(crate) async fn update(
     call: &Call,
     request: pb::MemberUpdateRequest,
 ) -> Result<pb::MemberUpdateResponse, Status> {
@@ -72,7 +72,7 @@ pub(super) async fn update(
     })
 }
 
-pub(super) async fn promote(
+pub(crate) async fn promote(
     call: &Call,
     request: pb::MemberPromoteRequest,
 ) -> Result<pb::MemberPromoteResponse, Status> {

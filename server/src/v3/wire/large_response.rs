@@ -16,19 +16,19 @@ use quorate_runtime::Node;
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use super::outdated::{Sample, Unsent};
 use super::{convert, grpc};
 use crate::admission::Charge;
+use crate::v3::outdated::{Sample, Unsent};
 
 /// The size of a chunk. Larger values are sent without a copy.
-pub(super) const CHUNK_BYTES: usize = 32 << 10;
+pub(crate) const CHUNK_BYTES: usize = 32 << 10;
 
 /// More pieces or keys than this are freed on another thread.
-pub(super) const INLINE_FREES_MAX: usize = 4096;
+pub(crate) const INLINE_FREES_MAX: usize = 4096;
 
 /// A gRPC message, as an iterator over its chunks.
 #[derive(Debug)]
-pub(super) struct LargeResponse {
+pub(crate) struct LargeResponse {
     pieces: VecDeque<Piece>,
     /// The rest of a large value, which precedes `pieces`.
     value: Bytes,
@@ -47,7 +47,7 @@ enum Piece {
 
 impl LargeResponse {
     /// Measures the message, which takes time in proportion to its keys.
-    pub(super) fn new(
+    pub(crate) fn new(
         result: OpResult,
         header: Option<pb::ResponseHeader>,
     ) -> Result<Self, Status> {
@@ -71,18 +71,18 @@ impl LargeResponse {
     }
 
     /// The length of all chunks.
-    pub(super) const fn length(&self) -> usize {
+    pub(crate) const fn length(&self) -> usize {
         self.length
     }
 
     /// The memory that it needs while the store still holds its keys and values.
-    pub(super) fn own_bytes(&self) -> usize {
+    pub(crate) fn own_bytes(&self) -> usize {
         let pieces = self.pieces.len() * (size_of::<Piece>() + 32);
         self.keys * size_of::<KeyValue>() + pieces
     }
 
     /// Keeps `charge` until the response is sent.
-    pub(super) fn keep_charged(&mut self, charge: Charge, node: &Node) {
+    pub(crate) fn keep_charged(&mut self, charge: Charge, node: &Node) {
         let sample = std::mem::take(&mut self.sample);
         self.unsent = Some(Unsent::watch(charge, sample, node));
     }
@@ -206,7 +206,7 @@ fn numbers(kv: &KeyValue) -> pb::KeyValue {
     }
 }
 
-pub(super) fn kv_length(kv: &KeyValue) -> usize {
+pub(crate) fn kv_length(kv: &KeyValue) -> usize {
     let value = if kv.value.is_empty() {
         0
     } else {

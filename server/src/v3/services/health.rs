@@ -7,9 +7,9 @@ use quorate_proto::health_check_response::ServingStatus;
 use quorate_proto::{HealthCheckRequest, HealthCheckResponse};
 use tonic::Status;
 
-use super::call::{Call, Messages};
+use crate::v3::call::{Call, Messages};
 
-pub(super) async fn check(
+pub(crate) async fn check(
     _: &Call,
     request: HealthCheckRequest,
 ) -> Result<HealthCheckResponse, Status> {
@@ -22,7 +22,7 @@ pub(super) async fn check(
 }
 
 /// Sends one status and then stays open, because the status never changes while the member runs.
-pub(super) async fn watch(
+pub(crate) async fn watch(
     call: Arc<Call>,
     request: HealthCheckRequest,
 ) -> Result<Messages<HealthCheckResponse>, Status> {

@@ -16,14 +16,14 @@ use http::{Method, Version};
 use http_body::Frame;
 use tonic::Status;
 
-use super::error;
 use crate::http::body::Body;
 use crate::http::grpc_metadata;
 use crate::http::reply::Reply;
 use crate::parse_work;
+use crate::v3::error;
 
 /// A message is preceded by a compression flag and a 32-bit length.
-pub(super) const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// Smaller responses are sent uncompressed, which gRPC allows for each message.
 const COMPRESSED_BYTES_MIN: usize = 1024;
@@ -39,7 +39,7 @@ pub(crate) fn is_grpc(head: &Parts) -> bool {
 }
 
 /// The time that the client allows for the call.
-pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let parse = |value: &HeaderValue| {
         let (unit, digits) = value.as_bytes().split_last()?;
         let unit = match unit {
@@ -62,19 +62,19 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
 
 /// The compression of a call. As with Go's server, responses use the encoding of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Encoding {
+pub(crate) enum Encoding {
     Identity,
     Gzip,
 }
 
 /// A request message as it was sent.
-pub(super) enum Payload {
+pub(crate) enum Payload {
     Plain(Bytes),
     Gzip(Bytes),
 }
 
 impl Encoding {
-    pub(super) fn of(headers: &HeaderMap) -> Result<Self, Status> {
+    pub(crate) fn of(headers: &HeaderMap) -> Result<Self, Status> {
         match headers
             .get(&grpc_metadata::ENCODING)
             .map(HeaderValue::as_bytes)
@@ -89,7 +89,7 @@ impl Encoding {
     }
 
     /// Compresses a prefixed response message, unless that would gain little.
-    pub(super) fn compress(self, plain: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn compress(self, plain: Vec<u8>) -> Vec<u8> {
         if self == Self::Identity || plain.len() < COMPRESSED_BYTES_MIN {
             return plain;
         }
@@ -120,7 +120,7 @@ impl Encoding {
 }
 
 /// Decompresses a message, and stops as soon as it exceeds `bytes_max`.
-pub(super) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
+pub(crate) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
     let mut decoder = MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1);
     let mut message = Vec::new();
     decoder.read_to_end(&mut message).map_err(|error| {
@@ -136,13 +136,13 @@ pub(super) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Sta
 }
 
 /// The length of a unary call's body that starts with these bytes.
-pub(super) fn body_length(start: &[u8]) -> Option<usize> {
+pub(crate) fn body_length(start: &[u8]) -> Option<usize> {
     let length = start.get(1..)?.first_chunk()?;
     PREFIX_BYTES.checked_add(u32::from_be_bytes(*length) as usize)
 }
 
 /// Extracts the message from the body of a unary call.
-pub(super) fn single_message(mut body: Bytes, encoding: Encoding) -> Result<Payload, Status> {
+pub(crate) fn single_message(mut body: Bytes, encoding: Encoding) -> Result<Payload, Status> {
     match (body.try_get_u8(), body.try_get_u32()) {
         (Ok(flag), Ok(length)) if length as usize == body.len() => encoding.payload(flag, body),
         _ => Err(Status::internal(
@@ -152,7 +152,7 @@ pub(super) fn single_message(mut body: Bytes, encoding: Encoding) -> Result<Payl
 }
 
 /// Removes the first message of a stream from `buffer`, if it is complete.
-pub(super) fn take_message(
+pub(crate) fn take_message(
     buffer: &mut BytesMut,
     encoding: Encoding,
     bytes_max: usize,
@@ -177,7 +177,7 @@ pub(super) fn take_message(
 }
 
 /// The prefix of an uncompressed message.
-pub(super) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES], Status> {
+pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES], Status> {
     // HTTP/2 implementations count a buffer in 31 bits.
     if i32::try_from(PREFIX_BYTES + length).is_err() {
         return Err(Status::resource_exhausted(
@@ -190,14 +190,14 @@ pub(super) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES], Status> {
 }
 
 /// A buffer with the prefix of a message, and capacity for the rest.
-pub(super) fn begin_message(length: usize) -> Result<Vec<u8>, Status> {
+pub(crate) fn begin_message(length: usize) -> Result<Vec<u8>, Status> {
     let prefix = prefix(length)?;
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     bytes.extend(prefix);
     Ok(bytes)
 }
 
-pub(super) fn reply(body: Body) -> Reply {
+pub(crate) fn reply(body: Body) -> Reply {
     let mut reply = Reply::new(body);
     reply.headers_mut().insert(
         CONTENT_TYPE,
@@ -212,7 +212,7 @@ pub(crate) fn refusal(status: Status) -> Reply {
 }
 
 /// The trailers that end a response, with an error or with success.
-pub(super) fn trailers(error: Option<&Status>) -> Frame<Bytes> {
+pub(crate) fn trailers(error: Option<&Status>) -> Frame<Bytes> {
     let mut trailers = HeaderMap::with_capacity(1);
     match error {
         // The code is set even if the message cannot be encoded.

@@ -17,7 +17,7 @@ pub(crate) fn gateway_path(path: &str) -> Option<&str> {
 }
 
 /// Copies the `Grpc-Metadata-*` headers that handlers use to their gRPC names.
-pub(super) fn adopt_metadata(headers: &mut HeaderMap) {
+pub(crate) fn adopt_metadata(headers: &mut HeaderMap) {
     for (header, name) in [
         ("grpc-metadata-authorization", "authorization"),
         ("grpc-metadata-hasleader", "hasleader"),
@@ -31,7 +31,7 @@ pub(super) fn adopt_metadata(headers: &mut HeaderMap) {
 
 /// Transcodes the body of a unary call. An empty body is an empty message. As in etcd, text after
 /// the message is ignored.
-pub(super) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
+pub(crate) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
     parse_work::count(body.len());
     let first = Deserializer::from_slice(body).into_iter().next();
     let value = first.transpose().map_err(malformed)?;
@@ -39,7 +39,7 @@ pub(super) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<B
 }
 
 /// The memory for the parsed values of a body, besides their text. A value can be two bytes long.
-pub(super) fn tree_bytes(body: &[u8]) -> usize {
+pub(crate) fn tree_bytes(body: &[u8]) -> usize {
     // An object's first node has space for eleven fields.
     let objects = memchr::memchr_iter(b'{', body).count();
     768 * objects + 128 * memchr::memchr2_iter(b',', b'[', body).count()
@@ -86,7 +86,7 @@ fn malformed(error: serde_json::Error) -> Status {
 }
 
 /// Transcodes a response message.
-pub(super) fn encode_response(
+pub(crate) fn encode_response(
     method: &MethodDescriptor,
     protobuf: Bytes,
 ) -> Result<Vec<u8>, Status> {
@@ -108,7 +108,7 @@ pub(super) fn encode_response(
 }
 
 /// The response to a failed unary call.
-pub(super) fn refusal(status: &Status) -> Reply {
+pub(crate) fn refusal(status: &Status) -> Reply {
     let (code, message) = (status.code() as i32, Value::from(status.message()));
     reply::json(
         http_status(status),
@@ -117,7 +117,7 @@ pub(super) fn refusal(status: &Status) -> Reply {
 }
 
 /// The last line of a failed stream.
-pub(super) fn stream_error(status: &Status) -> Bytes {
+pub(crate) fn stream_error(status: &Status) -> Bytes {
     let http = http_status(status);
     let error = serde_json::json!({"error": {
         "grpc_code": status.code() as i32,
@@ -129,7 +129,7 @@ pub(super) fn stream_error(status: &Status) -> Bytes {
 }
 
 /// The HTTP status that etcd's JSON gateway uses for a gRPC code.
-pub(super) fn http_status(status: &Status) -> StatusCode {
+pub(crate) fn http_status(status: &Status) -> StatusCode {
     match status.code() {
         Code::Ok => StatusCode::OK,
         Code::Cancelled => StatusCode::REQUEST_TIMEOUT,

@@ -13,13 +13,13 @@ use quorate_proto::WatchResponse;
 use quorate_proto::event::EventType;
 use tonic::Status;
 
-use super::call::{Call, Encoded};
+use crate::v3::call::{Call, Encoded};
 
 /// The number of the field `WatchResponse.events`.
 const EVENTS: u32 = 11;
 
 /// Adds `batch` to the empty `response`, in fragments of `--max-request-bytes` if the watch asks.
-pub(super) fn encode(
+pub(crate) fn encode(
     call: &Call,
     mut response: WatchResponse,
     batch: &Batch,
@@ -149,7 +149,7 @@ mod tests {
     use quorate_core::store::Value;
 
     use super::*;
-    use crate::v3::convert;
+    use crate::v3::wire::convert;
 
     #[test]
     fn a_pair_is_encoded_as_the_generated_code_does() {

@@ -1,7 +1,7 @@
 //! The Auth service: enabling, disabling and login. Users and roles are in the submodules.
 
-pub(super) mod roles;
-pub(super) mod users;
+pub(crate) mod roles;
+pub(crate) mod users;
 
 use std::sync::Arc;
 
@@ -11,9 +11,6 @@ use quorate_core::store::{Auth, AuthEdit};
 use quorate_proto as pb;
 use tonic::{Code, Status};
 
-use super::api::Availability;
-use super::call::Call;
-use super::error::{etcd, from_request, from_v3, invalid, precondition};
 use crate::admission::Limit;
 use crate::auth::authorize::is_outdated;
 use crate::auth::caller::AuthError;
@@ -21,6 +18,9 @@ use crate::auth::driver::{self, proposed, try_catch_up};
 use crate::auth::outage::local_auth;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX, jwt, token};
+use crate::v3::api::Availability;
+use crate::v3::call::Call;
+use crate::v3::error::{etcd, from_request, from_v3, invalid, precondition};
 
 const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password";
 
@@ -29,7 +29,7 @@ const NO_PASSWORD_USER: &str =
 
 /// Turns authentication on. It also turns v2 guest access off, even if authentication is already
 /// on.
-pub(super) async fn enable(
+pub(crate) async fn enable(
     call: &Call,
     _: pb::AuthEnableRequest,
 ) -> Result<pb::AuthEnableResponse, Status> {
@@ -50,7 +50,7 @@ pub(super) async fn enable(
     Ok(pb::AuthEnableResponse { header })
 }
 
-pub(super) async fn disable(
+pub(crate) async fn disable(
     call: &Call,
     _: pb::AuthDisableRequest,
 ) -> Result<pb::AuthDisableResponse, Status> {
@@ -59,7 +59,7 @@ pub(super) async fn disable(
 }
 
 /// As in etcd 3.7, any client may ask, so that it can find out whether it must log in.
-pub(super) async fn status(
+pub(crate) async fn status(
     call: &Call,
     _: pb::AuthStatusRequest,
 ) -> Result<pb::AuthStatusResponse, Status> {
@@ -80,7 +80,7 @@ pub(super) async fn status(
 
 /// Checks a password and issues a token. This works without a quorum, so that operators can request
 /// Status and a backup. That is safe, because members that know a newer password reject the token.
-pub(super) async fn authenticate(
+pub(crate) async fn authenticate(
     call: &Call,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
@@ -144,7 +144,7 @@ fn issue_token(call: &Call, auth: &Auth, user: &str) -> Result<Option<String>, S
 }
 
 /// Whether an error of [`authenticate`] refuses the credentials.
-pub(super) fn is_failed_login(status: &Status) -> bool {
+pub(crate) fn is_failed_login(status: &Status) -> bool {
     status.message() == NO_PASSWORD_USER
         || status.message().strip_prefix("etcdserver: ") == Some(WRONG_PASSWORD)
 }

@@ -5,12 +5,12 @@ use quorate_core::store::v3::{Delete, KeyRange, Op, Request};
 use quorate_proto as pb;
 use tonic::Status;
 
-use super::call::Call;
-use super::execute::execute;
 use super::waiters;
+use crate::v3::call::Call;
+use crate::v3::execute::execute;
 
 /// Waits until the caller holds the lock, and returns the key that represents its ownership.
-pub(super) async fn lock(
+pub(crate) async fn lock(
     call: &Call,
     request: pb::LockRequest,
 ) -> Result<pb::LockResponse, Status> {
@@ -23,7 +23,7 @@ pub(super) async fn lock(
 
 /// Deletes the holder's key, which wakes the next waiter. Deleting a missing key succeeds, so a
 /// retry is harmless.
-pub(super) async fn unlock(
+pub(crate) async fn unlock(
     call: &Call,
     request: pb::UnlockRequest,
 ) -> Result<pb::UnlockResponse, Status> {
