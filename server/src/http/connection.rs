@@ -21,13 +21,13 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::authority::LenientAuthority;
 use super::cross_site::{Certified, OverTls};
 use super::exchange::Exchange;
 use super::handle::Connection;
-use super::lenient::LenientStream;
 use super::meter::Meter;
-use super::pacing::{PacedStream, TURN_BYTES};
+use super::quirks::authority::LenientAuthority;
+use super::quirks::lenient::LenientStream;
+use super::quirks::pacing::{PacedStream, TURN_BYTES};
 use super::reply::{self, Reply};
 use super::streaming::Streamed;
 use super::websocket::{Messages, Upgrade};

@@ -2,7 +2,7 @@
 
 use tokio::io::AsyncRead;
 
-use super::authority::LenientAuthority;
+use super::quirks::authority::LenientAuthority;
 
 /// Reads the client's side of an HTTP/2 connection as the server does.
 pub fn lenient_authority(stream: impl AsyncRead + Unpin) -> impl AsyncRead + Unpin {

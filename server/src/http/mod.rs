@@ -1,7 +1,6 @@
 //! HTTP server plumbing, independent of any API.
 
 pub mod access;
-mod authority;
 pub mod body;
 pub mod body_reader;
 pub(crate) mod client_library;
@@ -14,10 +13,9 @@ mod handle;
 pub(crate) mod http3;
 mod input;
 pub(crate) mod json;
-pub mod lenient;
 mod listener;
 mod meter;
-mod pacing;
+mod quirks;
 pub mod reply;
 pub(crate) mod streaming;
 pub(crate) mod websocket;
@@ -25,3 +23,4 @@ pub(crate) mod websocket;
 pub use connection::{Handler, RequestBody};
 pub use handle::Connection;
 pub use listener::{BindError, Listeners};
+pub use quirks::lenient;

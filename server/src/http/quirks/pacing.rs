@@ -19,17 +19,17 @@ use tokio::task::yield_now;
 use tracing::debug;
 
 /// The bytes that a connection reads in one turn, which is one poll of its task.
-pub(super) const TURN_BYTES: usize = 64 << 10;
+pub(crate) const TURN_BYTES: usize = 64 << 10;
 
 /// The most output that is collected for one write. Beyond it, h2 waits for the socket.
-pub(super) const BATCH_BYTES_MAX: usize = 32 << 10;
+pub(crate) const BATCH_BYTES_MAX: usize = 32 << 10;
 
 /// Larger writes, such as a full DATA frame, are not worth copying.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// A stream whose connection must be run by [`Self::drive`]. It yields after reading
 /// [`TURN_BYTES`], and is flushed only when a turn ends.
-pub(super) struct PacedStream<S>(Arc<Mutex<State<S>>>);
+pub(crate) struct PacedStream<S>(Arc<Mutex<State<S>>>);
 
 struct State<S> {
     stream: S,
@@ -40,7 +40,7 @@ struct State<S> {
 }
 
 impl<S> PacedStream<S> {
-    pub(super) fn new(stream: S) -> Self {
+    pub(crate) fn new(stream: S) -> Self {
         Self(Arc::new(Mutex::new(State {
             stream,
             read: 0,
@@ -49,7 +49,7 @@ impl<S> PacedStream<S> {
     }
 
     /// A second handle to the stream, for the connection.
-    pub(super) fn share(&self) -> Self {
+    pub(crate) fn share(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 
@@ -62,7 +62,7 @@ impl<S> PacedStream<S> {
 impl<S: AsyncWrite + Unpin> PacedStream<S> {
     /// Runs `connection` until it ends or a write fails. While it `has_several_requests`, the other
     /// tasks that are ready run before each turn, so that their responses share a write.
-    pub(super) async fn drive(
+    pub(crate) async fn drive(
         &self,
         mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
         has_several_requests: impl Fn() -> bool,

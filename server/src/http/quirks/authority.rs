@@ -51,14 +51,14 @@ const HUFFMAN_NAME: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 const REPLACEMENT: [u8; 2] = [1, b'-'];
 
 /// The server's end of an HTTP/2 connection.
-pub(super) struct LenientAuthority<S> {
+pub(crate) struct LenientAuthority<S> {
     stream: S,
     rewriter: Rewriter,
     output: Bytes,
 }
 
 impl<S> LenientAuthority<S> {
-    pub(super) fn new(stream: S) -> Self {
+    pub(crate) fn new(stream: S) -> Self {
         let rewriter = Rewriter {
             skip: PREFACE_BYTES,
             ..Rewriter::default()

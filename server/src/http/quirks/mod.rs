@@ -1,0 +1,5 @@
+//! Stream adapters that correct the behavior of hyper and h2 from outside.
+
+pub(super) mod authority;
+pub mod lenient;
+pub(super) mod pacing;
