@@ -7,7 +7,7 @@ published=(quorate-core quorate-runtime quorate-sim quorate)
 released_inner_crates=(quorate-{util,tls,proto,client,backup,load})
 inner_crates=("${released_inner_crates[@]}" quorate-storage)
 # Hidden modules of the server that only quoratectl, the tests and the benchmarks use.
-internal=(backup client load proto v3)
+internal=(backup client load v3)
 
 # The released benches and fuzz crates must compile, unedited, against today's libraries.
 gate_released_api() {
