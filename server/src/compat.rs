@@ -7,13 +7,27 @@ pub use quorate_client as client;
 #[cfg(feature = "ctl")]
 #[doc(hidden)]
 pub use quorate_load as load;
-#[doc(hidden)]
-pub use quorate_proto as proto;
 
 pub use crate::admin::health;
 pub use crate::auth::passwords;
 pub use crate::http::reply;
 pub use crate::net::dns;
+
+#[doc(hidden)]
+pub mod proto {
+    pub use quorate_proto::*;
+
+    /// The message without its later field `version`, so that struct literals still compile.
+    #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+    pub struct SnapshotResponse {
+        #[prost(message, optional, tag = "1")]
+        pub header: Option<ResponseHeader>,
+        #[prost(uint64, tag = "2")]
+        pub remaining_bytes: u64,
+        #[prost(bytes = "bytes", tag = "3")]
+        pub blob: bytes::Bytes,
+    }
+}
 
 #[doc(hidden)]
 pub mod about {

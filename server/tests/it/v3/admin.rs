@@ -196,8 +196,10 @@ async fn a_snapshot_restores_keys_leases_and_grants() {
         .await
         .expect("a token");
     let request = stream::iter([pb::SnapshotRequest {}]);
-    let messages =
-        client.streaming::<_, pb::SnapshotResponse>("/etcdserverpb.Maintenance/Snapshot", request);
+    let messages = client.streaming::<_, quorate_proto::SnapshotResponse>(
+        "/etcdserverpb.Maintenance/Snapshot",
+        request,
+    );
     let (mut messages, mut file) = (messages.await.expect("a stream"), Vec::new());
     loop {
         let message = messages
