@@ -83,7 +83,10 @@ async fn a_full_backup_is_downloaded_before_its_upload_begins() {
 
 /// The peak of a command's resident memory, in KiB.
 fn peak_kib(cluster: &Cluster, line: &str) -> u64 {
-    let mut child = spawn(command(cluster, line).stdout(Stdio::null()));
+    let mut command = command(cluster, line);
+    // The allocator otherwise keeps freed memory for a time, so the peak depends on scheduling.
+    command.env("MIMALLOC_PURGE_DELAY", "0");
+    let mut child = spawn(command.stdout(Stdio::null()));
     let mut peak = 0;
     let exits = || {
         // A process that has just exited reports no memory.
