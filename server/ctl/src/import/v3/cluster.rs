@@ -40,7 +40,7 @@ pub(super) struct Cluster {
     waiting_since: Cell<Instant>,
     /// How often a member or its connection has failed.
     outages: Cell<u64>,
-    /// Whether a refusal of the credentials or certificates is transient.
+    /// Whether a refusal of the credentials is transient.
     waits_for_access: Cell<bool>,
 }
 
@@ -161,7 +161,7 @@ impl Cluster {
         let _call = self.begin_call();
         loop {
             let error = match self.client.call_idempotent(request.clone()).await {
-                Err(error) if error.kind.is_temporary() => error,
+                Err(error) if is_worth_waiting(error.kind) => error,
                 result => {
                     self.waiting_since.set(Instant::now());
                     return result;
@@ -250,13 +250,17 @@ impl Cluster {
         };
         let message = output::printable(&error.message);
         let message = format!("{}: {message}{advice}", self.label);
-        let is_locked_out = kind.is_denial() || matches!(kind, ErrorKind::Tls(_));
-        if kind.is_temporary() || waits && is_locked_out {
+        if is_worth_waiting(kind) || waits && kind.is_denial() {
             Error::unavailable(message)
         } else {
             Error::new(message)
         }
     }
+}
+
+/// An import may start while its target activates v3, or while certificates are being replaced.
+const fn is_worth_waiting(kind: ErrorKind) -> bool {
+    kind.is_temporary() || matches!(kind, ErrorKind::NotCapable | ErrorKind::Tls(_))
 }
 
 /// The first page of the keys that start with `prefix`.
