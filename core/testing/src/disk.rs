@@ -7,7 +7,7 @@ use quorate_core::{BootstrapRecord, LogId, NodeId, RecoveredState};
 
 use crate::log::Log;
 
-/// What survives a power cut.
+/// The durable state of a member, which survives a power cut.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     /// The write-ahead log.
@@ -32,7 +32,7 @@ impl Disk {
         }
     }
 
-    /// What member `node` starts with.
+    /// The recovered state with which member `node` starts.
     #[must_use]
     pub fn recover(&self, bootstrap: &BootstrapRecord, node: NodeId, seed: u64) -> RecoveredState {
         RecoveredState {

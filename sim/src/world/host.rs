@@ -76,7 +76,7 @@ impl ops::IndexMut<usize> for Hosts {
     }
 }
 
-/// What the marker files on a node's disk record.
+/// The state that the marker files on a node's disk record.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Markers {
     /// The history files (slices) that were evicted to free space.
