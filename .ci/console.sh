@@ -41,11 +41,11 @@ gate_cross_site() {
     need_node_modules
     isolate
     QUORATE_BINARY=${quorate:?} timeout 600 node --test --test-reporter=spec \
-        server/tests/cross-site/browser.test.mjs
+        server/tests/console/cross-site/browser.test.mjs
 }
 
 gate_http3() {
     need_python 'aioquic>=1.2,<2'
     isolate
-    timeout 300 python3 server/tests/http3.py "${quorate:?}"
+    timeout 300 python3 server/tests/interop/aioquic/http3.py "${quorate:?}"
 }

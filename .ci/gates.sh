@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # One function per gate. Gates that start a server use the binary that `build` makes.
 
-conformance=server/tests/conformance
+conformance=server/tests/interop/etcd/conformance
 
 gate_format() {
     cargo fmt --version || rustup component add rustfmt
@@ -265,7 +265,7 @@ gate_process_faults() {
 file_faults() {
     need etcd etcd-server
     isolate
-    timeout -k 60 7200 server/tests/file_faults/run "$quorate" "$@"
+    timeout -k 60 7200 server/tests/faults/files/run "$quorate" "$@"
 }
 
 # Not run by default. The sample changes with the code that it tests.
@@ -286,14 +286,14 @@ gate_networks() {
     need curl curl
     need openssl openssl
     isolate
-    server/tests/network/run "$quorate"
-    server/tests/server_names.py "$quorate"
+    server/tests/faults/networks.py "$quorate"
+    server/tests/interop/openssl/server_names.py "$quorate"
 }
 
 gate_small_disks() {
     isolate
-    timeout 600 server/tests/small_disk.py "$quorate" 64 1
-    timeout 600 server/tests/small_disk.py "$quorate" 64 3
+    timeout 600 server/tests/faults/small_disk.py "$quorate" 64 1
+    timeout 600 server/tests/faults/small_disk.py "$quorate" 64 3
     ignored_tests server it ctl::doctor
 }
 
@@ -301,13 +301,13 @@ gate_etcdctl() {
     need etcd etcd-server
     need etcdctl etcd-client
     isolate
-    server/tests/etcdctl/run "$quorate"
+    server/tests/interop/etcdctl/compare_v2.py "$quorate"
 }
 
 gate_etcd_import() {
     need etcd etcd-server
     isolate
-    server/tests/import/compare.py "$(dirname "$quorate")" --seeds 1
+    server/tests/interop/etcd/import_v2.py "$(dirname "$quorate")" --seeds 1
 }
 
 # Not isolated, since the script downloads the clients. No other gate opens a port beside it.
@@ -329,7 +329,7 @@ gate_manual_examples() {
     need curl curl
     need openssl openssl
     isolate
-    server/tests/metrics_page.py "$quorate"
+    server/tests/tour/metrics_page.py "$quorate"
     server/tests/tour/run "$quorate" >"$scratch/tour" 2>&1 || fail "$(cat "$scratch/tour")"
     tail -n 1 "$scratch/tour"
     timeout 600 server/tests/tour/incidents.py "$quorate" >"$scratch/incidents" 2>&1 ||

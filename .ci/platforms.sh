@@ -27,8 +27,9 @@ need_arm64_binaries() {
 gate_arm64() {
     need_arm64_binaries
     isolate
-    python3 server/tests/arm64.py "${quorate:?}" "$QUORATE_ARM64_BINARIES/quorate" \
-        ${QUORATE_SEEDS:+"--seeds=$QUORATE_SEEDS"} ${QUORATE_STEPS:+"--steps=$QUORATE_STEPS"}
+    python3 server/tests/interop/qemu/arm64.py "${quorate:?}" \
+        "$QUORATE_ARM64_BINARIES/quorate" ${QUORATE_SEEDS:+"--seeds=$QUORATE_SEEDS"} \
+        ${QUORATE_STEPS:+"--steps=$QUORATE_STEPS"}
 }
 
 # Builds the artifacts of both architectures, and runs the arm64 image's programs on its libraries.

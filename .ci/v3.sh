@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Gates that run real v3 clients against the binary that `build` makes.
 
-v3_tests=server/tests/v3
+interop=server/tests/interop
 
 from_conda() {
     command -v micromamba >/dev/null || fail "micromamba is needed to install ${*:2}"
@@ -64,14 +64,14 @@ gate_kubernetes() {
     local PATH=$PATH
     need_kube_apiserver
     isolate
-    timeout 600 "$v3_tests/kubernetes.py" "$quorate" --short
+    timeout 600 "$interop/kubernetes/api.py" "$quorate" --short
 }
 
 gate_kubernetes_runbook() {
     local PATH=$PATH
     need_kube_apiserver
     isolate
-    timeout 600 "$v3_tests/kubernetes_runbook.py" "$quorate" --trials 2 --together 2
+    timeout 600 "$interop/kubernetes/runbook.py" "$quorate" --trials 2 --together 2
 }
 
 gate_kubernetes_outages() {
@@ -80,7 +80,7 @@ gate_kubernetes_outages() {
     need_etcd_3_5
     need_kube_apiserver
     isolate
-    timeout 600 "$v3_tests/kubernetes_outages.py" "$quorate"
+    timeout 600 "$interop/kubernetes/outages.py" "$quorate"
 }
 
 gate_v3_clients() {
@@ -92,12 +92,13 @@ gate_v3_clients() {
     cached patroni-4.1 from_pypi 'patroni[etcd3,psycopg3]==4.1.*'
     cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
     isolate
-    timeout 600 "$v3_tests/etcdctl.py" "$quorate" --short
-    NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 600 "$v3_tests/libraries.py" "$quorate"
+    timeout 600 "$interop/etcdctl/commands.py" "$quorate" --short
+    NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 600 \
+        "$interop/libraries/libraries.py" "$quorate"
     # Patroni depends on dnspython, which the CoreDNS test uses too.
     PATH=$tools/patroni-4.1/bin:$PATH
-    timeout 600 "$v3_tests/patroni_dcs.py" "$quorate"
-    timeout 600 "$v3_tests/coredns.py" "$quorate"
+    timeout 600 "$interop/patroni/dcs.py" "$quorate"
+    timeout 600 "$interop/coredns/records.py" "$quorate"
 }
 
 # client_trouble ARGUMENT...: QUORATE_TROUBLE_OPTIONS adds further arguments; see its `--help`.
@@ -114,7 +115,7 @@ client_trouble() {
     need_python 'grpcio==1.*' etcd3==0.12.0 'protobuf<3.21' 'etcd3gw==2.8.*' python-etcd==0.4.5
     isolate
     NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 1800 \
-        server/tests/interop/trouble/run "$quorate" "$rust" "$@" "${options[@]}"
+        "$interop/trouble/run" "$quorate" "$rust" "$@" "${options[@]}"
 }
 
 gate_client_trouble() {
@@ -134,7 +135,7 @@ gate_etcdctl_v3() {
     local PATH=$PATH
     need_etcd_3_5
     isolate
-    timeout 600 "$v3_tests/quoratectl.py" "$quorate"
+    timeout 600 "$interop/etcdctl/compare_v3.py" "$quorate"
 }
 
 gate_v3_differential() {
@@ -142,7 +143,7 @@ gate_v3_differential() {
     need_etcd_3_5
     need_clientv3
     isolate
-    timeout 600 "$v3_tests/differential.py" "$quorate" --requests 4000
+    timeout 600 "$interop/etcd/differential.py" "$quorate" --requests 4000
 }
 
 gate_v3_import() {
@@ -150,7 +151,7 @@ gate_v3_import() {
     need_etcd_3_5
     need openssl openssl
     isolate
-    timeout 600 "$v3_tests/import_etcd.py" "$quorate" --short
+    timeout 600 "$interop/etcd/import_v3.py" "$quorate" --short
 }
 
 need_etcd_to_migrate() {
@@ -160,7 +161,7 @@ need_etcd_to_migrate() {
 
 # migrate ARGUMENT...: runs migration.py with etcd 3.4 and 3.5 at once, since it mostly waits.
 migrate() {
-    local test=(timeout 1800 "$v3_tests/migration.py" "$quorate") older status=0
+    local test=(timeout 1800 "$interop/etcd/migration.py" "$quorate") older status=0
     "${test[@]}" "$tools/etcd-3.4/usr/bin/etcd" --seed 0 "$@" &
     older=$!
     "${test[@]}" "$tools/etcd-sid/usr/bin/etcd" --seed 101 "$@" || status=$?
@@ -171,7 +172,7 @@ migrate() {
 # swap ARGUMENT...: runs swap.py with etcd 3.5.
 swap() {
     cached etcd-sid from_debian sid etcd-server etcd-client
-    timeout 1200 "$v3_tests/swap.py" "$quorate" "$tools/etcd-sid/usr/bin/etcd" "$@"
+    timeout 1200 "$interop/etcd/swap.py" "$quorate" "$tools/etcd-sid/usr/bin/etcd" "$@"
 }
 
 gate_migration() {
@@ -183,7 +184,7 @@ gate_migration() {
 
 # with_old_and_new_etcd TEST ARGUMENT...: runs a test with etcd 3.4 and 3.5 at once.
 with_old_and_new_etcd() {
-    local test=(timeout 1800 "$v3_tests/$1.py" "$quorate") older status=0
+    local test=(timeout 1800 "$interop/etcd/$1.py" "$quorate") older status=0
     "${test[@]}" "$tools/etcd-3.4/usr/bin/etcd" "${@:2}" &
     older=$!
     "${test[@]}" "$tools/etcd-sid/usr/bin/etcd" "${@:2}" || status=$?
@@ -208,7 +209,7 @@ gate_kubernetes_migration() {
     need_etcd_3_5
     need_kube_apiserver
     isolate
-    timeout 600 "$v3_tests/kubernetes_migration.py" "$quorate" --short
+    timeout 600 "$interop/kubernetes/migration.py" "$quorate" --short
 }
 
 gate_continuous_backup() {
@@ -225,7 +226,7 @@ gate_monitoring() {
     cached prometheus-2 from_debian trixie prometheus promtool
     PATH=$tools/prometheus-2/usr/bin:$PATH
     isolate
-    timeout 600 "$v3_tests/monitoring.py" "$quorate"
+    timeout 600 "$interop/prometheus/monitoring.py" "$quorate"
 }
 
 gate_certificate_chains() {
@@ -235,7 +236,7 @@ gate_certificate_chains() {
     PATH=$tools/etcd-sid/usr/bin:$PATH
     cached aioquic-1 from_pypi 'aioquic>=1.2,<2'
     isolate
-    timeout 600 "$tools/aioquic-1/bin/python" server/tests/chains/compare.py "$quorate"
+    timeout 600 "$tools/aioquic-1/bin/python" "$interop/etcd/chains/compare.py" "$quorate"
 }
 
 # Not run by default: the full forms of the tests above.
@@ -246,8 +247,9 @@ gate_v3_full() {
     need_kube_apiserver
     need_etcd_to_migrate
     isolate
-    for test in kubernetes kubernetes_runbook kubernetes_migration etcdctl import_etcd differential; do
-        timeout 1800 "$v3_tests/$test.py" "$quorate"
+    for test in kubernetes/{api,runbook,migration} etcdctl/commands \
+        etcd/{import_v3,differential}; do
+        timeout 1800 "$interop/$test.py" "$quorate"
     done
     migrate --seeds 6
     swap --seeds 20

@@ -322,7 +322,8 @@ mod tests {
         assert_eq!(name_of_alice(false).await, None);
     }
 
-    /// rustls sends only valid names, so `tests/server_names.py` checks the rest of the handshake.
+    /// rustls sends only valid names, so `tests/interop/openssl/server_names.py` checks the rest of
+    /// the handshake.
     #[tokio::test]
     async fn a_hello_is_answered_whatever_its_server_name() {
         let (tls, config) = server_and_alice(false);

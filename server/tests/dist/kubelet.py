@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 
 from sandbox import GATEWAY, Container, Host, ip, start_dns  # isort: skip
 
-from apiserver import ApiServer, name_of
+from interop.kubernetes.apiserver import ApiServer, name_of
 from launcher import Cluster, Process, eventually, new_directory, request, run
 
 NAMESPACE = "test"

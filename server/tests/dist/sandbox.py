@@ -1,7 +1,7 @@
 """Hosts and containers for the tests in this directory, which need root.
 
 Importing this module restarts the test in its own network, mount and PID namespaces, so that it
-cannot reach or change the machine's own services. It also makes ../launcher and ../v3 importable.
+cannot reach or change the machine's own services. It also makes the packages in .. importable.
 """
 
 import copy
@@ -17,7 +17,7 @@ if os.getpid() != 1:
     os.execvp("unshare", [*isolate, sys.executable, "-B", *sys.argv])
 
 DIST = Path(__file__).resolve().parents[2] / "dist"
-sys.path += [str(DIST.parent / "tests"), str(DIST.parent / "tests/v3")]
+sys.path.append(str(DIST.parent / "tests"))
 from launcher import Process, new_directory, run  # noqa: E402
 
 ETCD_NAMES = {"etcd": "quorate", "etcdctl": "quoratectl", "etcdutl": "quoratectl"}

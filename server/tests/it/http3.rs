@@ -1,4 +1,5 @@
-//! Tests of HTTP/3 against server processes. `tests/http3.py` adds an independent client.
+//! Tests of HTTP/3 against server processes. `tests/interop/aioquic/http3.py` adds an independent
+//! client.
 
 use std::net::UdpSocket;
 use std::sync::Arc;

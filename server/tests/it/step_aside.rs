@@ -3,7 +3,7 @@
 //! which is the case if they are unresponsive, but not if their processes are gone. Clients
 //! that would not move keep their watches.
 //!
-//! `tests/v3/kubernetes_outages.py` covers full disks, stalled disks and real partitions.
+//! `tests/interop/kubernetes/outages.py` covers full disks, stalled disks and real partitions.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,7 @@
 //! Tests of `import --from-data-dir`, on directories that etcd 3.4.23 wrote.
 //!
-//! server/tests/import/compare.py makes the fixtures, and runs more workloads against a live etcd.
+//! server/tests/interop/etcd/import_v2.py makes the fixtures, and runs more workloads against a
+//! live etcd.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

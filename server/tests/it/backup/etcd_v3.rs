@@ -2,9 +2,9 @@
 //! 3.5.30, 3.6.14 and 3.7.1 wrote. A "swap" starts quorate on etcd's data directory, which it
 //! converts in place.
 //!
-//! `tests/v3/migration.py --fixtures` makes the files. Its other tests run against live servers.
-//! Each directory was left by `kill -9`. From 3.6 on, it has a `.snap` file, and its WAL holds
-//! transactions that etcd refused because they read a compacted or a future revision.
+//! `tests/interop/etcd/migration.py --fixtures` makes the files. Its other tests run against live
+//! servers. Each directory was left by `kill -9`. From 3.6 on, it has a `.snap` file, and its WAL
+//! holds transactions that etcd refused because they read a compacted or a future revision.
 
 use std::fs;
 use std::io::Cursor;

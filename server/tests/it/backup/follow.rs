@@ -1,5 +1,5 @@
-//! Tests of `import --from-v3 --follow`, with quorate as the source. tests/v3/migration.py uses
-//! etcd.
+//! Tests of `import --from-v3 --follow`, with quorate as the source.
+//! tests/interop/etcd/migration.py uses etcd.
 
 use std::io::{BufRead as _, BufReader, Lines};
 use std::path::Path;

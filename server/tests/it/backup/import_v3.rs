@@ -1,4 +1,5 @@
-//! Tests of `import --from-v3`, with quorate as the source. tests/v3/import_etcd.py uses etcd.
+//! Tests of `import --from-v3`, with quorate as the source. tests/interop/etcd/import_v3.py uses
+//! etcd.
 
 use quorate::client::GrpcClient;
 use quorate::proto as pb;

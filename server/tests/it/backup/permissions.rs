@@ -1,5 +1,5 @@
-//! Tests of imported permissions that only etcd can create. tests/v3/permissions.py compares access
-//! decisions with etcd's.
+//! Tests of imported permissions that only etcd can create. tests/interop/etcd/permissions.py
+//! compares access decisions with etcd's.
 
 use std::fs;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Tests of a member that finds etcd's files in its data directory. A "swap" converts them in
 //! place, with `--import-etcd-data`.
 //!
-//! `tests/v3/swap.py --fixtures` makes the archive with b0e18c17 and etcd 3.5.30. Its other tests
-//! run clusters. In each of these directories, the key `/a` has the directory's name as its value:
+//! `tests/interop/etcd/swap.py --fixtures` makes the archive with b0e18c17 and etcd 3.5.30. Its
+//! other tests run clusters. In each of these directories, the key `/a` has the directory's name as
+//! its value:
 //!
 //! | Directory | Contents |
 //! |---|---|
