@@ -21,8 +21,9 @@ const PAUSE_PER_MESSAGE: Duration = Duration::from_micros(50);
 /// Shorter pauses, for fewer than a hundred messages, are skipped.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// A delivery keeps the client threads busy for about this fraction of its pause.
-const BUSY_DIVISOR: u32 = 3;
+/// A pause never ends before this share of its length. The delivery keeps the client threads busy
+/// for about a third, and only then can a writer get its reply and send the next request.
+const BUSY_PERCENT: u32 = 40;
 /// A pause ends when no event has arrived for this fraction of its length, or for the minimum.
 const QUIET_DIVISOR: u32 = 8;
 const QUIET_MIN: Duration = Duration::from_millis(2);
@@ -102,9 +103,9 @@ pub struct Pacer<K> {
     listed: Vec<K>,
     gathered: Gathered,
     paused_until: Instant,
-    /// When the last delivery is expected to have left the client threads.
+    /// Until then, the last delivery may be the reason that no event arrives.
     busy_until: Instant,
-    /// The current pause ends early when no event has arrived for this long after that.
+    /// The current pause ends early when no event has arrived for this long.
     quiet: Duration,
     /// The number of pauses that are still to be skipped.
     skips: u32,
@@ -193,7 +194,7 @@ impl<K> Pacer<K> {
                 self.skips = self.backoff;
             }
             self.paused_until = if self.skips == 0 { now + pause } else { now };
-            self.busy_until = now + pause / BUSY_DIVISOR;
+            self.busy_until = now + pause * BUSY_PERCENT / 100;
             self.quiet = QUIET_MIN.max(pause / QUIET_DIVISOR);
             self.skips = self.skips.saturating_sub(1);
         }
@@ -203,8 +204,8 @@ impl<K> Pacer<K> {
     /// When to call [`poll`](Self::poll) next.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        let quiet_since = self.gathered.latest.1.max(self.busy_until);
-        (!self.listed.is_empty()).then(|| self.paused_until.min(quiet_since + self.quiet))
+        let early_end = self.busy_until.max(self.gathered.latest.1 + self.quiet);
+        (!self.listed.is_empty()).then(|| self.paused_until.min(early_end))
     }
 }
 
@@ -292,7 +293,7 @@ mod tests {
             let (due, _) = deliver(&mut pacer, &mut outboxes, now);
             assert!(due.since(now) <= QUIET_MIN);
             delays += u32::from(due > now);
-            now = due + PAUSE_MIN / BUSY_DIVISOR;
+            now = due + PAUSE_MIN / 10;
         }
         assert!(delays < 40, "{delays} of 1000 deliveries were delayed");
     }
