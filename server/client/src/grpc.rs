@@ -16,7 +16,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use prost::Message;
 use quorate_proto as pb;
-use quorate_tls::{PemFile, Verifier};
+use quorate_tls::{AnyServer, PemFile, Verifier};
 use rustls::ALL_VERSIONS;
 use tokio::sync::mpsc;
 use tonic::client::Grpc;
@@ -29,7 +29,6 @@ use crate::connector::Trust;
 use crate::dial;
 use crate::headers;
 use crate::http1::{Hosts, causes, tls_config};
-use crate::unverified::AnyServer;
 
 /// How a [`GrpcClient`] opens and monitors its connection.
 #[derive(Clone, Copy, Debug)]

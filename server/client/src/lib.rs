@@ -28,7 +28,6 @@ pub mod quic;
 mod request_ids;
 pub mod tcp;
 mod tls_fault;
-mod unverified;
 pub mod v3;
 mod watch;
 

@@ -1,13 +1,14 @@
-//! The certificate verifier of `--insecure-skip-tls-verify`.
+//! The certificate verifier of peers without TLS files, and of `--insecure-skip-tls-verify`.
 
-use quorate_tls::Verifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
+use super::verify::Verifier;
+
 /// Accepts any certificate from a server that holds its key.
 #[derive(Debug, Default)]
-pub(super) struct AnyServer(Verifier);
+pub struct AnyServer(Verifier);
 
 impl ServerCertVerifier for AnyServer {
     fn verify_server_cert(
