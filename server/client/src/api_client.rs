@@ -12,7 +12,7 @@ use rustls::ALL_VERSIONS;
 use serde_json::Value;
 
 use crate::headers::MEMBERS_VERSION;
-use crate::http1::{Hosts, HttpClient, carrier, causes, is_quorate};
+use crate::http1::{Hosts, HttpClient, carrier as build_http_client, causes, is_quorate};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -63,7 +63,7 @@ impl ApiClient {
         };
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        Ok(Self(carrier(http, verifier, None, ALL_VERSIONS)?))
+        Ok(Self(build_http_client(http, verifier, None, ALL_VERSIONS)?))
     }
 
     /// Wraps an existing HTTP client.

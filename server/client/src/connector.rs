@@ -1,4 +1,7 @@
 //! Builds the HTTP client for members from TLS files and timeouts.
+//!
+//! [`Connector`] is a [`Source`], so a `Reloader` can read the files periodically, and build a new
+//! client whenever their contents have changed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +11,7 @@ use quorate_tls::{PemFile, Source, Verifier};
 use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 
 use crate::dial::Dialer;
-use crate::http1::{self, Hosts, HttpClient, carrier};
+use crate::http1::{self, Hosts, HttpClient, carrier as build_http_client};
 use crate::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
 
 /// The TLS files for connecting to members.
@@ -43,10 +46,11 @@ pub fn tls_config(trust: &Trust) -> Result<ClientConfig, String> {
     http1::tls_config(verifier, pair, ALL_VERSIONS)
 }
 
-/// The contents of the TLS files.
+/// The contents of the TLS files at one reading, which the next reading is compared with.
 #[derive(PartialEq, Eq)]
 #[expect(missing_debug_implementations, reason = "it holds a private key")]
 pub struct Read {
+    /// `None` if no CA file was given and the system's bundle cannot be read.
     trusted_ca: Option<PemFile>,
     /// A certificate and its key.
     pair: Option<[PemFile; 2]>,
@@ -62,23 +66,28 @@ impl Source for Connector {
 
     fn read(&self) -> Result<Read, String> {
         let Trust { trusted_ca, pair } = &self.trust;
-        let found = PemFile::read_ca(trusted_ca.as_deref(), "--trusted-ca-file");
-        let pair = pair.as_ref();
-        let pair = pair.map(|(cert, key)| Ok([PemFile::read(cert)?, PemFile::read(key)?]));
-        Ok(Read {
+        let trusted_ca = match PemFile::read_ca(trusted_ca.as_deref(), "--trusted-ca-file") {
             // A missing system CA bundle is acceptable, because the members may not use TLS.
-            trusted_ca: match found {
-                Err(_) if trusted_ca.is_none() => None,
-                found => Some(found?),
-            },
-            pair: pair.transpose().map_err(|error: String| error)?,
-        })
+            Err(_) if trusted_ca.is_none() => None,
+            found => Some(found?),
+        };
+        let pair = match pair {
+            Some((cert, key)) => Some([PemFile::read(cert)?, PemFile::read(key)?]),
+            None => None,
+        };
+        Ok(Read { trusted_ca, pair })
     }
 
+    /// Builds a client with a new connection pool from the contents of the files.
     fn make(&self, read: &Read) -> Result<HttpClient, String> {
-        let verifier = read.trusted_ca.as_ref().map(Verifier::new);
-        let pair = read.pair.as_ref();
-        let pair = pair.map(|[cert, key]| cert.with_key(key));
+        let verifier = match &read.trusted_ca {
+            Some(trusted_ca) => Verifier::new(trusted_ca)?,
+            None => Verifier::default(),
+        };
+        let pair = match &read.pair {
+            Some([cert, key]) => Some(cert.with_key(key)?),
+            None => None,
+        };
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(self.dial_timeout);
         // Drop the connection if sent data stays unacknowledged this long; see `tcp(7)`.
@@ -89,12 +98,7 @@ impl Source for Connector {
         http.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
         // Disable Nagle's algorithm, which would delay small requests.
         http.set_nodelay(true);
-        let verifier = verifier.transpose()?.unwrap_or_default();
-        carrier(
-            Dialer::for_members(http),
-            verifier,
-            pair.transpose()?,
-            &self.tls_versions,
-        )
+        let dialer = Dialer::for_members(http);
+        build_http_client(dialer, verifier, pair, &self.tls_versions)
     }
 }

@@ -48,7 +48,7 @@ pub fn uri(url: &str) -> Result<Uri, InvalidUri> {
     format!("{scheme}://{SOCKET_PREFIX}{path}@{host}").parse()
 }
 
-/// The socket file in a result of [`uri`].
+/// The path of the Unix socket that [`uri`] has encoded in this URI, if any.
 #[must_use]
 pub fn socket_path(uri: &Uri) -> Option<PathBuf> {
     let authority = uri.authority()?.as_str();
@@ -71,7 +71,7 @@ pub fn server_name(uri: &Uri) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(io::Error::other)
 }
 
-/// A connection of either kind.
+/// A TCP or Unix socket connection.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 /// The shortest time between health checks of one endpoint.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How long a failed health check counts. An endpoint that serves a watch is checked again sooner.
+/// How long an endpoint counts as unhealthy after a failed check. One that serves a watch is
+/// checked again before this time is up.
 const UNHEALTHY_FOR: Duration = Duration::from_secs(10);
 
 /// A client URL.

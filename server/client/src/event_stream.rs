@@ -11,7 +11,7 @@ use quorate_core::V2Index;
 pub const TYPE: HeaderValue = HeaderValue::from_static("text/event-stream");
 
 /// The prefix of the line that holds an event's document.
-const DATA: &[u8] = b"data: ";
+const DATA_PREFIX: &[u8] = b"data: ";
 
 /// Frames an event. `write` must write its document as a single line.
 #[must_use]
@@ -63,11 +63,12 @@ impl Reader {
         while let Some(end) = self.unread[self.scanned..].iter().position(|&b| b == b'\n') {
             let mut line = self.unread.split_to(self.scanned + end + 1);
             self.scanned = 0;
-            if line.starts_with(DATA) {
-                self.document = Some(line.split_off(DATA.len()));
+            if line.starts_with(DATA_PREFIX) {
+                self.document = Some(line.split_off(DATA_PREFIX.len()));
             } else if let Some(id) = line.strip_prefix(b"id: ") {
                 self.id = number(id.trim_ascii_end());
             } else if line.starts_with(b"event: ") {
+                // The only named event is the one that reports cleared history.
                 self.is_cleared = true;
             } else if *line == *b"\n" {
                 let block = (self.id.take(), self.document.take());

@@ -67,6 +67,7 @@ pub struct GrpcClient {
     metadata: MetadataMap,
 }
 
+/// A connector that refuses to dial a second time, unless `reconnects` is set.
 #[derive(Clone, Debug)]
 struct Dialer {
     inner: Inner,

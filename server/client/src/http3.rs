@@ -69,19 +69,22 @@ impl Http3Client {
         let address = format!("{host}:{}", head.uri.port_u16().unwrap_or(443));
         let connected = self.connection(&head.uri, &address).await;
         let mut connection = connected.map_err(|error| AttemptError::new(&error, false))?;
-        let mut eviction = Eviction(self, Some(address));
+        let mut eviction = Eviction {
+            client: self,
+            address: Some(address),
+        };
         let opened = connection
             .requests
             .send_request(Request::from_parts(head, ()))
             .await;
         let mut stream = opened.map_err(|error| AttemptError::new(&error, false))?;
-        // A server may respond without reading the body, so only the response decides.
+        // A server may respond without reading the body, so errors in sending it are ignored.
         if body.is_empty() || stream.send_data(body).await.is_ok() {
             let _ = stream.finish().await;
         }
         let response = stream.recv_response().await;
         let response = response.map_err(|error| AttemptError::new(&error, true))?;
-        eviction.1 = None;
+        eviction.address = None;
         Ok(response.map(|()| {
             Body {
                 stream,
@@ -174,12 +177,16 @@ impl fmt::Debug for Http3Client {
 
 /// Forgets the connection of a request that failed or timed out. A member that has restarted
 /// ignores the packets of its old connections.
-struct Eviction<'a>(&'a Http3Client, Option<String>);
+struct Eviction<'a> {
+    client: &'a Http3Client,
+    /// `None` once the response has arrived, which keeps the connection.
+    address: Option<String>,
+}
 
 impl Drop for Eviction<'_> {
     fn drop(&mut self) {
-        if let Some(address) = &self.1 {
-            self.0.connections().remove(address);
+        if let Some(address) = &self.address {
+            self.client.connections().remove(address);
         }
     }
 }

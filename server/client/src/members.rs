@@ -29,7 +29,7 @@ pub struct MemberUrls {
 }
 
 impl MemberUrls {
-    /// Ignores what is not a URL of a member.
+    /// Collects the URLs from a JSON member list. Missing or malformed fields are skipped.
     pub fn read(body: &Value) -> Self {
         let urls = |kind: &str| {
             let urls = members(body).flat_map(|member| member[kind].as_array());
@@ -105,7 +105,7 @@ async fn poll(client: ApiClient, url: String, rest: String) -> (MemberUrls, Stri
                 return (urls, version.to_owned());
             }
         }
-        // Each refusal is a line in the member's security log.
+        // Retry a denied request rarely, because each one adds a line to the member's security log.
         let is_denied = response.is_ok_and(|it| it.status == StatusCode::UNAUTHORIZED);
         sleep(if is_denied { POLL_TIMEOUT } else { RETRY_DELAY }).await;
     }

@@ -16,7 +16,7 @@ pub const KEEPALIVE: Duration = Duration::from_secs(15);
 pub const KEEPALIVE_RETRIES: u32 = 4;
 
 /// The delay between connection attempts to successive addresses (RFC 8305 §5).
-const HEAD_START: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to the first of `addresses` that accepts. Attempts overlap, so an unresponsive address
 /// causes only a short delay.
@@ -41,7 +41,7 @@ pub async fn connect(addresses: impl IntoIterator<Item = SocketAddr>) -> io::Res
                 Some(Err(error)) => failure = error.into(),
                 None => return Err(failure),
             },
-            () = sleep(HEAD_START), if !is_last => {}
+            () = sleep(ATTEMPT_DELAY), if !is_last => {}
         }
     }
 }

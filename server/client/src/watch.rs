@@ -56,6 +56,7 @@ struct Stream {
     body: ResponseBody,
     reader: Reader,
     opened: Instant,
+    /// The watch's `next` when the stream was opened, to tell whether it has made progress.
     opened_at_index: Option<u64>,
     is_healthy: bool,
 }
@@ -158,7 +159,7 @@ impl ResumingWatch {
                     .endpoints()
                     .mark_failed(&endpoint, Instant::now());
             }
-            // Give up if no member has ever accepted this watch.
+            // `?` gives up if no member has ever accepted this watch.
             self.start_index?;
             self.backoff.wait().await;
         }

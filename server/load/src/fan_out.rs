@@ -22,6 +22,7 @@ const MARKER: u8 = b'~';
 
 pub(super) struct FanOut {
     watchers: usize,
+    /// Limits the writes whose events have not reached every watcher.
     window: Semaphore,
     window_size: u32,
     /// By request number: when the write was due, and how many watchers still lack its event.
@@ -97,9 +98,18 @@ impl EventScanner {
     pub(super) fn scan(&mut self, mut bytes: &[u8], fan_out: &FanOut) {
         while let Some((&byte, rest)) = bytes.split_first() {
             *self = match *self {
-                Self::Searching if skip_past(&mut bytes, MARKER) => Self::InNumber(0),
-                Self::SkippingLine if skip_past(&mut bytes, b'\n') => Self::Searching,
-                Self::Searching | Self::SkippingLine => return,
+                Self::Searching => {
+                    if !skip_past(&mut bytes, MARKER) {
+                        return;
+                    }
+                    Self::InNumber(0)
+                }
+                Self::SkippingLine => {
+                    if !skip_past(&mut bytes, b'\n') {
+                        return;
+                    }
+                    Self::Searching
+                }
                 Self::InNumber(number) if byte.is_ascii_digit() => {
                     bytes = rest;
                     Self::InNumber(number.wrapping_mul(10).wrapping_add((byte - b'0').into()))

@@ -27,10 +27,13 @@ use crate::v3::Session;
 
 const API_SERVERS: usize = 3;
 const RESOURCES: [&str; 5] = ["pods", "nodes", "endpoints", "events", "leases"];
+// Positions in `RESOURCES`.
 const PODS: usize = 0;
+const NODES: usize = 1;
+const ENDPOINTS: usize = 2;
 const EVENTS: usize = 3;
 const LEASES: usize = 4;
-/// In a large cluster, one of this many updates is a pod's, and the others are node leases'.
+/// In a large cluster, one in this many updates changes a pod, and the others renew node leases.
 const UPDATES_PER_POD_UPDATE: u64 = 14;
 const NODE_LEASE_BYTES: usize = 500;
 const OBJECT_BYTES_MIN: usize = 1 << 10;
@@ -63,8 +66,10 @@ impl Mix {
     /// The resources of consecutive objects. The pattern repeats.
     const fn pattern(self) -> &'static [usize] {
         match self {
-            Self::Uniform => &[PODS, LEASES, PODS, 1, PODS, LEASES, 2, EVENTS],
-            Self::LargeCluster => &[LEASES, PODS, PODS, PODS, PODS, PODS, PODS, 1, 2, EVENTS],
+            Self::Uniform => &[PODS, LEASES, PODS, NODES, PODS, LEASES, ENDPOINTS, EVENTS],
+            Self::LargeCluster => &[
+                LEASES, PODS, PODS, PODS, PODS, PODS, PODS, NODES, ENDPOINTS, EVENTS,
+            ],
         }
     }
 
@@ -82,6 +87,7 @@ impl Mix {
         match self {
             Self::Uniform => spread(number, objects),
             Self::LargeCluster if number % UPDATES_PER_POD_UPDATE == UPDATES_PER_POD_UPDATE - 1 => {
+                // A node's six pods follow its lease in the pattern.
                 let pod = spread(pod_updates, 6 * nodes);
                 (pod / 6 * per_node + 1 + pod % 6) % objects
             }
@@ -102,7 +108,8 @@ pub(super) struct ControlPlane {
     /// Acknowledged updates, and the events that have arrived.
     updates: Cell<usize>,
     events: Cell<usize>,
-    /// The revision of the list in progress, which compaction must keep.
+    /// The revision of the list in progress, which compaction must keep. It is 0 until the first
+    /// page arrives, and `i64::MAX` between lists.
     listing: Cell<i64>,
     report: Rc<RefCell<Report>>,
 }
@@ -140,7 +147,7 @@ pub(super) async fn clean_up(session: &Session) {
     let _ = (session.client.lease_revoke(pb::LeaseRevokeRequest { id })).await;
 }
 
-/// All runs below one prefix share a lease.
+/// The ID of the lease that all runs below one prefix share: a hash, made positive and nonzero.
 fn lease_id(session: &Session) -> i64 {
     let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&session.prefix);
     (hash >> 1 | 1).cast_signed()
@@ -213,7 +220,7 @@ impl ControlPlane {
         let put = pb::PutRequest {
             key: key(session, resource, object),
             value: value(&self.noise, resource, object, due),
-            lease: self.lease * i64::from(resource == EVENTS),
+            lease: if resource == EVENTS { self.lease } else { 0 },
             ..Default::default()
         };
         let slot = usize::try_from(object).unwrap_or_default();
@@ -310,7 +317,7 @@ impl ControlPlane {
             };
             match within(limit, session.client.compact(request)).await {
                 Err(status) if status.code() != tonic::Code::OutOfRange => Err(status)?,
-                // It may be compacted already.
+                // `OutOfRange` means that the revision is compacted already.
                 Ok(_) | Err(_) => {}
             }
         }
@@ -358,7 +365,7 @@ fn range(session: &Session, resource: &str) -> (Bytes, Bytes) {
     (bound('/'), bound('0'))
 }
 
-/// Bytes that do not compress.
+/// Bytes that do not compress, from a linear congruential generator.
 fn noise() -> Vec<u8> {
     let mut state = 1_u64;
     let next = || {

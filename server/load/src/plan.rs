@@ -255,7 +255,8 @@ pub(super) enum Operation {
 }
 
 pub(super) fn require(condition: bool, problem: &str) -> io::Result<()> {
-    condition
-        .then_some(())
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, problem))
+    if condition {
+        return Ok(());
+    }
+    Err(io::Error::new(io::ErrorKind::InvalidInput, problem))
 }

@@ -1,4 +1,7 @@
 //! Runs a plan: schedules its requests over the clients and records their outcomes.
+//!
+//! In an open loop, requests are due at a fixed rate. In a closed loop, each client sends its next
+//! request when the last one has ended.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -197,7 +200,8 @@ impl Run {
         }
     }
 
-    /// Accounts for the backlog of an open loop. Otherwise a stall at the end would go unnoticed.
+    /// Records the requests of an open loop that were due but never sent. Otherwise a stall at the
+    /// end would go unnoticed.
     #[expect(
         clippy::cast_possible_truncation,
         reason = "the rate and duration are limited"

@@ -58,7 +58,7 @@ pub struct Client {
 #[derive(Debug, Default)]
 struct State {
     session: Option<Session>,
-    /// The number of sessions so far.
+    /// The number of sessions opened so far, from which each takes its `number`.
     count: u64,
     /// The endpoint to try first.
     preferred: usize,
@@ -167,7 +167,8 @@ impl Client {
     ) -> Result<tonic::Response<Streaming<pb::SnapshotResponse>>, CallError> {
         self.retry(Kind::Local, |grpc| async move {
             let request = futures_util::stream::iter([pb::SnapshotRequest {}]);
-            // The confirmation goes over HTTP, where quoratectl does not send tokens.
+            // Promise a confirmation only without a token. It is sent over HTTP, where quoratectl
+            // does not send tokens.
             let grpc = match self.settings.token {
                 Some(_) => grpc,
                 None => grpc.with_metadata(CONFIRMS_SAVE, "true")?,
@@ -211,6 +212,8 @@ impl Client {
         .await
     }
 
+    /// Runs `attempt` on the current session. After a temporary error it opens another session and
+    /// tries again, until the total timeout. A write that may have been executed is not repeated.
     async fn retry<T, F>(
         &self,
         kind: Kind,
@@ -335,7 +338,8 @@ impl Client {
 
     /// Makes the next call connect and log in again, unless another call has already done so.
     fn abandon(&self, failed: &Session) {
-        // The lock is held for long only while a new session is being opened.
+        // Do not wait for the lock: it is held for long only while a new session is being opened,
+        // and that one replaces the failed session anyway.
         if let Ok(mut state) = self.state.try_lock() {
             state.session.take_if(|it| it.number == failed.number);
         }

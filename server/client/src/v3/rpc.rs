@@ -116,7 +116,7 @@ impl Rpc for pb::ImportRequest {
     }
 }
 
-/// A request as an operation of a transaction.
+/// Wraps a request as an operation of a transaction.
 pub const fn operation(request: Request) -> pb::RequestOp {
     pb::RequestOp {
         request: Some(request),

@@ -9,7 +9,7 @@ use tonic::{Code, Streaming};
 use super::{CallError, Client, ErrorKind, Session};
 use crate::backoff::Backoff;
 
-/// After this many failures in a row, the user is told why nothing is printed.
+/// After this many failures in a row, `Settings::on_watch_outage` is called.
 const QUIET_FAILURES: u32 = 4;
 
 /// The changes to a range.
@@ -42,7 +42,7 @@ impl Watch {
         }
     }
 
-    /// Makes the member report its revision, unless the watch is between members.
+    /// Asks the member to report its revision. Does nothing while the watch is reconnecting.
     pub fn request_progress(&self) {
         if let Some(stream) = &self.stream {
             let request_union = Some(RequestUnion::ProgressRequest(Default::default()));
