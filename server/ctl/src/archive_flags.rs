@@ -57,8 +57,8 @@ impl ReadOptions {
         Ok(())
     }
 
-    /// Like [`Self::extract`], for a caller that uses only the keys. A full backup at the point has
-    /// exactly those, so it does not matter that its users and leases may be later ones.
+    /// Like [`Self::extract`], but without the warning that a full backup's users and leases may be
+    /// newer than `point`. The caller uses only the keys, which are exact.
     pub(crate) async fn extract_keys(&self, url: &str, point: Point, output: File) -> Result<()> {
         self.extract_state(url, point, output).await.map(drop)
     }
@@ -91,7 +91,7 @@ impl ReadOptions {
 
 impl From<archive::Error> for Error {
     fn from(error: archive::Error) -> Self {
-        // It may quote a response of the store.
+        // The message may quote a response of the object store, so escape control characters.
         Self::new(printable(&error.to_string()))
     }
 }

@@ -219,6 +219,7 @@ pub(crate) async fn with_generator<T: Send + 'static>(
     work: impl FnOnce(&Generator) -> io::Result<T> + Send + 'static,
 ) -> Result<(T, Result<()>)> {
     let prefix = target.prefix.clone();
+    // Raise the limit on open files, because each v2 client has its own connection.
     let _limit = quorate::server::raise_files();
     let mut signals = Signals::new()?;
     let interrupted = Arc::new(AtomicBool::new(false));

@@ -56,17 +56,22 @@ impl Doctor {
         } else {
             findings.iter().for_each(print);
         }
-        passed.then_some(()).ok_or(Error::silent(exit::UNHEALTHY))
+        if !passed {
+            return Err(Error::silent(exit::UNHEALTHY));
+        }
+        Ok(())
     }
 
     async fn examine(&self, client: &Client) -> Result<Vec<Finding>> {
         let location = self.from.as_ref().map(|url| self.read.location(url));
-        // Before the members, so that a healthy cluster is never behind the listing.
+        // List the backup before querying the members. In the other order, the backup could get
+        // ahead of what a healthy cluster has reported.
         let listing = match &location {
             Some(location) => Some(list(location, self.read.timeline.clone()).await),
             None => None,
         };
-        // Early, since a member that finishes its start later may have missed the other requests.
+        // Probe readiness before the survey. A member that is still starting may miss the survey's
+        // requests, and would look ready if it were probed afterwards.
         let (members, closed) = join(client.members(), closed_endpoints(client)).await;
         let (mut findings, mut survey) = match members {
             Ok(members) => (Vec::new(), survey::complete(client, members).await?),
@@ -107,6 +112,7 @@ pub(crate) fn print(finding: &Finding) {
     }
 }
 
+/// Describes the timelines (unbroken histories of a cluster) in a continuous backup.
 async fn list(location: &Location, wanted: Option<String>) -> Result<Vec<Timeline>> {
     let archive = archive::Archive::open(location)?;
     let describe = move |archive: &archive::Archive| {
@@ -145,7 +151,8 @@ async fn test_restore(
     })
 }
 
-/// Compares a restored state with the cluster's log, which tells most while it has the next entry.
+/// Compares a restored state with the cluster's log. While the log still has the entries after that
+/// state, they show whether the two have diverged, and how far the backup lags.
 async fn compare_with_log(client: &Client, survey: &Survey, mark: Mark) -> Result<RestoreTest> {
     let (position, state) = (mark.position, mark.describe());
     let request = Request::get("/admin/log").query("after", position_text(position));
@@ -182,6 +189,7 @@ fn is_starting(readiness: &Response) -> bool {
     String::from_utf8_lossy(&readiness.body).contains("starting")
 }
 
+/// The endpoints that accept no requests: the member is still starting, or TLS fails.
 async fn closed_endpoints(client: &Client) -> Vec<String> {
     let probe = async |url: &String| {
         let is_closed = match client.send_to(url, Request::get("/readyz/read")).await {

@@ -161,7 +161,8 @@ impl Error {
         }
     }
 
-    /// Whether the same request may succeed once the cluster has recovered.
+    /// Whether the same request may succeed once the cluster has recovered. The v2 error codes 300
+    /// and 301 mean a Raft error and a leader election.
     pub(crate) const fn is_transient(&self) -> bool {
         matches!(
             self.kind,

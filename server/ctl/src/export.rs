@@ -71,7 +71,7 @@ impl Export {
         };
         let mut options = options.requiring_v2();
         if let Some(fallback) = &mut options.v3_fallback {
-            // A backup needs no v2.
+            // The subtree is read from a backup, which a member serves even with v2 off.
             fallback.if_v2_disabled = false;
         }
         let client = match Client::connect(&options).await {
@@ -97,7 +97,7 @@ impl Export {
             }
         };
         if !key.is_root() && !nodes.contains_key(&key) && v3_only.is_empty() {
-            // To v2, `app` means `/app`.
+            // v2 has read `app` as `/app`. The v3 key `app` is another key, which may exist.
             let may_differ = Subtree::new(self.key.as_encoded_bytes()).root != *key;
             if allows_v3 && may_differ && client.is_quorate() {
                 return Ok(None);
@@ -160,7 +160,7 @@ impl Contents {
     }
 }
 
-/// 0 for a lease that has ended.
+/// The seconds until a lease expires, or 0 if it has ended.
 async fn remaining_seconds(client: &v3::Client, id: i64) -> Result<u64> {
     let lease = client
         .call(pb::LeaseTimeToLiveRequest { id, keys: false })
@@ -170,7 +170,8 @@ async fn remaining_seconds(client: &v3::Client, id: i64) -> Result<u64> {
     Ok(seconds.max(0).unsigned_abs())
 }
 
-/// With authentication on, v3 allows nothing to clients without credentials.
+/// The access rules to record in the export. They need no roles: with authentication on, v3 allows
+/// nothing to clients without credentials.
 async fn v3_protection(client: &v3::Client, options: &Options) -> Result<Option<Protection>> {
     let is_enabled = match client.call(pb::AuthStatusRequest {}).await {
         Ok(status) => status.enabled,

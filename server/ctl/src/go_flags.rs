@@ -88,7 +88,10 @@ fn find_command<'a>(parent: &'a Command, word: &str) -> Option<&'a Command> {
         .get_subcommands()
         .filter(|it| !word.is_empty() && it.get_name().starts_with(word))
         .filter(|it| it.get_name() != "help");
-    let only = matches.next().filter(|_| matches.next().is_none());
+    let only = match (matches.next(), matches.next()) {
+        (first, None) => first,
+        (_, Some(_)) => None,
+    };
     parent.find_subcommand(word).or(only)
 }
 

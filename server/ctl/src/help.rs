@@ -5,7 +5,8 @@ use clap::{Arg, Command, CommandFactory as _};
 use crate::cli::Cli;
 use crate::v3;
 
-/// The headings in the top-level help, and their commands. The man pages rely on the last word.
+/// The headings in the top-level help, and their commands. Each heading must end in "commands", by
+/// which the man page generator recognizes it.
 const GROUPS: [(&str, &str); 7] = [
     ("Common commands", "put get del watch txn lease lock elect"),
     (

@@ -112,7 +112,8 @@ impl Set {
     }
 }
 
-/// Tells a missing rule from a server that lacks the route.
+/// Parses the rules. A 404 with a JSON body is a missing rule; any other means that the server
+/// lacks the route.
 fn parse(response: &Response) -> Result<Rules> {
     if response.status == StatusCode::NOT_FOUND && response.body.starts_with(b"{") {
         return Err(response.error());
@@ -120,7 +121,8 @@ fn parse(response: &Response) -> Result<Rules> {
     response.admin_json()
 }
 
-/// Each member counts its own clients, and enforces the rules only if it knows them.
+/// Lists the rules with their use summed over all members, because each member counts only its own
+/// clients. Warns of a member that does not list them, since it may not enforce them either.
 async fn list(client: &Client) -> Result<Rules> {
     let mut rules = parse(&client.send(Request::get(ROUTE)).await?)?;
     let members = client.members().await?;

@@ -59,7 +59,7 @@ use options::{Options, V3Fallback};
 use program::{OutputVersion, program_name};
 use select::Invocation;
 
-/// With the system's allocator, `bench` spends a sixth of its time allocating.
+/// Replaces the system's allocator, with which `bench` spends a sixth of its time allocating.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -121,6 +121,8 @@ fn main() -> ExitCode {
     result.map_or_else(|error| error.report(), |()| ExitCode::SUCCESS)
 }
 
+/// Runs the v2 form of the command line, if it has one. Runs the v3 form if there is no other, or
+/// if the v2 form finds that the server needs v3.
 async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
     let name = program_name();
     let mut options = Options {

@@ -72,7 +72,7 @@ pub(crate) struct MoveLeader {
 /// Which settings to print for a new member.
 #[derive(Clone, Copy)]
 enum Settings {
-    /// Those of etcdctl's v2 `member add`, which leaves out the member's own peer URLs.
+    /// The settings of etcdctl's v2 `member add`, which leaves out the member's own peer URLs.
     Etcdctl,
     Complete,
 }

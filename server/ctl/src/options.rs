@@ -39,7 +39,8 @@ pub(crate) enum Selection {
     #[default]
     None,
     V2,
-    /// Version 0.1.0 ignored the variable for most commands, so it changes less than the flag.
+    /// `ETCDCTL_API=3`. Version 0.1.0 ignored it for most commands, so it changes less than `--api
+    /// v3` does.
     V3ByVariable,
     V3ByFlag,
 }
@@ -385,7 +386,8 @@ impl Options {
     }
 }
 
-/// Scripts pass `--ca-file "$CA"` with an empty variable to mean no file.
+/// A parser for paths that accepts an empty one, because scripts pass `--ca-file "$CA"` with an
+/// empty variable to mean no file.
 pub(crate) fn path_or_empty() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }

@@ -26,7 +26,7 @@ pub(crate) struct Policy {
 }
 
 #[derive(Deserialize)]
-struct Switch {
+struct AuthStatus {
     enabled: bool,
 }
 
@@ -71,8 +71,8 @@ impl Policy {
     /// Reads the rules of quorate or of etcd's v2 store. `listed` are the subtrees that the client
     /// is known to be allowed to read.
     pub(crate) async fn read(client: &Client, listed: &[Path]) -> Result<Self> {
-        let switch = client.send(Request::get("/v2/auth/enable")).await?;
-        let policy = if switch.json().is_ok_and(|it: Switch| !it.enabled) {
+        let status = client.send(Request::get("/v2/auth/enable")).await?;
+        let policy = if status.json().is_ok_and(|it: AuthStatus| !it.enabled) {
             Self::new(&[])
         } else if let Some(backup) = subtree::read_complete(client, &[]).await? {
             Self::new(&backup.auth)
@@ -98,7 +98,7 @@ impl Policy {
                 AuthEdit::Role(String::new(), Some(role)),
                 user_edit(name.to_owned(), vec![String::new()]),
             ]),
-            // The certificate may have identified a user.
+            // The certificate may have identified a user, so nothing is known about guests.
             None if options.cert_file.is_some() => {}
             None => edits.push(AuthEdit::Role(Auth::GUEST.into(), Some(role))),
         }
@@ -140,7 +140,10 @@ impl Policy {
             .then(|| guest.map(|role| Role::clone(role)).unwrap_or_default());
         let has_all = |patterns: &Option<Vec<_>>| patterns.iter().flatten().any(|it| it == "/*");
         let is_open = |guest: &Role| has_all(&guest.read) && has_all(&guest.write);
-        protection.guest.take_if(|guest| is_open(guest));
+        // A guest role that may do everything restricts nothing.
+        if protection.guest.as_ref().is_some_and(is_open) {
+            protection.guest = None;
+        }
         (protection.client_certificate || protection.guest.is_some()).then_some(protection)
     }
 

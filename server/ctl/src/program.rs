@@ -81,7 +81,8 @@ pub(crate) enum OutputVersion {
 }
 
 impl OutputVersion {
-    /// The container image sets the variable, because its released `etcdctl` printed as 3.5.
+    /// `QUORATECTL_OUTPUT_VERSION`, or else 3.7 for a drop-in and 3.5 otherwise. The container
+    /// image sets the variable, because its released `etcdctl` printed as 3.5.
     pub(crate) fn current() -> Result<Self> {
         match variable("OUTPUT_VERSION").as_deref() {
             Some("3.7") => Ok(Self::V3_7),

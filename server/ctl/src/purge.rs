@@ -33,10 +33,14 @@ pub(crate) struct Purge {
     status: bool,
 }
 
+/// What the server would do for a purge.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Preview {
+    /// The requested revision.
     revision: String,
+    /// The last revision that would be erased. History is removed in whole files, so it may be a
+    /// later one.
     through: String,
     current: String,
     raises_format: bool,
@@ -89,7 +93,7 @@ impl Purge {
     ) -> Result<Vec<Progress>> {
         let start = Instant::now();
         loop {
-            // A member that is lost can be removed meanwhile.
+            // The operator may remove a lost member meanwhile, so read the list again.
             members = client.members().await.unwrap_or(members);
             let survey = survey::statuses(client, members.clone()).await?;
             let progress = Progress::of_all(&survey, index);

@@ -44,7 +44,7 @@ impl Request {
         Self::new(Method::GET, path)
     }
 
-    /// Asks whether a member serves requests. One at its quota still does.
+    /// Asks whether a member serves requests. One that has reached its quota counts as healthy.
     pub(crate) fn health() -> Self {
         Self::get("/health").query("exclude", "NOSPACE")
     }
@@ -134,7 +134,9 @@ pub(crate) fn clean_path(path: &str) -> String {
             _ => names.push(name),
         }
     }
-    names.extend(path.ends_with('/').then_some(""));
+    if path.ends_with('/') {
+        names.push("");
+    }
     format!("/{}", names.join("/"))
 }
 

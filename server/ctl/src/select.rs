@@ -48,11 +48,12 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         try_parse_v3::<v3::Cli>(&arguments),
     );
     if let (Some(api), Ok(Some(Command::Bench(_)))) = (flag, v2.as_ref().map(|it| &it.command)) {
-        // `bench` has a flag of that name.
+        // `bench` has an `--api` flag of its own, so give back the one that was removed.
         arguments.push(format!("--api={api}").into());
         v2 = try_parse(&arguments);
     }
     let invocation = |v2, v3| Ok(Invocation { selection, v2, v3 });
+    // Return what can run. Otherwise choose the error or help to show, and note its parser.
     let (error, is_v3) = match (v2, v3) {
         (Ok(v2), _) if selection == Selection::V2 => return invocation(Some(v2), None),
         (Ok(v2), Ok(v3)) => {
@@ -78,7 +79,8 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         error.print()?;
         return Err(Error::silent(exit_code(&error, is_v3)));
     }
-    // Without a selection, both sets are available. With v3, quorate's own commands still are.
+    // Show the combined help of both sets if no API is selected. Also show it at the top level with
+    // v3, where quorate's own commands are still available.
     let is_combined = selection == Selection::None && !is_v3
         || selection.is_v3() && program_name() == "quoratectl" && !names_command(&arguments);
     let combined = is_combined.then(|| {

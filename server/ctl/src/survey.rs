@@ -11,13 +11,13 @@ use quorate::admin::status::MemberStatus;
 use crate::client::{Client, Member, MemberList, Request, Response};
 use crate::error::{Error, Result, exit};
 
-/// Everything that the members and endpoints can report about their health.
+/// Collects everything that the members and endpoints can report about their health.
 pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Survey> {
     let advertised = members.iter().flat_map(|member| &member.client_urls);
     let advertised: BTreeSet<String> = advertised.cloned().collect();
     let urls: BTreeSet<&String> = client.seeds().iter().chain(&advertised).collect();
     let lists = join_all(urls.iter().map(|url| member_list(client, url)));
-    let (survey, lists) = join(take(client, members, Depth::Health), lists).await;
+    let (survey, lists) = join(query_members(client, members, Depth::Health), lists).await;
     let mut survey = survey?;
     for (&url, list) in urls.iter().zip(&lists) {
         match list {
@@ -26,6 +26,7 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
             None => survey.silent_endpoints.push(url.clone()),
         }
     }
+    // The endpoints serve several clusters. Find those that a forced new cluster has replaced.
     if survey.clusters.len() > 1 {
         for url in survey.clusters.values().flatten() {
             let origin = status(client, url).await.and_then(|it| it.forced_from);
@@ -48,15 +49,15 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
         }
         let mut known = BTreeSet::from_iter(survey.reports.iter().map(|it| it.member.id.clone()));
         omitted.retain(|member| known.insert(member.id.clone()));
-        let more = take(client, omitted, Depth::Health).await?.reports;
+        let more = query_members(client, omitted, Depth::Health).await?.reports;
         (survey.reports).extend(more.into_iter().filter(|it| it.status().is_some()));
     }
     Ok(survey)
 }
 
-/// Only the members' status.
+/// Collects only the members' status.
 pub(crate) async fn statuses(client: &Client, members: Vec<Member>) -> Result<Survey> {
-    take(client, members, Depth::Status).await
+    query_members(client, members, Depth::Status).await
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +67,7 @@ enum Depth {
     Health,
 }
 
-async fn take(client: &Client, members: Vec<Member>, depth: Depth) -> Result<Survey> {
+async fn query_members(client: &Client, members: Vec<Member>, depth: Depth) -> Result<Survey> {
     let reports = join_all(members.into_iter().map(|it| report(client, it, depth))).await;
     let mut reports = reports.into_iter().collect::<Result<Vec<_>>>()?;
     reports.sort_by(|a, b| a.member.label().cmp(b.member.label()));
@@ -162,11 +163,13 @@ async fn probe(client: &Client, url: &str, id: &str, depth: Depth) -> Result<Sta
     )
 }
 
+/// Adds a running member's readiness and metrics to its status.
 async fn examine(client: &Client, url: &str, mut status: Box<MemberStatus>) -> Result<State> {
     let mut not_ready = None;
     if status.leader.is_some() {
         not_ready = failed_checks(client, url).await;
-        // The read may have waited for an election, and been served by another leader.
+        // Read the status again: the readiness check may have waited for an election, and been
+        // served by another leader.
         status = client.send_to(url, status_request()).await?.json()?;
     }
     let metrics = client.send_to(url, Request::get("/metrics")).await;

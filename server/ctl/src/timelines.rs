@@ -1,4 +1,6 @@
 //! Reads the timelines of a continuous backup, for the health checks.
+//!
+//! A timeline is one unbroken history of a cluster. A restore or a loss of data starts a new one.
 
 use std::time::Duration;
 
@@ -15,7 +17,8 @@ use crate::client::{Client, Request};
 use crate::error::Result;
 use crate::survey::member_list;
 
-/// A member forgets the report when it restarts, and the operator may remove a timeline.
+/// How often the comparison of the timelines is reported again. A member forgets the report when it
+/// restarts, and the operator may remove a timeline.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The restorable part of each of the timelines `names`.
@@ -51,6 +54,7 @@ pub(crate) fn spawn_reporter(archive: &Archive, client: &Client) -> impl Fn(&Sta
     let (sender, current) = watch::channel(None);
     tokio::spawn(report_loss(archive.clone(), client.clone(), current));
     move |status: &Status| {
+        // A timeline can be compared only once it has a full backup.
         let timeline = status.last_full.and(status.timeline);
         sender.send_if_modified(|known| std::mem::replace(known, timeline) != timeline);
     }
@@ -80,6 +84,7 @@ async fn report_loss(
 struct Comparison {
     /// The current timeline and all timelines, when they were last compared.
     inputs: Option<(archive::Timeline, Vec<archive::Timeline>)>,
+    /// The name of an earlier timeline that the current one does not continue.
     lost: Option<String>,
 }
 

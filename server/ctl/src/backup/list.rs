@@ -8,10 +8,11 @@ use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, outln};
 
-/// The findings about one timeline.
+/// The findings about one timeline: an unbroken history of one cluster in the backup.
 struct Report {
     catalog: Catalog,
     problems: Vec<String>,
+    /// Set if this timeline does not continue an earlier one, as after a rollback or a data loss.
     setback: Option<Setback>,
     /// Whether `verify` could decrypt everything.
     is_replayed: bool,
@@ -42,10 +43,10 @@ pub(super) async fn run(source: &Source, verifies: bool, options: &Options) -> R
     };
     let mut reports = archive.run(inspect).await?;
     reports.sort_by_key(|it| it.catalog.objects.last().map(|last| last.mark.time_ms));
-    // Until the cluster is restored, it lacks writes that it has acknowledged.
-    if let Some(newest) = reports
-        .last_mut()
-        .filter(|_| source.read.timeline.is_none())
+    // If the newest timeline began with a rollback, that is a problem and not just a warning: until
+    // the cluster is restored, it lacks writes that it has acknowledged.
+    if source.read.timeline.is_none()
+        && let Some(newest) = reports.last_mut()
     {
         let rollback = newest.setback.take_if(|it| it.is_rollback());
         newest.problems.extend(rollback.map(|it| it.describe()));

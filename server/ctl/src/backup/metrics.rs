@@ -47,7 +47,8 @@ impl Metrics {
 
     fn registry(&self) -> Registry {
         let (status, now) = (*self.status(), self.clock.now());
-        // Until this process has reached the cluster, it knows only when the archive ends.
+        // Until this process has reached the cluster, it knows only when the archive ends. That
+        // time stands in for the moments that `status` still lacks.
         let archived = status.latest.map(|mark| seconds(mark.time_ms));
         let archived = archived.filter(|&time| time <= seconds(self.started.unix_ms));
         let time = |moment: Option<Moment>| {

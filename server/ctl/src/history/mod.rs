@@ -47,7 +47,7 @@ impl History {
         let options = &pin_cluster(options).await?;
         let client = Client::connect(options).await?;
         let resolver = Resolver::new(&client, &self.keys, [self.since, self.until]).await?;
-        // Set only if the revision at `--since` is unknown.
+        // If the server cannot convert `--since` to a revision, changes are filtered by this time.
         let mut earliest_ms = None;
         let from = match self.since {
             None => None,

@@ -87,7 +87,7 @@ struct Page {
 pub(crate) struct Pages<'a> {
     client: &'a Client,
     range: KeyRange,
-    /// `None` starts at the oldest revision that the user may read.
+    /// Where the next page starts. `None` is the oldest revision that the user may read.
     from: Option<String>,
     is_finished: bool,
     /// The last revision to read. The first page lowers it to the current one.

@@ -116,10 +116,12 @@ impl AccessCheck {
         keys: impl IntoIterator<Item = &'a [u8]>,
     ) -> BTreeMap<Option<&str>, String> {
         let loses_certificates = self.source.needs_certificate && !self.target.needs_certificate;
+        // For each client and for reading and writing: its access in the target, and in the source
+        // both as that user and as a guest. A comparison is dropped once it has found an example.
         let mut comparisons = Vec::new();
         for user in self.users.iter().map(|name| Some(&**name)).chain([None]) {
             for write in [false, true] {
-                let right = |policy, user| Right::new(policy, user, write);
+                let right = |policy, user| Permission::new(policy, user, write);
                 let sources = [user, None].map(|user| right(&self.source, user));
                 comparisons.push((right(&self.target, user), sources));
             }
@@ -166,7 +168,7 @@ struct Key<'a> {
 }
 
 /// The keys that one client may read, or write, by any request.
-struct Right<'a> {
+struct Permission<'a> {
     policy: &'a Policy,
     user: Option<&'a str>,
     write: bool,
@@ -174,7 +176,7 @@ struct Right<'a> {
     last_directory: Option<(Path, bool)>,
 }
 
-impl<'a> Right<'a> {
+impl<'a> Permission<'a> {
     const fn new(policy: &'a Policy, user: Option<&'a str>, write: bool) -> Self {
         Self {
             policy,

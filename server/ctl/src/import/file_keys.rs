@@ -59,14 +59,18 @@ impl<'a> KeyPlan<'a> {
         let (started, mut writes, mut conflicts) = (Instant::now(), Vec::new(), Vec::new());
         compare(&client, wanted, "Comparing", |key, exists| {
             writes.push(key);
-            conflicts.extend(exists.then_some(key.0));
+            if exists {
+                conflicts.push(key.0);
+            }
         })
         .await?;
         let mut deletes = Vec::new();
         let mut scan = Scan::new(&client, pruned.map(Subtree::ranges).unwrap_or_default());
         scan.keys_only = true;
         while let Some(kv) = scan.next().await? {
-            deletes.extend((!wanted.contains_key(&*kv.key)).then(|| kv.key.to_vec()));
+            if !wanted.contains_key(&*kv.key) {
+                deletes.push(kv.key.to_vec());
+            }
         }
         Ok(Self {
             client,
@@ -94,7 +98,10 @@ impl<'a> KeyPlan<'a> {
                 let is_due = entry
                     .ttl
                     .is_some_and(|ttl| ttl <= self.started.elapsed().as_secs());
-                differing.extend((exists || !is_due).then_some(key));
+                // A missing key is expected if its TTL has run out.
+                if exists || !is_due {
+                    differing.push(key);
+                }
             },
         )
         .await?;

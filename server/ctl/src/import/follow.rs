@@ -124,7 +124,8 @@ impl Mirror<'_> {
             let is_in_sync = tokio::select! {
                 _ = signals.recv() => return Ok(false),
                 _ = ttl_check.tick() => {
-                    // This is cheap as long as the source has no authentication.
+                    // Notice when the source turns authentication on. Until then, reading its rules
+                    // is cheap.
                     if self.access.is_none() {
                         self.read_rules().await?;
                     }
@@ -152,7 +153,8 @@ impl Mirror<'_> {
     /// Applies an event from the watch on `root`. Returns false if that takes a new listing.
     async fn apply(&mut self, root: &Path, Event { action, node, .. }: Event) -> Result<bool> {
         let path = parse_key(&node.key).map_err(Error::new)?;
-        // Events of different watches arrive in no particular order.
+        // A change to an ancestor of a root needs a new listing, because the events of different
+        // watches arrive in no particular order.
         if self
             .source
             .roots

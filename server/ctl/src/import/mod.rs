@@ -182,6 +182,7 @@ impl Import {
         subtree: &Subtree,
         options: &Options,
     ) -> Result<()> {
+        // `raise` is the value to which the target's v2 index must be raised, if any.
         let (plan, raise) = match target {
             Some(target) => self.plan(target, nodes, 0, |_| true).await?,
             None => (Plan::new(nodes, nodes, false, 0), None),
@@ -254,7 +255,7 @@ impl Import {
         let highest = |indexes: &[u64]| indexes.iter().copied().max().unwrap_or(0);
         let index = highest(&indexes).saturating_add(headroom);
         let (plan, raise) = self
-            .plan(&target, &copied, index, |path| source.sees(path))
+            .plan(&target, &copied, index, |path| source.covers(path))
             .await?;
         if self.dry_run {
             print_plan(&plan, None, raise, options);
@@ -338,7 +339,7 @@ async fn check_access<'a>(
     let client = match client {
         Some(client) => client,
         None => {
-            // Only `/version` is certain to exist without v2.
+            // With `no_sync`, connecting requests only `/version`, which exists even without v2.
             let mut options = options.clone();
             options.no_sync = true;
             Client::connect(&options).await?

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use quorate_backup::tree::{Entry, Tree};
 use quorate_core::store::{Path, Value};
 
-/// TTLs are rounded to seconds on every read and write.
+/// The seconds by which two equal TTLs may differ, because every read and write rounds them.
 pub(super) const ROUNDING: u64 = 2;
 
 /// The time since the import started. TTLs are stored as expiry times on this clock, so that trees
@@ -51,6 +51,7 @@ pub(super) struct Plan {
     pub(super) conflicts: Vec<Path>,
 }
 
+/// One v2 write. Each `Option<u64>` is an expiry time on the import's [`Clock`].
 pub(super) enum Write {
     Delete,
     Key(Value, Option<u64>),
@@ -74,7 +75,9 @@ impl Plan {
                 None if parents.contains(path) => (old.value.is_some(), old.value.is_some()),
                 None => (false, prune),
             };
-            plan.conflicts.extend(conflict.then(|| path.clone()));
+            if conflict {
+                plan.conflicts.push(path.clone());
+            }
             if delete && !plan.removes(path) {
                 plan.deletes.insert(path.clone());
             }

@@ -1,4 +1,7 @@
-//! The running etcd that an import reads from.
+//! The running etcd that `import --from` reads through v2, and the flags for connecting to it.
+//!
+//! A v2 listing or watch omits hidden nodes, whose names start with `_`. The source is therefore
+//! read from several *roots*: `--prefix`, and each `--hidden` path.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -46,7 +49,7 @@ pub(super) struct SourceOptions {
 
 pub(super) struct Source {
     pub(super) client: Client,
-    /// The paths that are listed and watched.
+    /// The paths that are listed and watched. No root's listing includes another root.
     pub(super) roots: Vec<Path>,
 }
 
@@ -73,9 +76,9 @@ impl SourceOptions {
         };
         let mut paths = [vec![prefix], self.hidden.clone()].concat();
         paths.sort();
-        // Two watches must never report the same node.
+        // Skip a path that an earlier root covers: two watches must never report the same node.
         for path in paths {
-            if !source.sees(&path) {
+            if !source.covers(&path) {
                 source.roots.push(path);
             }
         }
@@ -90,11 +93,12 @@ pub(super) fn is_visible(root: &Path, path: &Path) -> bool {
 
 impl Source {
     /// Whether a listing of one of the roots includes `path`.
-    pub(super) fn sees(&self, path: &Path) -> bool {
+    pub(super) fn covers(&self, path: &Path) -> bool {
         self.roots.iter().any(|root| is_visible(root, path))
     }
 
-    /// Guards against a forgotten `--endpoints`, whose default is also etcd's address.
+    /// Fails if the source and the target are the same cluster. That happens when `--endpoints` is
+    /// forgotten, because its default is also etcd's default address.
     pub(super) async fn ensure_distinct(&self, target: &Client) -> Result<()> {
         let id = async |client: &Client| -> Result<_> {
             let mut response = client.send(Request::get("/v2/members")).await?;
@@ -107,8 +111,8 @@ impl Source {
         Ok(())
     }
 
-    /// Reads the rules of both clusters. Call it after a listing has shown that the roots are
-    /// readable.
+    /// Reads the access rules of both clusters. `None` if the source restricts nothing. Call it
+    /// after a listing has shown that the roots are readable.
     pub(super) async fn access_check(&self, target: &Client) -> Result<Option<AccessCheck>> {
         AccessCheck::new(Policy::read(&self.client, &self.roots).await?, target).await
     }
@@ -122,12 +126,18 @@ impl Source {
         Ok(etcd_index(&response.headers).unwrap_or(0))
     }
 
-    /// Lists the roots, with TTLs extended by `grace`. Also returns the index of each listing.
+    /// Lists the roots, and returns their nodes and the v2 index of each listing. TTLs become
+    /// expiry times on `clock`, extended by `grace`.
     pub(super) async fn read(&self, clock: Clock, grace: Duration) -> Result<(Tree, Vec<u64>)> {
         let (mut nodes, indexes) = subtree::list(&self.client, &self.roots).await?;
-        // The listings are from different moments, so they may disagree about a root's parents.
         for root in &self.roots {
-            if nodes.contains_key(root) && !self.add_parents(&mut nodes, root) {
+            if !nodes.contains_key(root) {
+                continue;
+            }
+            // The listings are from different moments, so another one may show a key where this
+            // root needs a parent directory. The root's nodes are then dropped.
+            let has_parents = self.add_parents(&mut nodes, root);
+            if !has_parents {
                 nodes.retain(|path, _| !subtree::contains(root, path));
             }
         }
@@ -145,7 +155,7 @@ impl Source {
         }
         for parent in path
             .ancestors()
-            .filter(|parent| !parent.is_root() && self.sees(parent))
+            .filter(|parent| !parent.is_root() && self.covers(parent))
         {
             nodes.entry(parent).or_insert(Entry {
                 value: None,

@@ -29,11 +29,13 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Reads the subtrees, with at least the hidden nodes that `wanted` has, and the index.
+    /// Reads the subtrees, and returns their nodes and the cluster's v2 index. The nodes include at
+    /// least the hidden ones that `wanted` has.
     pub(super) async fn read(&self, wanted: &Tree) -> Result<(Tree, u64)> {
         let (mut nodes, index) = match subtree::read_complete(&self.client, &self.roots).await? {
             Some(complete) => (complete.nodes, complete.index),
             None => {
+                // A listing omits hidden nodes, so each hidden subtree needs one of its own.
                 let paths = wanted.keys().filter(|path| hidden(path));
                 let mut roots = self.roots.clone();
                 roots.extend(

@@ -19,6 +19,7 @@ pub(crate) struct Contender {
     pub(super) lease: i64,
 }
 
+/// A contender's place in the queue.
 pub(super) struct Position {
     /// Whether the contender's key still exists.
     pub(super) is_queued: bool,

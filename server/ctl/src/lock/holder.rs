@@ -80,7 +80,8 @@ impl Holder {
                         .await
                 }
                 None => tokio::select! {
-                    // Exiting is the only notice of the loss, so it must not wait for a release.
+                    // Without a command, only this process's exit tells the user that the lock is
+                    // lost, so return without waiting for a release.
                     lost = hold_all(&tickets) => return Err(lost),
                     Err(error) = announce(&tickets[0].contender) => Err(error),
                     _ = signals.recv() => Ok(()),
@@ -137,6 +138,7 @@ impl Holder {
             };
             match acquired {
                 Ok(true) => return Ok(ticket),
+                // The ticket was removed from the queue, so join again.
                 Ok(false) => {}
                 Err(error) => {
                     ticket.release().await;
@@ -153,7 +155,7 @@ impl Holder {
         tickets: &[Ticket<'_>],
         signals: &mut Signals,
     ) -> Result<()> {
-        // Ctrl-Z would stop the renewals but not the command.
+        // Catch and ignore Ctrl-Z, which would stop the renewals but not the command.
         let _suspend = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
         for ticket in tickets {
             let key = OsStr::from_bytes(&ticket.contender.key);

@@ -2,7 +2,9 @@
 //!
 //! Each contender creates a key that expires, and the oldest key holds the lock. A key's creation
 //! index or revision is its fencing token. The cluster never expires a key early, so a ticket is
-//! valid for one TTL from the moment its last successful renewal was *sent*.
+//! valid for one TTL from the moment its last successful renewal was *sent*. From that moment, the
+//! next renewal is due at 1/4 of the TTL, the holder gives up at 3/4, and its command is killed by
+//! 9/10.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -62,7 +64,8 @@ impl<'a> Ticket<'a> {
                     None => break,
                 }
             }
-            // Proves that the key has not expired, and starts the command with most of its TTL.
+            // One more renewal proves that the key has not expired. A slow one is repeated, so that
+            // the command starts with at least half of the TTL.
             while self.renew().await? {
                 if self.renewed.get().elapsed() < self.ttl / 2 {
                     return Ok(true);

@@ -24,7 +24,8 @@ impl Queue {
         Self { client, directory }
     }
 
-    /// Whether the directory exists and the user may read it. It outlasts its contenders.
+    /// Whether the directory exists and the user may read it. It remains after the last contender
+    /// has left.
     pub(crate) async fn exists(&self) -> Result<bool> {
         match self.client.keys(self.listing()).await {
             Ok(listing) => Ok(listing.node.dir),
@@ -92,8 +93,9 @@ impl Queue {
         loop {
             let (contenders, index) = self.contenders().await?;
             if let Some(leader) = contenders.first()
-                && announced.replace(leader.token) != Some(leader.token)
+                && announced != Some(leader.token)
             {
+                announced = Some(leader.token);
                 announce(leader);
             }
             self.changed(&self.directory, index).await;

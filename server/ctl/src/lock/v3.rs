@@ -129,8 +129,9 @@ impl Queue {
             let mut response = retry_transient(read).await?;
             (response.count, response.more) = (0, false);
             if let Some(leader) = response.kvs.first()
-                && announced.replace(leader.mod_revision) != Some(leader.mod_revision)
+                && announced != Some(leader.mod_revision)
             {
+                announced = Some(leader.mod_revision);
                 announce(&response);
             }
             let revision = response.header.unwrap_or_default().revision;

@@ -77,7 +77,7 @@ impl Convert {
         let hash = |argument: &String| {
             let prompt = format!("New password for {}: ", output::printable(argument));
             let (user, password) = options.user_and_password(argument, &prompt)?;
-            // bcrypt ignores the rest of a longer one.
+            // bcrypt ignores everything after the 72nd byte.
             if !(1..=72).contains(&password.len()) {
                 let problem = format!("the password of {user:?} must have 1 to 72 bytes");
                 return Err(Error::new(problem));
@@ -91,6 +91,8 @@ impl Convert {
     }
 }
 
+/// Replaces the password hashes of the users in `hashes`. The records end with an error for each
+/// name that is not a user's.
 fn set_passwords(contents: Contents, mut hashes: BTreeMap<String, String>) -> Contents {
     let mut records = contents.records;
     let changed = std::iter::from_fn(move || {
@@ -112,20 +114,20 @@ fn set_passwords(contents: Contents, mut hashes: BTreeMap<String, String>) -> Co
 
 /// Writes a quorate backup, and checks that it can be restored. Values are not kept in memory.
 pub(crate) fn write_backup(contents: Contents, source: &Path, file: &mut AtomicFile) -> Result<()> {
-    let (header, mut outcome, mut outline) = (contents.header, Ok(()), Vec::new());
+    let (header, mut outcome, mut without_values) = (contents.header, Ok(()), Vec::new());
     let blank = Value::default();
     let records = until_error(contents, &mut outcome).inspect(|record| {
         let mut record = record.clone();
         if let Record::Kv { kv, .. } = &mut record {
             kv.value = blank.clone();
         }
-        outline.push(record);
+        without_values.push(record);
     });
     format::encode(header, records)
         .try_for_each(|chunk| file.temporary.write_all(&chunk))
         .map_err(in_file(file.temporary.path()))?;
     outcome.map_err(in_file(source))?;
-    backup::load(header.index, outline).map_err(in_file(source))?;
+    backup::load(header.index, without_values).map_err(in_file(source))?;
     Ok(())
 }
 

@@ -78,7 +78,9 @@ impl Restore {
     pub(crate) async fn run(mut self, options: &Options) -> Result<()> {
         // Scripts pass unset variables, which etcd takes as the default.
         for path in [&mut self.data_dir, &mut self.wal_dir] {
-            path.take_if(|path| path.as_os_str().is_empty());
+            if path.as_ref().is_some_and(|it| it.as_os_str().is_empty()) {
+                *path = None;
+            }
         }
         let mut restore = RestoreOptions::default();
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
@@ -100,9 +102,11 @@ impl Restore {
             None => None,
         };
         let (contents, checksum) = self.read(spooled.as_ref().map_or(&source, |it| it.path()))?;
-        // The reader keeps the file open. Without a name, it cannot outlive the process.
+        // Delete the temporary file now, so that it cannot outlive the process. The reader keeps it
+        // open.
         drop(spooled);
         let header = contents.header;
+        // The new cluster starts above every index that clients may have seen since the backup.
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),
             None => {
@@ -200,6 +204,7 @@ impl Restore {
         ];
         let advertised = self.initial_advertise_peer_urls.as_ref();
         flags.extend(advertised.map(|urls| format!("--initial-advertise-peer-urls={urls}")));
+        // The server's parser refuses https peers without TLS flags, so supply some.
         if cluster.contains("=https:") {
             flags.extend([
                 "--peer-auto-tls".into(),
@@ -219,7 +224,8 @@ impl Restore {
     }
 }
 
-/// `from` is the higher of the backup's index and revision.
+/// Warns if the bump takes the revision beyond 32 bits. `from` is the higher of the backup's index
+/// and revision.
 fn warn_beyond_32_bits(from: u64, bump: u64) {
     let to = from.saturating_add(bump);
     if i32::try_from(from).is_ok() && i32::try_from(to).is_err() {

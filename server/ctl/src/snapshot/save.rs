@@ -58,7 +58,8 @@ impl Save {
         let save = async {
             let Some(download) = download else {
                 let data_dir = self.data_dir.clone().unwrap_or_default();
-                // Next to the backup, because the system's temporary directory is often small.
+                // Keep temporary files next to the backup, because the system's directory is often
+                // small.
                 let scratch = match &file {
                     Some(file) => file.temporary.path().with_file_name("."),
                     None => std::env::temp_dir(),

@@ -34,7 +34,7 @@ pub(crate) struct Tree {
 
 impl Tree {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
-        // v2's JSON is a released format, which the variable alone must not change.
+        // v2's JSON is a released format, which `ETCDCTL_API=3` alone must not change.
         let is_v3 = match options.selection {
             Selection::V3ByVariable => !options.is_json(),
             Selection::V3ByFlag => true,

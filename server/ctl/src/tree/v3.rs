@@ -105,7 +105,8 @@ impl Section {
             (scan, splitter)
         };
 
-        // `latest` has the number of the latest line at each depth of the current path.
+        // First pass: find out which lines are the last among their siblings. `latest` has the
+        // number of the latest line at each depth of the current path.
         let (mut is_last, mut latest, mut has_keys) = (Vec::new(), Vec::new(), false);
         let (mut scan, mut splitter) = start(true);
         while let Some(kv) = scan.next().await? {
@@ -123,6 +124,7 @@ impl Section {
             return Ok(());
         }
 
+        // Second pass: print the lines.
         outln!("{}", self.heading);
         let (mut is_last, mut indents) = (is_last.into_iter(), Vec::new());
         let (mut scan, mut splitter) = start(tree.keys_only);

@@ -81,6 +81,7 @@ pub(crate) struct Undo {
 impl Undo {
     pub(crate) async fn run(mut self, options: &Options) -> Result<()> {
         self.keys.check()?;
+        // A backup has no leader's clock, so resolve a duration with this machine's.
         if let (Some(_), Some(time)) = (&self.from, self.to.and_then(|it| it.time(now_ms()))) {
             self.to = Some(Point::Time(time));
         }
@@ -91,6 +92,7 @@ impl Undo {
             is_json: options.is_json(),
             ..Report::default()
         };
+        // Compare the earlier state with the current one, and print the plan.
         let (comparison, source) = match (&self.from, self.to) {
             (Some(from), _) => self.compare_backup(&client, from, &mut report).await?,
             (None, Some(to)) => self.compare_history(options, to, &mut report).await?,
@@ -120,6 +122,7 @@ impl Undo {
         for problem in &problems {
             errln!("Warning: {problem}");
         }
+        // Write, and then record which of the restored keys belong to v2.
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
             self.confirm()?;
@@ -127,20 +130,21 @@ impl Undo {
             let v2_keys = V2Keys::find(options, &self.keys, &writes).await;
             result = apply(&client, &writes, wait, &self.advice(&report), &mut report).await;
             if result.is_ok() {
-                let returned = match v2_keys {
+                let marked_as_v2 = match v2_keys {
                     Ok(Some(keys)) => keys.refresh().await,
                     other => other.map(drop),
                 };
-                if let (Err(error), Controllers::Irrelevant) = (returned, controllers) {
+                if let (Err(error), Controllers::Irrelevant) = (marked_as_v2, controllers) {
                     errln!(
                         "Note: the restored keys count as v3's ({error}). If v2 clients without \
                          credentials need them, a later `auth enable` needs --api v2"
                     );
                 }
-                // More may have been deleted meanwhile.
+                // Kubernetes may have deleted more volumes during the writes.
                 problems = volumes::find_lost(&client, &writes).await?;
             }
         }
+        // Report, and fail if anything needs the operator's attention.
         report.lost_volumes = problems.len();
         if report.is_json {
             output::json(&report);
@@ -307,6 +311,7 @@ impl Undo {
     }
 }
 
+/// Makes the writes, and checks after `wait` that the restored keys are still there.
 async fn apply(
     client: &v3::Client,
     writes: &[&Step],
@@ -320,7 +325,9 @@ async fn apply(
     let written = write::apply(client, writes, |step, outcome| {
         progress.inc(1);
         if let Outcome::Restored(written) = outcome {
-            puts.extend(step.difference.target.is_some().then_some((step, written)));
+            if step.difference.target.is_some() {
+                puts.push((step, written));
+            }
             report.outcome(step, outcome);
         } else {
             progress.suspend(|| report.outcome(step, outcome));

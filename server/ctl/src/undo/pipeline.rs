@@ -24,8 +24,9 @@ impl Timeout for Error {
 
 /// Reports the result of `request` for each item in order, and stops at the first error.
 ///
-/// Under a low rate, the requests time out behind each other. So after a timeout, those that were
-/// in flight and the rest are sent one at a time. They must be safe to repeat.
+/// Under a low rate limit, concurrent requests queue behind each other and time out. After a
+/// timeout, the requests in flight and all later ones are therefore sent one at a time. They must
+/// be safe to repeat.
 pub(super) async fn run<I: Copy, T, E: Timeout, F: Future<Output = Result<T, E>>>(
     items: &[I],
     mut in_flight: usize,

@@ -10,7 +10,7 @@ use quorate_proto as pb;
 
 use crate::lock::{ELECTIONS, LOCKS};
 
-/// A key that exists.
+/// The state of a key that exists.
 #[derive(Clone, Debug)]
 pub(super) struct State {
     pub(super) value: Bytes,
@@ -24,7 +24,7 @@ pub(super) struct State {
 pub(super) enum Origin {
     V2,
     V3,
-    /// The cluster's history tells, if it still has this revision.
+    /// Not known yet. The value was written at this revision, whose entry in history tells.
     PutAt(i64),
 }
 
@@ -61,6 +61,7 @@ pub(super) enum Expired {
     Permanent,
 }
 
+/// What an undo does with one key.
 #[derive(Debug)]
 pub(super) struct Step {
     pub(super) key: Bytes,
@@ -184,6 +185,8 @@ pub(super) fn steps(
     let mut steps = Vec::new();
     for (key, mut difference) in differences.into_iter().filter(|it| !it.1.is_empty()) {
         let is_lock = !includes_locks && difference.is_lock(&key);
+        // A key that was in an expiring v2 directory inherits that expiry, unless it ends sooner or
+        // keeps a lease.
         if let Some((target, end)) = difference.target.as_mut().zip(difference.directory_end) {
             target.expiry = match target.expiry {
                 Expiry::Ttl(own) => Expiry::Ttl(own.min(end)),

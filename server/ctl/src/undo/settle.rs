@@ -45,7 +45,7 @@ async fn check_key(
         return Ok(None);
     };
     let mut found = client.call(KeyRange::single(&step.key).request()).await?;
-    // A key that was deleted and created anew is another object.
+    // A key with a later `create_revision` was deleted and created anew, so it counts as deleted.
     let found = found.kvs.pop();
     if let Some(kv) = found.filter(|it| it.create_revision <= written.revision) {
         let is_doomed = is_terminating(&kv.value) && !is_terminating(&target.value);

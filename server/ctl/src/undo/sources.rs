@@ -60,6 +60,7 @@ pub(super) async fn read_history(
         }
     }
     let mut expiring = Vec::new();
+    // Only v2 paths, which start with a slash, can have TTLs. Skip ranges that start after them.
     if keys.range().key.first().is_none_or(|&byte| byte <= b'/') {
         let changes = ttl_changes(client, keys, resolved, pages.to).await?;
         expiring = apply_ttl_changes(changes, keys, to, until, &mut differences);
@@ -99,10 +100,13 @@ fn apply_ttl_changes(
                 let ttl = Duration::from_secs(if first.expired { 0 } else { ttl });
                 removed.extend(Instant::now().checked_add(ttl).map(|end| (path, end)));
             }
+            // The TTL was set after the revisions to undo.
             (Kind::Put, None) if first.revision > until => {}
             // A directory has gained a TTL.
             (Kind::Put, None) if first.kv.create_revision == 0 => {
-                expiring.extend(has_ttl.then_some(path));
+                if has_ttl {
+                    expiring.push(path);
+                }
             }
             // A key has gained a TTL, and had this value at `to`. Restore it without one.
             (Kind::Put, None) if first.kv.mod_revision <= to && keys.contains(&path) => {
@@ -227,7 +231,7 @@ pub(super) async fn compare_with_cluster(
         if !keys.contains(&kv.key) {
             continue;
         }
-        // The copies let the page be freed.
+        // Copy the key and the value, which would otherwise keep their whole page in memory.
         let key = Bytes::copy_from_slice(&kv.key);
         kv.value = Bytes::copy_from_slice(&kv.value);
         let mut difference = differences.remove(&key).unwrap_or_default();
@@ -241,9 +245,9 @@ pub(super) async fn compare_with_cluster(
         }
         // A key that exists without a lease expires with its current directory, so the backup's
         // directory TTL does not apply.
-        difference
-            .directory_end
-            .take_if(|_| !matches!(current.expiry, Expiry::Lease(_)));
+        if !matches!(current.expiry, Expiry::Lease(_)) {
+            difference.directory_end = None;
+        }
         difference.current = Some(current);
         if !difference.is_empty() {
             differences.insert(key, difference);

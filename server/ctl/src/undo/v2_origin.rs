@@ -1,4 +1,4 @@
-//! Returns restored keys to v2, if that API had written them.
+//! Marks restored keys as written by v2 again, if that API had written them.
 //!
 //! An undo writes through v3, and each key records which API wrote it last. `auth enable` would
 //! conclude that v3 clients exist, and refuse v2's guests to protect their keys. A v2 refresh
@@ -69,7 +69,8 @@ impl<'a> V2Keys<'a> {
                     Next::End => break,
                 };
                 for change in changes {
-                    if unconfirmed.remove(&(change.revision, change.kv.key)) && !change.by_v2 {
+                    let is_restored = unconfirmed.remove(&(change.revision, change.kv.key));
+                    if is_restored && !change.by_v2 {
                         return Ok(None);
                     }
                 }

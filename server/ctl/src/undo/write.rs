@@ -140,7 +140,8 @@ async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Call
         Err(error) if error.kind.is_rejection() => return Ok(Outcome::Refused(error)),
         Err(error) => return Err(error),
     }
-    // The guard also fails after an earlier attempt whose response was lost.
+    // The comparison also fails if an earlier attempt succeeded and its response was lost, so check
+    // what the key holds now.
     let mut found = client.call(KeyRange::single(key).request()).await?;
     let revision = found.header.unwrap_or_default().revision;
     let current = found.kvs.pop().map(State::from);

@@ -29,9 +29,10 @@ impl ClusterHealth {
         })?;
         if !self.forever {
             let is_healthy = report(&client, &members, options).await;
-            return is_healthy
-                .then_some(())
-                .ok_or(Error::silent(exit::UNHEALTHY));
+            if !is_healthy {
+                return Err(Error::silent(exit::UNHEALTHY));
+            }
+            return Ok(());
         }
         let repeat = async {
             loop {

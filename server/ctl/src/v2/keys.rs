@@ -142,7 +142,8 @@ impl Command {
             if !event.node.dir {
                 outln!("{}", event.node.key);
             }
-            if list(&event.node, slash) {
+            let has_replacement = list(&event.node, slash);
+            if has_replacement {
                 event.warn_if_lossy();
             }
         } else if matches!(self, Self::Get { .. })

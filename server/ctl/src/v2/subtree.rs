@@ -115,7 +115,9 @@ pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Opt
             {
                 let value = Some(kv.value.clone());
                 v3_only.insert(kv.key.to_vec(), Entry { value, ttl: None });
-                leased.extend((kv.lease != 0).then(|| (kv.key.clone(), kv.lease)));
+                if kv.lease != 0 {
+                    leased.push((kv.key.clone(), kv.lease));
+                }
             } else if let Record::Lease { id, remaining, .. } = &record {
                 leases.insert(*id, seconds(*remaining));
             }

@@ -141,7 +141,8 @@ async fn datascale(context: &Context, prefix: &str, flags: &Flags) -> Result<()>
     let Load { clients, keys, .. } = flags.load()?;
     let mut plan = new_keys(clients, DATASCALE_PAIR_BYTES);
     (plan.requests, plan.duration) = (keys, Plan::DURATION_MAX);
-    // Without a limit in time, a dead member would cost every remaining key a timeout.
+    // The run has no time limit, so stop at a lost connection: a dead member would cost every
+    // remaining key a timeout.
     plan.reconnects = false;
     let (http, runtime) = (
         client::Client::new(&context.options).await?,

@@ -244,7 +244,7 @@ impl Context {
     pub(super) async fn client(&self) -> Result<Client> {
         let options = &self.options;
         for path in [&options.ca_file, &options.cert_file, &options.key_file] {
-            // Opening a pipe would consume it.
+            // Report an unreadable file early. Skip pipes, because opening one would consume it.
             if let Some(path) = path
                 .as_ref()
                 .filter(|path| path.is_file() || !path.exists())

@@ -112,7 +112,7 @@ impl Cli {
             || options.cert_file.is_some() && v2.cert_file.is_none()
     }
 
-    /// Runs the command. `outer` has the selection, and a password that was already typed.
+    /// Runs the command. `outer` supplies the API selection, and any password already typed.
     pub(crate) async fn run(self, outer: &Options) -> Result<()> {
         let run = async {
             let mut context = self.globals.with_environment()?.into_context()?;

@@ -112,7 +112,7 @@ async fn interact(client: &Client, printer: Printer) -> Result<()> {
                 let Some(mut added) = execute(&line, &subscriptions, client, printer) else {
                     continue;
                 };
-                // The next line may ask for its progress, so it must exist by then.
+                // Wait until the watch is created, because the next line may ask for its progress.
                 let created = added.watch.next().await;
                 subscriptions.push(added);
                 (created, subscriptions.len() - 1)

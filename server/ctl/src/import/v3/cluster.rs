@@ -34,7 +34,7 @@ pub(super) struct Cluster {
     client: Client,
     settings: Settings,
     options: Options,
-    /// Each call in progress holds a clone.
+    /// Counts the calls in progress: each holds a clone.
     calls: Rc<()>,
     /// The time of the last response, or the start of the calls in progress if that is later.
     waiting_since: Cell<Instant>,
@@ -258,7 +258,8 @@ impl Cluster {
     }
 }
 
-/// An import may start while its target activates v3, or while certificates are being replaced.
+/// Whether to retry after this error. Besides the temporary errors, an import waits while its
+/// target activates v3, or while certificates are being replaced.
 const fn is_worth_waiting(kind: ErrorKind) -> bool {
     kind.is_temporary() || matches!(kind, ErrorKind::NotCapable | ErrorKind::Tls(_))
 }

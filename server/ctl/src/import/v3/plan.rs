@@ -21,7 +21,7 @@ pub(super) const BATCH_BYTES: usize = 256 << 10;
 pub(super) struct Plan<'a> {
     /// The source's revision.
     revision: i64,
-    /// Whether the target's revision has yet to pass it.
+    /// Whether the target's revision is not yet above the source's.
     is_behind: bool,
     grants: Leases,
     revokes: BTreeSet<i64>,

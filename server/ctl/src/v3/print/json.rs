@@ -82,7 +82,9 @@ pub(in crate::v3) fn header_members(header: Option<pb::ResponseHeader>) -> Strin
 fn write_message(json: &mut String, message: &DynamicMessage) {
     json.push('{');
     for (position, (field, value)) in message.fields().enumerate() {
-        json.extend((position > 0).then_some(','));
+        if position > 0 {
+            json.push(',');
+        }
         // The only `oneof` in a response is that of a transaction's results.
         let is_wrapped = field.containing_oneof().is_some();
         if is_wrapped {
@@ -90,7 +92,9 @@ fn write_message(json: &mut String, message: &DynamicMessage) {
         }
         json.extend(["\"", field.name(), "\":"]);
         write_value(json, value);
-        json.extend(is_wrapped.then_some('}'));
+        if is_wrapped {
+            json.push('}');
+        }
     }
     json.push('}');
 }
@@ -108,7 +112,9 @@ fn write_value(json: &mut String, value: &Value) {
         Value::List(items) => {
             json.push('[');
             for (position, item) in items.iter().enumerate() {
-                json.extend((position > 0).then_some(','));
+                if position > 0 {
+                    json.push(',');
+                }
                 write_value(json, item);
             }
             json.push(']');

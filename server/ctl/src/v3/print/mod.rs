@@ -26,7 +26,7 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// The formats that most commands support.
+    /// The formats that most commands support besides `simple` and `json`.
     pub(super) const USUAL: &[Self] = &[Self::Fields, Self::Protobuf];
 
     const ALL: [Self; 5] = [

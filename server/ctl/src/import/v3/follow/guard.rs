@@ -81,6 +81,8 @@ impl<'a> Guard<'a> {
         if let Some(users) = &mut self.users {
             return users.sync(trigger).await;
         }
+        // Until the source restricts access, watch for it to start. Later changes to its rules are
+        // read only at the cutover.
         let is_due = match trigger {
             _ if self.allows_wider_access => false,
             SyncTrigger::Write => {

@@ -228,7 +228,9 @@ impl<'a> Mirror<'a> {
             copy.is_confirmed = known.is_some_and(|it| it.is_confirmed && it.hash == copy.hash);
             confirmed += usize::from(copy.is_confirmed);
             found.insert(Box::from(&*kv.key), copy);
-            foreign.extend(self.is_foreign(&kv).then_some(kv));
+            if self.is_foreign(&kv) {
+                foreign.push(kv);
+            }
         };
         let revision = self.target.scan("Verifying", self.prefix, visit).await?;
         self.undone.save(&foreign)?;
@@ -431,12 +433,13 @@ impl<'a> Mirror<'a> {
         Ok(found.kvs.pop())
     }
 
-    /// Returns the target's new revision.
+    /// Stores keys that were read at `revision` through the Import call, and returns the target's
+    /// new revision.
     async fn import(&self, revision: i64, kvs: Vec<pb::KeyValue>) -> Result<i64> {
         let request = pb::ImportRequest { revision, kvs };
         match self.target.retry(request).await {
             Ok(pb::ImportResponse { header }) => Ok(header.unwrap_or_default().revision),
-            // It expired during an outage, and the next audit grants it again.
+            // A key's lease has expired during an outage, and the next audit grants it again.
             Err(error) if error.kind == ErrorKind::NotFound => {
                 Err(Error::unavailable(self.target.explain(&error)))
             }

@@ -236,7 +236,7 @@ impl Follower<'_> {
         let (copied, lag) = (self.mirror.revision, (latest - self.mirror.revision).max(0));
         let behind = output::counted(lag, "revision");
         errln!("Copied revision {copied}; lag {behind}");
-        // A member that is cut off keeps a watch open without events.
+        // A member that is cut off keeps a watch open without events, so reopen a stalled one.
         if lag > 0 && copied == seen && self.prefix.is_empty() {
             self.watch = None;
         }
@@ -285,6 +285,7 @@ impl Follower<'_> {
     /// Verifies the copy and returns its revision. The error is transient if a later cutover may
     /// succeed.
     async fn cut_over(&mut self) -> Result<i64> {
+        // The access rules are read once, in the first attempt that reaches the source.
         let (began, mut has_rules) = (Instant::now(), false);
         let mut last = None;
         for _ in 0..CUTOVER_ATTEMPTS {

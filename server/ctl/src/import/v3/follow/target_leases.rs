@@ -51,7 +51,8 @@ impl<'a> TargetLeases<'a> {
         self.held.borrow().len()
     }
 
-    /// Grants those of the leases that the target is not known to have.
+    /// Grants those of the leases that the target is not known to have. The TTLs of the known ones
+    /// are read again at the next sync.
     pub(super) async fn ensure(&self, mut ids: BTreeSet<i64>) -> Result<()> {
         for id in &ids {
             self.set_current(*id, false);

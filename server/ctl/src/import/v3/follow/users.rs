@@ -39,12 +39,14 @@ async fn call<R: Rpc>(cluster: &Cluster, request: R) -> Result<R::Response> {
     })
 }
 
-/// Why the source's rules are read, which decides how much that may cost.
+/// The occasion for reading the source's access rules. Frequent ones allow only cheap checks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SyncTrigger {
     /// Keys are about to be written. They must not arrive before the rules that protect them.
     Write,
+    /// The periodic comparison.
     Tick,
+    /// The final verification, which must miss no change.
     Cutover,
 }
 
@@ -73,7 +75,8 @@ impl<'a> Users<'a> {
         }
     }
 
-    /// False if the copy would replace the users that protect the target with inactive ones.
+    /// Whether to copy the users. False if only the target has authentication on, because the copy
+    /// would replace the users that protect it. Fails if the import lacks the credentials.
     pub(super) async fn can_copy(&self) -> Result<bool> {
         if !policy::is_enabled(self.source).await? {
             return Ok(!policy::is_enabled(self.target).await?);
@@ -103,7 +106,8 @@ impl<'a> Users<'a> {
     /// Copies the users and roles if they have changed.
     pub(super) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
         if trigger == SyncTrigger::Write {
-            // With etcd 3.4, the version takes a request for each user and role.
+            // With etcd 3.4, `version` takes a request for each user and role, which is too slow
+            // for every write. While authentication is off, only check that it still is.
             let is_due = if self.auth.is_enabled() {
                 self.detects_passwords
             } else {
@@ -228,10 +232,9 @@ impl<'a> Users<'a> {
                 self.delete(name).await?;
             }
             self.write_user(auth, name, user, is_root).await?;
-            demoted.extend(
-                (is_root && !user.roles.iter().flatten().any(|it| it == Auth::ROOT))
-                    .then_some(name),
-            );
+            if is_root && !user.roles.iter().flatten().any(|it| it == Auth::ROOT) {
+                demoted.push(name);
+            }
         }
         for name in demoted.into_iter().filter(|name| *name != Auth::ROOT) {
             let request = pb::AuthUserRevokeRoleRequest {
