@@ -131,6 +131,7 @@ pub fn encode(
     let version = if has_v3 { VERSION } else { VERSION_V2_ONLY };
     let mut chunk = [MAGIC.as_slice(), &version.to_le_bytes()].concat();
     put_frame(&mut chunk, &header);
+    // The running checksum, or `None` once the last chunk has been returned.
     let mut unfinished = Some(Context::new(&SHA256));
     let mut offset = 0;
     std::iter::from_fn(move || {

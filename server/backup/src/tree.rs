@@ -199,7 +199,11 @@ pub fn parse_export(file: &[u8]) -> Result<Export, String> {
     while let Some(mut node) = pending.pop() {
         pending.extend(node.nodes.take().unwrap_or_default());
         let (path, entry) = node.into_entry()?;
-        if !path.is_root() && tree.insert(path.clone(), entry).is_some() {
+        if path.is_root() {
+            continue;
+        }
+        let earlier = tree.insert(path.clone(), entry);
+        if earlier.is_some() {
             return Err(format!("{path} is listed twice"));
         }
     }

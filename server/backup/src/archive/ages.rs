@@ -1,8 +1,10 @@
-//! Works out how old the full backups are at least, even if a wall clock has jumped.
+//! Computes a lower bound for the age of each full backup, so that a jump of a wall clock cannot
+//! make one expire early.
 //!
-//! The writer and the members may share a wrong clock, and a deletion cannot be undone when that
-//! clock is corrected. The writer may also have started with it, so the evidence must come from
-//! the archive. A jump looks like a long pause between two objects, and neither counts in full.
+//! The writer (the process that maintains the archive) and the members may share a wrong clock, and
+//! a deletion cannot be undone when that clock is corrected. The clock may have been wrong since
+//! the writer started, so the evidence must come from the archive. There, a jump looks like a long
+//! pause between two objects, so each pause counts only up to a limit.
 
 use std::time::Duration;
 
@@ -33,8 +35,8 @@ impl Catalog {
             covered_ms += (later_ms - time_ms).clamp(-limit_ms, limit_ms);
             later_ms = time_ms;
             let covered = Duration::from_millis(covered_ms.try_into().unwrap_or(0));
-            // Cluster time never runs fast. It covers the writer's pauses, unless the cluster was
-            // idle or down.
+            // Cluster time (the entries' stamps) never runs fast, so it is a second lower bound. It
+            // also advances while the writer is down, unless the cluster is idle or down too.
             let stamps = (end.position.stamp).saturating_sub(object.mark.position.stamp);
             let age = covered.max(Duration::from_nanos(stamps)) + seen.seen_for;
             object.is_full().then_some((*object, age))

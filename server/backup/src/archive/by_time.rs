@@ -32,7 +32,8 @@ pub(super) struct Target {
     pub(super) revision: i64,
 }
 
-/// Identifies a state. Revisions are known only at the ends of batches.
+/// Identifies a state. The log is stored in batches of entries, and revisions are known only at the
+/// ends of batches.
 #[derive(Clone, Copy, PartialEq)]
 struct State {
     revision: i64,
@@ -40,7 +41,7 @@ struct State {
     entries: usize,
 }
 
-/// The entries that were read.
+/// The dates of the log entries that were read, and the objects that they came from.
 #[derive(Default)]
 struct Log {
     map: TimeMap,
@@ -65,6 +66,7 @@ impl Archive {
         clippy::wildcard_enum_match_arm,
         reason = "the map has no state for the rest"
     )]
+    /// Finds the entry that was current at `time_ms`, or explains why none can be restored.
     pub(super) fn entry_at(
         &self,
         catalog: &Catalog,
@@ -74,6 +76,7 @@ impl Archive {
         let all: Vec<_> = logs_with_entries(catalog).copied().collect();
         let near = nearest(&all, time_ms);
         let (mut log, mut located) = self.locate(catalog, &near, time_ms)?;
+        // If the nearest objects do not decide it, read the whole log.
         let is_close = |it: &Object| it.mark.time_ms.abs_diff(time_ms) < DISTANCE_MAX_MS;
         if !matches!(located, Located::At(..)) && near.len() < all.len() && all.iter().any(is_close)
         {
@@ -212,6 +215,7 @@ impl Log {
     /// read, if the object names show that it was current at `time_ms`.
     fn idle_state(&self, catalog: &Catalog, time_ms: u64) -> Option<Target> {
         let groups = catalog.objects.chunk_by(|a, b| a.index() == b.index());
+        // Each group holds one state. Keep the groups whose state was current at `time_ms`.
         let mut covering = groups.filter(|objects| {
             let (first, index) = (objects[0].mark, objects[0].index());
             let ended = self.parts.partition_point(|it| it.object.index() <= index);
@@ -220,14 +224,18 @@ impl Log {
             let next_part = self.parts.get(ended).filter(|it| it.after.index <= index);
             let until_ms = match next_part {
                 None => idle_until(objects).unwrap_or(first.time_ms),
-                // The map already covers these.
+                // The map has the dates on both sides of this state, so it covers the time between
+                // them.
                 Some(part) if ends.is_some() || part.after.index < index => return false,
                 Some(part) if part.after.term == part.first_term => return false,
                 Some(part) => part.first_ms.saturating_sub(1),
             };
             (ends.map_or(first.time_ms, |it| it.last_ms)..=until_ms).contains(&time_ms)
         });
-        let mark = covering.next().filter(|_| covering.next().is_none())?[0].mark;
+        let (Some(only), None) = (covering.next(), covering.next()) else {
+            return None;
+        };
+        let mark = only[0].mark;
         Some(Target {
             index: mark.position.index,
             revision: mark.revision,

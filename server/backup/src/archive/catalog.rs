@@ -1,4 +1,5 @@
-//! Lists an archive, and works out from the object names what can be restored and deleted.
+//! Lists an archive (a continuous backup), and works out from the names of its objects (full
+//! backups and pieces of the log) what can be restored and deleted.
 
 use std::fs;
 use std::time::Duration;
@@ -234,6 +235,8 @@ impl Archive {
         let Some(by_date) = catalog.oldest_needed(retention) else {
             return Ok(pruned);
         };
+        // The dates may come from a wrong clock. Keep the newest full backup whose minimum age also
+        // exceeds the retention, and everything after it.
         retention.keep = None;
         let ages = catalog.ages(seen);
         for (full, age) in ages.filter(|(it, _)| it.order() <= by_date.order()) {
@@ -243,7 +246,10 @@ impl Archive {
             }
             pruned.retry_after = Some(retention.period.saturating_sub(age));
         }
-        let Some((base, expired)) = retention.keep.and_then(|_| catalog.expired(retention)) else {
+        if retention.keep.is_none() {
+            return Ok(pruned);
+        }
+        let Some((base, expired)) = catalog.expired(retention) else {
             return Ok(pruned);
         };
         if !expired.is_empty() {

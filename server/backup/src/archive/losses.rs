@@ -1,4 +1,5 @@
-//! Finds lost data that an intact timeline would otherwise hide.
+//! Detects data losses that leave a timeline (one history of one cluster) restorable, and would
+//! therefore go unnoticed.
 //!
 //! - If objects are deleted, the writer takes a new full backup, and the timeline is intact again.
 //!   It therefore leaves a marker, an empty file that is named after the oldest lost state.
@@ -62,7 +63,8 @@ impl Catalog {
             if it.is_rollback() {
                 return it.end.timeline < self.timeline;
             }
-            // A restore or a forced recovery raises the index.
+            // A restore or a forced recovery raises the v2 index, so a lower one shows that the new
+            // cluster did not start from the earlier one's data.
             it.end.mark.time_ms < time_ms && it.end.mark.v2_index > start.mark.v2_index
         });
         setbacks.max_by_key(|it| (it.is_rollback(), it.end.mark.v2_index))

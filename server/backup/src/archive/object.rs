@@ -1,4 +1,7 @@
-//! Writes and reads one object: compression, encryption and the checksum.
+//! Writes and reads one object (a full backup or a piece of the log in an archive).
+//!
+//! An object is `MAGIC`, `VERSION`, its zstd-compressed and optionally age-encrypted contents, and
+//! a SHA-256 of its name and of all those bytes.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -20,7 +23,7 @@ const VERSION: u32 = 1;
 /// How many log objects are requested ahead of the one being read.
 const READ_AHEAD: usize = 16;
 
-/// Far above what one response of a member holds. Bounds the memory for a log object.
+/// Bounds the memory for a log object. It is far above what one response of a member holds.
 const LOG_BYTES_MAX: u64 = 2 << 30;
 
 const BUFFER_BYTES: usize = 128 << 10;
@@ -232,7 +235,8 @@ impl Archive {
         let length = object.bytes.saturating_sub(SHA256_OUTPUT_LEN as u64);
         let mut contents = (&mut download).take(length);
         let result = consume(&mut contents);
-        // Trying the keys on many large objects must not download them all.
+        // Skip the checksum, so that trying the keys on many large objects does not download them
+        // all.
         if matches!(result, Err(Error::NoKey(_))) && object.bytes > PART_BYTES as u64 {
             return download.failure.map_or(result, |error| Err(error.into()));
         }
@@ -284,7 +288,7 @@ struct Download<'a> {
     offset: u64,
     unread: Bytes,
     digest: Context,
-    /// Kept here, because the decoders would report it as corruption.
+    /// An error of the store. It is kept here, because the decoders would report it as corruption.
     failure: Option<object_store::Error>,
 }
 

@@ -285,16 +285,22 @@ impl Replay {
                 true => Ok(Vec::new()),
                 false => archive.read_log(object, start),
             };
-            match batches.map(|batches| self.apply_object(object, batches)) {
-                Ok(Ok(true)) => return Ok(()),
-                Ok(Ok(false)) => (self.reached, is_end_damaged) = (*object, false),
-                Ok(Err(reason)) => return Err(self.unreachable_error(damaged(object, reason))),
+            let batches = match batches {
+                Ok(batches) => batches,
                 Err(error) if affects_only_one_object(&error) => {
                     warnings.push(error.to_string());
                     is_end_damaged |= object.index() > self.reached.index();
+                    continue;
                 }
                 Err(error) => return Err(error),
+            };
+            let has_reached_point = self
+                .apply_object(object, batches)
+                .map_err(|reason| self.unreachable_error(damaged(object, reason)))?;
+            if has_reached_point {
+                return Ok(());
             }
+            (self.reached, is_end_damaged) = (*object, false);
         }
         let before = self.reached;
         match objects.iter().find(|it| it.index() > before.index()) {
@@ -348,6 +354,7 @@ impl Replay {
         if Mark::of(&self.store, object.mark.time_ms) != object.mark {
             return Err("it ends at another state than its name says");
         }
+        // Cache the last change now, because the next lines discard the history that describes it.
         self.last_change();
         // Frees the history and the changed rows, which a member would write to its disk.
         drop(self.store.take_changes());
@@ -367,7 +374,8 @@ impl Replay {
         if let Payload::Expire { limit, until } = entry.payload
             && self.split_expiry_index == Some(entry.id.index.0)
         {
-            // Each step uses up a log index, which a backup file does not hold.
+            // Each key uses up a log index of its own. That is harmless, because a backup file does
+            // not record log indexes.
             let mut id = entry.id;
             for _ in 0..limit {
                 if self.store.expire(id, entry.stamp, 1, until) == 0

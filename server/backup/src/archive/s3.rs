@@ -24,7 +24,7 @@ use super::{Error, Location, other};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For a response to begin, and for each further piece of it.
+/// The time limit for a response to begin, and for each further piece of it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request also gets the time to send its body at this rate, which is 128 kbit/s.
@@ -105,12 +105,13 @@ fn check(builder: &AmazonS3Builder) -> Result<(), Error> {
         || has(Key::ContainerCredentialsRelativeUri)
         || has(Key::ContainerCredentialsFullUri) && has(Key::ContainerAuthorizationTokenFile)
         || has(Key::MetadataEndpoint);
-    has_credentials.then_some(()).ok_or_else(|| {
-        other(
+    if !has_credentials {
+        return Err(other(
             "no S3 credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
              AWS_METADATA_ENDPOINT to use an instance's role",
-        )
-    })
+        ));
+    }
+    Ok(())
 }
 
 #[derive(Clone, Debug)]

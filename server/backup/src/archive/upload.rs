@@ -1,8 +1,8 @@
 //! Sends the bytes of one object to the store, followed by their checksum.
 //!
-//! A large object is first written to a temporary file. It is downloaded from a member, which would
-//! abort the download if a slow store stalled it. The file is compressed and encrypted like the
-//! object.
+//! A large object is first written to a temporary file (the spool), because its bytes come from a
+//! member, which would abort the download if a slow store stalled it. The file is compressed and
+//! encrypted like the object.
 
 use std::fs::File;
 use std::io::{self, Write};

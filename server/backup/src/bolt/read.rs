@@ -94,6 +94,8 @@ impl<F: Read + Seek> Database<F> {
     pub(crate) fn buckets(&mut self) -> Result<Vec<(Vec<u8>, Bucket)>, String> {
         let mut buckets = Vec::new();
         self.scan(&Bucket::Page(self.meta.root), |item| {
+            // A bucket's value is its root page and a sequence number, 8 bytes each. If the root is
+            // 0, an inline node follows.
             let root = number(item.value, 0, 8).zip(item.value.get(16..));
             let bucket = match root.filter(|_| item.is_bucket) {
                 None => return Err("the database has a malformed bucket".to_owned()),
@@ -143,6 +145,8 @@ impl<F: Read + Seek> Database<F> {
     fn node(&mut self, id: u64) -> Result<Node, String> {
         let mut bytes = Vec::new();
         self.append_pages(&mut bytes, id, 1)?;
+        // The header has the page's ID (8 bytes), its kind (2), the number of elements (2) and the
+        // number of overflow pages (4).
         if number(&bytes, 0, 8) != Some(id) {
             return Err(format!("the database is corrupt: page {id} has another ID"));
         }
@@ -175,7 +179,8 @@ impl<F: Read + Seek> Database<F> {
 }
 
 impl Meta {
-    /// `None` if the page is not intact. One that cannot be read may be the newer of the two.
+    /// `None` if the page is not intact. An I/O error fails instead, because the unreadable page
+    /// may be the newer of the two.
     fn read(file: &mut (impl Read + Seek), offset: u64) -> Result<Option<Self>, String> {
         let mut page = [0; HEADER_BYTES + META_BYTES + 8];
         let position = file.seek(SeekFrom::Start(offset));
@@ -223,6 +228,8 @@ impl Node {
     fn items(&self) -> Option<Vec<Item<'_>>> {
         let mut end = 0;
         let items = self.elements().filter(|_| self.is(LEAF))?.map(|element| {
+            // An element has four 32-bit fields: flags, the distance to its key, and the lengths of
+            // the key and of the value.
             let field = |at| usize::try_from(number(&self.bytes, element + at, 4)?).ok();
             // Overlapping entries could multiply the work.
             let key = element.checked_add(field(4)?).filter(|&key| key >= end)?;

@@ -191,7 +191,9 @@ fn replay_files(
     let (mut v3, reads_v3) = match (v3, options.stores) {
         (v3, Stores::V2) => {
             let unknown = "the v3 database is unreadable, so it is unknown what --only leaves out";
-            warnings.extend(v3.is_err().then(|| unknown.to_owned()));
+            if v3.is_err() {
+                warnings.push(unknown.to_owned());
+            }
             (v3.unwrap_or_default(), false)
         }
         (v3, Stores::Both | Stores::V3) => (v3?, true),
@@ -296,7 +298,8 @@ pub fn is_unused_restore(data_dir: &Path, wal_dir: Option<&Path>) -> bool {
     check().unwrap_or(false)
 }
 
-/// Early etcd versions had `snap` at the top level, and users also name `member` itself.
+/// The directory that holds `snap` and `wal`. Early etcd versions had them at the top level, and
+/// users also name `member` itself.
 fn member_directory(data_dir: &Path) -> PathBuf {
     match data_dir.join("snap").is_dir() {
         true => data_dir.to_owned(),
@@ -312,7 +315,7 @@ fn load_v3(directory: &Path, snapshot_index: u64) -> Result<V3Store, String> {
             return Ok(V3Store::default());
         }
         V3Store::load(open_unlocked(path)?).map_err(|error| match error {
-            // The other members have the same version.
+            // Do not suggest another member's directory, which has the same version.
             LoadError::UnknownVersion(_) => with_path(path, error),
             LoadError::Unreadable(_) => with_path(path, format!("{error}; {DATABASE_ADVICE}")),
         })

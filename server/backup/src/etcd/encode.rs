@@ -22,6 +22,7 @@ const CHUNK_BYTES: usize = 96 << 10;
 /// iterator holds 32 bytes for each.
 pub fn encode(header: Header, snapshot: &Snapshot) -> impl Iterator<Item = Vec<u8>> + use<> {
     let mut nodes = write::pages(buckets(header, snapshot));
+    // The running checksum, or `None` once the last chunk has been returned.
     let mut unfinished = Some(Context::new(&SHA256));
     std::iter::from_fn(move || {
         let mut digest = unfinished.take()?;

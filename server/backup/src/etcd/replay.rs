@@ -176,7 +176,8 @@ impl Command {
     fn decode(entry: &Entry) -> Result<Self, Box<dyn Error>> {
         let data = &*entry.data;
         Ok(match entry.kind {
-            // Nothing marks a bare v2 request, but its method is never a valid nested message.
+            // Nothing marks a bare v2 request, but it never decodes as an envelope: its method, in
+            // field 2, is not a valid nested message.
             NORMAL => match Envelope::decode(data) {
                 Err(_) => Self::V2(Request::decode(data)?),
                 Ok(Envelope {

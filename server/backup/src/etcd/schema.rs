@@ -62,8 +62,8 @@ pub(super) struct KeyMeta {
 /// The first byte of the field that [`KeyMeta`] omits: number 5, length-delimited.
 pub(super) const VALUE_FIELD: u8 = 5 << 3 | 2;
 
-/// Field 3, the remaining TTL, is omitted. Without lease checkpoints, etcd would keep renewing a
-/// lease to that shorter time.
+/// A lease. Field 3, the remaining TTL, is omitted: without lease checkpoints, etcd would keep
+/// renewing a lease to that shorter time.
 #[derive(Message)]
 pub(super) struct Lease {
     #[prost(int64, tag = 1)]

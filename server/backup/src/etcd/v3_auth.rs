@@ -49,7 +49,10 @@ pub(super) fn permits(
         V3Command::Revoke(revoke) => match check.lease(revoke.id) {
             // The lease has keys and the auth revision is stale, which recent versions allow root.
             false if user.is_some_and(is_root) => {
-                store.is_3_7().then_some(true).ok_or(AMBIGUOUS)?
+                if !store.is_3_7() {
+                    return Err(AMBIGUOUS);
+                }
+                true
             }
             is_allowed => is_allowed,
         },
@@ -123,6 +126,7 @@ pub(super) fn change(
     } = accounts;
     let was_enabled = *is_enabled;
     let is_protected = |name: &str| was_enabled && name == Auth::ROOT;
+    // Each arm applies its change, and yields whether etcd raises the auth revision for it.
     let is_new_revision = match command {
         AuthCommand::Enable(_) => {
             *is_enabled |= users.get(Auth::ROOT).is_some_and(is_root);

@@ -17,7 +17,7 @@ use crate::bolt::read::{Database, Item};
 /// Why a database cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LoadError {
-    /// The advice must suit every route of a migration, because all of them read a database.
+    /// Every way to migrate reads a database, so this advice names no particular command.
     #[error(
         "quorate reads the formats of etcd 3.4 to 3.7, not {0:.20}; use a newer quorate, or \
          downgrade etcd first"

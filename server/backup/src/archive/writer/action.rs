@@ -63,7 +63,8 @@ pub(super) enum StoreAction {
     WriteFull {
         timeline: Timeline,
         image: Image,
-        /// See [`Archive::record_loss`], which comes first.
+        /// The oldest state that was deleted too early. [`Archive::record_loss`] records it before
+        /// the full backup is written.
         lost: Option<Mark>,
     },
     Prune {

@@ -82,7 +82,9 @@ impl Chain {
                 && is_forced_index_bump(end.mark.v2_index, object.mark.v2_index);
             if object.continues(end.index()) && self.defect(object).is_none() && !is_suspect {
                 end = *object;
-                unchecked.extend(condition.is_none().then_some(*object));
+                if condition.is_none() {
+                    unchecked.push(*object);
+                }
             }
         }
         let next = catalog.since(end.index().saturating_add(1)).first();

@@ -79,6 +79,7 @@ impl Cursor {
     #[must_use]
     pub(super) fn record_and_check(&mut self, mark: Mark) -> bool {
         let position = mark.position;
+        // The entry known at that index: ahead of the cursor, at it, or among the recent ones.
         let known = match self.mark.position.index.checked_sub(position.index) {
             None => Some(self.ahead.entry(position.index).or_insert(mark).position),
             Some(0) => Some(self.mark.position),
@@ -116,6 +117,7 @@ impl Cursor {
         response: &LogResponse,
         newest: Mark,
     ) -> Result<FetchOutcome, Error> {
+        // A member with a quorum has every committed entry, so its log must have gone back.
         if response.current_at.is_some() && response.applied.index < newest.position.index {
             return Ok(FetchOutcome::Diverged);
         }
@@ -187,7 +189,8 @@ pub(super) fn can_follow(earlier: &Mark, later: &Mark) -> bool {
 
 /// Whether the v2 index grew by as much as `--force-new-cluster` adds by default, which is more
 /// than any batch of writes can. Nothing else reveals a forced lone member of 0.2.0 or earlier,
-/// which keeps its cluster ID and its log. A later one withholds a log entry.
+/// which keeps its cluster ID and its log. In later releases it uses up a log index that no member
+/// can supply, and that gap causes a full backup.
 pub(super) fn is_forced_index_bump(from: u64, to: u64) -> bool {
     from < to && to >= safe_index(from, Duration::ZERO, Duration::ZERO)
 }

@@ -1,5 +1,6 @@
-//! The writer's state machine. It chooses the cluster and the timeline, issues the actions, and
-//! decides when to exit. A [`Session`] does the work on the chosen timeline.
+//! The state machine of the writer, which keeps a continuous backup up to date. It chooses the
+//! cluster and the timeline (one history of that cluster), issues the actions, and decides when to
+//! exit. A [`Session`] does the work on the chosen timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,6 +48,7 @@ pub(super) struct Machine {
     probe_at: Duration,
     /// When a failed listing of the timelines may be retried.
     list_timelines_at: Duration,
+    /// Whether to send the members an [`Action::Announce`].
     is_announcement_due: bool,
     /// Whether the members were asked to retain their log, which must precede a full backup.
     is_announced: bool,
@@ -133,6 +135,7 @@ impl Machine {
                 self.select_cluster(now);
                 self.after_probe(now);
             }
+            // The outcome belongs to an earlier session.
             _ if epoch != self.epoch => {}
             Outcome::Announced => self.is_announced = true,
             Outcome::TimelinesListed(Ok(timelines)) => {
@@ -197,8 +200,9 @@ impl Machine {
         if let Some(cluster_id) = self.cluster_id
             && !self.settings.is_once
             && !self.endpoints.has_unprobed()
-            && std::mem::take(&mut self.is_announcement_due)
+            && self.is_announcement_due
         {
+            self.is_announcement_due = false;
             return Some(Action::Announce {
                 urls: self.endpoints.members(cluster_id),
                 restorable_age: self.report.status.restorable.map(|it| it.age(now)),
@@ -217,7 +221,8 @@ impl Machine {
         self.endpoints.learn(cluster_id);
         self.is_announcement_due = true;
         let foreign = self.endpoints.foreign(cluster_id);
-        if foreign > std::mem::replace(&mut self.report.status.foreign_endpoints, foreign) {
+        let previous = std::mem::replace(&mut self.report.status.foreign_endpoints, foreign);
+        if foreign > previous {
             warn!(
                 cluster = format!("{cluster_id:x}"),
                 endpoints = self.endpoints.describe(),
@@ -226,6 +231,8 @@ impl Machine {
         }
     }
 
+    /// Follows the majority of the endpoints to another cluster, and starts a session once both the
+    /// endpoints and the timelines are known.
     fn select_cluster(&mut self, now: Moment) {
         let majority = self.endpoints.majority();
         if self.cluster_id.is_some() && majority.is_some() && majority != self.cluster_id {
@@ -233,7 +240,10 @@ impl Machine {
             (self.cluster_id, self.timelines, self.is_announced) = (majority, None, false);
             self.replace_session(None);
         }
-        let Some(timelines) = self.timelines.take_if(|_| self.endpoints.has_probed()) else {
+        if !self.endpoints.has_probed() {
+            return;
+        }
+        let Some(timelines) = self.timelines.take() else {
             return;
         };
         let archived: BTreeSet<_> = timelines.iter().map(|it| it.timeline.cluster_id).collect();
@@ -297,7 +307,8 @@ impl Machine {
             End::Diverged => {
                 warn!(%timeline, "the cluster's log went back; starting a new timeline");
                 self.report.status.last_cluster_change = Some(now);
-                // Another process may have started it.
+                // Another process may have started the next timeline, so it may need no full
+                // backup.
                 let next = Timeline::new(timeline.cluster_id, timeline.number.saturating_add(1));
                 self.replace_session(Some(Session::new(next, self.settings.is_once)));
             }

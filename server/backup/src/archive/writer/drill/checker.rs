@@ -1,5 +1,6 @@
-//! The drill's checker. It compares restores with the model, and verifies the writer's claims: each
-//! update of `Status::restorable` or `Status::stored`, and each successful exit.
+//! The checker of the drill, a simulation test of the backup writer. It compares restores with the
+//! model, and verifies the writer's claims: each update of `Status::restorable` or
+//! `Status::stored`, and each successful exit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,8 +15,8 @@ use crate::archive::{Archive, Error, Object, Point, Timeline};
 /// How many points of each timeline are restored at the end.
 const POINTS: usize = 3;
 
-/// A restore checks the first claim of health after each fault or change of the base, and one in
-/// this many of the others.
+/// The first claim of health after each fault or new full backup is verified by a restore, and so
+/// is one in this many of the others.
 const CLAIMS_PER_RESTORE: u64 = 10;
 
 /// The most that all jumps of the clocks together may add to an object's age.
@@ -62,9 +63,10 @@ impl World {
         Ok(())
     }
 
-    /// One process may still be storing entries that a rollback has undone, while another stores
-    /// their successors. Like damage, only a later listing can show that. It is counted once, so
-    /// every claim after such a listing is checked.
+    /// Notes when two processes have stored different histories in one timeline. One may still be
+    /// storing entries that a rollback has undone, while another stores their successors. As with
+    /// damage, only a later listing can show that to the writer. It is counted once, so every claim
+    /// after such a listing is checked.
     fn check_fork(&mut self, id: u64, object: &Object) {
         let timeline = object.timeline;
         let Some(state) = self.cluster(timeline).find(object.mark.position).cloned() else {
@@ -82,7 +84,8 @@ impl World {
         }
     }
 
-    /// Nothing can expire before the drill has run for the retention, whatever the clocks show.
+    /// Fails if objects were deleted before the drill has run for the retention period, whatever
+    /// the clocks show.
     pub(super) fn check_pruned(&mut self, pruned: Pruned) -> Result<(), String> {
         if pruned.objects > 0 {
             if self.settings.retention > self.now + AGE_ERROR_MAX {
@@ -151,7 +154,7 @@ impl World {
         Ok(())
     }
 
-    /// The process claims that the holder of its key can restore every write before `time`.
+    /// Verifies a process's claim that the holder of its key can restore every write before `time`.
     fn check_latest(&mut self, id: u64, time: Duration, name: &'static str) -> Result<(), String> {
         let process = &self.processes[&id];
         let timeline = process.status.timeline.expect("a claim has a timeline");
@@ -161,6 +164,7 @@ impl World {
                 "{name}: it went back to {timeline}, which was replaced"
             ));
         }
+        // The process cannot know of damage that occurred after its listing began.
         if process.damage_at_check != self.checker.damage {
             return Ok(());
         }

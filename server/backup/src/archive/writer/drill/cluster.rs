@@ -1,4 +1,5 @@
-//! Model clusters. Each serves a real store, and has a plain map to compare restores with.
+//! Model clusters for the drill, a simulation test of the backup writer. Each serves a real store,
+//! and has a plain map to compare restores with.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;

@@ -1,4 +1,5 @@
-//! The drill's faults: how each one is injected and undone.
+//! The faults of the drill, a simulation test of the backup writer: how each one is injected and
+//! undone.
 
 use super::store::Damage;
 use super::world::{Endpoint, Event, World, pick};

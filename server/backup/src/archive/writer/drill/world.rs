@@ -1,4 +1,5 @@
-//! The drill's event loop: virtual time, the backup processes, and the effects of their actions.
+//! The event loop of the drill, a simulation test of the backup writer: virtual time, the backup
+//! processes, and the effects of their actions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,6 +49,7 @@ pub(super) struct Process {
     wake_at: Option<Duration>,
 }
 
+/// A scheduled event. Each `u64` is the ID of a process.
 pub(super) enum Event {
     Write,
     Fault,
@@ -356,7 +358,9 @@ impl World {
         {
             self.check_written(id, object)?;
             match self.bucket.unreliability.map(|it| self.rng.below(2 * it)) {
+                // The write took effect, but is reported as failed.
                 Some(0) => return Ok(lost_response),
+                // The write is acknowledged, but lost.
                 Some(1) => self.damage(object, Damage::Vanish),
                 Some(_) | None => {}
             }

@@ -1,5 +1,6 @@
 //! Fetches new log entries and stores them. In each round, the writer tries one member after
-//! another until one supplies the entries that follow the cursor.
+//! another until one supplies a page: the entries that follow the cursor, which marks the last
+//! archived entry.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -93,6 +94,7 @@ impl Session {
 
     pub(super) fn start_round(&mut self, context: &mut Context<'_>) -> Option<Action> {
         let (newest, now) = (self.cursor.as_ref()?.newest(), context.now.elapsed);
+        // After a stop request, one more round starts at once.
         let is_final_round = context.stop_at > self.changes.round_at;
         if now < self.changes.fetch_at && !is_final_round && !self.full.awaits_round() {
             return None;
@@ -118,7 +120,7 @@ impl Session {
         started: Moment,
         result: Result<LogResponse, Error>,
     ) -> Result<(), End> {
-        // Without a round, the cursor has moved since the request.
+        // If the round is gone, the cursor has moved since the request, so drop the response.
         let (Some(cursor), Some(round)) = (&self.cursor, &mut self.changes.round) else {
             return Ok(());
         };
@@ -199,7 +201,8 @@ impl Session {
         if page.frames.is_empty() && !records_idle {
             return self.complete_changes(context, complete_as_of);
         }
-        // A write that fails may still have reached the store.
+        // Record the page's end before the write, because a write that fails may still have reached
+        // the store.
         let is_consistent = cursor.record_and_check(page.mark);
         debug_assert!(is_consistent, "the page was compared with the known states");
         self.changes.page = Some((page, complete_as_of));
@@ -213,6 +216,7 @@ impl Session {
             Ok(object) => object,
             Err(error) => return self.fail_changes(context, &error.to_string()),
         };
+        // The store accepts writes again, so a failed full backup may be retried at once.
         if previous_write_failed {
             self.full.retry_at = Duration::ZERO;
         }

@@ -1,5 +1,5 @@
-//! Periodically lists the timeline, verifies that the latest state can be restored, and deletes the
-//! objects that are older than the retention.
+//! Periodically lists the timeline's objects, verifies that the latest state can be restored, and
+//! deletes the objects that are older than the retention. The verification is called the check.
 
 use std::time::Duration;
 
@@ -96,6 +96,8 @@ impl Session {
         if let Some(objects) = checks.unchecked.take() {
             return Some(Action::Store(StoreAction::Check(objects)));
         }
+        // List ahead of schedule if the log became blocked since the last listing, or if a stop or
+        // a missing `Status::restorable` waits for newly stored writes to be checked.
         let is_after_last_listing = |time: Duration| checks.attempted_at <= Some(time);
         let needs_result = context.stop_at.is_some() || context.report.status.restorable.is_none();
         let is_urgent = self
@@ -145,13 +147,13 @@ impl Session {
         {
             self.start_at(context, mark);
         }
-        if let Some(cursor) = &mut self.cursor
-            && !catalog
-                .objects
-                .iter()
-                .all(|it| cursor.record_and_check(it.mark))
-        {
-            return Err(End::Diverged);
+        if let Some(cursor) = &mut self.cursor {
+            for object in &catalog.objects {
+                let is_consistent = cursor.record_and_check(object.mark);
+                if !is_consistent {
+                    return Err(End::Diverged);
+                }
+            }
         }
         let end = |catalog: &Catalog| catalog.objects.last().map_or(0, Object::index);
         if let Some(listing_start) = &mut self.checks.listing_start {
@@ -167,7 +169,8 @@ impl Session {
             let pause = cost_pause.max(context.settings.interval * LIST_INTERVALS);
             self.checks.list_at = context.now.elapsed + pause.min(PAUSE_MAX);
         }
-        // Another process or a periodic full backup may have got further.
+        // If no member can supply the next entries, continue from a later state that another
+        // process or a periodic full backup has stored.
         if let Some(index) = self.cursor.as_ref().map(|it| it.mark().position.index)
             && self.changes.blocked_since().is_some()
             && let Some(span) = catalog.spans().iter().find(|it| it.last.index() > index)
@@ -303,7 +306,8 @@ impl Session {
             catalog.oldest_needed(retention).map(|it| it.mark),
             Some(newest),
         ];
-        // A store that refuses writes may be filled with temporary files.
+        // Delete again only if the bounds have changed, or periodically if the store refuses
+        // writes: it may be filled with temporary files, which a deletion also removes.
         let may_be_full = self.changes.last_write_failed || context.report.is_failing(Task::Full);
         let is_done = checks.pruned.is_some_and(|(done, at)| {
             let is_same = done[1] == bounds[1] && (done[0] == bounds[0] || bounds[0].is_none());

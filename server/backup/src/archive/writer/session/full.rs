@@ -2,8 +2,8 @@
 //!
 //! The image (the body of a full backup) must belong to the timeline's history, although the
 //! members' disks may be replaced at any time. So the writer requests it between two rounds of
-//! fetching entries, while the cursor does not move. It stores the image only after the next round
-//! has found the cursor's entry in the cluster's log.
+//! fetching entries, while the cursor (the last archived entry) does not move. It stores the image
+//! only after the next round has found the cursor's entry in the cluster's log.
 
 use std::mem;
 use std::time::Duration;
@@ -74,7 +74,8 @@ impl Full {
     /// Schedules the next periodic full backup, after `base` has passed the check.
     pub(super) fn schedule(&mut self, context: &Context<'_>, base: &Mark) {
         let now = context.now;
-        // Its date comes from a member, whose clock may be wrong.
+        // The backup's date comes from a member, whose clock may be wrong, so prefer a lower age
+        // that this process has measured.
         let by_date = Duration::from_millis(now.unix_ms.abs_diff(base.time_ms));
         let age = self
             .taken_at
@@ -138,9 +139,11 @@ impl Session {
             self.full.stage = Stage::Validated(image, started);
             return Ok(());
         };
-        if newest.is_some_and(|it| !can_follow(&it, &image.mark))
-            || !cursor.record_and_check(image.mark)
-        {
+        if newest.is_some_and(|it| !can_follow(&it, &image.mark)) {
+            return Err(End::Diverged);
+        }
+        let is_consistent = cursor.record_and_check(image.mark);
+        if !is_consistent {
             return Err(End::Diverged);
         }
         self.full.stage = Stage::Opened(image, started);
@@ -198,7 +201,9 @@ impl Session {
         self.chain.record_written(&object);
         self.checks.restart();
         let full = &mut self.full;
-        full.lost.take_if(|it| Some(*it) == recorded);
+        if full.lost == recorded {
+            full.lost = None;
+        }
         (full.is_required, full.taken_at) = (false, Some(requested.elapsed));
         // A store that loses every object must not cause one download after another.
         full.unverified = full.unverified.saturating_add(1);

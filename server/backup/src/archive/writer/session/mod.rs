@@ -1,4 +1,5 @@
-//! A session writes one timeline. Its submodules share the state in [`Session`]:
+//! A session writes one timeline (one history of one cluster). Its submodules share the state in
+//! [`Session`]:
 //!
 //! - `changes` fetches and stores log entries.
 //! - `full` takes full backups.
