@@ -245,8 +245,10 @@ impl Discovery {
         let candidate = &candidate;
         self.check(&registrations, candidate)?;
         let known = registrations.members_of(&candidate.id);
-        // A lagging service may still return this after the update.
+        // This member's old registration. A lagging service may still return it after the update,
+        // and it must not be mistaken for a takeover by another member.
         let mut replaced = known.cloned();
+        // Register, or update a registration that has another name or other URLs.
         if known != Some(&candidate.members()) {
             if let Some(known) = known {
                 if let Some(what) = registrations.conflict_with_any(candidate) {
@@ -263,6 +265,7 @@ impl Discovery {
             self.write(candidate, known.is_some()).await?;
             registrations = self.read().await?;
         }
+        // Wait for the others. `missing` is the number of absent members that was last logged.
         let mut missing = usize::MAX;
         loop {
             let registered = registrations.members_of(&candidate.id);
@@ -475,7 +478,7 @@ impl V2Service {
             index.saturating_add(1)
         );
         let response = self.request_with_redirects(Method::GET, &wait, "", WATCH_TIMEOUT);
-        matches!(response.await, Ok(answer) if answer.status == StatusCode::OK)
+        matches!(response.await, Ok(response) if response.status == StatusCode::OK)
     }
 
     /// Sends a request, retrying with backoff on network errors and 5xx responses.
@@ -490,8 +493,8 @@ impl V2Service {
         loop {
             let response = self.request_with_redirects(method.clone(), &url, form, TIMEOUT);
             let reason = match response.await {
-                Ok(answer) if !answer.status.is_server_error() => return Ok(answer),
-                Ok(answer) => answer.status.to_string(),
+                Ok(response) if !response.status.is_server_error() => return Ok(response),
+                Ok(response) => response.status.to_string(),
                 Err(error) => error,
             };
             warn!(url, reason, "discovery request failed; retrying");
@@ -511,9 +514,9 @@ impl V2Service {
     ) -> Result<ApiResponse, String> {
         let mut url = url.to_owned();
         for _ in 0..=REDIRECTS_MAX {
-            let answer = self.client.ask(method.clone(), &url, form, timeout).await?;
-            let Some(location) = &answer.location else {
-                return Ok(answer);
+            let response = self.client.ask(method.clone(), &url, form, timeout).await?;
+            let Some(location) = &response.location else {
+                return Ok(response);
             };
             let next = Url::parse(&url).and_then(|url| url.join(location));
             let next =
@@ -527,14 +530,14 @@ impl V2Service {
     }
 
     /// The `node` of a successful response.
-    fn node<'a>(&self, answer: &'a ApiResponse) -> Result<&'a Value, DiscoveryError> {
-        if answer.status.is_success() && answer.body["node"].is_object() {
-            return Ok(&answer.body["node"]);
+    fn node<'a>(&self, response: &'a ApiResponse) -> Result<&'a Value, DiscoveryError> {
+        if response.status.is_success() && response.body["node"].is_object() {
+            return Ok(&response.body["node"]);
         }
-        let message = answer.body["message"].as_str();
+        let message = response.body["message"].as_str();
         Err(self.not_a_token_error(format!(
             "the server returned {}{}",
-            answer.status,
+            response.status,
             message.map_or_else(String::new, |message| format!(", {message:?}"))
         )))
     }

@@ -11,7 +11,8 @@ use tracing::warn;
 
 use crate::config::{DiscoveryOptions, UsageError};
 
-/// etcd disconnects a client that pings too often, so Go's gRPC client has the same minimum.
+/// The shortest ping interval, as in Go's gRPC client. etcd disconnects a client that pings too
+/// often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// A client for the keys of one token. A request is retried until the service serves or refuses it.

@@ -279,7 +279,7 @@ fn bootstrap_method(
     if let Some(options) = v3_discovery {
         return Ok(BootstrapMethod::Discovery {
             url: options.prefix(),
-            // Every etcd that has v3 discovery exits by default.
+            // Every etcd release that has v3 discovery exits by default when the cluster is full.
             or_exit: !flags.is_given("discovery-fallback")
                 || flags.one_of("discovery-fallback", [true, false]),
         });

@@ -69,8 +69,9 @@ impl EtcdData {
                 used.display(),
                 etcd_dir.display()
             ));
-            // A member with its own data only checks `default_dir` for a restore that it would
-            // ignore, so the volume can take that place if it is free.
+            // A member that has its own data uses `default_dir` only to look for a restore that it
+            // would ignore. Unless `default_dir` holds etcd's data, look in etcd's directory
+            // instead.
             let has_own_data = own_dir.as_deref().is_some_and(is_formatted);
             if !has_own_data || data.default_dir.as_deref().is_some_and(holds_etcd_data) {
                 return data;
@@ -237,7 +238,8 @@ pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageE
     Ok(())
 }
 
-/// Early etcd versions had `snap` at the top level instead of below `member`.
+/// Whether `path` is an etcd data directory. Early versions had `snap` and `wal` at the top level
+/// instead of below `member`.
 fn holds_etcd_data(path: &Path) -> bool {
     path.join("member").is_dir() || path.join("snap").is_dir() && path.join("wal").is_dir()
 }

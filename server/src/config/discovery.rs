@@ -93,9 +93,9 @@ impl DiscoveryOptions {
     }
 }
 
-/// Refuses a token without endpoints, because each member would start a cluster of its own. Beside
-/// another bootstrap method it is harmless. As a variable it may be a script's own, which earlier
-/// releases ignored.
+/// Refuses a token without endpoints, because each member would start a cluster of its own. It only
+/// warns if another bootstrap method is set, or if the token is in a variable: that may belong to a
+/// script, and earlier releases ignored it.
 fn check_unused_token(flags: &Flags, warnings: &mut Vec<String>) -> Result<(), UsageError> {
     if !flags.is_given("discovery-token") {
         return Ok(());

@@ -98,7 +98,11 @@ pub(super) fn parse_yaml(text: &str) -> Result<Node, String> {
     let mut found = None;
     for document in serde_norway::Deserializer::from_str(text) {
         let node = Node::deserialize(document).map_err(|error| error.to_string())?;
-        if node != EMPTY && found.replace(node).is_some() {
+        if node == EMPTY {
+            continue;
+        }
+        let earlier = found.replace(node);
+        if earlier.is_some() {
             return Err(
                 "settings follow a `---` line, where etcd would ignore them; remove that line or \
                  those settings"

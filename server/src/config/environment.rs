@@ -30,6 +30,8 @@ pub(super) fn read(
             }
             continue;
         }
+        // The variable names no flag. If it resembles one that restricts access, a misspelling is
+        // an error and any other resemblance gets its own warning.
         let misspelled = hints::misspelled(&name);
         let meant = misspelled.or_else(|| embedded_restriction(&name));
         let Some(flag) = meant.or_else(|| hints::near(&name)) else {

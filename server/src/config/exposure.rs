@@ -50,6 +50,8 @@ const LIMITS: [(&str, Relaxes); 29] = [
     ("discovery-cacert", is_other_file),
 ];
 
+/// Compares each variable that affects access with the file's setting.
+///
 /// # Errors
 /// The first variable that exposes more than the file.
 pub(super) fn check(flags: &Flags) -> Result<(), UsageError> {
@@ -100,7 +102,8 @@ fn check_listeners(
         .filter_map(|&it| first_in_file(flags, &[it]));
     let allowed: Vec<_> = in_file.flat_map(|it| listeners(&text(flags, it))).collect();
     let mut wanted = listeners(&text(flags, used));
-    // Local probes need a plain port, and it reveals no keys.
+    // Local listeners are allowed if the file lists no URLs. So is a local metrics port that the
+    // file does not mention: probes need one without TLS, and it reveals no keys.
     let is_for_probes = name == "listen-metrics-urls" && first_in_file(flags, &[name]).is_none();
     if allowed.is_empty() || is_for_probes {
         wanted.retain(|listener| !listener.is_local());
@@ -141,8 +144,8 @@ impl Listener {
     }
 }
 
-/// An invalid URL counts as loopback: in the file it allows little, and in a variable it is refused
-/// later with a better message.
+/// The listeners of a list of URLs. An invalid URL counts as loopback: in the file it allows
+/// little, and in a variable it is refused later with a better message.
 fn listeners(urls: &str) -> Vec<Listener> {
     let mut listeners = Vec::new();
     for url in items(urls).into_iter().map(clean) {

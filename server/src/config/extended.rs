@@ -38,7 +38,7 @@ pub struct Extended {
     pub(crate) handles_sighup: bool,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
-    /// Whether no flag has set the quota, so that the data directory may raise it.
+    /// Whether no flag has set the quota, in which case the data on disk may raise it at startup.
     pub(crate) has_default_quota: bool,
     /// The memory budget for all clients.
     pub client_memory_bytes: usize,

@@ -150,7 +150,8 @@ impl File<'_> {
                     settings.extend(self.discovery_settings(&format!("{path}.{name}"), value)?);
                 }
             }
-            // No message of the protocol comes near any useful size limit.
+            // These limits are ignored, because discovery's messages are far smaller than any
+            // useful one.
             ".client.max-request-bytes" | ".client.max-recv-bytes" => {}
             _ => {
                 let known = DISCOVERY_KEYS.iter().find(|(known, _)| *known == path);
@@ -177,8 +178,9 @@ impl File<'_> {
         let is_off = text
             .as_deref()
             .is_some_and(|text| text.is_empty() || boolean(text) == Some(false));
-        // Old sample files have `peer-client-cert-auth` inside the peer section. etcd ignores it,
-        // so it must never switch off what `client-cert-auth` switches on.
+        // Old sample files repeat the section's prefix, as with `peer-client-cert-auth` inside the
+        // peer section. etcd ignores such a key. It is accepted here only if it is on, so that it
+        // never switches off what `client-cert-auth` switches on.
         let unprefixed = key
             .strip_prefix(prefixes[0])
             .filter(|_| !is_off)

@@ -1,4 +1,8 @@
 //! Merges flag values from all sources by precedence, and provides typed access to them.
+//!
+//! Each source (the command line, a family of environment variables, or the file) is a [`Layer`].
+//! [`Flags::add`] takes the [`Setting`]s of all layers, [`Flags::validate`] checks the ones that
+//! won, and the accessors then return values or the defaults from `table`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -15,7 +19,8 @@ pub(super) struct Setting {
     pub flag: &'static Flag,
     pub value: OsString,
     pub layer: Layer,
-    /// Where it was set, for error messages. Empty for the command line, which needs no hint.
+    /// Where it was set, as a clause for error messages, such as "ETCD_NAME is set". Empty for the
+    /// command line, which needs no hint.
     pub origin: String,
 }
 
@@ -25,8 +30,8 @@ impl Setting {
         self.layer.spell(self.flag)
     }
 
-    /// The value, for a message.
-    fn shown(&self) -> &OsStr {
+    /// The value as a message may show it: a password is masked.
+    fn masked_value(&self) -> &OsStr {
         if self.flag.is_secret() {
             OsStr::new("***")
         } else {
@@ -38,10 +43,14 @@ impl Setting {
 /// A source of flags. Later variants override earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Layer {
-    /// Variables for images and service units, which must not override a user's file.
+    /// `QUORATE_DEFAULT_*`: variables for images and service units, which must not override a
+    /// user's file.
     Default,
+    /// `--config-file`.
     File,
+    /// `ETCD_*` variables.
     Etcd,
+    /// `QUORATE_*` variables.
     Quorate,
     CommandLine,
 }
@@ -87,6 +96,7 @@ const CLEARABLE: [&str; 5] = [
 /// The accessors panic on a name that is not in the flag table. Such a bug would break every start.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
+    /// The setting in effect for each flag that is set, by the flag's current name.
     current: BTreeMap<&'static str, Setting>,
     /// Settings that lost to a higher layer.
     overridden: Vec<Setting>,
@@ -95,7 +105,8 @@ pub(super) struct Flags {
 }
 
 impl Flags {
-    /// Adds one value. Within a layer the last one counts, and an empty one counts as not given.
+    /// Adds one value. Within a layer the last one counts. An empty one counts as not given, except
+    /// for boolean, refused and `CLEARABLE` flags.
     ///
     /// # Errors
     /// The same layer also sets the flag under an alias.
@@ -159,7 +170,8 @@ impl Flags {
         }
     }
 
-    /// Warns of empty flags, and of overrides of the file, which etcd would not apply.
+    /// Warnings about empty flags, and about settings that override the file. etcd would use the
+    /// file's value for those.
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (name, used) in &self.current {
@@ -171,8 +183,12 @@ impl Flags {
             }
             let source = used.source();
             warnings.push(format!(
-"{source}={:?} overrides the configuration file ({}: {:?}); etcd would use the file's value",
-used.shown(), in_file.origin, in_file.shown()));
+                "{source}={:?} overrides the configuration file ({}: {:?}); etcd would use the \
+                 file's value",
+                used.masked_value(),
+                in_file.origin,
+                in_file.masked_value()
+            ));
         }
         if !self.empty.is_empty() {
             let names: Vec<_> = self.empty.iter().copied().collect();
@@ -181,14 +197,16 @@ used.shown(), in_file.origin, in_file.shown()));
         warnings
     }
 
-    /// Validates each value on its own, once all are added. Returns the names of ignored flags.
+    /// Validates each value on its own, once all are added, and gives each `HOST:PORT` alias its
+    /// scheme. Returns the names of ignored flags.
     ///
     /// # Errors
     /// The first invalid or unsupported value.
     pub(super) fn validate(&mut self) -> Result<Vec<&'static str>, UsageError> {
         self.current
             .retain(|name, given| !(given.value.is_empty() && CLEARABLE.contains(name)));
-        // A default for the advertised URLs would contradict the listen URLs of a file.
+        // Drop an image's default for the advertised URLs if the file sets the listen URLs, because
+        // it would contradict them.
         let is_default = |setting: &Setting| setting.layer == Layer::Default;
         if self.in_layer("listen-client-urls", Layer::File).is_some() {
             self.current
@@ -199,10 +217,10 @@ used.shown(), in_file.origin, in_file.shown()));
         for (name, given) in &mut self.current {
             match given.flag.state {
                 State::Ignored => ignored_flags.push(given.flag.name),
-                State::Refused => refuse(given)?,
-                State::Supported | State::Own | State::Renamed(_) => check(name, given)?,
+                State::Refused => check_refused(given)?,
+                State::Supported | State::Own | State::Renamed(_) => check_value(name, given)?,
                 State::Address(_) => {
-                    check(name, given)?;
+                    check_value(name, given)?;
                     let scheme = if name.contains("peer") {
                         peers
                     } else {
@@ -337,7 +355,7 @@ fn table_entry(name: &str) -> &'static Flag {
 }
 
 /// Fails for an unsupported flag, unless its value is empty or the default.
-fn refuse(given: &Setting) -> Result<(), UsageError> {
+fn check_refused(given: &Setting) -> Result<(), UsageError> {
     let flag = given.flag;
     let value = given.value.to_string_lossy();
     let is_default = if flag.is_switch() {
@@ -359,10 +377,10 @@ fn refuse(given: &Setting) -> Result<(), UsageError> {
 
 /// Validates a supported flag's value against the table, and detects quoting and expansion
 /// mistakes.
-fn check(name: &str, given: &Setting) -> Result<(), UsageError> {
+fn check_value(name: &str, given: &Setting) -> Result<(), UsageError> {
     let flag = table_entry(name);
     let invalid = |why: &str| {
-        let value = given.shown().to_string_lossy();
+        let value = given.masked_value().to_string_lossy();
         Err(UsageError::new(format!("--{name}={value}: {why}")))
     };
     if given.value.is_empty() {

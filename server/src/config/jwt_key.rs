@@ -1,6 +1,7 @@
 //! The key of `--auth-token jwt`: reads its files, and makes and checks JWS signatures (RFC 7518).
 //!
-//! The cryptography is the TLS provider's. JWT crates bring a second provider, and lack ES512.
+//! This uses the cryptography of the TLS provider, because JWT crates would add a second provider,
+//! and lack ES512.
 
 use std::panic::AssertUnwindSafe;
 use std::{fmt, fs};
@@ -148,7 +149,8 @@ impl Pair {
         let provider = provider();
         let mut schemes = provider.signature_verification_algorithms.mapping.iter();
         // A scheme's first algorithm is the one for its own curve.
-        let algorithm = schemes.find_map(|it| it.1.first().filter(|_| it.0 == scheme));
+        let algorithm =
+            schemes.find_map(|(id, all)| if *id == scheme { all.first() } else { None });
         let algorithm = *algorithm.expect("the provider has every method's scheme");
         let load_private = |pem: &[u8]| {
             let der = PrivateKeyDer::from_pem_slice(pem).ok()?;
@@ -156,7 +158,8 @@ impl Pair {
             let public = public_key(&key.public_key()?, algorithm)?;
             Some((key.choose_scheme(&[scheme])?, public))
         };
-        let (mut signer, mut public) = (None, None);
+        let mut signer = None;
+        let mut public: Option<Vec<u8>> = None;
         if let Some(path) = &options.private {
             let (private, derived) = load_private(&read(path)?).ok_or_else(|| {
                 format!("{path} has no usable private key: {needs}, as unencrypted PEM")
@@ -167,9 +170,10 @@ impl Pair {
             let given = key_info(&read(path)?).and_then(|info| public_key(&info, algorithm));
             let given =
                 given.ok_or_else(|| format!("{path} has no usable public key: {needs}, as PEM"))?;
-            if *public.get_or_insert_with(|| given.clone()) != given {
+            if public.as_ref().is_some_and(|derived| *derived != given) {
                 return Err(format!("{path} is not the public key of priv-key"));
             }
+            public = Some(given);
         }
         Ok(Self {
             algorithm,
@@ -216,7 +220,8 @@ fn key_info(file: &[u8]) -> Option<Vec<u8>> {
 /// The key in a `SubjectPublicKeyInfo`, if `algorithm` can use it.
 fn public_key(der: &[u8], algorithm: &dyn SignatureVerificationAlgorithm) -> Option<Vec<u8>> {
     let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
-    // DER adds a byte to a modulus whose highest bit is set.
+    // Accept RSA keys of 2048 to 8192 bits. Their moduli have 256 to 1024 bytes, and DER adds a
+    // byte because the highest bit is set.
     if let Ok(PublicKey::RSA(rsa)) = info.parsed()
         && !(257..=1025).contains(&rsa.modulus.len())
     {

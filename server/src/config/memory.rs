@@ -1,4 +1,5 @@
-//! The defaults that follow the memory of the machine or cgroup: the client budget and the quota.
+//! The defaults that depend on the memory of the machine or cgroup: the client budget (the memory
+//! that all clients together may make a member hold) and the quota.
 
 use std::fs;
 use std::path::Path;
@@ -21,7 +22,7 @@ pub(crate) const QUOTA_MAX: u64 = 8 << 30;
 /// The most memory that the default quota leaves for the log, history and checkpoints.
 const WORKING_BYTES_MAX: u64 = 1 << 30;
 
-/// The limits of a version 2 cgroup.
+/// The files with the hard and the throttling limit of a version 2 cgroup.
 const MAX: &str = "memory.max";
 const HIGH: &str = "memory.high";
 
@@ -89,6 +90,8 @@ fn read_file(path: &Path) -> Option<String> {
     fs::read_to_string(path).ok()
 }
 
+/// The lowest of the machine's memory and the limits of this process's cgroups. `v2_files` names
+/// the files to read in a version 2 cgroup.
 fn lowest_limit(
     physical: Option<u64>,
     v2_files: &[&str],

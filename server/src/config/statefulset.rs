@@ -13,8 +13,10 @@ pub(crate) struct StatefulSet {
     pub(crate) name: String,
     /// This pod's ordinal.
     pub(crate) ordinal: u32,
-    /// The parts of every pod's peer URL before and after its ordinal.
-    url: (String, String),
+    /// The part of every pod's peer URL before its ordinal.
+    url_prefix: String,
+    /// The part after it.
+    url_suffix: String,
 }
 
 impl StatefulSet {
@@ -62,7 +64,8 @@ impl StatefulSet {
         let set = Self {
             name: name.to_owned(),
             ordinal: ordinal.parse().ok()?,
-            url: (format!("{scheme}://{name}-"), rest.to_owned()),
+            url_prefix: format!("{scheme}://{name}-"),
+            url_suffix: rest.to_owned(),
         };
         (set.pod_name(set.ordinal) == pod).then_some(set)
     }
@@ -72,12 +75,14 @@ impl StatefulSet {
     }
 
     pub(crate) fn peer_url(&self, ordinal: u32) -> String {
-        format!("{}{ordinal}{}", self.url.0, self.url.1)
+        format!("{}{ordinal}{}", self.url_prefix, self.url_suffix)
     }
 
     /// The pod that has this peer URL, if any.
     pub(crate) fn ordinal_of(&self, url: &str) -> Option<u32> {
-        let ordinal = url.strip_prefix(&self.url.0)?.strip_suffix(&self.url.1)?;
+        let ordinal = url
+            .strip_prefix(&self.url_prefix)?
+            .strip_suffix(&self.url_suffix)?;
         let ordinal = ordinal.parse().ok()?;
         (self.peer_url(ordinal) == url).then_some(ordinal)
     }

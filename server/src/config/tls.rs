@@ -178,8 +178,10 @@ fn secure_host(url: &str) -> Option<ServerName<'static>> {
     let is_any = host
         .parse()
         .is_ok_and(|address: IpAddr| address.is_unspecified());
-    let is_usable = is_https(url) && !is_any;
-    is_usable.then(|| ServerName::try_from(host.to_owned()).ok())?
+    if !is_https(url) || is_any {
+        return None;
+    }
+    ServerName::try_from(host.to_owned()).ok()
 }
 
 fn host_name(text: &str) -> Result<ServerName<'static>, String> {

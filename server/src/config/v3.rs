@@ -57,7 +57,8 @@ impl V3Options {
         let is_jwt = flags.text("auth-token").starts_with("jwt");
         let keys = key_options(flags.text("auth-token"));
         let is_verify_only = is_jwt && keys.public.is_some() && keys.private.is_none();
-        // Not an error, because a member that ran 0.1 with these options must still start.
+        // An unusable key only gets a warning, because a member that ran 0.1 with these options
+        // must still start.
         let jwt_key = jwt_key(is_jwt, keys).unwrap_or_else(|error| {
             let logins = if is_verify_only {
                 "v3 logins"
@@ -106,7 +107,8 @@ impl Default for Http2Options {
     }
 }
 
-/// A duration. etcd's configuration files give these flags as a number of nanoseconds.
+/// Parses a duration. etcd's configuration files give these flags in nanoseconds, so a bare number
+/// of a million or more is read that way.
 pub(super) fn interval(text: &str) -> Result<Duration, String> {
     let duration = match text.parse() {
         Ok(nanos @ 1_000_000..) => Duration::from_nanos(nanos),

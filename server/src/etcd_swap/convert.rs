@@ -149,8 +149,11 @@ impl Directory {
             let is_needed = members.initial.contains_key(&peer.id);
             is_needed && peer.name.is_empty() && !peer.has_started && peer.id != source.member_id
         });
-        let is_needed = !source.is_unused_restore && !self.options.extended().force_new_cluster;
-        if let Some(peer) = unstarted.filter(|_| is_needed) {
+        // The cluster would wait forever for an initial member without data. After a restore, no
+        // member has started, but each has data.
+        let must_have_started =
+            !source.is_unused_restore && !self.options.extended().force_new_cluster;
+        if must_have_started && let Some(peer) = unstarted {
             return Err(format!(
                 "member {:x} at {} has never started, and the others are too few without it; \
                  start it in etcd, or pass --force-new-cluster on one member",

@@ -101,7 +101,7 @@ impl Exchange<'_> {
                     return Ok(Outcome::Agreed);
                 }
                 Step::Adopt(copy) => wanted = Some(copy),
-                // The members may be restored one after the other.
+                // The operator may be restoring the members one at a time, so keep waiting.
                 Step::TooLate(id) if self.own.copy.is_unused_restore => {
                     if self.throttle.allow("late") {
                         let peer = self.describe(id);
@@ -124,6 +124,7 @@ impl Exchange<'_> {
                          If this is the only survivor, pass --force-new-cluster"
                     ));
                 }
+                // A newer copy may yet include this member.
                 Step::LeftOut => {}
                 Step::Await(ids) => self.log_waiting(&ids),
                 Step::AwaitAdoption(ids) => {

@@ -94,7 +94,7 @@ pub(super) async fn follow(options: &Options, relay: &Relay, mut known: Endpoint
             if let Some(members) = Members::fetch(options, relay).await {
                 let _ = timeout_at(next.into(), members.follow(relay, &known.all)).await;
             } else {
-                // No member responds, but endpoints that DNS has added since may.
+                // No member responds. Add the endpoints that DNS has listed since, which may work.
                 let current = relay.pool().endpoints().cloned().collect();
                 relay.set_endpoints(with_fallbacks(current, &known.all));
             }

@@ -43,7 +43,8 @@ impl Proxy {
         // The body is already buffered.
         headers.remove(header::EXPECT);
         headers.remove(header::CONTENT_LENGTH);
-        // The proxy has applied its own `--cors`, and its certificate is not the browser's.
+        // Remove the headers that name the requesting web page. The proxy has checked them against
+        // its own `--cors`, and the member sees the proxy's certificate instead of the browser's.
         for name in PAGE_HEADERS {
             headers.remove(name);
         }
@@ -76,7 +77,7 @@ impl Proxy {
         match self.failover.send(request).await {
             Ok(mut response) => {
                 strip_hop_by_hop(response.headers_mut());
-                // It names the member's port, not the proxy's.
+                // `Alt-Svc` names the member's port, not the proxy's.
                 response.headers_mut().remove(header::ALT_SVC);
                 response.map(|body| {
                     Body::streamed(Relayed {

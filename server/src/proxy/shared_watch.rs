@@ -45,7 +45,7 @@ pub(super) struct BufferedBytes(Mutex<Buffered>);
 #[derive(Debug, Default)]
 struct Buffered {
     bytes: usize,
-    /// These bytes count against it, and may take a quarter of it.
+    /// The memory budget for all clients. The buffers count against it, and may take a quarter.
     budget: Option<Arc<Budget>>,
 }
 
@@ -89,7 +89,7 @@ pub(super) struct Channel {
 #[derive(Debug)]
 struct State {
     /// Every event from this index on is in `recent` or has yet to arrive.
-    from: u64,
+    covered_from: u64,
     recent: VecDeque<(u64, Bytes)>,
     bytes: usize,
     /// The subscribers, by ID.
@@ -111,15 +111,15 @@ struct Subscriber {
 }
 
 impl Channel {
-    /// Creates a channel for the events from index `from` on. The upstream watch is not started.
-    pub(super) fn new(topic: Topic, from: u64, buffered: Arc<BufferedBytes>) -> Self {
+    /// Creates a channel for the events from `covered_from` on. The upstream watch is not started.
+    pub(super) fn new(topic: Topic, covered_from: u64, buffered: Arc<BufferedBytes>) -> Self {
         Self {
             topic,
             became_idle: Notify::new(),
             accepted: SetOnce::new(),
             buffered,
             state: Mutex::new(State {
-                from,
+                covered_from,
                 recent: VecDeque::new(),
                 bytes: 0,
                 clients: BTreeMap::new(),
@@ -136,13 +136,13 @@ impl Channel {
 
     /// The lowest index from which the channel can deliver every event.
     pub(super) fn from(&self) -> u64 {
-        self.state().from
+        self.state().covered_from
     }
 
     /// Whether the channel can deliver every event from `since` on.
     pub(super) fn covers(&self, since: u64) -> bool {
         let state = self.state();
-        !state.is_over && state.from <= since
+        !state.is_over && state.covered_from <= since
     }
 
     /// Records that a member has accepted the upstream watch.
@@ -238,7 +238,7 @@ impl Channel {
         let (index, event) = state.recent.pop_front().expect("one of several");
         state.bytes -= event.len();
         self.buffered.change(|buffered| buffered - event.len());
-        state.from = index + 1;
+        state.covered_from = index + 1;
     }
 
     /// Subscribes to the events from `since` on, or to the first one for a long poll. Returns
@@ -250,7 +250,7 @@ impl Channel {
         watch_request: WatchRequest,
     ) -> Option<Subscription> {
         let mut state = self.state();
-        if state.is_over || since < state.from {
+        if state.is_over || since < state.covered_from {
             return None;
         }
         state.last_id += 1;
@@ -287,7 +287,7 @@ impl Channel {
     /// The first event from `next` on. `None` if events may have been dropped or the channel ended.
     fn poll(&self, client: u64, next: u64, context: &Context<'_>) -> Poll<Option<(u64, Bytes)>> {
         let mut state = self.state();
-        if next < state.from {
+        if next < state.covered_from {
             return Poll::Ready(None);
         }
         let position = state.recent.partition_point(|&(index, _)| index < next);

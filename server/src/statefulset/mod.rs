@@ -223,6 +223,7 @@ impl Pod {
         let mut limit = SCALE_TIMEOUT;
         while started.elapsed() < limit {
             match self.kubernetes.scale(&self.set.name).await {
+                // The pod is not surplus, or the scale is zero, which only pauses the cluster.
                 Ok(scale) if !(1..=self.set.ordinal).contains(&scale.spec.replicas) => return,
                 Ok(_) if limit != LEAVE_TIMEOUT => {
                     info!("the StatefulSet was scaled down; waiting for this member's removal");
@@ -238,8 +239,8 @@ impl Pod {
         }
     }
 
-    /// Called after the member has stopped. If it was removed, sets its data aside, so that the
-    /// next start joins as a new member.
+    /// Sets the data of a removed member aside, so that the next start joins as a new member. Call
+    /// it after the member has stopped.
     pub(crate) async fn finish(&self) -> io::Result<()> {
         if self.node.get().is_some_and(Node::is_removed) {
             self.volume.retire().await?;
@@ -296,7 +297,7 @@ impl Pod {
                     added.map(|id| info!(member = %id, pod, "added a member for a new pod"))
                 }
                 Change::Remove(pod, reason) => {
-                    // By ID, so that a late request cannot remove the pod's next member.
+                    // Remove by ID, so that a late request cannot remove the pod's next member.
                     let Some(&id) = ids.get(&pod) else { continue };
                     let removed = node.change_membership(MembershipChange::Remove { id });
                     let removed = removed.await;

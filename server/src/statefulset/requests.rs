@@ -1,4 +1,4 @@
-//! Requests to the Kubernetes API and to the other pods.
+//! Requests to the Kubernetes API.
 
 use std::path::Path;
 use std::{env, fs};
@@ -102,7 +102,7 @@ impl Kubernetes {
     fn url_and_token(&self, api: &str, resource: &str) -> Result<(String, String), String> {
         let (origin, namespace) = (&self.origin, &self.namespace);
         let url = format!("{origin}/{api}/namespaces/{namespace}/{resource}");
-        // The kubelet rotates the token.
+        // Read the token for each request, because the kubelet rotates it.
         Ok((url, service_account("token")?))
     }
 }

@@ -1,5 +1,5 @@
-//! Tests the choice of a copy, mostly on the logs that a randomized model of etcd leaves when it is
-//! killed.
+//! Tests which member's copy of etcd's data a swap chooses, mostly on the logs that a randomized
+//! model of etcd leaves when it is killed.
 
 use std::collections::BTreeSet;
 
@@ -251,6 +251,8 @@ impl Etcd {
         }
     }
 
+    /// One random action of the leader `id`: a membership change, a write, or replication to a
+    /// peer.
     fn lead(&mut self, id: u64, write: u64, random: &mut Random) {
         let peers = self.active_peers(id);
         let other = &peers[random.index(peers.len())];
@@ -349,6 +351,7 @@ struct Member {
     is_bootstrapping: bool,
 }
 
+/// The members of a swap, each of which runs [`decide`] on its own copy.
 struct Swap {
     members: BTreeMap<u64, Member>,
     adoptions: u64,

@@ -52,9 +52,11 @@ pub(super) fn next_step(view: &View) -> Step {
     let updated = || pods.iter().filter(|pod| pod.is_updated);
     let may_replace = |pod: &Pod| match pod.health {
         Health::Absent | Health::Unconfirmed => false,
-        // It may come back by itself, so it must not get a template that fails to start.
+        // A stopped pod may recover by itself, so do not give it a template with which other pods
+        // fail to start.
         Health::Stopped => updated().all(|it| it.health != Health::Stopped),
-        // It may still vote, so either the quorum does not need it or there is no quorum to lose.
+        // An unready pod may still vote. Replace it only if the quorum does not need it, or if
+        // there is no quorum to lose.
         Health::Unready => {
             count(Health::Ready) > pods.len() / 2 && updated().all(|it| it.health == Health::Ready)
                 || count(Health::Unready) == pods.len() && view.outage >= OUTAGE_MIN
