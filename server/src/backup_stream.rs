@@ -71,6 +71,7 @@ pub(crate) async fn respond_as_etcd(
     // The keys are sorted when the first chunk is requested, which happens on a blocking thread.
     let encode = |header, snapshot| {
         let chunks = iter::once(snapshot).flat_map(move |it| etcd::encode(header, &it));
+        // The closure only ties `permit` to the lifetime of the iterator.
         chunks.inspect(move |_| {
             let _held = &permit;
         })
@@ -87,6 +88,7 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
     encode: impl FnOnce(Header, Snapshot) -> I,
 ) -> Option<Reply> {
     let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
+    // A client with this header reports by itself when it has saved the file.
     let is_counted = !head.headers.contains_key(CONFIRMS_SAVE);
     let taken = is_counted.then(|| (Instant::now(), age.unwrap_or_default()));
     let source = Source {
@@ -116,8 +118,8 @@ struct Source<I> {
     chunks: I,
     /// The rest of a chunk that a large value made too long.
     unsent: Bytes,
-    /// When the snapshot was taken, and how old its state was then. `None` if sending it does not
-    /// make it count as a backup.
+    /// When the snapshot was taken, and how old its state was then. After the last chunk, this is
+    /// recorded as the member's latest backup. `None` if the client confirms the save instead.
     taken: Option<(Instant, Duration)>,
     node: Node,
     process: Arc<ProcessMetrics>,

@@ -1,10 +1,13 @@
-//! Keeps the default quota from falling, so that an upgrade or a lower memory limit does not refuse
-//! the writes of a cluster that worked. Each data directory records the default that it began with.
+//! Keeps the default of `--quota-backend-bytes` from falling.
+//!
+//! The default depends on the available memory. If an upgrade or a lower memory limit reduced it, a
+//! cluster that worked could refuse writes. Each data directory therefore records the default at
+//! its first start, and the member enforces at least that.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use quorate_runtime::DirectoryState;
 use quorate_util::files;
@@ -24,11 +27,13 @@ pub(crate) struct DefaultQuota {
 }
 
 impl DefaultQuota {
-    /// Call this before the member starts.
+    /// Reads the recorded default, or computes it if there is none. Call this before the member
+    /// starts, which changes the directory.
     pub(crate) fn load(options: &Options) -> Self {
         let path = options.data_dir.join(FILE);
-        // The start reports an unreadable directory.
+        // An error is ignored here, because starting the member reports it.
         let state = DirectoryState::read(&options.data_dir).unwrap_or_default();
+        // The 0.1 releases had a fixed default, `QUOTA_MAX`, and never reached cluster format 5.
         let is_from_0_1 = state.is_initialized && !state.has_format_5;
         let mut quota = Self {
             bytes: if is_from_0_1 {
@@ -47,13 +52,15 @@ impl DefaultQuota {
             Err(_) => quota.unwritten = Some(path),
         }
         if is_from_0_1 {
-            // The start may raise the format, which is the only other evidence.
+            // Record the quota now. Starting the member may raise the format to 5, and after a
+            // crash nothing would then show that the directory came from a 0.1 release.
             quota.store();
         }
         quota
     }
 
-    /// The quota to enforce.
+    /// The quota to enforce: the flag's value if it is given, and otherwise the higher of the
+    /// recorded default and today's.
     pub(crate) fn resolve(&self, options: &Options) -> Option<u64> {
         let extended = options.extended();
         if !extended.has_default_quota {
@@ -72,22 +79,25 @@ impl DefaultQuota {
         Some(quota)
     }
 
-    /// Writes the file if it is missing. The directory must exist.
+    /// Writes the file if it is missing. The directory must exist. A failure is logged, and the
+    /// next call tries again.
     pub(crate) fn store(&mut self) {
-        let bytes = self.bytes;
-        let write = |path: &PathBuf| -> io::Result<()> {
-            let (new, mut options) = (path.with_extension("new"), File::options());
-            options.write(true).create(true).truncate(true).mode(0o600);
-            let mut file = options.open(&new)?;
-            file.write_all(format!("{bytes}\n").as_bytes())?;
-            file.sync_all()?;
-            files::rename(&new, path)
+        let Some(path) = &self.unwritten else {
+            return;
         };
-        self.unwritten.take_if(|path| {
-            let written = write(path).inspect_err(|error| {
-                warn!(path = %path.display(), %error, "cannot record the default quota");
-            });
-            written.is_ok()
-        });
+        match write_atomically(path, self.bytes) {
+            Ok(()) => self.unwritten = None,
+            Err(error) => warn!(path = %path.display(), %error, "cannot record the default quota"),
+        }
     }
+}
+
+fn write_atomically(path: &Path, bytes: u64) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let mut file = options.open(&new)?;
+    file.write_all(format!("{bytes}\n").as_bytes())?;
+    file.sync_all()?;
+    files::rename(&new, path)
 }

@@ -9,7 +9,8 @@ use quorate_runtime::{Node, View};
 
 use crate::config::Options;
 
-/// Five minutes of overwrites at 50 MB/s, each with its old and its new value.
+/// The largest automatic limit. It holds five minutes of overwrites at 50 MB/s, because history
+/// keeps the old and the new value of each.
 const BYTES_MAX: u64 = 32 << 30;
 
 /// Without `--history-bytes`, the most history that a member fetches with a snapshot. More would
@@ -44,8 +45,9 @@ pub(crate) async fn settings(
     }))
 }
 
-/// A quarter of the `available` bytes, in whole slices. A snapshot transfer keeps each slice open,
-/// so they are also limited to a quarter of the `files`.
+/// The history limit for a disk with `available` free bytes: a quarter of them, in whole slices
+/// (the files of history). A snapshot transfer keeps each slice open, so their number is also
+/// limited to a quarter of `files`, the limit on open files.
 fn share_of(available: u64, files: usize) -> u64 {
     let initial = Settings::default();
     let slices = (available / initial.slice_bytes).min(files as u64) / 4;

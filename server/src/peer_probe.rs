@@ -20,6 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// Probes the peers whenever there is no leader, until the member begins to shut down.
 pub(crate) async fn run(node: Node) {
     let (mut leader, mut changes) = (node.leader_changes(), node.member_changes());
+    // The channel of membership changes closes when shutdown begins.
     let shutdown = async { while changes.changed().await.is_ok() {} };
     let probing = async {
         while leader.wait_for(Option::is_none).await.is_ok() {

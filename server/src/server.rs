@@ -152,12 +152,14 @@ impl Server {
         Box::pin(Self::start_backend(options, log_level))
     }
 
+    /// The steps of [`Self::start`]. Becomes a proxy if the flags or discovery call for one.
     async fn start_backend(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
         let is_proxy = options.proxy.is_wanted;
         let state = (!is_proxy).then(|| DirectoryState::read(&options.data_dir));
         let mut state = state.transpose()?.unwrap_or_default();
         // `swap` is set if `--data-dir` is etcd's. The member then runs on a converted copy in a
-        // subdirectory.
+        // subdirectory. `receipt` is a fingerprint of any etcd data in the directory. It is stored
+        // once the member runs, so that a later start notices if that data was replaced.
         let (swap, receipt) = etcd_swap::inspect(options, &state)?;
         let mut options = options.clone();
         if let Some(swap) = &swap {
@@ -165,6 +167,7 @@ impl Server {
             state = DirectoryState::read(&options.data_dir)?;
         }
         let options = &options;
+
         let is_initialized = state.is_initialized;
         // A forced restore needs no other member, so it skips discovery too.
         let is_forced_restore = options.extended().force_new_cluster && state.is_restored;
@@ -179,6 +182,8 @@ impl Server {
                 warn!("ignoring --force-new-cluster: the data directory is not initialized");
             }
         }
+
+        // Listen before bootstrap, which can wait indefinitely, so that probes get a response.
         let client_tls = options.client_tls.as_ref();
         let versions = &options.extended().tls_versions;
         let load =
@@ -198,23 +203,31 @@ impl Server {
                 .advertise_client_urls
                 .extend(serving.first_url(&options));
         }
-        if let Some(swap) = swap
-            && swap.prepare(&options).await?
-        {
-            // The converted data directory already lists the members.
-        } else if let Some(pod) = &pod {
-            pod.prepare(&mut options.cluster).await?;
-        } else if is_forced_restore {
-            let cluster = &mut options.cluster;
-            cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
-        } else if !is_initialized {
-            match initial_members(&options).await? {
-                Some(cluster) => options.cluster = cluster,
-                None => return Self::proxy(&options, serving, &router, &tls).await,
+
+        // Determine the initial members, unless a directory converted from etcd's lists them.
+        let is_converted = match swap {
+            Some(swap) => swap.prepare(&options).await?,
+            None => false,
+        };
+        if !is_converted {
+            if let Some(pod) = &pod {
+                pod.prepare(&mut options.cluster).await?;
+            } else if is_forced_restore {
+                let cluster = &mut options.cluster;
+                cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
+            } else if !is_initialized {
+                match initial_members(&options).await? {
+                    Some(cluster) => options.cluster = cluster,
+                    None => return Self::proxy(&options, serving, &router, &tls).await,
+                }
             }
         }
+
+        // Start the member, and then write the files that belong in its data directory.
         let mut extended = extended_options(&options);
-        if let Some(pod) = pod.as_ref().filter(|_| extended.force_new_cluster) {
+        if extended.force_new_cluster
+            && let Some(pod) = &pod
+        {
             extended.force_new_cluster = pod.may_force().await;
         }
         let mut default_quota = DefaultQuota::load(&options);
@@ -238,18 +251,9 @@ impl Server {
             serving.install_tls(&tls, auto_tls);
         }
         router.set_starting_member(node.clone());
-        let (announced, ready) = oneshot::channel();
-        tokio::spawn(crate::peer_probe::run(node.clone()));
-        let (checked, first_check) = oneshot::channel();
-        let announcing = announce(node.clone(), options.clone(), announced);
-        let hash_check = options.extended().hash_check;
-        tokio::spawn(check_hashes(node.clone(), announcing, hash_check, checked));
-        let ready = async {
-            let _ = ready.await;
-            if hash_check.at_startup {
-                let _ = first_check.await;
-            }
-        };
+
+        // Wait until the member is ready or the wait times out, and then serve all requests.
+        let ready = spawn_startup_tasks(&node, &options);
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, ready) => {}
@@ -307,21 +311,25 @@ impl Server {
     ///
     /// The member's fatal error.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
+        // `stop` is generic, so a channel relays it to the boxed future, which is compiled once.
         let (stopping, stopped) = oneshot::channel();
         let mut running = self.run_boxed(stopped);
         tokio::select! {
             biased;
             result = &mut running => return result,
-            () = stop => drop(stopping),
+            () = stop => {
+                let _ = stopping.send(());
+            }
         }
         running.await
     }
 
     fn run_boxed(self, stop: oneshot::Receiver<()>) -> BoxFuture<'static, Result<(), ServeError>> {
-        Box::pin(self.run_until_dropped(stop))
+        Box::pin(self.serve_and_close(stop))
     }
 
-    async fn run_until_dropped(self, stop: oneshot::Receiver<()>) -> Result<(), ServeError> {
+    /// Serves until `stop`, then closes HTTP/3 and lets a pod clean up after a removal.
+    async fn serve_and_close(self, stop: oneshot::Receiver<()>) -> Result<(), ServeError> {
         let endpoints = self.serving.http3.clone();
         let pod = self.pod.clone();
         let stop = async {
@@ -411,11 +419,13 @@ impl Serving {
         let (peers, peer_router, peer_tls) =
             bind_peer_listeners(options, router, &mut tls_reloads)?;
         if !options.proxy.is_wanted {
-            probes.stand_by(&mut clients, &client_router, connections_max, &stopped)?;
+            probes.cover_client_ports(&mut clients, &client_router, connections_max, &stopped)?;
         }
         let metrics = probes.serve(metrics, router, Arc::clone(&tls), stopped.clone(), GRACE);
         let task = tokio::spawn(async move {
-            let (_probes, stopping) = (probes, stopped.clone());
+            // The probe thread runs for as long as this task holds it.
+            let _probes = probes;
+            let stopping = stopped.clone();
             let budget = client_router.budget();
             let peer_budget = budget.for_peers(PEER_BYTES_MAX, PEER_CONNECTIONS_MAX);
             tokio::join!(
@@ -526,27 +536,54 @@ const fn falls_back_to_proxy(cluster: &Cluster) -> bool {
     )
 }
 
+/// Spawns the tasks that probe the peers, publish this member's settings and compare state hashes.
+/// The returned future completes when clients need not wait for them any longer.
+fn spawn_startup_tasks(node: &Node, options: &Options) -> impl Future<Output = ()> + use<> {
+    let (may_serve, announced) = oneshot::channel();
+    tokio::spawn(crate::peer_probe::run(node.clone()));
+    let (checked, first_check) = oneshot::channel();
+    let announcing = announce(node.clone(), options.clone(), may_serve);
+    let hash_check = options.extended().hash_check;
+    tokio::spawn(check_hashes(node.clone(), announcing, hash_check, checked));
+    async move {
+        // An error means that `announce` has returned.
+        let _ = announced.await;
+        if hash_check.at_startup {
+            let _ = first_check.await;
+        }
+    }
+}
+
 /// Proposes the settings from this member's flags: the cluster-wide limits, and its own name and
-/// client URLs. Signals `done` when that is finished, or as soon as another member is the leader.
-async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
-    let mut done = Some(done);
+/// client URLs. Retries until the replicated state matches them, or the member stops.
+///
+/// Startup waits for this function to return. If an attempt fails while another member is the
+/// leader, `may_serve` ends that wait early.
+async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) {
+    let mut may_serve = Some(may_serve);
+    let mut end_startup_wait = move || {
+        if let Some(sender) = may_serve.take() {
+            let _ = sender.send(());
+        }
+    };
     let mut pause = ANNOUNCE_PAUSE;
     while let Ok(view) = node.view().await {
         let leader = view.status.leader;
-        let operation = match history_size::settings(&node, &view, &options, raise_files()).await {
+        let files_max = raise_files();
+        let operation = match history_size::settings(&node, &view, &options, files_max).await {
             Ok(Some(settings)) => Some(Operation::Configure(settings)),
             Ok(None) => pending_announcement(&node, &view, &options),
             Err(_) => {
                 if leader.is_some_and(|leader| leader != node.id()) {
-                    drop(done.take());
+                    end_startup_wait();
                 }
                 tokio::time::sleep(ANNOUNCE_PAUSE).await;
                 continue;
             }
         };
         let Some(operation) = operation else {
-            // Catch up, so that clients are authorized by current users and roles, not a
-            // checkpoint's.
+            // Nothing is left to publish. Catch up, so that clients are authorized by the current
+            // users and roles, not by those of a checkpoint.
             if leader.is_some()
                 && node.catch_up().await.is_ok()
                 && etcd_swap::share_passwords(&node, &options.data_dir).await
@@ -581,8 +618,7 @@ async fn announce(node: Node, options: Options, done: oneshot::Sender<()>) {
             Err(error) => debug!(%error, "cannot publish this member's attributes yet"),
         }
         if leader.is_some_and(|leader| leader != node.id()) {
-            // Dropping the sender also signals the receiver.
-            drop(done.take());
+            end_startup_wait();
             pause = ANNOUNCE_PAUSE_MAX.min(2 * pause);
         }
         tokio::time::sleep(pause).await;
@@ -709,15 +745,21 @@ pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
 pub fn raise_files() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+    const MACOS_OPEN_MAX: u64 = 10_240;
     let limit = getrlimit(Resource::Nofile);
     // macOS has no hard limit by default, but may refuse a soft limit above its `OPEN_MAX`.
-    let fallback = (cfg!(target_os = "macos") && limit.current.is_some_and(|it| it < 10_240))
-        .then_some(Some(10_240));
-    let is_accepted =
-        |&current: &Option<u64>| setrlimit(Resource::Nofile, Rlimit { current, ..limit }).is_ok();
-    let mut candidates = [limit.maximum].into_iter().chain(fallback);
-    let now = candidates.find(is_accepted).unwrap_or(limit.current);
-    now.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
+    let needs_fallback =
+        cfg!(target_os = "macos") && limit.current.is_some_and(|it| it < MACOS_OPEN_MAX);
+    let try_set = |current| setrlimit(Resource::Nofile, Rlimit { current, ..limit }).is_ok();
+    let in_effect = if try_set(limit.maximum) {
+        limit.maximum
+    } else if needs_fallback && try_set(Some(MACOS_OPEN_MAX)) {
+        Some(MACOS_OPEN_MAX)
+    } else {
+        limit.current
+    };
+    // `None` means unlimited.
+    in_effect.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
 }
 
 /// How many of `files` descriptors are available for connections.

@@ -1,4 +1,4 @@
-//! `/admin/backup` streams a backup, and `/admin/index` raises the index for an import.
+//! `/admin/backup` streams a backup, and `/admin/index` raises the v2 index for an import.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,11 +68,11 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
     Ok(reply)
 }
 
-/// `PUT /admin/backup`: a client has just stored a snapshot. Behind a load balancer, another member
-/// may have sent it.
+/// `PUT /admin/backup`: a client reports that it has just saved a snapshot, and this member records
+/// the time for `doctor`. Behind a load balancer, another member may have sent the snapshot.
 async fn confirm_save(app: &App, head: &Parts) -> Result<Reply, Failure> {
     app.admit_root(head).await?;
-    // Without a quorum, the state may have been of any age.
+    // Without a leader, the snapshot may hold an old state, and must not count as a recent backup.
     if app.node.leader_changes().borrow().is_none() {
         return Err(Failure::busy("no leader"));
     }
@@ -82,7 +82,7 @@ async fn confirm_save(app: &App, head: &Parts) -> Result<Reply, Failure> {
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
-/// `PUT /admin/index`: raises the index to at least the given one, which clears the history.
+/// `PUT /admin/index`: raises the v2 index to at least the given one, which clears the history.
 pub(crate) async fn advance_index<B>(app: &App, head: &Parts, body: B) -> Result<Reply, Failure>
 where
     B: http_body::Body<Data = Bytes> + Unpin,

@@ -1,4 +1,6 @@
-//! The routes that a continuous backup reads: `/admin/backup/image` and `/admin/log`.
+//! The routes that a continuous backup reads: `/admin/backup/image` for a full copy of the store,
+//! and `/admin/log` for the Raft log entries after it. Members retain those entries for a limited
+//! time after the backup process has asked for that.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
@@ -72,9 +74,12 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     Ok(with_headers(app, reply, [(MARK, mark.to_string())]))
 }
 
-/// `/admin/log`. `PUT` turns the retention on, and `GET` reports how long it stays on.
-/// `PUT` with `restorable-age=SECONDS` or `lost-timeline=NAME` only records the backup's state.
-/// `GET` with `after=POSITION` returns the entries that follow.
+/// `/admin/log`:
+/// - `PUT` turns the retention of log entries on, and `GET` reports how long it stays on.
+/// - `GET` with `after=POSITION` returns the entries that follow.
+/// - `PUT` with `restorable-age=SECONDS` only records the age of the backup's latest state.
+/// - `PUT` with `lost-timeline=NAME` only records that the backup has writes that this cluster
+///   lacks. See `HealthInputs::lost_timeline`.
 pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
     if !matches!(head.method, Method::GET | Method::PUT) {
         return Ok(reply::not_allowed("GET, PUT"));

@@ -28,10 +28,12 @@ const LIMIT_MAX: usize = 1000;
 /// After this long without a quorum, the member's own state is counted.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The history is divided into this many parts, and the first page of each stands for all of it.
+/// To estimate the history, it is divided into this many ranges of revisions. The first page of
+/// each range is read, and scaled up to the whole range.
 const HISTORY_SAMPLES: i64 = 8;
 const SAMPLE_BYTES_MAX: usize = 4 << 20;
-/// More small changes would often reach into a second slice, and decoding one is most of the cost.
+/// The changes in such a page. More would often reach into a second slice (a file of history), and
+/// decoding a slice is most of the cost.
 const SAMPLE_CHANGES_MAX: usize = 2048;
 
 /// The memory that is set aside for the sums, and for the samples of history.
@@ -123,17 +125,20 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
     );
     (sample.bytes_max, sample.omits_values) = (SAMPLE_BYTES_MAX, true);
     sample.limit = SAMPLE_CHANGES_MAX;
+    // For each key: its estimated changes, their estimated bytes, and the changes actually read.
     let (mut sums, mut is_estimate) = (BTreeMap::<Value, (u64, u64, usize)>::new(), false);
     while first <= view.revision {
         let last = (first + stride - 1).min(view.revision);
         (sample.from, sample.to) = (HistoryPosition::new(first, 0), last);
         // Retention may have removed this part meanwhile.
-        let page = history.page(&sample).inspect_err(|_| is_estimate = true);
+        let page = history.page(&sample);
+        is_estimate |= page.is_err();
         let page = page.unwrap_or_default();
         is_estimate |= page.next.is_some();
         let revisions = (last + 1 - first).unsigned_abs();
         let read = (page.next).map_or(revisions, |next| next.revision.abs_diff(first).max(1));
         let scaled = |amount: usize| (amount as u64).saturating_mul(revisions) / read;
+        // For each key in this page: its changes, and their bytes.
         let mut sampled = BTreeMap::<Value, (usize, usize)>::new();
         for event in page.events {
             let change = event.change;
@@ -152,7 +157,8 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
     let mut tally = Tally::new(query);
     for (key, (count, bytes, seen)) in sums {
         tally.add_to_prefixes(&key, count, bytes);
-        // One sampled change stands for others under its prefixes, but not for more of that key.
+        // A key that was sampled once may have changed only once. Its scaled count is a fair
+        // estimate for its prefixes, but must not rank it among the largest keys.
         if seen > 1 || !is_estimate {
             tally.rank(&key, count, bytes);
         }

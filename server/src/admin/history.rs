@@ -43,11 +43,13 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let (mut query, from) = parse_query(head)?;
     let (authorizer, keys) = (app.authorizer(head), query.keys.clone());
     let permit = authorizer.admit_any(Need::Range(&keys)).await?;
+    // A permit names no user if it is root's, or if authentication is off.
     let is_root = permit.user().is_none();
     query.bytes_max = match Account::of(head).is_none_or(Account::is_plentiful) {
         true => PAGE_BYTES,
         false => SCARCE_PAGE_BYTES,
     };
+    // Base64 turns three bytes into four.
     let _charge = match Account::of(head) {
         Some(account) => Some(account.wait_for(query.bytes_max / 3 * 4).await),
         None => None,

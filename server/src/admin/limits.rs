@@ -131,8 +131,8 @@ fn merge(mut allowance: Allowance, fields: &Map<String, Value>) -> Result<Allowa
     Ok(allowance)
 }
 
-/// Commits the edit that `decide` computes, again if users, roles or rules change first. One
-/// without an effect is not logged, because it would raise the auth revision.
+/// Commits the edit that `decide` computes, and calls it again if users, roles or rules change
+/// first. An edit without an effect is not proposed, because it would raise the auth revision.
 async fn change(
     app: &App,
     head: &Parts,

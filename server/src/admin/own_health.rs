@@ -59,6 +59,7 @@ impl OwnSurvey {
         if !is_root && status.auth_enabled {
             status.limits.iter_mut().for_each(RuleUse::hide_name);
         }
+        // Moved into this member's report, when the loop reaches that.
         let mut own = Some(State::Running {
             status: Box::new(status),
             not_ready: failed_checks(node, &view, &diagnostics, read_failure),
@@ -67,7 +68,12 @@ impl OwnSurvey {
         let mut reports = Vec::new();
         for (id, info) in diagnostics.membership.members() {
             let peer = diagnostics.peers.get(id);
-            let (name, state) = match (own.take_if(|_| *id == view.status.id), peer) {
+            let own_state = if *id == view.status.id {
+                own.take()
+            } else {
+                None
+            };
+            let (name, state) = match (own_state, peer) {
                 (Some(state), _) => (app.name.clone(), state),
                 (None, Some(peer)) => (peer.name.clone(), State::NotQueried),
                 (None, None) => (String::new(), State::Unstarted),
@@ -107,7 +113,7 @@ impl OwnSurvey {
             }
         }
         let mut findings = assess(&self.survey);
-        // One member cannot rank the survivors.
+        // That check compares the logs of all members, and this survey has only one.
         findings.retain(|it| it.check != "recovery");
         if matches!(self.audience, Audience::Anyone) {
             findings.retain(|it| it.check != "access");
@@ -123,7 +129,8 @@ impl OwnSurvey {
         reply::json(StatusCode::OK, format!("{document}\n"))
     }
 
-    /// The lines of the metric and those of the rules, to be appended to the other `metrics`.
+    /// Encodes `quorate_health` and the metrics of the quotas and rates. `metrics` is the text of
+    /// all other metrics, which the checks read.
     pub(super) fn encode(mut self, metrics: &str) -> String {
         let mut worst = BTreeMap::new();
         // The findings are sorted, so the first of each check is its most severe.

@@ -1,5 +1,5 @@
-//! `GET /admin/top`: who loads this member. Also the task that closes a frame of its activity every
-//! few seconds.
+//! `GET /admin/top`: the clients, prefixes and methods that load this member. The counts are kept
+//! in frames of a few seconds (see `usage::Activity`), which the task [`sample`] closes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -52,7 +52,8 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
         }
         let reader = (permit.user()).map(|user| (user, permit.auth().permissions(Some(user))));
         let mut report = activity.report(ago, length, reader);
-        report.summary.leases = view.counts.1 as u64 + node.metrics().v3_leases();
+        let (_, v2_ttls, _) = view.counts;
+        report.summary.leases = v2_ttls as u64 + node.metrics().v3_leases();
         report.limits = limits;
         format!("{}\n", json!(report))
     });
@@ -102,6 +103,7 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
     };
     tokio::select! {
         () = shutdown => {}
+        // It ends only if its blocking task fails.
         None::<()> = sampling => {}
     }
 }
@@ -109,6 +111,7 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
 /// Cumulative measurements of the process and its disk.
 struct Meters {
     at: Instant,
+    /// The number of WAL syncs, and their total duration.
     syncs: (u64, Duration),
     cpu_time: Duration,
     busy_times: BTreeMap<PathBuf, Duration>,

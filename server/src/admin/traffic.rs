@@ -36,7 +36,12 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
         return reply::not_allowed("GET");
     }
     let mut cached = Arc::clone(&app.process.traffic).lock_owned().await;
-    cached.take_if(|(at, _)| at.elapsed() > CACHED_FOR);
+    if cached
+        .as_ref()
+        .is_some_and(|(at, _)| at.elapsed() > CACHED_FOR)
+    {
+        *cached = None;
+    }
     if let Some((_, document)) = &*cached {
         return uncached(reply::json(StatusCode::OK, document.clone()));
     }
@@ -44,7 +49,8 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
     // The task keeps the lock and fills the cache even if the caller leaves.
     let task = tokio::spawn(async move {
         let document = Bytes::from(collect(&node, &process).await.to_string());
-        cached.insert((Instant::now(), document)).1.clone()
+        *cached = Some((Instant::now(), document.clone()));
+        document
     });
     match task.await {
         Ok(document) => uncached(reply::json(StatusCode::OK, document)),
@@ -79,8 +85,8 @@ async fn collect(node: &Node, process: &ProcessMetrics) -> Value {
     json!({ "points": points, "missing": missing })
 }
 
-/// Adds up the frame that each member had open at some time. One frame ago is the latest time at
-/// which all frames are complete.
+/// One point of the charts: the sum of the frames (periods of `FRAME`) that the members had open
+/// `age` ago. `age` is at least `FRAME`, because later frames may be incomplete.
 fn point(members: &[Vec<Interval>], age: Duration) -> Option<Value> {
     let covers = |it: &&Interval| it.end < age && age <= it.start;
     let frames = Vec::from_iter(members.iter().filter_map(|it| it.iter().find(covers)));

@@ -1,4 +1,5 @@
-//! The memory of one connection or request.
+//! The [`Account`] of one connection or request: its charges against the client memory budget, the
+//! limits that it has met, and its usage counts. The parent module defines the terms.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -39,11 +40,12 @@ pub(crate) enum User {
     Unverified,
 }
 
-/// A connection or request, as its transport lets the budget evict it.
+/// A connection or request that the budget can evict. The HTTP layer implements this.
 pub(crate) trait Victim: Send + Sync {
     fn account(&self) -> &Account;
 
-    /// May be called under any lock, so it must only signal.
+    /// Ends, drains or closes it, as `measure` says. May be called under any lock, so it must only
+    /// signal the task that does the work.
     fn evict(self: Arc<Self>, measure: Measure, limit: Limit);
 }
 
@@ -55,21 +57,22 @@ pub(crate) struct Account(Arc<State>);
 struct State {
     budget: Arc<Budget>,
     id: AccountId,
-    /// Of a request: the account of its connection.
+    /// For a request, the account of its connection. `None` for a connection.
     connection: Option<Account>,
     client: Option<SocketAddr>,
     victim: Weak<dyn Victim>,
-    /// Of a connection: whether it is no longer a guest.
+    /// Whether the connection is no longer a guest. Unused for a request.
     is_trusted: AtomicBool,
-    /// Of a connection: set once its client has closed its side.
+    /// Set once the client has closed its side of the connection. Unused for a request.
     input_end: SetOnce<()>,
     /// The longest chunk of the response that needs no charge of its own.
     covered_bytes: AtomicUsize,
     deadline: OnceLock<Instant>,
     /// The first limit that has refused or ended it.
     limit: OnceLock<Limit>,
-    /// The rule that has refused it, and the rates that have admitted it. Few requests have either.
+    /// The label of the quota or rate that has refused it. Boxed, because few requests have one.
     rule: OnceLock<Box<HeaderValue>>,
+    /// Set once its rates have admitted it. Boxed for the same reason.
     metered: OnceLock<Box<Metered>>,
     trace: Mutex<Trace>,
 }
@@ -91,7 +94,9 @@ pub(crate) struct Waiter {
 
 /// Why a wait has ended without its charge.
 enum NoCharge {
+    /// The charge can never fit, or waiting would itself exceed the budget.
     NotQueued,
+    /// Core has removed the charge from its queue.
     Revoked,
 }
 
@@ -159,8 +164,8 @@ impl Account {
         address_key(self.0.client.map(|it| it.ip()))
     }
 
-    /// Records the `owner` of a request, who is `None` without a login. It is looked up only while
-    /// the connection is a guest.
+    /// Ends the connection's guest status if `owner` returns the owner of this request. It returns
+    /// `None` without a login, and is called only while the connection is a guest.
     pub(crate) fn trust(&self, owner: impl FnOnce() -> Option<Owner>) {
         let is_trusted = &self.0.connection.as_ref().unwrap_or(self).0.is_trusted;
         if !is_trusted.load(Ordering::Relaxed)
@@ -181,7 +186,7 @@ impl Account {
         change(&mut self.0.trace.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// `None` unless this is a client of a member.
+    /// The request counts for `top`. `None` unless this is a client of a member.
     pub(crate) fn activity(&self) -> Option<&Activity> {
         self.0.budget.activity()
     }
@@ -190,9 +195,10 @@ impl Account {
         &self.0.budget
     }
 
-    /// Makes this request count for its client. The connection remembers that client, so `user` is
-    /// called only if the headers or the version of the users have changed. That version is `None`
-    /// while authentication is off.
+    /// Attributes this request to its client (user, address and library) in the counts for `top`.
+    /// The connection caches that client, so `user` is called only if the headers or
+    /// `auth_version`, the version of the users and roles, have changed. That is `None` while
+    /// authentication is off.
     pub(crate) fn identify(
         &self,
         headers: &HeaderMap,
@@ -249,6 +255,7 @@ impl Account {
 
     /// Waits for `bytes`, and keeps them until the account closes.
     pub(crate) async fn hold(&self, kind: ChargeKind, bytes: usize) -> Result<(), Refused> {
+        // The charge is emptied, so that dropping it releases nothing.
         self.reserve(kind, bytes).await?.bytes = 0;
         Ok(())
     }
@@ -287,18 +294,17 @@ impl Account {
     /// Waits for the memory of a message that cannot be refused. The charge may be smaller than
     /// `bytes`, so that a huge message does not wait forever.
     pub(crate) async fn wait_for(&self, bytes: usize) -> Charge {
-        // A quarter more for the pieces in which it is sent.
-        let (kind, bytes) = (
-            ChargeKind::Brief,
-            (bytes / 4 * 5).min(self.0.budget.total() / 32),
-        );
+        let kind = ChargeKind::Brief;
+        // Add a quarter for the pieces in which it is sent. Core grants messages of up to a
+        // thirty-second of the budget even while memory is scarce.
+        let bytes = (bytes / 4 * 5).min(self.0.budget.total() / 32);
         loop {
             if let Some(charge) = self.try_reserve(kind, bytes) {
                 return charge;
             }
             match self.wait(kind, bytes).await {
                 Ok(charge) => return charge,
-                // Core wants the memory that this stream holds while it waits.
+                // Core revokes a wait to free memory, so end a stream that holds much.
                 Err(NoCharge::Revoked) if self.update(|core, _, id| core.is_large(id)) => {
                     self.end(Limit::Memory);
                 }
@@ -340,7 +346,8 @@ impl Account {
         let _ = self.0.input_end.set(());
     }
 
-    /// Waits for that. An HTTP/1 request continues then, in case its client still reads.
+    /// Waits until the client has closed its side of the connection. That does not cancel an HTTP/1
+    /// request by itself, because the client may still read the response.
     pub(super) async fn input_end(&self) {
         let connection = self.0.connection.as_ref().unwrap_or(self);
         connection.0.input_end.wait().await;
@@ -374,6 +381,7 @@ impl Account {
         self.0.rule.get().map(Box::as_ref)
     }
 
+    /// Whether the rates have already admitted this request.
     pub(super) fn is_metered(&self) -> bool {
         self.0.metered.get().is_some()
     }
@@ -396,7 +404,7 @@ impl Account {
         self.0.budget.record(limit, action, self.0.client, &owner);
     }
 
-    /// Reports what the transport has observed. See the methods of core's `Admission`.
+    /// Calls `change` with core's `Admission`, the current time and this account's ID.
     pub(crate) fn update<T>(
         &self,
         change: impl FnOnce(&mut Core, quorate_core::Instant, AccountId) -> T,
@@ -404,7 +412,7 @@ impl Account {
         (self.0.budget).update(|core, now| change(core, now, self.0.id))
     }
 
-    /// Reports the input of a connection that has reached no request.
+    /// Reports how much of a connection's input belongs to no request, for the backstop.
     pub(crate) fn set_stray_input(&self, bytes: usize) {
         if self.update(|core, _, id| core.set_stray_input(id, bytes)) {
             self.0.budget.measure();
@@ -419,7 +427,11 @@ impl Account {
             sender,
         };
         let place = self.update(|core, now, id| core.wait(now, id, kind, bytes, waiter));
-        let _place = Queued(self, place.or(Err(NoCharge::NotQueued))?, Instant::now());
+        let _queued = Queued {
+            account: self,
+            place: place.or(Err(NoCharge::NotQueued))?,
+            since: Instant::now(),
+        };
         self.0.budget.metrics.waits.inc();
         receiver.await.or(Err(NoCharge::Revoked))
     }
@@ -436,19 +448,26 @@ impl Drop for State {
         let trace = self.trace.get_mut().unwrap_or_else(PoisonError::into_inner);
         trace.counts.refused += u64::from(self.limit.get().is_some());
         if let Some(metered) = self.metered.get() {
-            metered.on_response(trace.bytes().1);
+            let (_, response_bytes) = trace.bytes();
+            metered.on_response(response_bytes);
         }
         trace.finish(self.budget.activity());
     }
 }
 
-/// Leaves the queue when it is dropped.
-struct Queued<'a>(&'a Account, QueuePlace, Instant);
+/// A place in core's queue of charges. Dropping it leaves the queue and records the time waited.
+struct Queued<'a> {
+    account: &'a Account,
+    place: QueuePlace,
+    since: Instant,
+}
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        self.0.update(|core, now, _| core.cancel(now, self.1));
-        self.0.trace(|trace| trace.on_wait(self.2.into_std()));
+        self.account
+            .update(|core, now, _| core.cancel(now, self.place));
+        self.account
+            .trace(|trace| trace.on_wait(self.since.into_std()));
     }
 }
 

@@ -1,4 +1,6 @@
-//! Drives core's [`Admission`] for one set of listeners, and hands out their connection slots.
+//! The memory budget and connection limit of one set of listeners. Core's [`Admission`] decides
+//! which clients wait or are evicted; [`Budget`] gives it the time and carries out its decisions.
+//! The parent module defines the terms.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +21,8 @@ use super::report::{Action, Limit, Report};
 use super::resident::Resident;
 use crate::usage::Activity;
 
-/// In a burst of new connections, clients must not evict each other before their first request.
+/// How long a new connection is spared from eviction. In a burst of new connections, clients must
+/// not evict each other before their first request.
 const GRACE: Duration = Duration::from_millis(250);
 
 /// The time between polls while clients wait, and between measurements of the process.
@@ -29,7 +32,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a new connection waits for a slot before it looks for a victim again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How many accounts a survey lists under one lock.
+/// How many accounts [`Budget::collect_activity`] lists each time that it takes the lock.
 const SURVEY_STEP: usize = 256;
 
 pub(crate) type Core = Admission<Weak<dyn Victim>, Waiter>;
@@ -43,6 +46,7 @@ pub(crate) struct Budget {
     is_plentiful: AtomicBool,
     /// [`Admission::pauses_input`] for connections with a login, and for guests.
     pauses_input: [AtomicBool; 2],
+    /// Wakes [`Self::run`] when core has waiting charges or memory to free, and must be polled.
     strained: Notify,
     connections_max: usize,
     slots: Arc<Semaphore>,
@@ -82,7 +86,8 @@ impl Budget {
         Self::with(total, connections_max, GRACE, Arc::clone(&self.report))
     }
 
-    /// The same for the metrics ports, where a probe would time out behind a grace period.
+    /// Like [`Self::for_peers`], for the metrics ports. It has no grace period, because a probe
+    /// would time out while it waits for an idle connection to be evicted.
     pub(crate) fn for_probes(&self, total: usize, connections_max: usize) -> Arc<Self> {
         Self::with(
             total,
@@ -110,7 +115,7 @@ impl Budget {
         })
     }
 
-    /// Turns on the backstop. A proxy has no `node`.
+    /// Starts measuring the memory of the process, for the backstop. A proxy has no `node`.
     pub(crate) fn enable_backstop(&self, node: Option<Node>) {
         if let Some(resident) = Resident::open(node) {
             let _ = self.resident.set(resident);
@@ -126,7 +131,8 @@ impl Budget {
         self.activity.get().map(Arc::as_ref)
     }
 
-    /// Brings the activity up to date, with all open connections and streams. Blocks.
+    /// Adds the counts of all open connections and streams to the activity. `revision` is the
+    /// store's, against which the lag of watches is measured. Blocks.
     pub(crate) fn collect_activity(&self, revision: i64) {
         let Some(activity) = self.activity() else {
             return;
@@ -140,10 +146,11 @@ impl Budget {
                     let Some(victim) = open.handle.upgrade() else {
                         continue;
                     };
-                    let since = open
-                        .stalled_since
-                        .filter(|_| open.connection_bytes.is_none());
-                    let stalled = since.map_or(Duration::ZERO, |since| now.since(since));
+                    let is_request = open.connection_bytes.is_none();
+                    let stalled = match open.stalled_since {
+                        Some(since) if is_request => now.since(since),
+                        _ => Duration::ZERO,
+                    };
                     let memory = open.connection_bytes.unwrap_or(0);
                     let account = victim.account();
                     account.trace(|trace| trace.survey(activity, memory, stalled, revision));
@@ -194,6 +201,7 @@ impl Budget {
             return Some(slot);
         }
         let (address, began) = (address_name(client), Instant::now());
+        // `vacate` evicts another connection if it may. Its slot is free only once it has closed.
         while self.update(|core, now| core.vacate(now, &address, began.elapsed())) != Vacancy::None
         {
             let slot = Arc::clone(&self.slots).acquire_owned();
@@ -232,7 +240,7 @@ impl Budget {
         }
     }
 
-    /// Changes core, and then carries out its decisions outside of the lock.
+    /// Runs `change` on core, then grants and evicts as core has decided, outside of the lock.
     pub(super) fn update<T>(
         &self,
         change: impl FnOnce(&mut Core, quorate_core::Instant) -> T,

@@ -1,5 +1,14 @@
 //! Decides who may use how much of a member or proxy.
 //!
+//! Terms:
+//! - The *budget* is the memory that all clients together may hold (`--client-memory-bytes`).
+//! - Each connection and each request has an *account* in it, and a *charge* is a number of bytes
+//!   that count against an account.
+//! - A *guest* is a connection that has not sent valid credentials yet or, while authentication is
+//!   off, a request for data.
+//! - The *backstop* measures the process, to catch memory that libraries allocate without a charge.
+//!   Its *suspects* are the clients most likely to have caused that.
+//!
 //! A request passes these limits, in this order:
 //!
 //! | | `Limit` | Bounds | Beyond it |
@@ -16,14 +25,14 @@
 //!
 //! - A request waits in a fair order until its deadline. It is refused sooner only if waiting would
 //!   exceed the budget.
-//! - Memory is taken only while it is scarce, and from the clients that make no progress.
+//! - Clients are evicted only while memory is scarce, and first those that make no progress.
 //! - A stream is ended rather than its connection, and an idle connection gets GOAWAY.
 //! - Each refusal and eviction is counted and logged with its limit and client, and the client gets
 //!   the limit's name in `LIMIT_HEADER`.
 //!
 //! Core's [`Admission`](quorate_core::session::Admission) makes the decisions about memory and
-//! connections. `Budget` drives it, and each connection and request has an `Account` there. `Rules`
-//! drives the machines for rates and quotas.
+//! connections, without I/O. `Budget` drives it, and `Rules` drives its counterparts for rates and
+//! quotas.
 
 mod account;
 mod budget;

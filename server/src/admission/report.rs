@@ -83,7 +83,7 @@ const LIMITS: [(&str, &[Action], &str); 14] = {
     ]
 };
 
-/// One for each process, shared by its budgets.
+/// Counts and logs refusals and evictions. All budgets of a process share one.
 #[derive(Debug)]
 pub(super) struct Report {
     counts: Family<[(&'static str, &'static str); 2], Counter>,

@@ -1,4 +1,5 @@
-//! Measures the memory of the process, for the backstop.
+//! Measures the resident memory of the process, for the backstop: the limit that evicts clients
+//! when the process uses more than their charges explain.
 
 use std::fmt;
 use std::fs::File;
@@ -8,7 +9,7 @@ use quorate_runtime::Node;
 
 use crate::config::memory::memory_limit;
 
-/// The log, history and snapshots of a member, besides the parts that grow with its data.
+/// A member's memory for its log, history and snapshots, besides what grows with its data.
 const WORKING_BYTES: u64 = 1 << 30;
 
 pub(super) struct Resident {
@@ -16,6 +17,7 @@ pub(super) struct Resident {
     statm: File,
     /// `None` in a proxy.
     node: Option<Node>,
+    /// The memory limit of the process, beyond which it is killed.
     limit: u64,
 }
 
@@ -29,17 +31,19 @@ impl Resident {
         })
     }
 
+    /// The resident memory, without the pages that are backed by files.
     pub(super) fn bytes(&self) -> Option<usize> {
         let mut text = [0; 128];
         let length = self.statm.read_at(&mut text, 0).ok()?;
         let mut fields = str::from_utf8(&text[..length]).ok()?.split(' ');
+        // The second and third field of `statm`, both in pages.
         let (resident, in_files) = (fields.nth(1)?, fields.next()?);
         let pages = resident.parse::<usize>().ok()?;
         Some(pages.saturating_sub(in_files.parse().ok()?) * rustix::param::page_size())
     }
 
-    /// The most that the process should need, as docs/limits.md#sizing-memory adds it up, but a
-    /// little less than would get it killed.
+    /// The most memory that the process should need with a client budget of `budget` bytes, as
+    /// docs/limits.md#sizing-memory adds it up, but at most 95% of the memory limit.
     pub(super) fn needed_max(&self, budget: usize) -> usize {
         let data = (self.node.as_ref()).map_or(0, |it| 2 * it.live_bytes() + WORKING_BYTES);
         let needed = (data + (budget as u64).max(64 << 20)) / 4 * 5;

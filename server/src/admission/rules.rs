@@ -1,4 +1,6 @@
-//! Drives core's [`Quotas`] and [`Rates`], which enforce the rules of `quoratectl limit`.
+//! Enforces the rules of `quoratectl limit`: a *quota* bounds the bytes and keys under a prefix,
+//! and a *rate* the calls and bytes a second of a user or prefix. Core's [`Quotas`] and [`Rates`]
+//! make the decisions, and this module adds the locks, the clock and the waiting.
 //!
 //! A request gets here after it is authorized, so that no client can use up the rate of a prefix
 //! that it may not access, and only if the cluster has a rule.
@@ -18,8 +20,8 @@ use super::account::Account;
 use super::report::Limit;
 use crate::usage::RuleUse;
 
-/// The requests that wait for a rate hold at most this fraction of the client budget. That is half
-/// of the part in which uploads take turns, and far from where memory is scarce.
+/// The requests that wait for a rate hold at most an eighth of the client memory budget. That is
+/// half of the quarter that uploads share, and far below the use at which clients are evicted.
 const WAITING_DIVISOR: usize = 8;
 
 /// The memory of a waiting request, without its keys and values.
@@ -28,9 +30,11 @@ const WAITER_BYTES: usize = 20 << 10;
 /// While requests wait, a changed rule takes effect within this time.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// After this long without a quorum, a write is refused by the member's own state.
+/// How long a write that exceeds its quota waits for this member to catch up. After that, the
+/// member's own, possibly stale state decides.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How a wait for a rate ends: the request may start, or this rule refuses it.
 type Verdict = Result<(), Rule>;
 
 /// The state of the rules at one member.
@@ -39,12 +43,14 @@ pub(crate) struct Rules {
     started: Instant,
     quotas: Mutex<Quotas>,
     pacing: Mutex<Pacing>,
+    /// Wakes the timer task when a request joins the queue.
     queued: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Pacing {
     rates: Rates<oneshot::Sender<Verdict>>,
+    /// Whether a task is running [`Rules::run_timer`].
     has_timer: bool,
 }
 
@@ -61,11 +67,17 @@ pub(crate) enum Stopped {
 #[derive(Debug)]
 pub(super) struct Metered(Arc<Rules>, Demand);
 
-/// Releases a reservation when it is dropped.
-struct Reserved(Arc<Rules>, Reservation);
+/// The part of a quota that a write in flight may use. Dropping this releases it.
+struct Reserved {
+    rules: Arc<Rules>,
+    reservation: Reservation,
+}
 
-/// Leaves the queue when it is dropped.
-struct Queued<'a>(&'a Rules, WaitId);
+/// A place in the queue for a rate. Dropping this leaves the queue.
+struct Queued<'a> {
+    rules: &'a Rules,
+    id: WaitId,
+}
 
 impl Rules {
     pub(crate) fn new() -> Arc<Self> {
@@ -119,7 +131,7 @@ impl Rules {
         let (call, reserved) = self.reserve(node, Some(account), call, reserve).await?;
         let result = write(call).await;
         if let Err(V3Error::Rejected(error)) = &result
-            && let Some(rule) = reserved.1.refusal(error)
+            && let Some(rule) = reserved.reservation.refusal(error)
         {
             return Err(self.refuse_by_quota(node, Some(account), rule).into());
         }
@@ -179,7 +191,7 @@ impl Rules {
         rules.into_iter().map(describe).collect()
     }
 
-    /// Returns `None` if the request may start at once.
+    /// Queues a request for its rates. Returns `None` if it may start at once.
     fn enqueue(
         self: &Arc<Self>,
         node: &Node,
@@ -196,14 +208,19 @@ impl Rules {
         let deadline = CoreInstant::default() + (account.deadline() - self.started);
         let (sender, receiver) = oneshot::channel();
         let place = (pacing.rates).wait(now, demand.clone(), deadline, memory, sender);
-        if std::mem::replace(&mut pacing.has_timer, true) {
+        if pacing.has_timer {
             self.queued.notify_one();
         } else {
+            pacing.has_timer = true;
             tokio::spawn(Arc::clone(self).run_timer(node.clone()));
         }
         drop(pacing);
         let place = place.map_err(|rule| refuse_by_rate(account, rule))?;
-        Ok(Some((Queued(self, place), receiver)))
+        let queued = Queued {
+            rules: self,
+            id: place,
+        };
+        Ok(Some((queued, receiver)))
     }
 
     /// Polls the rates for as long as a request waits.
@@ -213,6 +230,7 @@ impl Rules {
         }
     }
 
+    /// Sends the verdicts that are due. Returns the time until the next, if a request still waits.
     fn poll(&self, node: &Node) -> Option<Duration> {
         let (mut pacing, now) = self.pacing(node);
         for (sender, verdict) in pacing.rates.poll(now) {
@@ -236,14 +254,24 @@ impl Rules {
             let this = Arc::clone(self);
             node.inspect_store(move |store| {
                 let reservation = reserve(&mut lock(&this.quotas), store, &mut write)?;
-                Ok::<_, Rule>((write, Reserved(this, reservation)))
+                Ok::<_, Rule>((
+                    write,
+                    Reserved {
+                        rules: this,
+                        reservation,
+                    },
+                ))
             })
         };
         let first = attempt(write.clone()).await.map_err(Stopped::Request)?;
-        if let Some(fitting) = first.ok().filter(|(_, reserved)| !reserved.1.has_fence()) {
+        // A fence makes a transaction fail if it takes a branch that would exceed a quota.
+        let fitting = first
+            .ok()
+            .filter(|(_, reserved)| !reserved.reservation.has_fence());
+        if let Some(fitting) = fitting {
             return Ok(fitting);
         }
-        // The client may just have deleted keys through another member.
+        // The client may just have deleted keys through another member, so catch up and try again.
         let _ = timeout(CATCH_UP_TIMEOUT, node.catch_up()).await;
         let second = attempt(write).await.map_err(Stopped::Request)?;
         second.map_err(|rule| self.refuse_by_quota(node, account, &rule))
@@ -298,12 +326,12 @@ impl Metered {
 
 impl Drop for Reserved {
     fn drop(&mut self) {
-        lock(&self.0.quotas).release(std::mem::take(&mut self.1));
+        lock(&self.rules.quotas).release(std::mem::take(&mut self.reservation));
     }
 }
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        lock(&self.0.pacing).rates.cancel(self.1);
+        lock(&self.rules.pacing).rates.cancel(self.id);
     }
 }

@@ -30,7 +30,7 @@ impl Probes {
     }
 
     /// Responds to liveness probes on the plain TCP ports of `clients` while their threads stall.
-    pub(crate) fn stand_by(
+    pub(crate) fn cover_client_ports(
         &self,
         clients: &mut Listeners,
         router: &Arc<Router>,

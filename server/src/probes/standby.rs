@@ -75,6 +75,7 @@ async fn accept(
         let mut ready = listener.readable().await?;
         let accepted = standby.accepted();
         sleep(STALL).await;
+        // Take over for as long as the client threads have accepted nothing since the pause began.
         while standby.accepted() == accepted
             && let Ok(slot) = Arc::clone(&slots).try_acquire_owned()
             && let Ok(Ok((stream, _))) = ready.try_io(|_| standby.listener().accept())

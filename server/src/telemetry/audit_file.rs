@@ -56,8 +56,10 @@ pub(super) struct AuditFile {
 )]
 pub(crate) struct Stalled;
 
+/// How far the writer thread is behind. Requests read this to decide whether they may start.
 #[derive(Debug, Default)]
 struct Backlog {
+    /// The size of the queued records.
     bytes: AtomicUsize,
     is_failing: AtomicBool,
     has_shrunk: Notify,
@@ -236,6 +238,7 @@ impl Writer {
                 let path = self.path.display();
                 error!(%path, %error, "cannot write the audit log; refusing writes");
             }
+            // The `AuditFile` has been dropped, so the member has stopped.
             if Arc::strong_count(&self.backlog) == 1 {
                 return;
             }

@@ -12,8 +12,8 @@ use x509_parser::parse_x509_certificate;
 
 use crate::config::Options;
 
-/// Flags, their certificate files, and the key files of those that are not CA bundles. The files
-/// are read at each scrape, because they can be replaced.
+/// For each certificate file: its flag, its path, and the path of its key unless it is a CA bundle.
+/// The files are read at each scrape, because they can be replaced.
 #[derive(Debug)]
 struct CertificateFiles(Vec<(&'static str, PathBuf, Option<PathBuf>)>);
 

@@ -1,4 +1,5 @@
-//! What the health checks need to know about a member, beyond its status and metrics.
+//! Facts that a member reports to `quoratectl doctor` and that are not replicated state: whether
+//! its flags require client certificates, when it was last backed up, and signs of lost data.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -13,10 +14,11 @@ use tracing::warn;
 
 use crate::config::{Listen, Options};
 
-/// Holds the cluster ID and the Unix time of the last snapshot. It is not synced, because losing it
-/// only causes a warning.
+/// The file in the data directory with the cluster ID and the Unix time of the last snapshot that a
+/// client saved. It is not synced, because losing it only makes `doctor` warn of a missing backup.
 const SNAPSHOT_FILE: &str = "last-snapshot";
 
+/// Starts empty, and is filled by [`Self::load`] once the member runs.
 #[derive(Debug)]
 pub(crate) struct HealthInputs {
     snapshot_file: PathBuf,
@@ -37,7 +39,7 @@ impl HealthInputs {
 
     /// Reads the flags, and the records of the last snapshot and of a forced recovery.
     pub(crate) fn load(&self, node: &Node, options: &Options) {
-        // Without its own CA, a member accepts certificates that anyone can obtain.
+        // Without `--trusted-ca-file`, a member accepts certificates that anyone can obtain.
         let has_ca = (options.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
         let is_required = has_ca && options.listen.iter().all(Listen::is_https);
         (self.requires_certificates).store(is_required, Ordering::Relaxed);
@@ -49,7 +51,8 @@ impl HealthInputs {
         }
     }
 
-    /// See [`forced_from`].
+    /// If `--force-new-cluster` created this cluster: the ID of the cluster that it replaced, and
+    /// the v2 index up to which it has that cluster's writes.
     pub(crate) fn forced_from(&self) -> Option<&(String, u64)> {
         self.forced_from.get()
     }
@@ -59,13 +62,14 @@ impl HealthInputs {
         self.requires_certificates.load(Ordering::Relaxed)
     }
 
-    /// The timeline whose writes this cluster lacks, according to the continuous backup.
+    /// The name of a timeline (the directory to which a continuous backup writes one cluster) with
+    /// writes that this cluster lacks. The backup process sets it through `PUT /admin/log`.
     pub(crate) fn lost_timeline(&self) -> MutexGuard<'_, Option<String>> {
         (self.lost_timeline.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a client has a snapshot of the state of `age` ago, unless a newer one is known.
-    /// Blocks.
+    /// Records that a client has saved a snapshot whose state is `age` old, unless a newer snapshot
+    /// is known. Blocks to write the file.
     pub(crate) fn record_snapshot(&self, node: &Node, age: Duration) {
         let known = node.backup_age(BackupKind::Snapshot);
         let age = known.map_or(age, |known| known.min(age));
@@ -80,7 +84,8 @@ impl HealthInputs {
         }
     }
 
-    /// `None` for a record of another cluster, or one from the future.
+    /// The age of the snapshot in the file. `None` if the file is missing, belongs to another
+    /// cluster or has a time in the future.
     fn recorded_snapshot_age(&self, cluster_id: u64) -> Option<Duration> {
         let record = fs::read_to_string(&self.snapshot_file).ok()?;
         let taken_at = record.strip_prefix(&format!("{cluster_id:x} "))?;

@@ -127,12 +127,14 @@ fn start_outputs(
     let (mut has_stderr, mut failures) = (options.outputs.contains(&LogOutput::Stderr), Vec::new());
     for output in &options.outputs {
         let (queue, terminal) = match open(output, options.rotation) {
-            // Version 0.1.0 ignored the flag, and its configurations must still start.
+            // Fall back to stderr, because version 0.1.0 ignored `--log-outputs`, and its
+            // configurations must still start.
             Err(error) if matches!(output, LogOutput::File(_)) => {
                 failures.push(error);
-                if std::mem::replace(&mut has_stderr, true) {
+                if has_stderr {
                     continue;
                 }
+                has_stderr = true;
                 open(&LogOutput::Stderr, None)?
             }
             opened => opened?,

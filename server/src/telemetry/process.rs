@@ -1,4 +1,7 @@
-//! The standard Prometheus process metrics, and free disk space.
+//! Measures this process: the standard Prometheus process metrics, free disk space and CPU time.
+//!
+//! [`ProcessMetrics`] also holds the member's other monitoring state, because the released `App`,
+//! which owns it, cannot gain fields.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,20 +27,24 @@ use crate::admission::Rules;
 use crate::net::json_client::JsonClient;
 use crate::usage::Activity;
 
+/// The last response of `/admin/traffic`, and when it was built.
 type CachedTraffic = Option<(Instant, Bytes)>;
 
-/// Process metrics, read at each scrape. One that cannot be read keeps its last value.
+/// The process metrics, and the state that the monitoring endpoints share.
 #[derive(Debug)]
 pub struct ProcessMetrics {
-    /// For `/metrics` on the client ports.
+    /// Encodes `/metrics` for the client ports.
     pub(crate) scraper: Scraper,
     pub(crate) health: HealthInputs,
+    /// The request counts behind `/admin/top`.
     pub(crate) activity: Arc<Activity>,
+    /// Enforces the quotas and rates of `quoratectl limit`, and counts their use.
     pub(crate) rules: Arc<Rules>,
-    /// For `/admin/traffic`: the client for the peer URLs, and the last response with its time.
+    /// The client with which `/admin/traffic` queries the other members' peer URLs.
     pub(crate) peers: OnceLock<JsonClient>,
     pub(crate) traffic: AssertUnwindSafe<Arc<Mutex<CachedTraffic>>>,
     data_dir: PathBuf,
+    /// Refreshed at each scrape. A value that cannot be read stays as it was.
     values: Values,
 }
 
@@ -75,9 +82,11 @@ impl ProcessMetrics {
         metrics
     }
 
-    /// Refreshes the metrics. Blocks, for longer with thousands of open files.
+    /// Reads the current values of the metrics from the operating system. Blocks, for longer with
+    /// thousands of open files.
     pub fn look(&self) {
         let cpu = cpu_time().as_secs_f64();
+        // A counter has no setter, so store the float's bits in its atomic.
         let bits = self.values.cpu_seconds.inner();
         bits.store(cpu.to_bits(), Ordering::Relaxed);
         if let Ok(status) = fs::read_to_string("/proc/self/status") {
@@ -85,7 +94,7 @@ impl ProcessMetrics {
                 ("VmRSS:", &self.values.resident),
                 ("VmSize:", &self.values.virtual_memory),
             ] {
-                if let Some(bytes) = kibibytes(&status, field) {
+                if let Some(bytes) = status_field_bytes(&status, field) {
                     gauge.set(bytes);
                 }
             }
@@ -109,13 +118,14 @@ impl ProcessMetrics {
 }
 
 pub(crate) fn cpu_time() -> Duration {
-    elapsed(clock_gettime(ClockId::ProcessCPUTime))
+    to_duration(clock_gettime(ClockId::ProcessCPUTime))
 }
 
 /// How long each thread has run or waited for a CPU. Empty without Linux's `schedstat`. Blocks.
 pub(crate) fn busy_times() -> BTreeMap<PathBuf, Duration> {
     let busy_time = |thread: fs::DirEntry| {
         let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        // The first two fields are the nanoseconds on a CPU and in its run queue.
         let nanos = text.split(' ').take(2).map(|it| it.parse::<u64>().ok());
         Some((
             thread.path(),
@@ -130,8 +140,8 @@ fn set(gauge: &Gauge, number: u64) {
     gauge.set(i64::try_from(number).unwrap_or(i64::MAX));
 }
 
-/// A field of `/proc/self/status`, in bytes.
-fn kibibytes(status: &str, field: &str) -> Option<i64> {
+/// Converts a field of `/proc/self/status`, such as `VmRSS: 1024 kB`, to bytes.
+fn status_field_bytes(status: &str, field: &str) -> Option<i64> {
     let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let number: i64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
     number.checked_mul(1024)
@@ -153,14 +163,15 @@ fn started_at() -> Option<Duration> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // The program's name may contain any character, so search for its end from the right.
     let (_, fields) = stat.rsplit_once(") ")?;
+    // `starttime` is field 22 in proc(5), and `fields` begins with field 3.
     let ticks: u64 = fields.split(' ').nth(19)?.parse().ok()?;
     let began = Duration::from_millis(ticks * 1000 / clock_ticks_per_second().max(1));
-    let age = elapsed(clock_gettime(ClockId::Boottime)).checked_sub(began)?;
+    let age = to_duration(clock_gettime(ClockId::Boottime)).checked_sub(began)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     now.ok()?.checked_sub(age)
 }
 
-fn elapsed(time: Timespec) -> Duration {
+fn to_duration(time: Timespec) -> Duration {
     Duration::try_from(time).unwrap_or_default()
 }
 

@@ -35,9 +35,9 @@ impl Scraper {
                 refresh.await;
                 // The thread keeps the lock, because it goes on if the client leaves.
                 spawn_blocking(move || {
-                    last.insert((began, encode().into_boxed_str().into_boxed_bytes().into()))
-                        .1
-                        .clone()
+                    let text: Bytes = encode().into_boxed_str().into_boxed_bytes().into();
+                    *last = Some((began, text.clone()));
+                    text
                 })
                 .await
             }

@@ -182,14 +182,20 @@ impl SecurityLog {
             (Kind::Admin, _) | (Kind::Login, Outcome::Ok) | (_, Outcome::Denied) => admit_other(),
             _ => None,
         };
+        // The audit log must not drop the record of a request that may have taken effect.
         let is_required = kind.needs_record() && matches!(outcome, Outcome::Ok | Outcome::Unknown);
-        // Clients without credentials must not fill the disk with requests that have no effect.
+        // Clients without credentials must not fill the disk with requests that have no effect, so
+        // their failures are throttled. A failed `Admin` request has already met the throttle
+        // above.
         let is_failure_audited = || {
             (kind.needs_record() && outcome == Outcome::Failed)
                 && (event.is_identified || kind != Kind::Admin && admit_other().is_some())
         };
-        let audit = self.audit.as_ref();
-        let audit = audit.filter(|_| is_required || suppressed.is_some() || is_failure_audited());
+        let audit = match &self.audit {
+            Some(audit) if is_required || suppressed.is_some() => Some(audit),
+            Some(audit) => is_failure_audited().then_some(audit),
+            None => None,
+        };
         let is_export = (kind, outcome) == (Kind::Export, Outcome::Ok);
         if suppressed.is_none() && audit.is_none() && !is_export {
             return;
@@ -201,6 +207,7 @@ impl SecurityLog {
             Extent::Excerpt
         };
         let details = describe(extent);
+        // Downloads are throttled by user and action, which only the description has.
         if is_export {
             let user = details.user.as_deref().map(|it| shorten(it).to_owned());
             let key = (ip, user, shorten(&details.action).to_owned());

@@ -12,7 +12,8 @@ use tracing::warn;
 use crate::admission::Account;
 use crate::usage::{Name, Trace, escape};
 
-/// A shorter response fits into the connection's buffers, so it does not wait for its reader.
+/// A response of up to this size fits into the connection's buffers, so sending it does not wait
+/// for the client.
 const UNREAD_BYTES_MAX: u64 = 16 << 10;
 
 /// The method label of a keys request in etcd's metrics.
@@ -157,6 +158,7 @@ struct Candidate {
     client: Option<SocketAddr>,
     status: StatusCode,
     times: Times,
+    /// The parts of the wait for the member: for its own disk, and the rest.
     disk: Option<Duration>,
     replication: Option<Duration>,
 }
@@ -194,24 +196,28 @@ impl SlowRequests {
         };
         account.trace(|trace| {
             let whole = trace.on_response(times.whole, !status.is_server_error());
+            // The time that the client takes to read a large response counts only for key requests.
             // Other downloads, such as backups, are expected to take long.
-            let has_reader = trace.key.is_some() && length.is_none_or(|it| it > UNREAD_BYTES_MAX);
-            if self.threshold.is_none() || !has_reader && !self.is_slow(whole) {
+            let waits_for_client =
+                trace.key.is_some() && length.is_none_or(|it| it > UNREAD_BYTES_MAX);
+            if self.threshold.is_none() || !waits_for_client && !self.is_slow(whole) {
                 return;
             }
             let mut candidate = Candidate::new(head, status, Times { whole, ..*times });
             let (log, now) = (self.clone(), Instant::now());
+            // When the member had the request. v2 has that in its phases, and v3 in its trace.
             let pending = match times.parts {
                 Some((_, it)) => Some((now - it.answer - it.member, now - it.answer)),
                 None => (trace.submitted).map(|from| (from, trace.replied.unwrap_or(now))),
             };
             if let Some((from, to)) = pending {
                 let disk = trace.is_write.then(|| node.metrics().disk_wait(from, to));
-                let disk = *candidate.disk.insert(disk.unwrap_or_default());
+                let disk = disk.unwrap_or_default();
+                candidate.disk = Some(disk);
                 candidate.replication = Some((to - from).saturating_sub(disk));
             }
             trace.set_epilogue(move |trace| {
-                let reader = if has_reader {
+                let reader = if waits_for_client {
                     now.elapsed()
                 } else {
                     Duration::ZERO
@@ -227,6 +233,7 @@ impl SlowRequests {
         self.threshold.is_some_and(|least| took >= least)
     }
 
+    /// `reader` is how long the client took to read the response.
     fn log(&self, request: &Candidate, trace: &Trace, reader: Duration) {
         let Some(left_out) = self.throttle.admit(Instant::now()) else {
             return;

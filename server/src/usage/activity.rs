@@ -1,4 +1,6 @@
-//! Counts the requests of a member, and keeps the last ten minutes in frames.
+//! Counts the requests of a member for `top`. The counts of the last ten minutes are kept in
+//! *frames* of five seconds each. Requests are counted when they end, and a periodic *survey*
+//! counts the connections and streams that are still open.
 //!
 //! Each thread counts in its own table, so a request takes no lock that other requests want. The
 //! tables are drained into the open frame every few seconds, and for each report.
@@ -18,6 +20,7 @@ use super::names::escape;
 use super::table::{Counts, Grouping, Key, Latencies, Table, micros};
 use super::trace::{Client, Name, Trace, prefix_of};
 
+/// The length of a frame, and how long frames are kept.
 pub(crate) const FRAME: Duration = Duration::from_secs(5);
 pub(crate) const KEPT: Duration = Duration::from_secs(600);
 
@@ -27,18 +30,20 @@ const FRAME_ROWS_MAX: usize = 32;
 /// A survey visits every connection and stream, so reports that follow each other share one.
 const SURVEY_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
+/// A client's library is the first word of its `User-Agent`, cut to this length.
 const LIBRARY_BYTES_MAX: usize = 48;
 
 #[derive(Debug)]
 pub(crate) struct Activity {
     seed: u64,
     shards: Box<[Shard]>,
-    /// The time of the last survey. Its lock keeps two surveys from adding up.
+    /// The time of the last survey. Its lock keeps concurrent surveys from counting a stream twice.
     surveyed_at: Mutex<Option<Instant>>,
     frames: Mutex<Frames>,
 }
 
-/// Aligned, so that threads share no cache line. A thread's first request allocates the table.
+/// One thread's table, which its first request allocates. Aligned, so that threads share no cache
+/// line.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Shard(Mutex<Option<Table>>);
@@ -56,12 +61,12 @@ pub(super) struct Frame {
     pub(super) end: Instant,
     pub(super) total: Counts,
     pub(super) latencies: Latencies,
-    /// By grouping, and then heaviest first.
+    /// Sorted by grouping, and then heaviest first.
     pub(super) rows: Vec<(Key, Counts)>,
     pub(super) vitals: Vitals,
 }
 
-/// How the machine fared during a period.
+/// Measurements of the disk, the CPU and the peer links during a period.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Vitals {
     pub(crate) elapsed: Duration,
@@ -70,14 +75,14 @@ pub(crate) struct Vitals {
     pub(crate) cpu_time: Duration,
     /// How long the busiest thread ran, or waited for a CPU.
     pub(crate) busy_time: Duration,
-    /// By the peer's name, at the end of the period.
+    /// The round-trip time to each peer, by its name, at the end of the period.
     pub(crate) round_trips: BTreeMap<String, Duration>,
 }
 
 /// The totals of a frame, which members exchange for the console's charts.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Interval {
-    /// The ages of its start and end.
+    /// How long ago the frame started and ended.
     pub(crate) start: Duration,
     pub(crate) end: Duration,
     pub(crate) latencies: Latencies,
@@ -131,6 +136,8 @@ impl Activity {
         self.update(|table| table.add(Grouping::Limit, hash, &counts, None, limit, None));
     }
 
+    /// Adds a request's `counts` to the totals, and to its row in each grouping. Only a key request
+    /// that was served has a `latency`, and only such requests are sampled.
     pub(super) fn add(
         &self,
         trace: &Trace,
@@ -138,20 +145,22 @@ impl Activity {
         counts: &Counts,
         latency: Option<Duration>,
     ) {
-        let Some(client) = trace
-            .client
-            .as_ref()
-            .filter(|_| counts.calls > 0 || counts.weight() > 0)
-        else {
+        let Some(client) = &trace.client else {
             return;
         };
+        if counts.calls == 0 && counts.weight() == 0 {
+            return;
+        }
         let (method, key) = (trace.method, key.map(Name::bytes));
         self.update(|table| {
             table.total.add(counts);
-            let sampled = latency.map_or(Some(*counts), |latency| {
-                table.latencies.record(latency, method.starts_with("v2"));
-                table.sample(counts)
-            });
+            let sampled = match latency {
+                Some(latency) => {
+                    table.latencies.record(latency, method.starts_with("v2"));
+                    table.sample(counts)
+                }
+                None => Some(*counts),
+            };
             let Some(counts) = &sampled else {
                 return;
             };
@@ -178,24 +187,25 @@ impl Activity {
         });
     }
 
-    /// Brings the open frame up to date. `survey` calls [`Trace::survey`] for all that are open.
+    /// Drains the threads' tables into the open frame. `survey` must call [`Trace::survey`] for
+    /// each open connection and request.
     pub(crate) fn collect(&self, survey: impl FnOnce()) {
         let mut surveyed_at = lock(&self.surveyed_at);
         if surveyed_at.is_none_or(|at| at.elapsed() >= SURVEY_INTERVAL_MIN) {
             survey();
             *surveyed_at = Some(Instant::now());
         }
-        let mut news = Frame::at(Instant::now());
+        let mut drained = Frame::at(Instant::now());
         for Shard(table) in &self.shards {
             if let Some(table) = &mut *lock(table) {
-                news.total.add(&take(&mut table.total));
-                news.latencies.add(&take(&mut table.latencies));
-                table.drain(&mut news.rows);
+                drained.total.add(&take(&mut table.total));
+                drained.latencies.add(&take(&mut table.latencies));
+                table.drain(&mut drained.rows);
             }
         }
-        news.merge_rows(Counts::add, usize::MAX);
+        drained.merge_rows(Counts::add, usize::MAX);
         let open = &mut lock(&self.frames).open;
-        open.append(&news, true);
+        open.append(&drained, true);
         open.merge_rows(Counts::append, FRAME_ROWS_MAX);
     }
 
@@ -210,7 +220,8 @@ impl Activity {
         closed.push_back(frame);
     }
 
-    /// The sum of the frames that overlap a period of this `length` that ended `ago`.
+    /// The sum of the frames that overlap a period of this `length` that ended `ago`. It has only
+    /// the totals unless `has_rows`.
     pub(super) fn sum(&self, ago: Duration, length: Duration, has_rows: bool) -> Frame {
         let (frames, now) = (lock(&self.frames), Instant::now());
         let mut sum: Option<Frame> = None;

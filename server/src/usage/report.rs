@@ -1,4 +1,4 @@
-//! The response of `/admin/top`: a period's counts as rates, for one reader.
+//! The response of `/admin/top`: a period's counts as rates, limited to what its user may see.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,8 +65,8 @@ pub struct Summary {
     pub leases: u64,
 }
 
-/// Rates are per second, and what is held is the period's peak. Names are escaped as in
-/// [`Entry`](super::Entry).
+/// The load of one client, prefix, method or request. Rates are per second, and watches and memory
+/// are the period's peak. Names are escaped as in [`Entry`](super::Entry).
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 #[non_exhaustive]
@@ -199,7 +199,7 @@ impl Row {
             self.address = Some(client.address.map_or("unix".into(), |it| it.to_string()));
             self.library = Some(client.library.clone()).filter(|it| !it.is_empty());
         }
-        // Of a gRPC path, only the last part.
+        // Shorten a gRPC path such as `/etcdserverpb.KV/Put` to its method.
         let method = key.method.rsplit('/').next();
         self.method = method.filter(|it| !it.is_empty()).map(str::to_owned);
         self.key = key.name.map(|name| escape(name.bytes()));

@@ -101,7 +101,7 @@ struct Sum {
     bytes: u64,
 }
 
-/// The largest entries so far. The heap's top is the next one to drop.
+/// The largest entries so far, as bytes, name and count. The heap's top is the next one to drop.
 #[derive(Debug, Default)]
 struct Largest(BinaryHeap<(Reverse<u64>, Vec<u8>, u64)>);
 
@@ -133,6 +133,9 @@ impl Tally {
         self.keys.offer(key, Sum { count, bytes }, LARGEST_KEYS);
     }
 
+    /// Adds a key to the total. Keys are sorted, so a prefix's sum is the growth of the total
+    /// between its first and last key. This closes the prefixes that `key` has left, and opens its
+    /// own.
     pub(crate) fn add_to_prefixes(&mut self, key: &[u8], count: u64, bytes: u64) {
         while !key.starts_with(&self.path) {
             self.close();
@@ -162,6 +165,7 @@ impl Tally {
         }
     }
 
+    /// Completes the innermost open prefix, and offers it for the list of the largest.
     fn close(&mut self) {
         if let Some((_, before)) = self.open.pop() {
             let sum = Sum {

@@ -1,8 +1,9 @@
 //! Counters of a fixed size that keep the heaviest clients, prefixes, methods and requests.
 //!
-//! Each grouping is a set-associative table, with the Space-Saving algorithm in each set: a new row
-//! replaces the lightest one and inherits its priority. A row with more than an eighth of its set's
-//! load is therefore never lost, however many others pass through. Its counts are a lower bound.
+//! Each [`Grouping`] is a set-associative table, as in a CPU cache: a row's hash selects one of
+//! `SETS` sets with `WAYS` rows. Each set runs the Space-Saving algorithm: a new row replaces the
+//! lightest one and inherits its priority. A row with more than an eighth of its set's load is
+//! therefore never lost, however many others pass through. Its counts are a lower bound.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,7 @@ pub(super) enum Grouping {
     Method,
     /// By client, method and key.
     Request,
-    /// Its name is in `method`.
+    /// By the limit that refused a request. [`Key::method`] holds the limit's name.
     Limit,
 }
 
@@ -49,9 +50,11 @@ pub(super) struct Key {
     pub(super) name: Option<Name>,
 }
 
+/// What some requests have done during a period, and what they hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) calls: u64,
+    /// The bytes of request and response bodies.
     pub(crate) received: u64,
     pub(crate) sent: u64,
     pub(crate) events: u64,
@@ -64,12 +67,12 @@ pub(crate) struct Counts {
     pub(super) micros_max: u64,
     pub(super) watches: u64,
     pub(super) memory: u64,
-    /// In revisions.
+    /// How many revisions the slowest watch is behind.
     pub(super) lag: u64,
     pub(super) stalled_seconds: u64,
 }
 
-/// The key requests that a member has served.
+/// A latency histogram of the key requests that a member has served, and their number by API.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Latencies {
     pub(crate) v2: u32,
@@ -118,7 +121,8 @@ impl Counts {
         self.stalled_seconds = self.stalled_seconds.max(other.stalled_seconds);
     }
 
-    /// Adds another period. Of what was held, the peak stays.
+    /// Adds the counts of another period. `watches` and `memory` are gauges, so they keep their
+    /// peak instead of adding up.
     pub(super) fn append(&mut self, other: &Self) {
         let peaks = (
             self.watches.max(other.watches),
@@ -133,7 +137,8 @@ impl Counts {
         self.received + self.sent + 4096 * (self.calls + self.refused) + 256 * self.events
     }
 
-    /// How much a row deserves to be kept. One that only holds something matters too.
+    /// The priority of a row in its set: its load, plus a heuristic for what it holds, so that an
+    /// idle client with many watches, much memory or a stalled stream is listed too.
     pub(super) const fn weight(&self) -> u64 {
         self.load() + 1024 * self.watches + self.memory / 4 + (self.stalled_seconds << 24)
     }
@@ -194,7 +199,8 @@ impl Table {
         }
     }
 
-    /// The counts that a served key request adds to its rows, if anything.
+    /// The counts that a served key request adds to its rows: its own, those scaled by `SAMPLING`
+    /// if it is sampled, or `None` if sampling skips it.
     pub(super) fn sample(&mut self, counts: &Counts) -> Option<Counts> {
         let is_fast = counts.micros < FIRST_BUCKET_MICROS << (SLOW_BUCKET - 1);
         let is_small = is_fast && counts.load() <= SMALL_LOAD_MAX && counts.refused == 0;
@@ -202,7 +208,7 @@ impl Table {
         if !is_small || self.small_requests <= EXACT_REQUESTS_MAX {
             return Some(*counts);
         }
-        // Knuth's MMIX generator. Taking every nth request could miss a client with a rhythm.
+        // Knuth's MMIX generator. Taking every nth request could always miss a periodic client.
         self.random = (self.random.wrapping_mul(6_364_136_223_846_793_005)).wrapping_add(1);
         (self.random <= u64::MAX / SAMPLING).then(|| Counts {
             calls: counts.calls * SAMPLING,

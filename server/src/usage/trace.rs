@@ -1,4 +1,6 @@
-//! The client, keys and timings of one request, until it has been counted.
+//! A [`Trace`] collects the client, keys and timings of one request, for `top` and the log of slow
+//! requests. Its counts move to the member's [`Activity`] when the request ends, and periodically
+//! while a stream is open.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -23,7 +25,7 @@ pub(crate) struct Client {
     /// `None` on a Unix socket.
     pub(crate) address: Option<IpAddr>,
     pub(crate) library: String,
-    /// Of the other fields.
+    /// The hash of the other fields, which identifies the client's row.
     pub(super) hash: u64,
 }
 
@@ -42,7 +44,7 @@ pub(crate) struct Epilogue(Box<dyn FnOnce(&Trace) + Send>);
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     pub(crate) client: Option<Arc<Client>>,
-    /// Of a connection: the hash of the headers from which `client` was derived.
+    /// Set only for a connection: the hash of the headers from which `client` was derived.
     pub(crate) fingerprint: Option<u64>,
     pub(crate) method: &'static str,
     pub(crate) key: Option<Name>,
@@ -56,6 +58,7 @@ pub(crate) struct Trace {
     counted_bytes: (u64, u64),
     /// The latency of a key request that the member has served.
     pub(super) latency: Option<Duration>,
+    /// The total time spent waiting at limits, and when the first such wait began.
     pub(crate) admission: Duration,
     first_wait: Option<Instant>,
     /// Whether it has waited for a rate. Its latency then says nothing about the member.
@@ -106,6 +109,7 @@ impl Trace {
         let now = Instant::now();
         self.admission += now - since;
         self.first_wait.get_or_insert(since);
+        // A request that waits after it was marked as submitted reaches the replica only now.
         if self.replied.is_none() {
             self.submitted = self.submitted.map(|_| now);
         }
@@ -116,11 +120,12 @@ impl Trace {
         self.on_wait(since);
     }
 
-    /// Records the time that a handler took, and returns it with the wait before the handler.
+    /// Records and returns the latency of a request: the time that its handler took, plus any wait
+    /// at a limit before the handler started.
     pub(crate) fn on_response(&mut self, handling: Duration, is_served: bool) -> Duration {
         let took = (self.first_wait).map_or(handling, |since| since.elapsed().max(handling));
         self.counts.time(took);
-        self.latency = Some(took).filter(|_| is_served && self.key.is_some() && !self.is_paced);
+        self.latency = (is_served && self.key.is_some() && !self.is_paced).then_some(took);
         took
     }
 
@@ -130,8 +135,9 @@ impl Trace {
         self.watched = Some(Name::new(&key[..common]));
     }
 
-    /// Records events of a v3 watch that reach through the revision `through`. A stream's counts go
-    /// to the tables only when its prefix changes, because an event is much cheaper than a request.
+    /// Records `count` events of a v3 watch on `key`, up to the revision `through`, while the store
+    /// is at `revision`. An event is much cheaper than a request, so a stream's counts go to the
+    /// tables only when its prefix changes. Events of several keys are counted under that prefix.
     pub(crate) fn on_events(
         &mut self,
         activity: &Activity,
@@ -168,7 +174,8 @@ impl Trace {
         (received + self.counts.received, sent + self.counts.sent)
     }
 
-    /// Counts what an open connection or request has done, and what it holds.
+    /// Counts what an open connection or request has done, and what it holds. `stalled` is how long
+    /// it has waited for its client, and `revision` is the store's.
     pub(crate) fn survey(
         &mut self,
         activity: &Activity,

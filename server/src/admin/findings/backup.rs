@@ -27,7 +27,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     if let Some(finding) = continuous(survey).or_else(|| snapshot(survey)) {
         return vec![finding];
     }
-    // Another member may have sent one.
+    // A member whose metrics could not be read may know of a backup.
     let (severity, cause) = if survey.reports.iter().all(|it| it.metrics().is_some()) {
         (
             Severity::Warning,
@@ -89,8 +89,8 @@ fn snapshot(survey: &Survey) -> Option<Finding> {
     })
 }
 
-/// Members that have all lost their disks form a new cluster. Only a backup can tell them from
-/// members that start for the first time.
+/// Reports a cluster that has never stored a key. Members that have all lost their disks form a new
+/// cluster, and without a backup that cannot be told from a first start.
 fn emptiness(survey: &Survey) -> Option<Finding> {
     let is_unused = |report: &Report| {
         let revision = |text| samples(text, "quorate_v3_revision").next();

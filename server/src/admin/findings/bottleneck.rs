@@ -6,7 +6,8 @@ use super::survey::{Member, Survey};
 use super::text::counted;
 use crate::usage::{Report, Row, Summary};
 
-/// A member is slow if this many of its key requests were, and at least one in twenty.
+/// A member is slow if at least this many of its key requests took 128 ms or more, and they are at
+/// least one in twenty.
 const SLOW_REQUESTS_MIN: u64 = 20;
 
 /// A disk is slow if at least this many syncs took this long on average. That matters even before
@@ -14,16 +15,19 @@ const SLOW_REQUESTS_MIN: u64 = 20;
 const SYNCS_MIN: u64 = 10;
 const SYNC_MS_MAX: f64 = 64.0;
 
-/// The share of its time from which a thread that runs or waits for a CPU delays requests.
+/// A member is short of CPU if its busiest thread runs, or waits for a CPU, for more than this
+/// share of the time.
 const SATURATION_MAX: f64 = 0.7;
 
-/// A client is named from this share of a member's load on, if that load saturates the CPU, or is
-/// at least this heavy in a second or in one call.
+/// A client is reported if it causes more than `CLIENT_SHARE_MAX` of a member's load, and either
+/// the member is short of CPU, or the client's load reaches `CLIENT_LOAD_MIN` a second or
+/// `CALL_LOAD_MIN` a call. Load is in bytes; see [`Row::load`].
 const CLIENT_SHARE_MAX: f64 = 0.5;
 const CLIENT_LOAD_MIN: f64 = (4 << 20) as f64;
 const CALL_LOAD_MIN: f64 = (256 << 10) as f64;
 
-/// A write takes up to two round trips, and may wait for two more.
+/// A link is slow beyond this, a quarter of 128 ms: a write takes up to two round trips, and may
+/// wait for two more.
 const ROUND_TRIP_MS_MAX: f64 = 32.0;
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
@@ -64,7 +68,9 @@ fn assess(loads: &[(&Member, &Report)]) -> Vec<Finding> {
     if symptom.is_some() && !loads.iter().any(|(_, load)| is_saturated(&load.summary)) {
         causes.extend(link(loads));
     }
-    if let Some(&(member, _)) = slowest.filter(|_| causes.is_empty()) {
+    if causes.is_empty()
+        && let Some(&(member, _)) = slowest
+    {
         let cause = "no disk, link, CPU or client stands out".to_owned();
         causes.push((
             member,

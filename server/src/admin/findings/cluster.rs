@@ -32,7 +32,8 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
 
 /// Whether all endpoints serve the same cluster.
 fn identity(survey: &Survey) -> Vec<Finding> {
-    // Without a majority, the member list may be outdated, and they are probably the lost members.
+    // Silent endpoints are reported only with a majority. Without one, the member list may be
+    // outdated, and they probably belong to the lost members.
     let silent = survey.silent_endpoints.iter();
     let silent = silent.filter(|_| survey.has_majority()).map(|url| {
         let cause = format!("{url} does not respond, and could belong to another cluster");

@@ -1,4 +1,4 @@
-//! Checks the quotas of prefixes. A full one is contained, so it makes no member unhealthy.
+//! Checks the quotas of prefixes. A full one affects only its prefix, so no member is unhealthy.
 
 use super::finding::{Advice, Finding};
 use super::survey::Survey;
@@ -7,25 +7,23 @@ use crate::usage::RuleUse;
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let statuses = survey.running().map(|(_, status)| status);
+    // The rules come from the most up-to-date member that reports any.
     let newest = statuses.max_by_key(|it| (!it.limits.is_empty(), it.applied));
     let rules = newest.iter().flat_map(|status| &status.limits);
     let mut findings = Vec::from_iter(rules.clone().filter_map(nearly_full));
-    // A release without rules reports no load either.
-    let ignoring = survey
-        .running()
-        .filter(|(_, it)| it.load.is_none() && it.limits.is_empty());
-    findings.extend(
-        ignoring
-            .filter(|_| rules.clone().next().is_some())
-            .map(|(member, _)| {
-                let cause = format!("{} enforces no quota or rate", member.label());
-                let fix = Advice::Upgrade.with("upgrade it to this version of quorate");
-                Finding::warning("limits", cause, fix).about(member)
-            }),
-    );
+    let has_rules = rules.clone().next().is_some();
+    for (member, status) in survey.running() {
+        // A release that does not support rules reports no load either.
+        if has_rules && status.load.is_none() && status.limits.is_empty() {
+            let cause = format!("{} enforces no quota or rate", member.label());
+            let fix = Advice::Upgrade.with("upgrade it to this version of quorate");
+            findings.push(Finding::warning("limits", cause, fix).about(member));
+        }
+    }
     findings
 }
 
+/// Warns of a rule that has used 90% of its quota of bytes or keys.
 fn nearly_full(rule: &RuleUse) -> Option<Finding> {
     // A quota of zero is meant to be full.
     let is_near = |&(used, quota): &(u64, u64)| quota > 0 && used >= quota - quota / 10;

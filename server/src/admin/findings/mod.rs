@@ -37,7 +37,8 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
     findings.extend(limits::check(survey));
     findings.extend(bottleneck::check(survey));
     let (mut backup, recovery) = (backup::check(survey), recovery::check(survey));
-    // The members only repeat what the backup process has told them.
+    // The members only repeat what the backup process has told them, so a failed restore test
+    // overrides their report of a good backup.
     let is_refuted = |it: &Finding| it.check == "restore" && it.severity >= Severity::Warning;
     if recovery.iter().any(is_refuted) {
         backup.retain(|it| it.severity != Severity::Ok);

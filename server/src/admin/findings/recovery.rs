@@ -1,6 +1,9 @@
 //! Compares the members' logs with each other and with the continuous backup, to find out whether
 //! data was lost, and which copy a recovery should start from.
 //!
+//! A *timeline* is a directory of the backup, to which one cluster writes. A restored or rolled
+//! back cluster starts a new one. A *survivor* is a member that runs after the majority was lost.
+//!
 //! Logs are ranked as in an election (Raft §5.4.1): by the term of the last entry, then by its
 //! index. The applied index would not do, because a member that restarts without a quorum applies
 //! nothing beyond its last checkpoint.
@@ -62,7 +65,8 @@ pub struct Timeline {
     pub number: u32,
     /// An earlier timeline with writes that this one lacks.
     pub lacks: Option<String>,
-    /// The same, whatever the dates say, for a cluster that is running and therefore the newest.
+    /// Like `lacks`, but disregards the timelines' dates. It applies if this timeline's cluster is
+    /// running, and is therefore the newest.
     pub lacks_if_running: Option<String>,
     /// The term and the log index of its last entry.
     pub last_entry: (u64, u64),
@@ -132,6 +136,7 @@ fn restore_fix(condition: &str, timeline: &str, otherwise: &str) -> Fix {
     ))
 }
 
+/// The term and the index of a member's last log entry.
 fn last_entry(status: &MemberStatus) -> Option<(u64, u64)> {
     status.last_term.zip(status.last_index)
 }
@@ -222,6 +227,7 @@ fn completeness(survey: &Survey, state: &str, lag: Lag) -> Finding {
     }
 }
 
+/// The finding for the result of the restore test, or for a backup with nothing to test.
 fn restorable(survey: &Survey, timelines: &[Timeline], restore: Option<&RestoreTest>) -> Finding {
     let repair = Advice::RepairBackup.with(REPAIR);
     match restore {
@@ -250,8 +256,8 @@ fn restorable(survey: &Survey, timelines: &[Timeline], restore: Option<&RestoreT
     }
 }
 
-/// A member that starts without a majority reports nothing for several election timeouts, but may
-/// have the most complete log.
+/// Withholds the ranking while a running member has not reported its log, which may be the most
+/// complete. A member that starts without a majority reports nothing for several election timeouts.
 fn unranked_member(survey: &Survey) -> Option<Finding> {
     let is_ranked = |url| survey.running().any(|(it, _)| it.client_urls.contains(url));
     let mut closed = survey.closed_endpoints.iter();
@@ -261,7 +267,9 @@ fn unranked_member(survey: &Survey) -> Option<Finding> {
     Some(Finding::unknown("recovery", cause, Advice::Wait.with(fix)))
 }
 
-/// Members that return after a recovery lack the writes of the cluster that has replaced theirs.
+/// Withholds the ranking if the backup has a newer timeline of another cluster. The survivors have
+/// then probably returned after a recovery, and lack the writes of the cluster that replaced
+/// theirs.
 fn replaced(survey: &Survey, timelines: Option<&[Timeline]>) -> Option<Finding> {
     let (own, newest) = (
         own_timeline(survey, timelines?)?,

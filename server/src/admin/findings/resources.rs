@@ -51,7 +51,8 @@ fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
     );
     let threshold = |total: u64| free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30));
     let own = status.disk_free_bytes.zip(status.disk_total_bytes);
-    // Of two disks, the one that is closer to failing.
+    // With a separate `--wal-dir`, report the disk that is closer to failing. `urgency` is lower
+    // for a disk below its threshold, and then for the one with less free space.
     let urgency = |(free, total)| (free >= threshold(total), free);
     let wal =
         (status.wal_disk_bytes).filter(|&wal| own.is_none_or(|it| urgency(wal) < urgency(it)));
@@ -99,7 +100,9 @@ fn quota(name: &str, status: &MemberStatus, metrics: &str) -> Option<Finding> {
 }
 
 fn audit_log(name: &str, metrics: &str) -> Option<Finding> {
-    samples(metrics, "quorate_audit_stalled").find(|&(_, value)| value > 0)?;
+    if !samples(metrics, "quorate_audit_stalled").any(|(_, value)| value > 0) {
+        return None;
+    }
     let cause = format!("{name} cannot write its --audit-log-file, so it refuses writes");
     let fix =
         "free space for the file, or move it away; the member's log has its path and the cause";
@@ -109,6 +112,7 @@ fn audit_log(name: &str, metrics: &str) -> Option<Finding> {
 /// Checks the WAL's fsync latency since the member started.
 fn fsync(name: &str, metrics: &str) -> Option<Finding> {
     let buckets = || samples(metrics, "etcd_disk_wal_fsync_duration_seconds_bucket");
+    // The buckets are cumulative. The first that holds 99% of the total gives the percentile.
     let (_, total) = buckets().last().filter(|&(_, total)| total > 0)?;
     let (bound, _) = buckets().find(|&(_, count)| count >= total - total / 100)?;
     let seconds: f64 = bound.parse().ok()?;

@@ -42,6 +42,7 @@ pub struct Member {
     pub is_learner: bool,
 }
 
+/// One member, and the result of querying it.
 #[derive(Debug, Serialize)]
 pub struct Report {
     #[serde(flatten)]
@@ -83,7 +84,7 @@ impl Survey {
     }
 
     /// The leader of the highest term in which a member has completed a linearizable read. A
-    /// member's word is not enough, because it names a dead leader until its election timeout.
+    /// member's status is not enough, because it names a dead leader until its election timeout.
     #[must_use]
     pub fn leader(&self) -> Option<&Report> {
         let confirmed = self.reports.iter().filter(|report| report.has_read());
@@ -99,7 +100,10 @@ impl Survey {
     #[must_use]
     pub fn cluster_id(&self) -> Option<&str> {
         let mut ids = self.clusters.keys();
-        ids.next().filter(|_| ids.next().is_none()).map(|id| &**id)
+        match (ids.next(), ids.next()) {
+            (Some(only), None) => Some(only.as_str()),
+            _ => None,
+        }
     }
 
     /// If there are several clusters: the one that responds at a member's client URL.
