@@ -80,13 +80,18 @@ async fn check_recovered<V: Verifier>(
 ) -> Result<(), V::Error> {
     let denial = match check(verifier, recovered, need).await? {
         Ok(permit) => match check(verifier, node.auth(), need).await? {
+            // The applied roles would allow more kinds of node than the recovered ones do.
             Ok(applied) if !permit.kinds().includes(applied.kinds()) => Denial::Forbidden,
             Ok(_) | Err(_) => return Ok(()),
         },
         Err(denial) => denial,
     };
     try_catch_up(node).await;
-    node.recovered_auth().map_or(Ok(()), |_| Err(denial.into()))
+    // Once that part of the log is applied, the ordinary check decides.
+    match node.recovered_auth() {
+        Some(_) => Err(denial.into()),
+        None => Ok(()),
+    }
 }
 
 /// Checks a request against the given users and roles, without catching up.

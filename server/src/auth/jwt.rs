@@ -32,9 +32,10 @@ const TOKEN_BYTES_MAX: usize = 16 << 10;
 /// The most verified tokens that a member remembers, in about 4 MiB. It then starts over.
 const VERIFIED_MAX: usize = 65_536;
 
-/// The most wrong signatures per address and [`FAILURE_WINDOW`] that are checked on the transport
-/// threads. A check needs no login, and takes up to milliseconds. The address's further unknown
-/// tokens wait for one other thread. The client budget limits the calls that wait.
+/// The most wrong signatures per address and [`FAILURE_WINDOW`] that are checked on the threads
+/// that serve connections. Anyone can cause a check, which takes up to milliseconds. Further
+/// unknown tokens from that address queue for one blocking thread. The queue needs no limit of its
+/// own, because each waiting call is charged to the client memory budget.
 const FAILURES_MAX: u32 = 32;
 const FAILURE_WINDOW: Duration = Duration::from_secs(1);
 
@@ -79,7 +80,10 @@ impl<'a> UnverifiedJwt<'a> {
         let (message, signature) = text.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
         let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
-        header.crit.is_none().then_some(Self {
+        if header.crit.is_some() {
+            return None;
+        }
+        Some(Self {
             text,
             message,
             header,
@@ -97,7 +101,7 @@ impl<'a> UnverifiedJwt<'a> {
         digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
-    /// The header never selects the algorithm.
+    /// Checks the signature with the configured key's algorithm. The header never selects another.
     fn is_signed_by(&self, key: &JwtKey) -> bool {
         self.header.alg == key.method() && key.verify(self.message.as_bytes(), &self.signature)
     }
@@ -313,7 +317,8 @@ fn cluster_claim(cluster_id: u64) -> String {
     format!("{cluster_id:x}")
 }
 
-/// The input of a token that expired in 1970, so that the claim cannot be used as a token.
+/// The key and the message for the claim `quorate_login`. They are those of a native token that
+/// expired in 1970, so that the claim cannot be used as such a token.
 fn login_input(auth: &Auth, user: &str) -> Option<(hmac::Key, String)> {
     token::signing_input(auth, user, 0)
 }

@@ -189,11 +189,13 @@ impl Passwords {
         let address_head = address_queue.wait().await?;
         // Keyed by user name, or a login as another user in the same queue would clear the record.
         let guesser_key = self.cache_key(name, format!("{address:?}").as_bytes(), None);
-        let first_attempt = position.filter(|_| address.is_some());
-        let first_attempt = first_attempt.filter(|_| !lock(&self.0.guessers).touch(&guesser_key));
-        let queue = match first_attempt {
-            Some(position) => &self.0.first_attempts[position],
-            None => position.map_or(&self.0.unknown_users, |it| &self.0.queues[it]),
+        // An address whose last password for this user was not wrong uses a queue without delays.
+        let is_first_attempt =
+            position.is_some() && address.is_some() && !lock(&self.0.guessers).touch(&guesser_key);
+        let queue = match position {
+            Some(position) if is_first_attempt => &self.0.first_attempts[position],
+            Some(position) => &self.0.queues[position],
+            None => &self.0.unknown_users,
         };
         let head = queue.wait().await?;
         // A client often opens many connections at once, and the first check has filled the cache.
@@ -215,7 +217,8 @@ impl Passwords {
                 // Guesses for unknown users must not evict the entries of `guessers`.
                 false => {}
             }
-            if !is_right && first_attempt.is_none() {
+            if !is_right && !is_first_attempt {
+                // The penalty: keep the head of the queue for a while.
                 tokio::spawn(async move {
                     tokio::time::sleep(took * PENALTY_FACTOR).await;
                     drop(head);

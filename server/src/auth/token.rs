@@ -89,7 +89,8 @@ impl TokenLifetimes {
             return now < token.expiry;
         };
         let extended = now.saturating_add(ttl);
-        // A client that logs in for each command needs no entry.
+        // A token in the first 1% of its lifetime is not extended, so a client that logs in for
+        // each command needs no entry.
         if extended.saturating_sub(ttl / 100) <= token.expiry && now < token.expiry {
             return true;
         }

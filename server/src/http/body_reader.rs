@@ -32,11 +32,11 @@ const DRAIN_MAX: usize = 64 << 20;
 const DISCARD_BYTES_MAX: usize = 256 << 10;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A larger body takes turns with other uploads.
+/// A larger body is charged as an upload. Uploads share a quarter of the client memory budget.
 const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
 
-/// Beyond this size, a body of unknown length is charged in large steps. Uploads that each hold a
-/// part of what they need would wait for each other.
+/// Beyond this size, a body of unknown length is charged in steps of `STEP_BYTES`. With small
+/// steps, many uploads could each hold a part of what they need, and wait for each other.
 const PIECEMEAL_BYTES_MAX: usize = 4 << 10;
 const STEP_BYTES: usize = 1 << 20;
 
@@ -143,7 +143,8 @@ impl BodyReader {
         Ok(body)
     }
 
-    /// Charges the body to `account`, or else to this reader's own limit.
+    /// Reads a whole body, and charges it to the client memory budget through `account`. Without an
+    /// account, it counts against this reader's own limit.
     pub(crate) async fn read_charged<B>(
         &self,
         mut body: B,
@@ -163,8 +164,12 @@ impl BodyReader {
         }
         let length = body.size_hint().exact().and_then(|it| it.try_into().ok());
         let (mut share, mut held) = (Share::of(self), 0);
+        // `held` bytes are charged so far. A body of one frame stays in `first` and is not copied.
+        // A second frame moves it to `data`.
         let (mut first, mut data) = (Bytes::new(), Vec::new());
         loop {
+            // Wait for the memory of the whole body if its length is known, or else of the next
+            // step.
             let received = if data.is_empty() { &first[..] } else { &data };
             let total = length.or_else(|| declared_length?(received));
             let total = total.filter(|&it| it <= self.body_bytes_max);
@@ -173,10 +178,14 @@ impl BodyReader {
                 None if received.len() <= PIECEMEAL_BYTES_MAX => received.len(),
                 None => received.len().next_multiple_of(STEP_BYTES),
             };
-            if let Some(account) = account.filter(|_| needed > held) {
+            if needed > held
+                && let Some(account) = account
+            {
                 let (began, is_sending) = (Instant::now(), !expects_continue || held > 0);
                 let result = hold_body(account, needed - held).await;
-                (held, rate_check.began) = (needed, rate_check.began + began.elapsed());
+                held = needed;
+                // The wait for memory does not count against the client's rate.
+                rate_check.began += began.elapsed();
                 // An HTTP/1 client may send everything before it reads the refusal.
                 if result.is_err() && declared_length.is_none() && is_sending {
                     drain(&mut body, &mut rate_check).await?;

@@ -1,5 +1,6 @@
-//! Recognizes client libraries by their headers, to tell whether an error moves them to another
-//! member. An unknown client is assumed to stay, because an error may end its watch for good.
+//! Recognizes client libraries by their headers, to choose their [`Failover`] class: how soon a
+//! member that cannot serve them returns an error, so that they try another member. An unknown
+//! client is assumed not to retry, because an error may end its watch for good.
 
 use http::header::{ACCEPT, HeaderMap, USER_AGENT, VIA};
 use quorate_client::headers::FAILOVER;
@@ -7,7 +8,7 @@ use quorate_core::Failover;
 
 use super::grpc_metadata;
 
-/// The class of a v3 client.
+/// The failover class of a v3 client.
 pub(crate) fn v3_failover(headers: &HeaderMap) -> Failover {
     requested(headers).unwrap_or_else(|| {
         if is_grpc_go(headers) && headers.contains_key(&grpc_metadata::API_VERSION) {
@@ -22,7 +23,7 @@ pub(crate) fn v3_failover(headers: &HeaderMap) -> Failover {
     })
 }
 
-/// The class of a v2 client.
+/// The failover class of a v2 client.
 pub(crate) fn v2_failover(headers: &HeaderMap) -> Failover {
     requested(headers).unwrap_or_else(|| {
         let agent = user_agent(headers);
@@ -42,12 +43,13 @@ pub(crate) fn is_grpc_go(headers: &HeaderMap) -> bool {
     user_agent(headers).contains("grpc-go")
 }
 
-/// Whether the client looks like python-etcd, which changes endpoints after a broken connection
-/// but after no status.
+/// Whether the client looks like python-etcd, which changes endpoints after a broken connection,
+/// but never because of an HTTP status.
 pub(crate) fn needs_broken_connection(headers: &HeaderMap) -> bool {
     user_agent(headers).starts_with("python-urllib3/") && requested(headers).is_none()
 }
 
+/// The class that the client or a proxy has asked for.
 fn requested(headers: &HeaderMap) -> Option<Failover> {
     let Some(class) = headers.get(FAILOVER) else {
         // Proxies of 0.2.0 and earlier try the other members, but do not send the header.

@@ -45,7 +45,8 @@ const WEBSOCKET_BYTES: usize = 16 << 10;
 /// How long a connection without requests stays open after GOAWAY, unless its client confirms.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// In effect, no timeout. hyper takes only a pong as a sign of life, which a download can delay.
+/// Disables hyper's own keepalive timeout, which only a pong resets, although a download can delay
+/// the pong. [`keepalive_timeout`] takes its place.
 const PONG_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// How long a connection may wait for a complete request head, whether it is idle or the head is
@@ -69,9 +70,9 @@ const EARLY_RESETS_MAX: usize = 2 * TURN_BYTES / 20;
 /// reads.
 const ERROR_RESETS_MAX: usize = 32_768;
 
-/// The connection's receive window, in stream windows. Bodies that wait for memory must not use it
-/// up, or those that have their memory could not arrive. h2 also closes a connection whose unread
-/// small frames, counted as 256 bytes each, exceed half of it.
+/// The size of the connection's receive window, as a multiple of a stream's. It is large, because
+/// bodies that wait for memory must not use it up and block those that have theirs. h2 also closes
+/// a connection whose unread small frames, counted as 256 bytes each, exceed half of it.
 const CONNECTION_WINDOW_STREAMS: u32 = 8000;
 
 /// HTTP/2's send buffer for one response.
@@ -135,19 +136,19 @@ pub(super) async fn connection(
     _slot: OwnedSemaphorePermit,
 ) {
     // Until its protocol is known, it is charged for the largest that the listener allows.
-    let layer_bytes = HTTP2_BYTES + TLS_BYTES * usize::from(service.tls.is_some());
-    let serve = || serve(stream, &handle, service, layer_bytes);
-    handle.run(CONNECTION_BYTES, layer_bytes, serve).await;
+    let protocol_bytes = HTTP2_BYTES + TLS_BYTES * usize::from(service.tls.is_some());
+    let serve = || serve(stream, &handle, service, protocol_bytes);
+    handle.run(CONNECTION_BYTES, protocol_bytes, serve).await;
 }
 
 async fn serve(
     mut stream: Stream,
     handle: &Connection,
     service: Service<impl Handler>,
-    layer_bytes: usize,
+    protocol_bytes: usize,
 ) {
     let meter = Meter::new(handle.clone());
-    meter.update(|it| it.layer_bytes = layer_bytes);
+    meter.update(|it| it.protocol_bytes = protocol_bytes);
     let Service {
         handler,
         http,
@@ -337,17 +338,19 @@ async fn serve_http1<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    (session.meter).update(|it| it.layer_bytes = session.tls_bytes());
+    (session.meter).update(|it| it.protocol_bytes = session.tls_bytes());
     let socket = LenientStream::new(session.meter.observe_http1(stream));
     let phase = socket.turn();
     let session = Arc::new(session);
+    // A WebSocket upgrade that a handler has accepted. It is served after hyper has finished.
     let accepted = Arc::new(Mutex::new(None));
-    let shared = (Arc::clone(&session), Arc::clone(&accepted));
+    let (service_session, service_accepted) = (Arc::clone(&session), Arc::clone(&accepted));
     let service = service_fn(move |mut request: Request<Incoming>| {
-        let session = Arc::clone(&shared.0);
-        let upgrade = Upgrade::of(&mut request).map(|it| (it, Arc::clone(&shared.1)));
+        let session = Arc::clone(&service_session);
+        let upgrade = Upgrade::of(&mut request).map(|it| (it, Arc::clone(&service_accepted)));
         let phase = phase.clone();
         let cancels_on_eof = session.handler.cancels_on_eof(request.uri().path());
+        // While the guard lives, a half-close is hidden from hyper, which would cancel the request.
         let request_guard = (!cancels_on_eof).then(|| phase.answer());
         let (request, exchange) = Exchange::begin(&session.meter, request.map(|it| phase.hear(it)));
         async move {
@@ -369,7 +372,7 @@ where
             } else {
                 Some(request_guard)
             };
-            // The body keeps the guard.
+            // This closure changes no error. It only makes the response body own the guard.
             let keep_guard = move |error| {
                 let _guard = &request_guard;
                 error
@@ -404,7 +407,7 @@ where
     if let Some((upgrade, messages)) = accepted {
         session
             .meter
-            .update(|it| it.layer_bytes += WEBSOCKET_BYTES + it.input.take_peak());
+            .update(|it| it.protocol_bytes += WEBSOCKET_BYTES + it.input.take_peak());
         Box::pin(upgrade.serve(messages, &session)).await;
     }
     Ok(())
@@ -422,7 +425,7 @@ where
         sleep(delay).await;
     }
     let (meter, options) = (Arc::clone(&session.meter), session.http2);
-    meter.update(|it| it.layer_bytes = session.tls_bytes() + HTTP2_BYTES);
+    meter.update(|it| it.protocol_bytes = session.tls_bytes() + HTTP2_BYTES);
     let stream = PacedStream::new(meter.observe_http2(stream));
     let session = Arc::new(session);
     let service = service_fn(move |request: Request<Incoming>| {
@@ -464,14 +467,15 @@ where
     tokio::select! {
         biased;
         served = serve => served,
-        () = silent(&meter, options) => {
+        () = keepalive_timeout(&meter, options) => {
             account.record(Limit::Silence, Action::Closed);
             Ok(())
         }
     }
 }
 
-/// Waits until the connection has had no request for `period` to twice that, while it `may_close`.
+/// Completes once two checks, `period` apart, have found the connection idle with no request
+/// between them, and `may_close` returns true.
 async fn idle(meter: &Meter, period: Duration, may_close: impl Fn() -> bool) {
     let mut before = None;
     loop {
@@ -485,8 +489,9 @@ async fn idle(meter: &Meter, period: Duration, may_close: impl Fn() -> bool) {
 }
 
 /// Waits until the client has neither sent nor read anything, although it was sent a ping.
-async fn silent(meter: &Meter, options: Http2Options) {
-    /// Counting checks keeps a pause of this process from counting as the client's silence.
+async fn keepalive_timeout(meter: &Meter, options: Http2Options) {
+    /// The timeout is divided into this many checks, so that a pause of this process counts as one
+    /// silent check at most.
     const CHECKS: u32 = 4;
 
     let Some(interval) = options.ping_interval else {
@@ -495,8 +500,8 @@ async fn silent(meter: &Meter, options: Http2Options) {
     let mut silent_checks = 0;
     while silent_checks < CHECKS {
         sleep(interval.saturating_add(options.ping_timeout) / CHECKS).await;
-        let is_heard = meter.is_heard.swap(false, Relaxed);
-        silent_checks = if is_heard { 0 } else { silent_checks + 1 };
+        let has_activity = meter.has_activity.swap(false, Relaxed);
+        silent_checks = if has_activity { 0 } else { silent_checks + 1 };
     }
 }
 

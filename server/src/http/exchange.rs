@@ -1,5 +1,6 @@
-//! One request on any transport: opens its account, reports whether its client makes progress, and
-//! lets the budget end it.
+//! Connects one request, of any HTTP version, to the client memory budget (see `crate::admission`).
+//! An [`Exchange`] opens the request's account, charges its response, reports whether its client
+//! makes progress, and lets the budget evict the request.
 //!
 //! A transport does not poll a response while the client does not read. The response therefore
 //! lives in a slot, from which an eviction can drop it.
@@ -43,11 +44,11 @@ pub(super) trait Incoming: http_body::Body<Data = Bytes> + Unpin {}
 
 impl<B: http_body::Body<Data = Bytes> + Unpin> Incoming for B {}
 
-/// A request, and then the body of its response.
+/// Represents a request while its handler runs, and then serves as the body of its response.
 pub(super) struct Exchange {
     shared: Arc<Shared>,
     is_grpc: bool,
-    /// Whether the chunks are the encoded events that v2 watches share, and charge for themselves.
+    /// Whether the chunks are encoded events that v2 watches share. The watch charges those itself.
     is_shared: bool,
     has_sent: bool,
     /// Whether the client has yet to take the last chunk.
@@ -59,12 +60,14 @@ pub(super) struct Exchange {
 pub(super) struct MeteredBody<B: Incoming> {
     body: B,
     shared: Arc<Shared>,
-    /// The bytes since the client was last awaited, if it has been.
+    /// The bytes received since the handler began to wait for the client. `None` if it does not
+    /// wait, or the client has made progress since.
     awaited: Option<usize>,
     is_http2: bool,
     is_done: bool,
 }
 
+/// The state that the exchange, the request body and the budget share.
 struct Shared {
     meter: Arc<Meter>,
     account: Account,
@@ -143,7 +146,8 @@ impl Exchange {
         })
     }
 
-    /// The outcome of a write is unknown, which both gRPC's code 14 and HTTP's 500 say.
+    /// The response to a request that was evicted while its handler ran. A write may still take
+    /// effect, so it is gRPC's `UNAVAILABLE` or HTTP's 500, which both leave the outcome open.
     fn evicted_reply(&self) -> Reply {
         if !self.is_grpc {
             return reply::empty(StatusCode::INTERNAL_SERVER_ERROR);
@@ -162,6 +166,7 @@ impl Exchange {
         }
     }
 
+    /// The next frame of the response. See [`CHUNK_BYTES_MAX`] for when a chunk is split.
     fn poll_response(
         &self,
         context: &mut Context<'_>,
@@ -197,7 +202,11 @@ impl Exchange {
             return chunk;
         }
         let is_covered = is_small && !self.has_sent || self.account().covers_chunk(chunk.len());
-        let bytes = (CHUNK_OVERHEAD_BYTES + chunk.len()) * usize::from(!is_covered);
+        let bytes = if is_covered {
+            0
+        } else {
+            CHUNK_OVERHEAD_BYTES + chunk.len()
+        };
         self.account().charge(bytes).attach(chunk)
     }
 }
@@ -226,7 +235,9 @@ impl http_body::Body for Exchange {
         }
         self.is_done = polled.is_ready() && !is_data;
         self.has_sent |= is_data;
-        if is_data | std::mem::replace(&mut self.is_awaited, is_data) && !self.is_done {
+        // A poll shows that the client has taken the previous chunk. A new chunk starts a new wait.
+        let was_awaited = std::mem::replace(&mut self.is_awaited, is_data);
+        if (is_data || was_awaited) && !self.is_done {
             self.account().update(|core, now, id| {
                 core.record_progress(now, id);
                 if is_data {
@@ -290,6 +301,7 @@ impl Victim for Shared {
         }
         self.is_evicted.store(true, SeqCst);
         self.waker.wake();
+        // The caller may hold any lock, so another task drops the response.
         let runtime = self.meter.runtime.clone();
         runtime.spawn(async move { self.drop_response() });
     }
@@ -316,16 +328,15 @@ impl<B: Incoming> http_body::Body for MeteredBody<B> {
             Poll::Ready(end) => this.is_done = end.is_none(),
             Poll::Pending => {}
         }
-        // After the response has begun, this is a stream such as a watch, whose client may rest.
+        // Once the response has begun, this is a stream such as a watch, whose client may be idle.
         let is_awaited = polled.is_pending() && !shared.has_responded.load(Relaxed);
+        let has_progressed =
+            (this.awaited).is_some_and(|bytes| this.is_done || bytes >= PROGRESS_BYTES);
         if is_awaited {
             this.awaited.get_or_insert(0);
             (shared.account).update(|core, now, id| core.await_client(now, id));
-        } else if (this
-            .awaited
-            .take_if(|it| this.is_done || *it >= PROGRESS_BYTES))
-        .is_some()
-        {
+        } else if has_progressed {
+            this.awaited = None;
             (shared.account).update(|core, now, id| core.record_progress(now, id));
         }
         polled
@@ -347,7 +358,8 @@ impl<B: Incoming> Drop for MeteredBody<B> {
         if self.is_done {
             return;
         }
-        // Take what has arrived, to learn its size. Other transports would read more.
+        // Drain the frames that h2 has buffered, so that the meter stops counting them. With other
+        // protocols, polling the body would read more input.
         let mut context = Context::from_waker(Waker::noop());
         while self.is_http2
             && let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut self.body).poll_frame(&mut context)
@@ -359,7 +371,8 @@ impl<B: Incoming> Drop for MeteredBody<B> {
     }
 }
 
-/// Counts the target three times, because a v2 request copies its key.
+/// Estimates the memory of a request's head. The target counts three times, because a v2 request
+/// copies its key, and each header has 128 bytes of overhead.
 fn head_bytes<B>(request: &Request<B>) -> usize {
     let target = request.uri().path_and_query();
     let fields = request.headers().iter();
@@ -372,7 +385,8 @@ fn is_grpc(headers: &HeaderMap) -> bool {
     kind.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Code 14, after which the clients that can resume a stream do so.
+/// The gRPC status of an evicted call: `UNAVAILABLE`, after which clients resume their streams if
+/// they can.
 fn evicted_status() -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert("grpc-status", HeaderValue::from_static("14"));

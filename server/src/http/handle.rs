@@ -1,4 +1,8 @@
-//! Lets request handlers and the budget control the lifetime of a connection.
+//! A handle through which a client connection is kept open, drained or closed.
+//!
+//! Request handlers use it, and so does the client memory budget (see `crate::admission`), which
+//! closes connections when memory is scarce. The handle owns the connection's [`Account`], which
+//! counts the connection's memory against that budget.
 
 use std::net::SocketAddr;
 use std::panic::RefUnwindSafe;
@@ -9,7 +13,7 @@ use tokio::sync::Notify;
 
 use crate::admission::{Account, Budget, ChargeKind, Limit, Measure, Victim};
 
-/// The task and socket of a connection that waits for its memory.
+/// The memory of a connection that still waits to be admitted: its task and its socket.
 const WAITING_BYTES: usize = 2 << 10;
 
 /// A handle to the client connection that carries a request.
@@ -40,22 +44,25 @@ impl Connection {
         }))
     }
 
-    /// Waits for the `bytes` of a new connection, and then serves it until it ends or is closed.
-    /// It also waits for `layer_bytes`, which `serve` must charge at once.
+    /// Waits until the budget has memory for a new connection, and then runs `serve` until it ends
+    /// or the connection is closed. If the wait times out, the connection is dropped unserved.
+    ///
+    /// `base_bytes` stay charged while `serve` runs. `protocol_bytes` are for the state of TLS and
+    /// HTTP/2. They are only waited for here, and `serve` must charge them itself at once.
     pub(super) async fn run<F: Future<Output = ()>>(
         &self,
-        bytes: usize,
-        layer_bytes: usize,
+        base_bytes: usize,
+        protocol_bytes: usize,
         serve: impl FnOnce() -> F,
     ) {
         let serve = async {
             let waiting = self.account().charge(WAITING_BYTES);
-            let reserved = self
-                .account()
-                .reserve(ChargeKind::Lasting, bytes + layer_bytes);
+            // `Lasting`, because the client decides how long the connection holds this memory.
+            let bytes = base_bytes + protocol_bytes;
+            let reserved = self.account().reserve(ChargeKind::Lasting, bytes);
             if let Ok(mut charge) = reserved.await {
                 drop(waiting);
-                charge.resize(bytes);
+                charge.resize(base_bytes);
                 Box::pin(serve()).await;
             }
         };
@@ -64,6 +71,7 @@ impl Connection {
             () = self.0.close.notified() => {}
             () = serve => {}
         }
+        // Tell the budget that the socket is closed.
         self.account().update(|core, now, id| core.finish(now, id));
     }
 
@@ -96,6 +104,7 @@ impl Connection {
         self.0.is_closed.load(Ordering::Relaxed)
     }
 
+    /// Waits until [`Self::drain`] is called, or the budget asks for the same.
     pub(super) async fn draining(&self) {
         self.0.drain.notified().await;
     }
@@ -116,6 +125,7 @@ impl Victim for State {
         &self.account
     }
 
+    /// `measure` is how the budget wants its memory back: after the open requests, or at once.
     fn evict(self: Arc<Self>, measure: Measure, _: Limit) {
         if measure == Measure::Drain {
             self.drain.notify_one();

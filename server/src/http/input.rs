@@ -1,7 +1,10 @@
 //! Counts the input of a connection that no handler has received yet.
 //!
-//! TLS, hyper, h2 and the WebSocket codec keep such input in their buffers. It is charged by its
-//! size. Whatever they allocate beyond that is left to the backstop of the admission layer.
+//! TLS, hyper, h2 and the WebSocket codec keep such input in their buffers, so its size is charged
+//! to the client memory budget. What they allocate beyond that is caught only by the backstop,
+//! which measures the whole process (see `crate::admission`).
+//!
+//! Input that would cost those libraries excessive work is detected here too, as a [`Flood`].
 
 use std::time::{Duration, Instant};
 
@@ -13,13 +16,14 @@ const FIRST_BUFFER_BYTES: usize = 8 << 10;
 /// The most that a read buffer grows to: twice the longest head or WebSocket message.
 const READ_BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// h2's entry for a queued DATA frame.
+/// h2's memory overhead for a queued DATA frame.
 const FRAME_BYTES: usize = 256;
 
 /// The most that one body has unread: the largest window, in frames of an ordinary size.
 const UNREAD_BYTES_MAX: usize = 272 << 10;
 
-/// One byte of HPACK can name a whole field, up to the limit of a header list.
+/// One byte of HPACK can decode to a whole header field of this size. A decoded block is charged up
+/// to `HEADER_BLOCK_BYTES_MAX`.
 const FIELD_BYTES: usize = 128;
 const HEADER_BLOCK_BYTES_MAX: usize = 256 << 10;
 
@@ -51,7 +55,9 @@ pub(super) struct Input {
     undelivered: usize,
     /// The most that was ever undelivered outside HTTP/2, because those buffers never shrink.
     peak: usize,
+    /// The consecutive reads between HTTP/1 requests that had only line breaks.
     blank_reads: usize,
+    /// `None` unless the connection speaks HTTP/2.
     frames: Option<FrameScanner>,
     http2: Http2,
 }
@@ -73,6 +79,7 @@ struct Http2 {
 /// Follows the frames in one direction of HTTP/2 (RFC 9113 §4.1).
 #[derive(Debug, Default)]
 pub(super) struct FrameScanner {
+    /// The bytes of the connection preface that remain to be skipped.
     preface: usize,
     frame: Frame,
     /// The bytes of `frame` that have passed.
@@ -149,7 +156,11 @@ impl Input {
             let blank = input.iter().take_while(|it| matches!(it, b'\r' | b'\n'));
             let blank = blank.count();
             parse_work::count(blank + 1);
-            self.blank_reads = usize::from(blank == input.len()) * (self.blank_reads + 1);
+            if blank == input.len() {
+                self.blank_reads += 1;
+            } else {
+                self.blank_reads = 0;
+            }
         }
         if self.blank_reads > BLANK_READS_MAX {
             return Err(Flood::EmptyLines);
@@ -188,11 +199,12 @@ impl Http2 {
     fn on_frame(&mut self, frame: &Frame) {
         match frame.kind() {
             HEADERS | CONTINUATION => {
-                let opens = (0, frame.stream() <= self.last_stream);
-                let (length, is_trailers) = self.block.take().unwrap_or(opens);
+                // A new header block on a stream that was opened earlier holds trailers.
+                let new_block = (0, frame.stream() <= self.last_stream);
+                let (length, is_trailers) = self.block.take().unwrap_or(new_block);
                 let length = length + frame.length();
                 self.last_stream = self.last_stream.max(frame.stream());
-                if frame.0[4] & END_HEADERS == 0 {
+                if frame.flags() & END_HEADERS == 0 {
                     self.block = Some((length, is_trailers));
                 } else if is_trailers {
                     self.stray_bytes += length;
@@ -243,6 +255,9 @@ impl Frame {
         self.word(HEAD_BYTES + offset)
     }
 
+    const fn flags(&self) -> u8 {
+        self.0[4]
+    }
     const fn length(&self) -> usize {
         (self.word(0) >> 8) as usize
     }

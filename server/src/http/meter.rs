@@ -1,4 +1,6 @@
-//! Observes a connection's socket, and reports its buffers and its client's activity.
+//! Estimates the memory that TLS and the HTTP libraries hold for a connection, by observing its
+//! reads and writes, and charges it to the client memory budget (see `crate::admission`). Also
+//! notes whether the client is active, for the idle and keepalive timeouts.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,10 +18,10 @@ use super::input::{Frame, FrameScanner, GOAWAY, Input, RST_STREAM};
 use crate::admission::{Action, Charge, Limit};
 use crate::net::socket::ReadObserver;
 
-/// The records and the batch that TLS and HTTP/2 keep while the socket takes no data.
+/// The output that TLS and HTTP/2 buffer while the socket takes no data.
 const UNSENT_BYTES: usize = 64 << 10;
 
-/// The stream of a response without a body that h2 could not write yet.
+/// The memory of an HTTP/2 stream whose response has no body, and could not be written yet.
 const UNSENT_RESPONSE_BYTES: usize = 1 << 10;
 
 /// The charge is a multiple of this, so that most reads leave it unchanged.
@@ -43,7 +45,7 @@ pub(super) struct Meter {
     pub(super) begun: AtomicU64,
     pub(super) open: AtomicU64,
     /// Set whenever the client sends anything, or takes output that was blocked.
-    pub(super) is_heard: AtomicBool,
+    pub(super) has_activity: AtomicBool,
     /// The request bodies that have not ended.
     pub(super) open_bodies: AtomicUsize,
 }
@@ -52,7 +54,7 @@ pub(super) struct Meter {
 pub(super) struct State {
     pub(super) input: Input,
     /// The fixed state of TLS, HTTP/2 and a WebSocket.
-    pub(super) layer_bytes: usize,
+    pub(super) protocol_bytes: usize,
     /// Whether TLS has yet to yield any plaintext.
     is_handshaking: bool,
     is_write_blocked: bool,
@@ -66,7 +68,7 @@ pub(super) struct MeteredStream<S> {
     stream: S,
     meter: Arc<Meter>,
     is_write_blocked: bool,
-    /// Only for HTTP/2.
+    /// Finds the resets and GOAWAY frames that h2 sends. `None` for HTTP/1.
     output: Option<FrameScanner>,
     pause: Option<Pin<Box<Sleep>>>,
 }
@@ -75,7 +77,7 @@ impl Meter {
     pub(super) fn new(connection: Connection) -> Arc<Self> {
         let state = State {
             input: Input::default(),
-            layer_bytes: 0,
+            protocol_bytes: 0,
             is_handshaking: true,
             is_write_blocked: false,
             unsent_responses: 0,
@@ -88,20 +90,25 @@ impl Meter {
             state: Mutex::new(state),
             begun: AtomicU64::new(0),
             open: AtomicU64::new(0),
-            is_heard: AtomicBool::new(false),
+            has_activity: AtomicBool::new(false),
             open_bodies: AtomicUsize::new(0),
         })
     }
 
+    /// Runs `change`, and then recomputes the connection's charge.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
-        let unsent = UNSENT_BYTES + state.unsent_responses * UNSENT_RESPONSE_BYTES;
-        let unsent = unsent * usize::from(state.is_write_blocked && state.layer_bytes > 0);
-        let bytes = state.layer_bytes + state.input.bytes() + unsent;
+        let unsent = if state.is_write_blocked && state.protocol_bytes > 0 {
+            UNSENT_BYTES + state.unsent_responses * UNSENT_RESPONSE_BYTES
+        } else {
+            0
+        };
+        let bytes = state.protocol_bytes + state.input.bytes() + unsent;
         state.charge.resize_input(bytes / STEP_BYTES * STEP_BYTES);
         let stray_bytes = state.input.stray_bytes();
-        if stray_bytes != std::mem::replace(&mut state.stray_bytes, stray_bytes) {
+        if stray_bytes != state.stray_bytes {
+            state.stray_bytes = stray_bytes;
             self.connection.account().set_stray_input(stray_bytes);
         }
         result
@@ -139,10 +146,11 @@ impl Meter {
 
     /// Whether the connection has no request, and nothing left to write.
     pub(super) fn is_idle(&self) -> bool {
-        self.update(|it| !it.is_write_blocked) && self.has_no_account()
+        self.update(|it| !it.is_write_blocked) && self.has_no_request()
     }
 
-    fn has_no_account(&self) -> bool {
+    /// Whether no request is open, not even one whose response is still in a buffer.
+    fn has_no_request(&self) -> bool {
         self.open.load(Relaxed) == 0
             && (self.connection.account()).update(|core, _, id| core.is_idle(id))
     }
@@ -160,7 +168,8 @@ impl Meter {
 }
 
 impl ReadObserver for Meter {
-    /// A TLS handshake message is kept as received, and again as parsed.
+    /// Counts the input of a TLS handshake twice, because it is kept both as received and as
+    /// parsed.
     fn on_read(&self, bytes: usize) {
         self.update(|it| {
             if it.is_handshaking {
@@ -172,7 +181,8 @@ impl ReadObserver for Meter {
 
 impl<S> MeteredStream<S> {
     fn set_write_blocked(&mut self, is_blocked: bool) {
-        if is_blocked != std::mem::replace(&mut self.is_write_blocked, is_blocked) {
+        if is_blocked != self.is_write_blocked {
+            self.is_write_blocked = is_blocked;
             self.meter
                 .update(|it| (it.is_write_blocked, it.unsent_responses) = (is_blocked, 0));
         }
@@ -185,7 +195,7 @@ impl<S> MeteredStream<S> {
             return self.set_write_blocked(true);
         };
         if self.is_write_blocked {
-            self.meter.is_heard.store(true, Relaxed);
+            self.meter.has_activity.store(true, Relaxed);
             let account = self.meter.connection.account();
             account.update(|core, now, id| core.record_progress(now, id));
         }
@@ -214,7 +224,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer)?;
         let (input, free, meter) = (&buffer.filled()[before..], buffer.remaining(), &self.meter);
         if !input.is_empty() {
-            meter.is_heard.store(true, Relaxed);
+            meter.has_activity.store(true, Relaxed);
         } else if polled.is_ready() && free > 0 {
             meter.connection.account().on_input_end();
         }
@@ -261,9 +271,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
         let polled = Pin::new(&mut self.stream).poll_flush(context);
         self.set_write_blocked(polled.is_pending());
         if self.output.is_some() && polled.is_ready() {
-            // A flush ends a turn, in which h2 has handed out every stream that it has read.
+            // `PacedStream` flushes only after h2 has handed out every stream that it has read.
+            // Without an open request, h2 therefore holds no input of a stream.
             self.meter.update(|it| {
-                if it.input.has_stream_input() && self.meter.has_no_account() {
+                if it.input.has_stream_input() && self.meter.has_no_request() {
                     it.input.forget_streams();
                 }
             });

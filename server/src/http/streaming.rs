@@ -34,8 +34,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 
 /// A snapshot is stale once the store has overwritten or removed this many bytes since it was
-/// taken. Slow clients with stale snapshots share a second budget of the same size, which one large
-/// snapshot can use up alone.
+/// taken, because it keeps those in memory. The stale snapshots of slow clients may together have
+/// this size too. A larger one counts as exactly this size, and so excludes all others.
 const STALE_BYTES_MAX: u32 = 128 << 20;
 
 /// The content of a response, read from a snapshot.
@@ -62,11 +62,12 @@ pub(crate) trait ChunkSource: Send + 'static {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Streamed;
 
-/// The budgets that all streamed responses of a server share.
+/// The limits that all streamed responses of a server share.
 #[derive(Debug)]
 pub(crate) struct Streamer {
+    /// One permit for each byte of a stale snapshot that a slow client keeps.
     stale_bytes: Semaphore,
-    /// Leaves half of the cores to Raft and other clients.
+    /// Limits the threads that encode, to leave half of the cores to Raft and other clients.
     encoders: FairSemaphore,
     active: Gauge,
     aborted: Counter,
@@ -104,6 +105,7 @@ impl Streamer {
         self.offload_for(Owner::Client(None), work).await
     }
 
+    /// Like [`Self::offload`], and takes turns with the work of other owners.
     pub(crate) async fn offload_for<T: Send + 'static>(
         &self,
         owner: Owner,
@@ -161,6 +163,7 @@ impl Streamer {
             let began = Instant::now();
             let slot = timeout(SLOW_AFTER / 4, sender.reserve()).await;
             waited += began.elapsed();
+            // A slow client keeps a stale snapshot only if it fits within `STALE_BYTES_MAX`.
             let is_stale = source.stale_bytes() > u64::from(STALE_BYTES_MAX);
             if is_stale && waited >= SLOW_AFTER && stale_permit.is_none() {
                 let bytes = u32::try_from(source.snapshot_bytes()).unwrap_or(u32::MAX);

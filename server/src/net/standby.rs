@@ -1,4 +1,5 @@
-//! Lets a second thread accept on a TCP listener while the listener's own threads are stalled.
+//! Lets a second thread, the *standby*, accept on a TCP listener while the listener's own threads,
+//! the *primary*, are stalled. `probes::standby` uses this to respond to liveness probes.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -8,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc};
 
-/// A connection that the standby has accepted for the primary. The permits bound their queue.
+/// A connection that the standby has accepted and passes to the primary. The permits limit how many
+/// can be queued.
 type Passed = (std::net::TcpStream, OwnedSemaphorePermit);
 
 /// The side of the listener that its own threads accept on.

@@ -1,4 +1,6 @@
-//! Admits all requests of a proxy, and those of a member other than v3 calls.
+//! Makes a request wait for its memory in the client budget (see `crate::admission`), and refuses
+//! it if that takes too long. This covers all requests of a proxy, and all of a member except v3
+//! calls, which `v3::dispatch` admits.
 
 use http::Method;
 use http::request::Parts;
@@ -16,8 +18,8 @@ use crate::v2::{event_stream, keys, watch};
 /// The memory of a proxy's connection to a member, for one request.
 const UPSTREAM_BYTES: usize = 16 << 10;
 
-/// Counts a request for its client when it is dropped. By then its password has been checked, or
-/// its client has left.
+/// Attributes a request to its client, for `top`, when it is dropped. By then its password has been
+/// checked, or its client has left.
 pub(super) struct Counted<'a>(pub(super) &'a App, pub(super) &'a Parts);
 
 impl Drop for Counted<'_> {
@@ -36,6 +38,7 @@ impl Drop for Counted<'_> {
 
 /// Waits for the request's memory, or returns its refusal.
 pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {
+    // A probe needs no login, so it does not end the connection's guest status.
     let owner = || owner::of_request(&app.node, &app.passwords, head).filter(|_| !is_probe(head));
     let account = Account::of(head)?;
     account.trust(owner);
@@ -57,6 +60,7 @@ fn is_probe(head: &Parts) -> bool {
     health::is_probe(path) || matches!(path, "/metrics" | "/version")
 }
 
+/// A watch holds its memory as long as its client wants, and any other request only briefly.
 fn kind(head: &Parts) -> ChargeKind {
     let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
     if query.any(|(name, _)| name == "wait") || head.uri.path().ends_with("/watch") {

@@ -14,7 +14,7 @@ use crate::http::body_reader::pass_over;
 use crate::http::reply::{self, Reply};
 
 impl Router {
-    /// Returns the refusal of a cross-site request, or prepares it for its handler.
+    /// Returns the refusal of a cross-site request, or `None` if it may go on without its cookies.
     pub(super) async fn check_cross_site(
         &self,
         head: &mut Parts,

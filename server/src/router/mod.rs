@@ -115,7 +115,11 @@ impl Router {
         let audit_file = options.extended().audit_log_file.as_deref();
         let limit = options.extended().client_memory_bytes;
         let for_metrics = METRICS_BYTES_MAX.min(limit / 8);
-        let set_aside = for_metrics * usize::from(!options.listen_metrics.is_empty());
+        let set_aside = if options.listen_metrics.is_empty() {
+            0
+        } else {
+            for_metrics
+        };
         let budget = Budget::new(limit - set_aside, options.connections_max);
         Ok(Self {
             starting: Some(Arc::new(Starting::new(options))),
@@ -258,7 +262,8 @@ impl Router {
         Err(reply::signed(starting.respond(head, is_client).await).into())
     }
 
-    /// The rare paths are boxed, because every request allocates and copies this future.
+    /// Serves a request according to the kind of listener and backend. The rare paths are boxed,
+    /// because every request allocates and copies this future.
     async fn dispatch<B>(&self, head: Parts, body: B, connection: Option<&Connection>) -> Reply
     where
         B: http_body::Body<Data = Bytes> + Unpin,
@@ -266,6 +271,7 @@ impl Router {
         if let Some(status) = unsupported_feature(&head) {
             return reply::signed(reply::empty(status));
         }
+        // The pods of a StatefulSet query each other's state on the peer port, even during startup.
         let is_report =
             matches!(self.audience, Audience::Peers(_)) && head.uri.path() == REPORT_PATH;
         let pod = self.pod.as_ref().filter(|_| is_report);

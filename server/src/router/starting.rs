@@ -17,8 +17,8 @@ use crate::telemetry;
 use crate::telemetry::process::ProcessMetrics;
 use crate::version::Versions;
 
-/// For this long after launch, these endpoints wait for the member too. An ordinary start is over
-/// by then, so scripts that poll `/version` find the member ready.
+/// For this long after launch, `/version` and `/metrics` wait for the member like other requests.
+/// An ordinary start is over by then, so scripts that poll `/version` find the member ready.
 const ORDINARY_START: Duration = Duration::from_secs(1);
 
 /// The endpoints that need no member.

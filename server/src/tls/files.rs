@@ -60,7 +60,7 @@ pub(super) struct Read {
 /// The configuration for new handshakes.
 pub(super) struct Serving {
     pub(super) config: Arc<ServerConfig>,
-    /// For a client whose invalid server name is hidden from rustls.
+    /// For a client whose invalid server name is hidden from rustls. See `super::server_name`.
     pub(super) config_for_hidden_name: Arc<ServerConfig>,
     /// The certificate that clients see.
     pub(super) cert: CertificateDer<'static>,

@@ -222,7 +222,8 @@ impl Tls {
             description,
         } = refusal;
         let audience = self.files.source().audience.name();
-        // One cause must not hide another. Messages differ in their details, such as the time.
+        // Throttle by cause, so that one cause cannot hide another. The cause is the text before
+        // the first colon, because the details after it, such as a time, differ each time.
         let cause = description
             .chars()
             .take_while(|&c| c != ':')

@@ -188,6 +188,7 @@ impl MessageSwap {
             return byte;
         }
         let field = self.next;
+        // `byte` ends `field`. Skip its content, and all but the last byte of the next field.
         (self.next, self.skip) = match field {
             Field::SessionIdLength => (Field::SuitesLength, usize::from(byte) + 1),
             Field::SuitesLength => (Field::CompressionLength, pair),

@@ -1,8 +1,8 @@
 //! Checks the framing of a client's stream (RFC 9114 §7.1) before h3 parses it.
 //!
-//! h3 0.0.8 buffers any frame other than DATA without a limit, and goes through all its pieces
-//! whenever another arrives. It also takes an empty or truncated DATA frame for the regular end of
-//! the body, which would store a partial value.
+//! h3 0.0.8 buffers any frame other than DATA without a limit, and rescans all its pieces whenever
+//! another arrives. It also takes an empty or truncated DATA frame for the regular end of the body,
+//! which would store a partial value.
 
 use std::io;
 use std::sync::Arc;
@@ -110,6 +110,7 @@ impl<S: Source> FrameReader<S> {
         parse_work::count(1);
         raw.push(first);
         let start = raw.len();
+        // The two high bits of the first byte give the length: 1, 2, 4 or 8 bytes.
         self.append(raw, (1 << (first >> 6)) - 1).await?;
         let shift_in = |value, &byte| value << 8 | u64::from(byte);
         Ok(Some(
@@ -142,10 +143,11 @@ impl QuicSource {
 
 impl Source for QuicSource {
     async fn read(&mut self, bytes_max: usize) -> io::Result<Option<Bytes>> {
-        let chunk = self.stream.read_chunk(bytes_max, true).await?;
-        Ok(chunk
-            .map(|it| it.bytes)
-            .inspect(|it| self.windows.record_traffic(it.len())))
+        let Some(chunk) = self.stream.read_chunk(bytes_max, true).await? else {
+            return Ok(None);
+        };
+        self.windows.record_traffic(chunk.bytes.len());
+        Ok(Some(chunk.bytes))
     }
 
     fn reserve(&mut self, bytes: usize) {

@@ -193,6 +193,7 @@ impl quic::SendStream<Bytes> for Stream {
             data.advance(written.map_err(failure)?);
         }
         self.unsent = None;
+        // The server splits each request that it handles, so only h3 writes to an unsplit one.
         self.is_refused = self.id.is_request() && !self.is_split;
         Poll::Ready(Ok(()))
     }
@@ -201,8 +202,8 @@ impl quic::SendStream<Bytes> for Stream {
         if self.unsent.is_some() {
             return Err(failure("the previous frame is not sent yet"));
         }
-        self.windows
-            .record_traffic(self.unsent.insert(data.into()).remaining());
+        let data = self.unsent.insert(data.into());
+        self.windows.record_traffic(data.remaining());
         Ok(())
     }
 

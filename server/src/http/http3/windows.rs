@@ -22,6 +22,7 @@ pub(super) struct Windows {
     quic: quinn::Connection,
     pub(super) connection: Connection,
     traffic_bytes: AtomicUsize,
+    /// The charge for the enlarged windows, once they are enlarged.
     charge: OnceLock<Charge>,
 }
 
@@ -38,15 +39,20 @@ impl Windows {
     /// Counts data in either direction, and enlarges the windows once it exceeds their initial
     /// size.
     pub(super) fn record_traffic(&self, bytes: usize) {
-        if self.charge.get().is_none()
-            && self.traffic_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
-                > FIRST_WINDOW_BYTES as usize
-            && let account = self.connection.account()
-            && account.is_plentiful()
-            && let Some(charge) =
-                account.try_reserve(ChargeKind::Lasting, 2 * WINDOW_BYTES as usize)
-            && self.charge.set(charge).is_ok()
-        {
+        if self.charge.get().is_some() {
+            return;
+        }
+        let traffic_bytes = self.traffic_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let account = self.connection.account();
+        if traffic_bytes <= FIRST_WINDOW_BYTES as usize || !account.is_plentiful() {
+            return;
+        }
+        let Some(charge) = account.try_reserve(ChargeKind::Lasting, 2 * WINDOW_BYTES as usize)
+        else {
+            return;
+        };
+        // Another stream may have enlarged them meanwhile.
+        if self.charge.set(charge).is_ok() {
             self.quic.set_receive_window(WINDOW_BYTES.into());
             self.quic.set_send_window(WINDOW_BYTES.into());
         }

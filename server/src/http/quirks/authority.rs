@@ -149,6 +149,7 @@ impl Rewriter {
     /// malformed, in which case h2 closes the connection.
     fn repair(&mut self, mut frames: &[u8]) -> Option<Vec<u8>> {
         parse_work::count(frames.len());
+        // In a frame's head, byte 4 holds the flags, and bytes 5 to 8 the stream ID.
         let head = *frames.first_chunk::<FRAME_HEAD_BYTES>()?;
         let mut first = take_payload(&mut frames)?;
         if head[4] & PADDED != 0 {
@@ -163,6 +164,7 @@ impl Rewriter {
         }
         let payload = self.replace_authorities(&payload, start)?;
 
+        // Split the new block into a HEADERS frame and CONTINUATION frames, without padding.
         let (mut rest, mut output) = (&payload[..], Vec::new());
         let (mut kind, mut flags) = (HEADERS, head[4] & !(PADDED | END_HEADERS));
         while flags & END_HEADERS == 0 {
@@ -188,6 +190,9 @@ impl Rewriter {
             copied = payload.len() - until.len();
         };
         while let field @ [first, ..] = rest {
+            // The first bits select the representation, and `mask` the bits of its index. In order:
+            // an indexed field, a literal that is added to the table, a table size update, and a
+            // literal that is not added.
             let (mask, is_literal) = match first {
                 0x80.. => (0x7f, false),
                 0x40..0x80 => (0x3f, true),
