@@ -41,7 +41,7 @@ const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
 /// Larger forms are parsed on another thread, where they cannot delay heartbeats.
 const INLINE_FORM_BYTES_MAX: usize = 64 << 10;
 
-/// A larger value waits for memory before it is encoded.
+/// A larger value waits for its memory in the client budget before it is encoded.
 const UNCHECKED_VALUE_BYTES_MAX: usize = 8 << 10;
 
 /// How long a refusal stays open before its connection is broken. The client retries without a
@@ -67,13 +67,13 @@ where
         Err(error) => {
             let is_read = matches!(head.method, Method::GET | Method::HEAD);
             if Account::of(head).and_then(Account::limit) == Some(Limit::Quota) {
-                // After a 5xx, clients try every member and then report an outage.
+                // 403, because after a 5xx clients try every member and then report an outage.
                 let mut reply = refusal(&error);
                 *reply.status_mut() = StatusCode::FORBIDDEN;
                 reply.headers_mut().remove(header::RETRY_AFTER);
                 reply
             } else if error.code == Code::Busy || is_read && error == RequestError::Dropped.into() {
-                send_away(app, head, error)
+                refuse_for_failover(app, head, error)
             } else {
                 refusal(&error)
             }
@@ -84,9 +84,9 @@ where
     reply
 }
 
-/// Refuses a request that has had no effect, in a way that makes its client try another member if
-/// this one has stepped aside.
-fn send_away(app: &App, head: &Parts, error: Error) -> Reply {
+/// Refuses a request that has had no effect. If this member has stepped aside (it refuses requests
+/// because it cannot keep up), the response makes the client try another member.
+fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
     let limit = match app.node.impairment() {
         Some(_) => Some(Limit::SteppedAside),
         None => (error == RequestError::Busy.into()).then_some(Limit::Pending),
@@ -101,6 +101,7 @@ fn send_away(app: &App, head: &Parts, error: Error) -> Reply {
     if app.node.impairment().is_none() || !needs_broken_connection(&head.headers) {
         return reply;
     }
+    // This client changes members only after a broken connection, so abort the response.
     let document = stream::iter([Ok(Frame::data(Bytes::from(error.document())))]);
     let abort = stream::once(tokio::time::sleep(BREAK_DELAY)).map(|()| Err(Aborted));
     reply.map(|_| body::Body::streamed(StreamBody::new(document.chain(abort))))
@@ -220,13 +221,15 @@ async fn write(
     let (mut state, authorizer) = (Authorization::default(), app.authorizer(head));
     let result = run_with(&mut state, &app.node, &authorizer, need, propose, proposed).await;
     let result = match result {
+        // An earlier attempt may have taken effect, so a denial would wrongly promise that none
+        // did.
         Err(_) if state.may_have_written() => Err(RequestError::Dropped),
         result => result??,
     };
     timer.answered();
     let response = match result {
         Err(error @ RequestError::NotLeader { .. }) => {
-            return Ok(send_away(app, head, error.into()));
+            return Ok(refuse_for_failover(app, head, error.into()));
         }
         result => result?,
     };
@@ -251,7 +254,7 @@ async fn propose_under_rules(
     Ok(rules.write_v2(node, Account::of(head), command).await?)
 }
 
-/// Waits for the rates of an authorized request.
+/// Waits until the rates of `quoratectl limit` admit an authorized request.
 async fn pace(
     app: &App,
     head: &Parts,
@@ -450,14 +453,16 @@ async fn get(
         unreachable!("a read returns a node")
     };
     let length = top.node.value.as_ref().map_or(0, |value| value.len());
-    let _charge = match Account::of(head).filter(|_| length > UNCHECKED_VALUE_BYTES_MAX) {
-        Some(account) => Some(Box::pin(account.wait_for(length)).await),
-        None => None,
+    let _charge = match Account::of(head) {
+        Some(account) if length > UNCHECKED_VALUE_BYTES_MAX => {
+            Some(Box::pin(account.wait_for(length)).await)
+        }
+        Some(_) | None => None,
     };
     let mut reply = listing::respond(app, head, top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);
     // The age is unknown if this member has not heard from any leader yet.
-    if let Some(age) = read.age.filter(|_| local) {
+    if local && let Some(age) = read.age {
         let millis = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let fields = reply.headers_mut();
         fields.insert(headers::AGE_MS, HeaderValue::from(millis));

@@ -91,6 +91,7 @@ impl ChunkSource for Source {
 
     fn next_chunk(&mut self) -> Option<Bytes> {
         (!self.encoder.is_done()).then(|| {
+            // `encode` can exceed its limit by one escaped piece and the fields around it.
             let mut chunk = Vec::with_capacity(CHUNK_BYTES);
             self.encoder
                 .encode(&mut chunk, CHUNK_BYTES - 7 * PIECE_BYTES, &self.calendar);
@@ -165,10 +166,13 @@ impl Encoder {
                 }
             } else if let Some(child) = self.listing.as_mut().and_then(Iterator::next) {
                 self.close_to_depth(out, child.depth);
-                match std::mem::replace(&mut self.open[child.depth - 1].has_children, true) {
-                    true => out.push(b','),
-                    false => out.extend_from_slice(br#","nodes":["#),
+                let parent = &mut self.open[child.depth - 1];
+                if parent.has_children {
+                    out.push(b',');
+                } else {
+                    out.extend_from_slice(br#","nodes":["#);
                 }
+                parent.has_children = true;
                 self.open_node(out, &child.path, child.node, calendar);
             } else {
                 self.close_to_depth(out, 0);

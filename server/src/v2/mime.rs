@@ -31,7 +31,7 @@ pub fn parse(text: &[u8]) -> Result<&[u8], &'static str> {
     Ok(media)
 }
 
-/// A parameter name, whose comparisons count as work.
+/// A parameter name. Hashing and comparing it is counted, so that a test can bound the work.
 #[derive(Eq)]
 struct Name(Vec<u8>);
 

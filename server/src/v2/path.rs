@@ -34,6 +34,7 @@ pub fn decode_form(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
 
 fn unescape(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, BadEscape> {
     parse_work::count(raw.len());
+    // The second byte to search for. Outside a form there is none, so `%` is repeated.
     let plus = if plus_is_space { b'+' } else { b'%' };
     let Some(first) = memchr::memchr2(b'%', plus, raw) else {
         return Ok(Cow::Borrowed(raw));

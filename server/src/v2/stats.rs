@@ -16,7 +16,7 @@ use crate::state::App;
 /// The document of `/v2/stats/self`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct This<'a> {
+struct SelfStats<'a> {
     name: &'a str,
     id: String,
     state: &'static str,
@@ -25,15 +25,15 @@ struct This<'a> {
     #[serde(rename = "recvAppendRequestCnt")]
     received: u64,
     #[serde(rename = "recvPkgRate", skip_serializing_if = "is_zero")]
-    received_a_second: f64,
+    receive_rate: f64,
     #[serde(rename = "recvBandwidthRate", skip_serializing_if = "is_zero")]
-    bytes_received_a_second: f64,
+    receive_bytes_rate: f64,
     #[serde(rename = "sendAppendRequestCnt")]
     sent: u64,
     #[serde(rename = "sendPkgRate", skip_serializing_if = "is_zero")]
-    sent_a_second: f64,
+    send_rate: f64,
     #[serde(rename = "sendBandwidthRate", skip_serializing_if = "is_zero")]
-    bytes_sent_a_second: f64,
+    send_bytes_rate: f64,
 }
 
 fn is_zero(rate: &f64) -> bool {
@@ -51,14 +51,14 @@ struct Leader<'a> {
 
 /// The document of `/v2/stats/leader`.
 #[derive(Debug, Serialize)]
-struct Leading {
+struct LeaderStats {
     leader: String,
-    followers: BTreeMap<String, Sent>,
+    followers: BTreeMap<String, FollowerStats>,
 }
 
 /// Statistics of the appends sent to one follower.
 #[derive(Debug, Serialize)]
-struct Sent {
+struct FollowerStats {
     latency: Latency,
     counts: Counts,
 }
@@ -80,7 +80,7 @@ struct Counts {
     success: u64,
 }
 
-impl Sent {
+impl FollowerStats {
     fn of(follower: &Follower) -> Self {
         let latency = &follower.latency;
         Self {
@@ -155,7 +155,7 @@ pub async fn member(app: &App, method: &Method) -> Reply {
     let since = rfc3339(since.unwrap_or(app.started));
     let leader = view.status.leader.map(|leader| leader.to_string());
     let [receiving, sending] = view.rates;
-    let document = This {
+    let document = SelfStats {
         name: &app.name,
         id: view.status.id.to_string(),
         state,
@@ -166,11 +166,11 @@ pub async fn member(app: &App, method: &Method) -> Reply {
             start_time: &since,
         },
         received: view.traffic.received,
-        received_a_second: receiving.messages,
-        bytes_received_a_second: receiving.bytes,
+        receive_rate: receiving.messages,
+        receive_bytes_rate: receiving.bytes,
         sent: view.traffic.sent,
-        sent_a_second: sending.messages,
-        bytes_sent_a_second: sending.bytes,
+        send_rate: sending.messages,
+        send_bytes_rate: sending.bytes,
     };
     let document = serde_json::to_vec(&document).expect("strings and numbers");
     reply::json(StatusCode::OK, document)
@@ -184,8 +184,9 @@ pub async fn leader(app: &App, method: &Method) -> Reply {
     match app.node.view().await {
         Ok(view) if view.status.role == Role::Leader => {
             let followers = view.traffic.followers.iter();
-            let followers = followers.map(|(id, follower)| (id.to_string(), Sent::of(follower)));
-            let document = Leading {
+            let followers =
+                followers.map(|(id, follower)| (id.to_string(), FollowerStats::of(follower)));
+            let document = LeaderStats {
                 leader: view.status.id.to_string(),
                 followers: followers.collect(),
             };

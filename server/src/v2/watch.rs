@@ -266,7 +266,8 @@ impl WatchStream {
     /// Encodes an event. The encoding is shared by all its watchers, whatever their format.
     fn event(&self, notice: &Notice) -> Bytes {
         let event = notice.rendered(|event: &Event| {
-            // A copy, because the notice may be older than the calendar's last observation.
+            // Date the event by the clocks when it was queued. That uses a copy of the calendar,
+            // because the notice may be older than the calendar's last observation.
             let (calendar, (time, wall_clock)) = (self.calendar.frozen(), notice.queued_at());
             calendar.observe_at(time, unix_nanos(wall_clock));
             event_stream::event(event.id.index(), |out| json::event(out, event, &calendar))
@@ -314,6 +315,7 @@ impl EventSource for WatchStream {
             ready!(heartbeat.poll(context));
             match self.form {
                 Form::Poll | Form::Documents => return Poll::Ready(Some(Ok(EMPTY_LINE))),
+                // This heartbeat carries the current index, which arrives as `Progress`.
                 Form::Events => watcher.ask_progress(),
             }
         };
@@ -330,7 +332,13 @@ impl EventSource for WatchStream {
                 if let Some(account) = &self.account {
                     account.trace(|trace| trace.counts.events += 1);
                 }
-                match self.watching.take_if(|_| self.form == Form::Poll) {
+                // A long poll ends with its first event.
+                let finished = if self.form == Form::Poll {
+                    self.watching.take()
+                } else {
+                    None
+                };
+                match finished {
                     Some((watcher, _)) => Ok(watcher.finish(event)),
                     None => Ok(event),
                 }

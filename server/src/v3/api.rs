@@ -38,7 +38,8 @@ pub(crate) struct Api {
     pub(super) bodies: BodyReader,
     pub(super) large_requests: LargeRequests,
     pub(super) write_window: WriteWindow,
-    /// For each lock or election with a call in progress, the lease that joined last.
+    /// For each lock or election with a call in progress, the lease of the contender that joined
+    /// last. The next contender expects to queue behind that one.
     pub(super) last_contenders: Mutex<BTreeMap<Bytes, i64>>,
     pub(super) metrics: Metrics,
     /// Whether this member has served a KV request.
@@ -46,7 +47,9 @@ pub(crate) struct Api {
     pub(super) security_log: Arc<SecurityLog>,
     pub(super) leader: watch::Receiver<Option<NodeId>>,
     pub(super) availability: watch::Sender<Availability>,
+    /// Limits the threads of [`Self::offload`], and shares them fairly between clients.
     workers: FairSemaphore,
+    /// One permit for each of [`SNAPSHOTS_MAX`].
     pub(super) snapshots: Arc<Semaphore>,
 }
 
@@ -93,7 +96,7 @@ impl Api {
         self.leader.borrow().is_some()
     }
 
-    /// Runs work on a large message off the transport threads.
+    /// Runs work on a large message on a blocking thread, so that it delays no other connection.
     pub(super) async fn offload<T: Send + 'static>(
         &self,
         owner: Owner,

@@ -25,6 +25,7 @@ pub(super) struct PendingRecord {
     is_admitted: bool,
     /// Whether the caller had valid credentials, or needed none. Set only if writes are audited.
     is_identified: bool,
+    /// Whether [`Self::transfer`] has passed the duty to log to another record.
     is_transferred: bool,
 }
 
@@ -68,7 +69,8 @@ impl PendingRecord {
 
     fn kind(&self, outcome: Outcome) -> Kind {
         let request = || self.request.clone().unwrap_or_default();
-        // Scanning is avoided where the result would not be logged anyway.
+        // Telling a read-only transaction from a write needs a scan of the request. That is skipped
+        // if the distinction would not change what is logged.
         let is_logged = self.call.api.security_log.audits_writes() && outcome != Outcome::Denied;
         match METHODS[self.call.method].name() {
             "Range" | "RangeStream" | "Watch" | "LeaseKeepAlive" | "LeaseTimeToLive"
@@ -80,6 +82,7 @@ impl PendingRecord {
             "Put" | "DeleteRange" | "Txn" | "LeaseGrant" | "LeaseRevoke" | "Lock" | "Unlock"
             | "Campaign" | "Proclaim" | "Resign" | "Import" => Kind::Write,
             "Authenticate" => Kind::Login,
+            // Action 0 is `GET`.
             "Alarm" if decode(request()).is_ok_and(|it: pb::AlarmRequest| it.action == 0) => {
                 Kind::Read
             }

@@ -25,7 +25,8 @@ use crate::state::App;
 /// Larger messages are processed on a worker thread.
 pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
 
-/// Larger results and events wait for memory before they are encoded.
+/// Results and events of up to this size are encoded at once. Larger ones first wait for their
+/// memory in the client budget (see `crate::admission`).
 pub(super) const UNCHECKED_BYTES_MAX: usize = 8 << 10;
 
 /// A stream of requests or responses. The first error ends it.
@@ -35,7 +36,7 @@ pub(super) type Messages<T> = BoxStream<'static, Result<T, Status>>;
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) api: Arc<Api>,
-    /// The member, as a client of this kind uses it.
+    /// The handle to the member, with this client's failover class. See [`super::failover`].
     pub(super) node: Node,
     /// The request's headers, which hold the metadata.
     pub(super) head: Parts,
@@ -47,7 +48,8 @@ pub(super) struct Call {
     pub(super) method: usize,
     /// For the audit log: the revision of a KV call, and the branch that a transaction took.
     pub(super) kv_result: OnceLock<(i64, Option<bool>)>,
-    /// The age in milliseconds of a snapshot that no quorum has confirmed, for the metadata.
+    /// Set by a Snapshot call without a quorum: the age of its state in milliseconds, which is sent
+    /// as response metadata.
     pub(super) stale_age_ms: OnceLock<u64>,
 }
 

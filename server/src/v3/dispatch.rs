@@ -76,6 +76,8 @@ pub(crate) async fn respond(
             return grpc::refusal(Status::unimplemented(format!("unknown method {path:.200}")));
         };
         let encoding = grpc::Encoding::of(&head.headers);
+        // Name gzip as the response's encoding if the request used it, or as the supported one if
+        // the request used an unknown encoding.
         let (mut reply, gzip_header) = match encoding {
             Ok(encoding) => (
                 begin(api, head, body, connection, Format::Grpc(encoding), method).await,
@@ -148,8 +150,9 @@ async fn begin(
     let address = connection.client().map(|client| client.ip());
     let mut caller = Caller::new(&head, address, node, &api.app.passwords);
     let account = Account::of(&head).unwrap_or(connection.account()).clone();
-    let (needs_login, kind) = METHODS[method].admission();
-    let owner = |caller: &Caller| owner::of_caller(node, caller, None).filter(|_| needs_login);
+    let (proves_login, kind) = METHODS[method].admission();
+    // A connection whose calls have no owner stays a guest, and is evicted before others.
+    let owner = |caller: &Caller| owner::of_caller(node, caller, None).filter(|_| proves_login);
     let timeout = grpc::timeout(&head.headers);
     if let (Ok(Some(timeout)), Handler::Unary(_)) = (&timeout, METHODS[method].handler) {
         account.set_timeout(*timeout);
@@ -162,13 +165,13 @@ async fn begin(
         let mut status = Status::from(refused);
         let is_stream = matches!(METHODS[method].handler, Handler::BidiStream(_));
         if is_stream && v3_failover(&head.headers) != Failover::LastResort {
-            // Such a client opens a stream again after this code, and after no other.
+            // A client that resumes streams does so after `Unavailable`, and after no other code.
             status = Status::unavailable(status.message());
         }
         api.metrics.begin(method, &head.headers).code = status.code();
         return response::failure(format, status);
     }
-    // After admission, which limits the calls that wait for the check of their token.
+    // A postponed check of a JWT runs only now, so that the budget limits the calls that wait.
     caller.finish(&head, &api.app.passwords).await;
     account.trust(|| owner(&caller));
     identify(&caller);
@@ -203,8 +206,9 @@ async fn serve(
         match timeout {
             Ok(None) => invocation.await,
             Ok(Some(timeout)) => {
-                let deadline = *deadline.insert(Instant::from_std(metrics.started + timeout));
-                timeout_at(deadline, invocation)
+                let end = Instant::from_std(metrics.started + timeout);
+                deadline = Some(end);
+                timeout_at(end, invocation)
                     .await
                     .unwrap_or_else(|_| Err(error::deadline_exceeded()))
             }
@@ -257,6 +261,7 @@ async fn serve(
     }
 }
 
+/// Reads the request, and runs its handler. A large unary request runs on separate threads.
 async fn invoke(
     call: &Arc<Call>,
     method: &Method,
@@ -308,6 +313,7 @@ async fn invoke(
     }
 }
 
+/// Waits for the memory of a transaction's decoded operations, and then runs the handler.
 async fn handle(call: &Call, handler: UnaryHandler, request: Bytes) -> Result<Unary, Status> {
     if let count @ 1.. = operations(call, &request) {
         let bytes = count * OPERATION_BYTES;
@@ -323,6 +329,7 @@ fn operations(call: &Call, request: &[u8]) -> usize {
     }
 }
 
+/// Fails if this member cannot serve the call, and waits for the v3 API if it is not active yet.
 async fn check_available(call: &Call, method: &Method) -> Result<(), Status> {
     let api = &call.api;
     if call.requires_leader() && !api.has_leader() {

@@ -19,6 +19,7 @@ use crate::auth::caller::certificate_name;
 use crate::auth::driver;
 use crate::usage::{Name, Trace};
 
+/// The member's response, and the charge for the memory of a large result.
 type Submitted = Result<(V3Response, Option<Charge>), V3Error>;
 
 pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response, Status> {
@@ -36,16 +37,20 @@ pub(super) async fn execute_charged(
     let mut timer = call.api.metrics.time(&request);
     let changes = write_window::changes(&request);
     call.account.trace(|trace| describe(trace, &request));
+    // Only the usual case, without quotas, rates or the write window, avoids a boxed future.
     let submit = |permit: Permit| {
         if !permit.auth().rules().is_empty() {
             return Either::Right(submit_under_rules(call, permit, &request, changes).boxed());
         }
         let (attempt, admitted) = permit.into_call(request.clone());
         let Some(changes) = changes else {
-            let reader = || reader(call, true);
+            let reader = || result_reader(call, ReaderBuilt::AfterReply);
             return Either::Left(call.node().v3_reserving(reader, attempt, admitted));
         };
-        let (node, reader) = (call.node().clone(), reader(call, false));
+        let (node, reader) = (
+            call.node().clone(),
+            result_reader(call, ReaderBuilt::InAdvance),
+        );
         let write = async move { node.v3_reserving(|| reader, attempt, admitted).await };
         Either::Right(run_in_window(call, changes, write).boxed())
     };
@@ -82,10 +87,10 @@ async fn submit_under_rules(
     rules.pace(call.node(), &call.account, demand).await?;
     let has_quota = Quotas::apply_to_call(auth.rules(), request);
     if changes.is_none() && !has_quota {
-        let reader = || reader(call, true);
+        let reader = || result_reader(call, ReaderBuilt::AfterReply);
         return call.node().v3_reserving(reader, attempt, admitted).await;
     }
-    let reader = reader(call, false);
+    let reader = result_reader(call, ReaderBuilt::InAdvance);
     let (node, account, rules) = (call.node().clone(), call.account.clone(), Arc::clone(rules));
     let submission = async move {
         let submit = |attempt| node.v3_reserving(|| reader, attempt, admitted);
@@ -102,6 +107,7 @@ async fn submit_under_rules(
     }
 }
 
+/// Runs a write with several `changes` once the write window has capacity for them.
 async fn run_in_window(
     call: &Call,
     changes: usize,
@@ -111,18 +117,27 @@ async fn run_in_window(
     (window.run(&call.account, call.owner(), changes, has_leader, write)).await
 }
 
-/// The owner of a large result, and the function that reserves its memory. `is_lazy` if this is
-/// called only once the member has replied.
-fn reader(
+/// When [`result_reader`] is called.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReaderBuilt {
+    /// Before the request is submitted, because it runs in a task that cannot borrow the call.
+    InAdvance,
+    /// Once the member has replied with a large result.
+    AfterReply,
+}
+
+/// What the member needs to evaluate a large result: the client whose turn on a thread it takes,
+/// and the function that reserves its memory.
+fn result_reader(
     call: &Call,
-    is_lazy: bool,
+    built: ReaderBuilt,
 ) -> (
     Owner,
     impl FnOnce(usize) -> BoxFuture<'static, Option<Charge>> + Send + use<>,
 ) {
     let account = call.account.clone();
     // A large result waits for a thread from now until `reserve` is called.
-    let queued = is_lazy.then(Instant::now);
+    let queued = (built == ReaderBuilt::AfterReply).then(Instant::now);
     account.trace(|trace| trace.replied = queued);
     let reserve = move |bytes| {
         let charge = async move {
@@ -136,7 +151,8 @@ fn reader(
     (call.owner(), reserve)
 }
 
-/// Notes a request that is about to be submitted. A transaction counts under its first key.
+/// Records the key and the submission time of a request, for `top` and the log of slow requests. A
+/// transaction counts under its first key.
 fn describe(trace: &mut Trace, request: &Request) {
     fn first_keys(op: &Op) -> Option<(&Value, Option<&Value>)> {
         let keys = match op {

@@ -31,7 +31,7 @@ pub(crate) const HANDSHAKE_DELAY: Duration = Duration::from_millis(400);
 /// The message that clientv3 takes as proof that a write is safe to retry.
 const NOT_SENT: &str = "there is no connection available";
 
-/// How soon the client of a call is sent to other members.
+/// The failover class of a call: how soon its client is sent to other members.
 pub(super) fn of(head: &Parts, method: &Method) -> Failover {
     if !matches!(method.handler, Handler::Unary(_)) && requires_leader(head) {
         // This client has asked for an error rather than a silent stream.

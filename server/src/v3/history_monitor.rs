@@ -17,15 +17,17 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(api: &Api) {
     let throttle: LogThrottle = LogThrottle::new(1, EXPECTED_AGE);
-    // The store's index at recent times, oldest first.
+    // The store's v2 index at recent times, oldest first.
     let mut samples = VecDeque::<(Instant, u64)>::new();
     while let Ok(view) = api.app.node.view().await {
         let now = Instant::now();
         let settings = &view.settings;
         samples.retain(|&(time, _)| now - time < EXPECTED_AGE.min(settings.history_age));
+        // The newest sample whose following changes have already left the history.
         let dropped = samples
             .iter()
             .rfind(|&&(_, index)| index + 1 < view.oldest.0);
+        // Warn only if the size limit is the likely cause, and the cluster has v3 clients.
         if let Some(&(time, _)) = dropped
             && view.history_bytes > settings.history_bytes / 2
             && api.has_served_kv.load(Ordering::Relaxed)

@@ -60,7 +60,7 @@ impl Drop for LargeRequests {
 
 /// Counts the comparisons and operations of an encoded `TxnRequest`, at all levels. One can be
 /// encoded in two bytes but takes hundreds once decoded, so they are counted before any memory is
-/// allocated.
+/// allocated. A malformed request counts as the most that its length could hold.
 pub(super) fn count_operations(txn: &[u8]) -> usize {
     count_in_txn(txn, DEPTH_MAX).unwrap_or(txn.len() / 2)
 }
@@ -75,13 +75,10 @@ fn count_in_txn(txn: &[u8], depth: usize) -> Option<usize> {
             REQUEST_TXN => count_in_txn(inner, depth),
             _ => Some(0),
         };
-        Some(
-            1 + if tag == COMPARE {
-                0
-            } else {
-                sum_fields(item, nested)?
-            },
-        )
+        if tag == COMPARE {
+            return Some(1);
+        }
+        Some(1 + sum_fields(item, nested)?)
     })
 }
 

@@ -26,7 +26,8 @@ pub(super) struct Method {
     pub(super) handler: Handler,
 }
 
-type Opening = BoxFuture<'static, Result<Messages<Encoded>, Status>>;
+/// Resolves to the responses of a streaming call, or to an error before the first.
+type OpenStream = BoxFuture<'static, Result<Messages<Encoded>, Status>>;
 
 pub(super) type UnaryHandler = fn(&Call, Bytes) -> BoxFuture<'_, Result<Unary, Status>>;
 
@@ -34,8 +35,8 @@ pub(super) type UnaryHandler = fn(&Call, Bytes) -> BoxFuture<'_, Result<Unary, S
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
     Unary(UnaryHandler),
-    ServerStream(fn(Arc<Call>, Bytes) -> Opening),
-    BidiStream(fn(Arc<Call>, Messages<Bytes>) -> Opening),
+    ServerStream(fn(Arc<Call>, Bytes) -> OpenStream),
+    BidiStream(fn(Arc<Call>, Messages<Bytes>) -> OpenStream),
 }
 
 macro_rules! method {
@@ -168,7 +169,8 @@ pub(super) static METHOD_DESCRIPTORS: LazyLock<Vec<MethodDescriptor>> = LazyLock
 });
 
 impl Method {
-    /// Whether a call shows that its connection has a login, and how long it holds its memory.
+    /// Whether valid credentials in this call end its connection's guest status in the client
+    /// memory budget, and how long the call holds its memory. See `crate::admission`.
     pub(super) fn admission(&self) -> (bool, ChargeKind) {
         match self.name() {
             "Authenticate" | "Check" => (false, ChargeKind::Brief),
@@ -178,7 +180,8 @@ impl Method {
         }
     }
 
-    /// Every call needs this, and the name is short, so it is searched from the end.
+    /// The method's name without its service, such as `Put`. Every call needs it, and it is short,
+    /// so the path is searched from the end.
     pub(super) fn name(&self) -> &'static str {
         let slash = self.path.bytes().rposition(|byte| byte == b'/');
         &self.path[slash.map_or(0, |at| at + 1)..]

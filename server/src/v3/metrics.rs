@@ -244,7 +244,9 @@ impl Drop for CallMetrics {
                 .inc();
         }
         let elapsed = self.started.elapsed();
-        if let Some(slow_reads) = method.slow_reads.as_ref().filter(|_| elapsed > SLOW_READ) {
+        if elapsed > SLOW_READ
+            && let Some(slow_reads) = &method.slow_reads
+        {
             slow_reads.inc();
         }
         let create = || method.durations.get_or_create_owned(&method.labels);

@@ -1,7 +1,9 @@
-//! Charges a large response for the values that the store drops before they are sent.
+//! Accounts for the memory that a slowly read response keeps alive.
 //!
-//! Until then, the response shares its values with the store. A sample of its keys, spaced evenly
-//! by size, shows how much of it the store still holds.
+//! A large response shares its values with the store, so at first they cost nothing. Once the store
+//! overwrites or deletes one, it is *outdated*, and only the response holds it. Every second, a
+//! sample of the unsent keys is compared with the store, and the estimated outdated bytes are
+//! charged to the client memory budget.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,7 +23,7 @@ const WATCHED_BYTES_MIN: usize = 256 << 10;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The keys and revisions at every `step` bytes of a response.
+/// The key and its `mod_revision` at every `step` bytes of a response.
 #[derive(Debug, Default)]
 pub(super) struct Sample {
     step: usize,
@@ -36,7 +38,7 @@ pub(super) struct Unsent {
 }
 
 impl Sample {
-    /// Takes time in proportion to the keys.
+    /// Samples the keys of a response, in time proportional to their number. Empty for a small one.
     pub(super) fn of<'a>(kvs: impl Iterator<Item = &'a KeyValue> + Clone) -> Self {
         let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
         let total: usize = kvs.clone().map(size).sum();
@@ -46,6 +48,7 @@ impl Sample {
         let (step, mut keys, mut end) = (total / SAMPLES, Vec::new(), 0);
         for kv in kvs {
             end += size(kv);
+            // Adds this key once for each multiple of `step` that it covers.
             keys.resize(end / step, (kv.key.clone(), kv.mod_revision));
         }
         Self { step, keys }
@@ -67,6 +70,7 @@ impl Unsent {
         tokio::spawn(async move {
             while weak.strong_count() > 0 {
                 sleep(UPDATE_INTERVAL).await;
+                // All that the store has overwritten or removed since, which bounds the estimate.
                 let displaced = node.displaced_bytes().saturating_sub(start);
                 if let Ok(displaced @ 1..) = usize::try_from(displaced)
                     && weak.strong_count() > 0

@@ -72,7 +72,8 @@ impl MemberList {
         let membership = node.membership();
         let mut members = Vec::new();
         for (&id, info) in membership.members() {
-            // A future voter that has not started gets exactly etcd's entry.
+            // A member that is added as a voter is a learner until it has caught up. Before it has
+            // started, it is listed as a voter, as in etcd.
             let is_pending = info.auto_promote && info.identity.is_none();
             let is_learner = membership.is_learner(id) && !is_pending;
             let mut member = Member::unstarted(id, info.peer_urls.clone(), is_learner);

@@ -36,7 +36,8 @@ async fn next_list(node: Node, after: String) -> Option<Value> {
     let mut changes = node.member_changes();
     loop {
         if MemberList::read(&node).await.ok()?.version != after {
-            // This member's list may be the older one.
+            // The client may have seen a newer list than this member's, so catch up and compare
+            // again.
             node.catch_up().await.ok()?;
             let list = MemberList::read(&node).await.ok()?;
             if list.version != after {

@@ -37,6 +37,7 @@ pub(crate) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         is_write,
         charge,
     } = evaluate(call, request).await?;
+    // A result of up to `INLINE_BYTES_MAX` is encoded on this thread.
     if let Some(left) = subtract_size(INLINE_BYTES_MAX, &result) {
         let (format, length) = (call.format, INLINE_BYTES_MAX - left);
         if length <= UNCHECKED_BYTES_MAX {
@@ -94,6 +95,7 @@ async fn respond_large(
         false => refused.into(),
     };
     let format = call.format;
+    // Uncompressed gRPC is encoded piece by piece as it is sent, and other formats all at once.
     if matches!(format, Format::Grpc(Encoding::Identity)) {
         let response = call.offload(move || LargeResponse::new(result, header));
         let mut response = Box::new(response.await?);
@@ -103,7 +105,7 @@ async fn respond_large(
         return Ok(Unary::Large(response));
     }
     let measure = move || {
-        let length = usize::MAX - subtract_size(usize::MAX, &result).unwrap_or(0);
+        let length = size(&result);
         let keys_bytes = count_keys(&result) * TRANSCODED_KEY_BYTES;
         Ok((format.encoding_bytes(length) + keys_bytes, result))
     };
@@ -149,7 +151,12 @@ fn make_linearizable(op: &mut Op) {
     }
 }
 
-/// Subtracts the approximate size of a result from `bytes`, and stops early if it is larger.
+/// The approximate size of a result.
+fn size(result: &OpResult) -> usize {
+    usize::MAX - subtract_size(usize::MAX, result).unwrap_or(0)
+}
+
+/// Subtracts the approximate size of a result from `bytes`. `None` as soon as it is larger.
 fn subtract_size(bytes: usize, result: &OpResult) -> Option<usize> {
     let kvs = match result {
         OpResult::Range { kvs, .. } | OpResult::Delete { prev_kvs: kvs, .. } => kvs.as_slice(),

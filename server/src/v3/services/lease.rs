@@ -60,6 +60,8 @@ pub(crate) fn keep_alive(
     requests: Messages<pb::LeaseKeepAliveRequest>,
 ) -> Messages<Encoded> {
     let mut requests = requests.fuse();
+    // `groups` are being renewed, and `finished` is the group whose responses are being sent.
+    // `waiting` counts the keepalives in `groups`.
     let mut groups = FuturesOrdered::new();
     let mut finished: Option<Responses> = None;
     let mut waiting = 0;
@@ -80,7 +82,10 @@ pub(crate) fn keep_alive(
                 groups.push_back(respond(Arc::clone(&call), group));
             }
             match ready!(groups.poll_next_unpin(context)) {
-                Some(responses) => waiting -= finished.insert(responses).messages.len(),
+                Some(responses) => {
+                    waiting -= responses.messages.len();
+                    finished = Some(responses);
+                }
                 None if requests.is_done() => return Poll::Ready(None),
                 None => return Poll::Pending,
             }
@@ -143,8 +148,8 @@ async fn renew(
     let need = Renewal::NEED;
     let response = loop {
         match driver::run(call.node(), &call.caller, need, submit, completion).await? {
-            // The leader still gets the renewals, so their timeout is no reason to end the stream.
-            // Core refuses them when it sends the client away.
+            // A lagging member still forwards renewals to the leader, so retry after a timeout
+            // instead of ending the stream. Core refuses them once the client should fail over.
             Err(V3Error::Request(
                 RequestError::Dropped | RequestError::NotLeader { leader: Some(_) },
             )) if is_behind(call) => {}

@@ -143,6 +143,7 @@ pub(crate) async fn defragment(
         let _ = timeout(CATCH_UP_TIMEOUT.min(limit / 4), node.catch_up()).await;
         node.defragment().await
     };
+    // Respond after three quarters of the client's timeout, so that the response arrives in time.
     match timeout(limit / 4 * 3, defragmentation).await {
         Ok(Ok(())) | Err(_) => {}
         Ok(Err(DefragmentError::Request(error))) => return Err(from_request(error)),

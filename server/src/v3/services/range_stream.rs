@@ -46,7 +46,7 @@ pub(crate) async fn range_stream(
     let start = move || {
         let unsent = Unsent::watch(charge, Sample::of(kvs.iter()), &node);
         let kvs = kvs.into_iter();
-        Ok(stream::iter(Parts { kvs, last, unsent }.map(Ok)).boxed())
+        Ok(stream::iter(RangeMessages { kvs, last, unsent }.map(Ok)).boxed())
     };
     if is_small {
         start()
@@ -56,14 +56,14 @@ pub(crate) async fn range_stream(
 }
 
 /// The messages of one stream.
-struct Parts {
+struct RangeMessages {
     kvs: std::vec::IntoIter<KeyValue>,
     /// The last message without its keys; `None` once it has been sent.
     last: Option<pb::RangeResponse>,
     unsent: Arc<Unsent>,
 }
 
-impl Iterator for Parts {
+impl Iterator for RangeMessages {
     type Item = pb::RangeStreamResponse;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -84,7 +84,7 @@ impl Iterator for Parts {
     }
 }
 
-impl Drop for Parts {
+impl Drop for RangeMessages {
     fn drop(&mut self) {
         if self.kvs.len() > INLINE_FREES_MAX
             && let Ok(runtime) = Handle::try_current()

@@ -39,6 +39,7 @@ pub(crate) async fn acquire(
     tokio::spawn(async move {
         let mut lease = None;
         let result = contend(&call, &name, contender, &mut lease, &mut sender).await;
+        // Forget the queue's last contender, unless another has joined after this one.
         let mut last = last_contenders(&call);
         if last.get(&name) == lease.as_ref() {
             last.remove(&name);
@@ -53,7 +54,8 @@ fn last_contenders(call: &Call) -> MutexGuard<'_, BTreeMap<Bytes, i64>> {
     last.unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Sets `joined` to the lease with which the contender joins.
+/// Runs `contender` until it is first in the queue or fails, and cancels it if `client` leaves.
+/// Sets `joined` to the lease with which it joins.
 async fn contend(
     call: &Call,
     name: &Bytes,

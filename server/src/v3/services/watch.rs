@@ -51,7 +51,7 @@ struct Session {
     requests: Messages<pb::WatchRequest>,
     channel: WatchChannel,
     machine: WatchSession,
-    /// This stream's share of the gauge of open watches.
+    /// The watches that this stream has added to the gauge of open watches.
     counted: usize,
     ticks: Ticks,
     is_requests_turn: bool,
@@ -90,9 +90,11 @@ impl Session {
             let response = self.machine.poll(&self.channel);
             self.count_watches(self.machine.watch_count());
             self.charge.resize(self.machine.held_bytes());
-            // Filtering a large notification may take milliseconds, and leave nothing to send. Its
-            // credit is charged first, or every stream would find memory plentiful at once.
-            if std::mem::take(&mut was_large) {
+            // Filtering a large notification may take milliseconds and leave nothing to send, so
+            // yield to other tasks. The charge is updated first. Otherwise all streams would still
+            // see plenty of free memory, and take extra credit at the same time.
+            if was_large {
+                was_large = false;
                 tokio::task::yield_now().await;
             }
             if let Some(response) = response {
@@ -182,15 +184,13 @@ impl Session {
             Denial::from(error)
         });
         let bytes = self.charge.bytes() + WatchSession::watch_bytes(&filter.keys);
-        // The stream has waited for its memory already, and a rejected watch is not retried.
+        // The stream's own charge covers a small first watch. That must not wait again, because
+        // clients do not retry a rejected watch.
         let is_covered = self.counted == 0 && bytes <= UNCHECKED_BYTES_MAX;
-        if authorized.is_ok()
-            && !is_covered
-            && self.charge.set(ChargeKind::Lasting, bytes).await.is_err()
-        {
-            return self.machine.reject_busy();
-        }
         if authorized.is_ok() {
+            if !is_covered && self.charge.set(ChargeKind::Lasting, bytes).await.is_err() {
+                return self.machine.reject_busy();
+            }
             (self.call.account).trace(|trace| trace.on_watch(&filter.keys.key));
         }
         let mut options = WatchOptions::default();

@@ -27,7 +27,9 @@ pub(crate) fn encode(
     outbox: &mut VecDeque<Encoded>,
 ) -> Result<(), Status> {
     let events = batch.events().map(|mut event| {
-        event.prev_kv.take_if(|_| !options.prev_kv);
+        if !options.prev_kv {
+            event.prev_kv = None;
+        }
         let length = length_of(|sink| write_event(sink, &event));
         (event, length)
     });
@@ -42,6 +44,7 @@ pub(crate) fn encode(
         true => call.app().value_bytes_max,
         false => usize::MAX,
     };
+    // Measure the response with the flag set, so that every fragment stays within the limit.
     response.fragment = true;
     let overhead = response.encoded_len();
     let mut rest = &events[..];
@@ -123,6 +126,7 @@ fn length_of(write: impl FnOnce(&mut Length)) -> usize {
     length.0
 }
 
+/// Encodes an `mvccpb.Event`, whose fields are `type` (1), `kv` (2) and `prev_kv` (3).
 fn write_event(sink: &mut impl Sink, event: &WatchEvent) {
     if event.is_delete {
         sink.integer(1, EventType::Delete as i64);
@@ -135,6 +139,7 @@ fn write_event(sink: &mut impl Sink, event: &WatchEvent) {
     }
 }
 
+/// Encodes an `mvccpb.KeyValue`.
 fn write_pair(sink: &mut impl Sink, pair: &KeyValue) {
     sink.bytes(1, &pair.key);
     sink.integer(2, pair.create_revision);

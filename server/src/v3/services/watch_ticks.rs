@@ -52,11 +52,13 @@ impl Ticks {
             if self.auth_changes.poll_next_unpin(context) == Poll::Ready(Some(())) {
                 return Poll::Ready(Tick::AuthChange);
             }
-            let expired = self.trim.take_if(|it| it.as_mut().poll(context).is_ready());
-            match expired {
-                Some(_) => Poll::Ready(Tick::Trim),
-                None => self.progress.poll_tick(context).map(|_| Tick::Progress),
+            if let Some(trim) = &mut self.trim
+                && trim.as_mut().poll(context).is_ready()
+            {
+                self.trim = None;
+                return Poll::Ready(Tick::Trim);
             }
+            self.progress.poll_tick(context).map(|_| Tick::Progress)
         })
     }
 }

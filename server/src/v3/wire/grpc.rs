@@ -93,6 +93,7 @@ impl Encoding {
         if self == Self::Identity || plain.len() < COMPRESSED_BYTES_MIN {
             return plain;
         }
+        // The prefix has the compression flag set. Its length is filled in below.
         let mut encoder = GzEncoder::new(vec![1, 0, 0, 0, 0], Compression::fast());
         let written = encoder.write_all(&plain[PREFIX_BYTES..]);
         match written.and_then(|()| encoder.finish()) {

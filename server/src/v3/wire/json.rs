@@ -40,7 +40,8 @@ pub(crate) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<B
 
 /// The memory for the parsed values of a body, besides their text. A value can be two bytes long.
 pub(crate) fn tree_bytes(body: &[u8]) -> usize {
-    // An object's first node has space for eleven fields.
+    // Each object allocates a B-tree node with space for eleven fields. Commas and brackets count
+    // the other values.
     let objects = memchr::memchr_iter(b'{', body).count();
     768 * objects + 128 * memchr::memchr2_iter(b',', b'[', body).count()
 }

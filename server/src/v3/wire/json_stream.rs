@@ -28,7 +28,9 @@ impl JsonScanner {
         let length = match buffer.first()? {
             b'{' => self.find_end(buffer)?,
             // `null` is the empty message.
-            b'n' => Some(4).filter(|&length| length <= buffer.len())?,
+            b'n' if buffer.len() < b"null".len() => return None,
+            b'n' => b"null".len(),
+            // No message starts like this, so one byte is enough for the parser to refuse it.
             _ => 1,
         };
         *self = Self::default();
@@ -50,6 +52,7 @@ impl JsonScanner {
         None
     }
 
+    /// Takes the next byte. Returns whether it closes the message, or cannot occur in valid JSON.
     fn ends_at(&mut self, byte: u8) -> bool {
         if self.is_in_string {
             let is_escaped = std::mem::take(&mut self.is_escaped);
@@ -62,6 +65,7 @@ impl JsonScanner {
             b'{' | b'[' => self.depth += 1,
             b'}' | b']' => self.depth -= 1,
             b'0'..=b'9' => {}
+            // Separators, the parts of numbers, and the letters of `true`, `false` and `null`.
             _ => return !is_space(byte) && !b":,+-.Etruefalsn".contains(&byte),
         }
         self.depth == 0

@@ -75,7 +75,7 @@ impl LargeResponse {
         self.length
     }
 
-    /// The memory that it needs while the store still holds its keys and values.
+    /// The memory that the response needs while it shares its keys and values with the store.
     pub(crate) fn own_bytes(&self) -> usize {
         let pieces = self.pieces.len() * (size_of::<Piece>() + 32);
         self.keys * size_of::<KeyValue>() + pieces
@@ -91,6 +91,7 @@ impl LargeResponse {
     fn append(&mut self, mut result: OpResult, header: Option<pb::ResponseHeader>) -> (u32, usize) {
         use std::mem::take;
 
+        // The tags are the field numbers of `kvs`, `prev_kvs` and `prev_kv` in rpc.proto.
         let (kvs_tag, kvs, steps) = match &mut result {
             OpResult::Range { kvs, .. } => (2, take(kvs), Vec::new()),
             OpResult::Delete { prev_kvs, .. } => (3, take(prev_kvs), Vec::new()),
@@ -115,6 +116,8 @@ impl LargeResponse {
             self.pieces.push_back(Piece::Keys(kvs_tag, kvs.into_iter()));
         }
         for step in steps {
+            // A step is a `ResponseOp` in field 3 of the `TxnResponse`. Both lengths precede it but
+            // are known only afterwards, so an empty piece keeps their place.
             let position = self.pieces.len();
             self.pieces.push_back(Piece::Encoded(Vec::new()));
             let (step_tag, step_length) = self.append(step, None);
@@ -196,6 +199,7 @@ fn open_field(out: &mut Vec<u8>, tag: u32, content: usize) {
     encode_varint(content as u64, out);
 }
 
+/// The integer fields of `kv`, as a message of their own.
 fn numbers(kv: &KeyValue) -> pb::KeyValue {
     pb::KeyValue {
         create_revision: kv.create_revision,
@@ -215,7 +219,7 @@ pub(crate) fn kv_length(kv: &KeyValue) -> usize {
     field_length(kv.key.len()) + numbers(kv).encoded_len() + value
 }
 
-/// Encodes all but the bytes of the value.
+/// Encodes a `KeyValue` up to the bytes of its value. `key` is field 1, and `value` field 5.
 fn begin_kv(out: &mut Vec<u8>, tag: u32, kv: &KeyValue) {
     open_field(out, tag, kv_length(kv));
     open_field(out, 1, kv.key.len());

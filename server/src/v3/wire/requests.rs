@@ -40,7 +40,7 @@ const INLINE_ALLOWANCE_BYTES: usize = 1 << 10;
 
 /// This many bytes of a stream's messages consume one unit of tokio's cooperative budget, of which
 /// a task has 128 per poll.
-const OPERATION_BYTES: usize = 256;
+const BYTES_PER_BUDGET_UNIT: usize = 256;
 
 /// Reads the only message of a call.
 pub(crate) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result<Bytes, Status> {
@@ -57,7 +57,8 @@ pub(crate) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
         Format::Grpc(encoding) => match grpc::single_message(body, encoding)? {
             Payload::Plain(message) => message,
             Payload::Gzip(compressed) => {
-                // gzip ends with the length of its content, which may be wrong.
+                // gzip ends with the length of its content. Wait for that much memory first, and
+                // for the rest afterwards if the length was wrong.
                 let declared = compressed
                     .last_chunk()
                     .map_or(0, |it| u32::from_le_bytes(*it));
@@ -79,7 +80,8 @@ pub(crate) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
     if message.len() > limit {
         return Err(error::oversized(Some(message.len()), limit));
     }
-    // A list of peer URLs takes twenty times its size once it is decoded.
+    // Cluster requests have a lower limit, because a list of peer URLs takes twenty times its size
+    // once it is decoded.
     let bytes_max = match METHODS[call.method]
         .path
         .starts_with("/etcdserverpb.Cluster/")
@@ -201,8 +203,9 @@ impl RequestStream {
                 let (Payload::Plain(sent) | Payload::Gzip(sent)) = &payload;
                 let sent_bytes = sent.len();
                 let message = decode(&call, payload, STREAM_MESSAGE_BYTES_MAX).await?;
-                // A full buffer never makes the stream wait, so it would never yield otherwise.
-                for _ in 0..=(sent_bytes + message.len()) / OPERATION_BYTES {
+                // Yield now and then. While messages are buffered, nothing else makes this task
+                // wait.
+                for _ in 0..=(sent_bytes + message.len()) / BYTES_PER_BUDGET_UNIT {
                     consume_budget().await;
                 }
                 Ok(message)

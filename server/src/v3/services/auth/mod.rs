@@ -106,9 +106,10 @@ pub(crate) async fn authenticate(
             request.password.as_bytes(),
             hash,
         );
-        let checked = check
-            .await
-            .inspect_err(|_| call.account.refuse(Limit::Passwords));
+        let checked = check.await;
+        if checked.is_err() {
+            call.account.refuse(Limit::Passwords);
+        }
         if !checked.map_err(from_password)? || hash.is_none() {
             return Err(invalid(WRONG_PASSWORD));
         }
@@ -159,7 +160,10 @@ async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Arc<A
             _ => Ok(Arc::clone(permit.auth())),
         }
     };
-    call.node().recovered_auth().map(check).transpose()?;
+    // After a restart, the users and roles in the log that is not applied yet must agree too.
+    if let Some(recovered) = call.node().recovered_auth() {
+        check(recovered)?;
+    }
     Ok(check(call.node().auth())?)
 }
 
