@@ -1,12 +1,12 @@
 //! Retains the latest applied entries on disk while a continuous backup runs, so that it can
 //! resume after an outage.
 //!
-//! The driver queues batches. The checkpoint thread writes them, and syncs them before each
-//! checkpoint. An entry is therefore durable here before the WAL can drop it, and a restart, which
-//! applies the WAL again, leaves no gap.
+//! The driver (the member's event loop) queues batches. The checkpoint thread writes them, and
+//! syncs them before each checkpoint. An entry is therefore durable here before the WAL can drop
+//! it, and a restart, which applies the WAL again, leaves no gap.
 //!
 //! The files hold one contiguous run of entries. After an error or a skipped entry they are
-//! deleted, which never affects the member: the backup uses another one, or takes a full backup.
+//! deleted, which is harmless: the backup reads another member's log, or takes a full backup.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -46,7 +46,7 @@ const REQUESTED: &str = "requested";
 #[derive(Debug)]
 pub struct BackupLog {
     is_active: AtomicBool,
-    /// Core bounds this, because it limits the log that waits for a checkpoint.
+    /// The unwritten batches. They are bounded, as core limits the log that awaits a checkpoint.
     queue: Mutex<Vec<LogBatch>>,
     /// Held during I/O, so the driver never takes it.
     files: Mutex<Segments>,
@@ -72,7 +72,7 @@ impl Cursor {
     }
 
     /// The entries applied since the last call, if they are to be pushed to `log`. Call it after
-    /// each round, and also before each checkpoint, which allows the Raft log to be trimmed.
+    /// each round of the event loop, and before each checkpoint, which lets Raft trim its log.
     pub fn advance(
         &mut self,
         log: &BackupLog,
@@ -91,6 +91,7 @@ impl Cursor {
             after: applied,
             ..LogBatch::default()
         });
+        // While the store is still recording a directory's removal, its hash is not comparable.
         if now >= self.next_hash && !store.has_backlog() {
             self.next_hash = now + HASH_INTERVAL;
             batch.hash = Some(store.redacted_hash());
@@ -212,14 +213,17 @@ impl BackupLog {
         self.write(&mut files, is_low_on_space, should_sync);
     }
 
-    /// Deletes the entries through `index`, and returns whether that is done yet.
+    /// Deletes the entries through `index`. Returns `false` during the grace period in which a
+    /// backup may still fetch them, and the caller then tries again.
     pub(crate) fn purge(&self, index: u64, now: Instant) -> io::Result<bool> {
         let mut files = lock(&self.files);
         self.write(&mut files, false, false);
         if files.list.front().is_none_or(|first| first.after >= index) {
             return files.erase_unlisted().map(|()| true);
         }
-        files.purge.take_if(|(earlier, _)| *earlier != index);
+        if files.purge.is_some_and(|(earlier, _)| earlier != index) {
+            files.purge = None;
+        }
         let (_, began) = *files.purge.get_or_insert((index, now));
         if now.since(began) < self.disk.limits().purge_grace {
             return Ok(false);
@@ -228,7 +232,8 @@ impl BackupLog {
         files.erase_unlisted().map(|()| true)
     }
 
-    /// Frames from the one that holds the entry after `index`; `None` if it is not retained.
+    /// Reads a page of encoded batches, starting with the batch that holds the entry after `index`.
+    /// Returns `None` if that entry is not retained.
     pub fn read(&self, index: u64, is_low_on_space: bool) -> Option<Vec<u8>> {
         let mut files = lock(&self.files);
         self.write(&mut files, is_low_on_space, false);
@@ -236,8 +241,10 @@ impl BackupLog {
         let (mut page, mut last) = (Vec::new(), index);
         for segment in files.list.range(first.checked_sub(1)?..) {
             let is_next = segment.after <= last && page.len() < PAGE_BYTES;
-            let Some(Ok(bytes)) = is_next.then(|| self.disk.read(&files.path(segment.after)))
-            else {
+            if !is_next {
+                break;
+            }
+            let Ok(bytes) = self.disk.read(&files.path(segment.after)) else {
                 break;
             };
             let unread = Frame::all(&bytes).skip_while(|frame| frame.last <= index);
@@ -323,15 +330,19 @@ impl Segments {
         Ok(())
     }
 
+    /// Writes `batches`, and deletes the oldest segments beyond `limit` bytes. A segment takes at
+    /// most about an eighth of the limit, so that deleting one keeps most of the log.
     fn append(&mut self, batches: Vec<LogBatch>, limit: u64, should_sync: bool) -> io::Result<()> {
         let segment_bytes = SEGMENT_BYTES_MAX.min(limit / 8);
         let mut buffer = Vec::new();
-        for mut batch in batches.into_iter().filter(|_| limit > 0) {
+        let batches = if limit > 0 { batches } else { Vec::new() };
+        for mut batch in batches {
             if let Some(end) = self.end {
                 // After a restart, the member applies entries that are here already.
                 if batch.last().index < end.index {
                     continue;
                 }
+                // After a gap, start over, because the files must be contiguous.
                 if !batch.skip_to(end) {
                     buffer.clear();
                     self.clear();
@@ -380,7 +391,7 @@ impl Segments {
     fn trim(&mut self, limit: u64) -> io::Result<()> {
         let mut bytes = self.bytes();
         while let Some(first) = self.list.front() {
-            // A segment's last entry is no newer than the next segment.
+            // A segment has expired if the next one has, because all of its entries are older.
             let is_old = |next: &Segment| self.age(next.written_at) >= RETENTION;
             if bytes <= limit && !self.list.get(1).is_some_and(is_old) {
                 return Ok(());
@@ -396,6 +407,7 @@ impl Segments {
     /// Deletes the entries through `index`. Rewrites the segment that also has later entries, so
     /// that a backup which is up to date gets no gap.
     fn delete_through(&mut self, index: u64) -> io::Result<()> {
+        // The contents of the last deleted segment, which may have entries after `index`.
         let mut bytes = Vec::new();
         while let Some(first) = self.list.front().filter(|it| it.after < index) {
             let path = self.path(first.after);

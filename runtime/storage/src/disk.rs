@@ -1,4 +1,4 @@
-//! The file system that holds a member's data, and the sizes by which the storage works on it.
+//! The file system interface that all storage code uses, and that code's tunable [`Limits`].
 
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
@@ -115,7 +115,7 @@ pub struct Volume {
 /// lowers them.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Whether loading, collections and the filling of WAL segments have threads of their own.
+    /// Whether loading, garbage collection and filling WAL segments have threads of their own.
     pub uses_threads: bool,
     /// Smaller values stay in their rows, because each separate one costs memory and a read.
     pub value_bytes_min: usize,
@@ -123,17 +123,17 @@ pub struct Limits {
     pub value_file_bytes: u64,
     /// Values are written and read in pieces of this size, which fit the processor's cache.
     pub piece_bytes: usize,
-    /// The index of values has one entry for a run of at most this many.
+    /// The most values in a *run*: adjacent values that share one entry in the index of values.
     pub run_values_max: usize,
-    /// It keeps the lists of this many runs in memory.
+    /// The most runs for which that index caches the location of each value.
     pub cached_runs_max: usize,
-    /// A collection copies at most this much before it deletes the originals.
+    /// A garbage collection copies at most this much before it deletes the originals.
     pub collection_batch_bytes: u64,
     /// The most rows that one step of a collection marks, or that a snapshot reads at a time.
     pub step_rows: usize,
-    /// The most bytes of rows that one step of packing reads, and so holds in memory.
+    /// The most bytes of rows held in memory while moving old rows' large values to value files.
     pub pack_step_bytes: usize,
-    /// Smaller WAL segments are filled quickly enough when they are needed.
+    /// WAL segments of at least this size are zero-filled ahead of time, in the background.
     pub prefill_bytes_min: u64,
     /// A start verifies only about this much history, the newest, so that its time does not grow
     /// with history.

@@ -1,4 +1,4 @@
-//! Implements core's file interface on a directory.
+//! Implements core's [`Files`] trait on a directory, for the WAL, history and metadata files.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -3,7 +3,9 @@
 //! step at a time, on whichever thread calls it.
 //!
 //! A *checkpoint* saves the store's changed rows in the *tables*, their large values in *value
-//! files*, and past events in immutable history files, called *slices*.
+//! files*, and past events in immutable history files, called *slices*. A *packed* row or event
+//! has references in place of its large values. A *collection* frees the values that nothing refers
+//! to any more. The *driver* is the event loop that owns the replica and sends work to the workers.
 //!
 //! Modules import only from rows below their own:
 //!

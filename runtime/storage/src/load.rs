@@ -1,4 +1,7 @@
 //! Loads the store from the tables and their value files, on several threads.
+//!
+//! A scan of the tables decodes the plain rows at once. *Packed* rows, which refer to value files,
+//! are set aside and decoded afterwards, so that each value file is read sequentially.
 
 use std::num::NonZeroUsize;
 use std::sync::{OnceLock, mpsc};
@@ -11,7 +14,7 @@ use crate::tables::Tables;
 use crate::values::packed::{Kind, Packed};
 use crate::values::{Reader, Values, is_corruption};
 
-/// The rows that pass from the scanning thread at a time.
+/// The scanning thread sends rows in batches of about this size.
 const BATCH_BYTES: usize = 256 << 10;
 /// Values are read by two threads per core, so that some decode while others wait for the disk.
 const THREADS_MAX: usize = 16;
@@ -106,6 +109,8 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, Stri
         .map_err(|it| it.to_string())?;
     let decoded = Vec::from_iter(rows.iter().map(|_| OnceLock::new()));
     let decode = |part: &[(_, usize)]| -> Result<(), String> {
+        // A row has one or two values. Only the first ones are in disk order, so the second ones
+        // get a reader of their own.
         let planned = values.reader_for(&references, part).uncached();
         let mut readers = [planned, Reader::new(values)];
         let (mut row, mut scratch) = (Vec::new(), Vec::new());

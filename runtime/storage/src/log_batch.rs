@@ -79,7 +79,8 @@ impl LogBatch {
         let cluster_time = raft.cluster_time(now);
         let entries = (after.index..store.applied().index.0).map(|before| {
             let entry = raft.entry(Index(before + 1))?;
-            // Cluster time never runs fast, so an entry that is applied late is not dated early.
+            // Date the entry by its age in cluster time. That clock never runs fast, so the result
+            // is never earlier than the true time, even for an entry that is applied late.
             let time = wall_clock.checked_sub(cluster_time.since(entry.stamp));
             Some((time.map_or(0, unix_millis), entry.redacted()))
         });

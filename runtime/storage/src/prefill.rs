@@ -23,7 +23,7 @@ pub(crate) struct Prefill {
     path: PathBuf,
     pub(crate) bytes: u64,
     thread: Option<JoinHandle<io::Result<Box<dyn File>>>>,
-    /// The result, if there is no thread.
+    /// The filled file, if threads are disabled and `start` has filled it itself.
     filled: Option<Box<dyn File>>,
 }
 

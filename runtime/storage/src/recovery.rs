@@ -145,6 +145,7 @@ fn rebuild(
     recovered: &Recovered,
     damage: Damage,
 ) -> Result<(Store, Tables, u64), StartError> {
+    // `held` is set while an earlier corruption of the log awaits repair by the leader.
     let is_log_complete = recovered.start == LogId::ZERO
         && recovered.damage.is_none()
         && recovered.held.is_none()

@@ -1,4 +1,7 @@
 //! The table store as the storage code sees it: a sorted map that changes atomically and durably.
+//!
+//! In production it is an LSM tree. Each checkpoint *ingests* its rows as new tables, which stay
+//! *unmerged* until they are compacted. A *merge* is a compaction that the caller requests.
 
 use std::io;
 use std::ops::Deref;
@@ -54,7 +57,7 @@ pub enum MergeKind {
     Full,
     /// The same, and keeps no overwritten or deleted row at all. No view may be open.
     Purge,
-    /// Compacts until half of [`UNMERGED_MAX`] checkpoints are unmerged.
+    /// Compacts until at most half of [`UNMERGED_MAX`] checkpoints are unmerged.
     CatchUp,
 }
 
@@ -64,7 +67,7 @@ pub enum MergeKind {
 /// reopened, and reopening starts it again. Pausing is the way out of that cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compaction {
-    /// It does.
+    /// It compacts continuously, in the background.
     Background,
     /// It compacts only on request.
     Paused,

@@ -1,4 +1,4 @@
-//! The state that a member's driver and its storage workers share, and their messages.
+//! The state that a member's driver (its event loop) and storage workers share, and their messages.
 
 use std::fmt;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub enum LogMail {
 pub enum CheckpointMail {
     /// Write these changes to the tables.
     Write(Box<Changes>),
-    /// Pin the last checkpoint, to send it to this member.
+    /// Keep the last checkpoint's files readable, to send it to the given member as a snapshot.
     PinSnapshot(NodeId),
     /// Switch to the tables of an installed snapshot.
     Replace(Box<Installed>),
@@ -62,10 +62,11 @@ pub enum CheckpointMail {
 /// An operator's request to free disk space.
 #[derive(Clone, Copy, Debug)]
 pub struct Defragmentation {
+    /// Identifies the request in `Shared::defragmented`.
     pub(crate) number: u64,
-    /// It begins once a checkpoint has this entry.
+    /// The defragmentation begins once a checkpoint includes this log entry.
     pub(crate) applied: Index,
-    /// It evicts the history through this v2 index.
+    /// The history through this v2 index has been compacted, and is to be deleted.
     pub(crate) compacted: V2Index,
 }
 
@@ -87,8 +88,8 @@ pub enum Report {
 pub struct Links {
     /// Delivers a message. It must not block.
     pub send: Box<dyn Fn(Report) + Send + Sync>,
-    /// Reads values from the store on behalf of another thread. Without it, collections have no
-    /// thread of their own.
+    /// Reads values from the store in memory, from any thread. Without it, garbage collections of
+    /// the value files have no thread of their own.
     pub lookup: Option<Arc<SharedLookup>>,
     /// The member's metrics.
     pub metrics: Arc<Metrics>,
@@ -98,7 +99,7 @@ pub struct Links {
 pub struct Shared {
     /// The data directory.
     pub layout: Layout,
-    /// The driver raises it before it queues a write or a checkpoint.
+    /// The directory format that writes need. The driver raises it before it queues them.
     pub format_gate: FormatGate,
     /// The log that is retained for a continuous backup.
     pub backup_log: BackupLog,
@@ -117,8 +118,8 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// For a member of the cluster `cluster_id` that has recovered `tables`. The backup log takes
-    /// at most `backup_log_bytes`, by default 1 GiB.
+    /// Creates the shared state of a member that has recovered `tables`. The backup log takes at
+    /// most `backup_log_bytes`, by default 1 GiB.
     #[must_use]
     pub fn new(
         layout: Layout,

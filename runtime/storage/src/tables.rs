@@ -1,7 +1,9 @@
 //! The tables, which hold the last checkpoint: its rows in a table store, and their large values in
 //! value files.
+//!
+//! To *pack* a row is to move its large values to the value files, and to store references in their
+//! place (see `values::packed`). A *merge* is a compaction of the table store that runs on request.
 
-use std::cell::RefCell;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,8 +36,8 @@ impl Tables {
         Self::open_rows(directory, Compaction::Background, values)
     }
 
-    /// Opens tables that were open before. If their files are gone, empty ones must not replace
-    /// them: checkpoints would succeed there, and the log that they lack would be trimmed.
+    /// Opens existing tables, and fails if their files are gone. Creating empty ones would lose
+    /// data: checkpoints would succeed without the earlier rows, and the WAL would be trimmed.
     pub(crate) fn open_existing(
         directory: &Path,
         compaction: Compaction,
@@ -79,35 +81,26 @@ impl Tables {
         self.ingest_with(None, &mut changes.into_iter())
     }
 
-    /// Like [`ingest`](Self::ingest). With a `writer`, it packs the rows, and first makes all of
-    /// that writer's values durable.
+    /// Like [`ingest`](Self::ingest). With a `writer`, it packs the rows, and makes all of that
+    /// writer's values durable before the rows are committed.
     pub fn ingest_with(
         &self,
         writer: Option<Writer>,
         changes: &mut dyn Iterator<Item = Change>,
     ) -> Result<u64, TablesError> {
-        let (writer, mut row_bytes, mut value_bytes) = (RefCell::new(writer), 0, 0);
-        let packed = changes.map(|(key, mut row)| {
-            match (Kind::of(&key), &mut *writer.borrow_mut()) {
-                (Some(kind), Some(writer)) => row = row.map(|row| writer.pack(kind, row)),
-                (Some(kind), None) if row.as_ref().is_some_and(|it| self.can_pack(kind, it)) => {
-                    self.values.note_unpacked_row();
-                }
-                _ => {}
-            }
-            row_bytes += (key.len() + row.as_ref().map_or(0, Vec::len)) as u64;
-            Ok((key, row))
-        });
-        let failure = std::iter::from_fn(|| {
-            let finished = writer.take()?.finish().map(|bytes| value_bytes = bytes);
-            finished.err().map(|error| Err(error.into()))
-        });
-        self.rows.ingest(&mut packed.chain(failure))?;
-        Ok(row_bytes + value_bytes)
+        let mut packer = Packer {
+            tables: self,
+            changes: changes.fuse(),
+            writer,
+            bytes: 0,
+        };
+        self.rows.ingest(&mut packer)?;
+        Ok(packer.bytes)
     }
 
-    /// Packs the unpacked rows among about `bytes` of those with keys above `after`. Returns the
-    /// last key that it examined, or `None` at the end.
+    /// Scans about `bytes` of rows with keys above `after`, and packs those that still contain
+    /// large values. An empty `after` starts at the first row. Returns the last key that it
+    /// examined, or `None` at the end of the tables.
     pub(crate) fn pack_rows(
         &self,
         after: &[u8],
@@ -132,6 +125,7 @@ impl Tables {
         Ok(last)
     }
 
+    /// Whether `row` contains a value that is large enough for the value files.
     pub(crate) fn can_pack(&self, kind: Kind, row: &[u8]) -> bool {
         kind.can_pack(row, self.values.disk().limits().value_bytes_min)
     }
@@ -196,8 +190,8 @@ impl Tables {
         Arc::strong_count(&self.closing) > 1
     }
 
-    /// Asks the holders of views to drop them. New views fail too, until that is undone or the
-    /// tables are reopened.
+    /// Asks the holders of views to drop them. That also applies to views created later, until
+    /// `allow_views` is called or the tables are reopened.
     pub(crate) fn close_views(&self) {
         self.closing.store(true, Ordering::Relaxed);
     }
@@ -209,6 +203,44 @@ impl Tables {
     /// Undoes [`close_views`](Self::close_views).
     pub(crate) fn allow_views(&self) {
         self.closing.store(false, Ordering::Relaxed);
+    }
+}
+
+/// Packs the rows of one ingestion as the table store reads them.
+///
+/// [`Rows::ingest`] commits when its input ends, and aborts if the input yields an error. So after
+/// the last row this finishes the value files, and yields any error from that. No committed row
+/// can then refer to a value that is not durable.
+struct Packer<'a, I> {
+    tables: &'a Tables,
+    changes: I,
+    /// `None` if the rows are to be stored unpacked, and after the last row.
+    writer: Option<Writer>,
+    /// The size of the keys, rows and values so far.
+    bytes: u64,
+}
+
+impl<I: Iterator<Item = Change>> Iterator for Packer<'_, I> {
+    type Item = Result<Change, TablesError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let Some((key, mut row)) = self.changes.next() else {
+            match self.writer.take()?.finish() {
+                Ok(value_bytes) => self.bytes += value_bytes,
+                Err(error) => return Some(Err(error.into())),
+            }
+            return None;
+        };
+        if let Some(kind) = Kind::of(&key) {
+            let tables = self.tables;
+            if let Some(writer) = &mut self.writer {
+                row = row.map(|row| writer.pack(kind, row));
+            } else if row.as_ref().is_some_and(|row| tables.can_pack(kind, row)) {
+                tables.values.note_unpacked_row();
+            }
+        }
+        self.bytes += (key.len() + row.as_ref().map_or(0, Vec::len)) as u64;
+        Some(Ok((key, row)))
     }
 }
 

@@ -1,7 +1,9 @@
-//! Finds the values that a checkpoint and the outgoing snapshots still need.
+//! The mark phase of a garbage collection: finds the values that a checkpoint's rows, its history
+//! slices and the outgoing snapshots still refer to.
 //!
-//! A file is *young* if history still has the writes of all its values. It has no garbage, so the
-//! collection keeps it whole. That bounds the marks by the number of keys, however long history is.
+//! A value file is *young* if history still has the writes of all its values. Such a file has no
+//! garbage, so it is kept whole and its values need no marks. That bounds the memory for marks by
+//! the number of keys, however long history is.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,15 +18,16 @@ use super::{Collected, Plan, SliceSize};
 use crate::error::is_unreadable;
 use crate::history;
 use crate::rows::RowIterator;
+use crate::snapshot::source::Sent;
 use crate::snapshot::{Lookup, SnapshotSource};
 use crate::tables::View;
 use crate::values::packed::{Kind, Packed};
 use crate::values::{Location, ValueRef, Values, is_corruption};
 
-/// The live values of each file, with duplicates.
+/// The live values, by file number. A value appears once for each reference to it.
 pub(super) type Marks = BTreeMap<u32, Vec<(Location, Owner, ValueRef)>>;
 
-/// The user of a value. One that sorts first is expected to need it longer.
+/// What refers to a value. An owner that sorts first is expected to need the value longer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
     Row,
@@ -35,12 +38,14 @@ pub(super) enum Owner {
 enum Task {
     /// Indexes the value files, and then finds the young ones.
     Files,
+    /// Marks the checkpoint's rows, and queues a task for each slice that they list.
     Rows(RowIterator, View),
     Slice(SliceId),
-    /// Lists the outgoing snapshots. It follows the slices, since a snapshot that is pinned
-    /// meanwhile may keep one open that a checkpoint has removed before its turn.
+    /// Queues the tasks for the outgoing snapshots. This runs after all `Slice` tasks: a checkpoint
+    /// may remove a slice before it is marked, while a snapshot begun meanwhile still has it open.
     Snapshots,
     SnapshotRows(RowIterator, Arc<SnapshotSource>),
+    /// Marks the slice at this position in the snapshot.
     SnapshotSlice(Arc<SnapshotSource>, usize),
 }
 
@@ -120,7 +125,8 @@ impl Marker {
         Ok((self.marks, self.young_files))
     }
 
-    /// No file counts as young if the collection may have to rewrite it all the same.
+    /// Sets `young_files` and `young_index`. No file counts as young during a repair or a purge, or
+    /// when small files are combined: the collection may then copy any file, and needs its marks.
     fn find_young_files(&mut self) {
         let files = Vec::from_iter(self.files.iter().map(|&it| (it, self.values.describe(it))));
         let small = files.iter().filter(|(_, it)| ValueFile::is_small(it.bytes));
@@ -144,7 +150,7 @@ impl Marker {
         }
     }
 
-    /// Returns `false` if the value is missing.
+    /// Marks a value as live. Returns `false` if the value is missing.
     fn mark(&mut self, owner: Owner, reference: ValueRef) -> io::Result<bool> {
         if reference.index() >= self.young_index {
             return Ok(true);
@@ -157,8 +163,8 @@ impl Marker {
         Ok(location.is_some())
     }
 
-    /// Marks the next rows: those of the checkpoint with a `lookup`, and those of a snapshot
-    /// without. Returns whether there may be more.
+    /// Marks the values of the next rows, and returns whether there may be more. `lookup` is `Some`
+    /// for the checkpoint's rows, which may be repaired from memory, and `None` for a snapshot's.
     fn mark_rows(
         &mut self,
         rows: &mut RowIterator,
@@ -178,6 +184,7 @@ impl Marker {
                 }
                 continue;
             };
+            // The events whose values were already lost at startup cannot be repaired.
             let is_needed = !(self.plan.has_lost_events && kind == Some(Kind::Event));
             for reference in references {
                 let is_stored = self
@@ -187,7 +194,7 @@ impl Marker {
                     let saved = repair.save_row_value(&key, reference, is_needed, lookup);
                     saved.map_err(|error| error.to_string())?;
                 } else if is_needed && !is_stored {
-                    self.values.note_corruption(None);
+                    self.values.suspect_history();
                 }
             }
             if kind.is_none()
@@ -208,11 +215,11 @@ impl Marker {
             slice.map(describe).transpose()
         });
         let (file_bytes, references) = match read {
-            // The slice was trimmed, evicted or lost.
+            // A slice that was trimmed, evicted or lost is `None`, and has no references.
             Ok(slice) => slice.unwrap_or_default(),
             // If it cannot be read on the next try either, the repair marks it as lost.
             Err(error) if is_corruption(&error) || is_unreadable(&error) => {
-                self.values.note_corruption(None);
+                self.values.suspect_history();
                 return Err(error);
             }
             Err(error) => return Err(error),
@@ -223,6 +230,7 @@ impl Marker {
         };
         for (reference, is_last_use) in references {
             self.mark(Owner::Slice(Reverse(id)), reference)?;
+            // `Job::select` adds the sizes of marked values, which leaves out the young ones.
             if is_last_use && reference.index() >= self.young_index {
                 size.value_bytes += u64::from(reference.length);
             }
@@ -231,14 +239,18 @@ impl Marker {
         Ok(())
     }
 
-    /// A broken stream resumes a little before what has been sent. That part is given up only when
-    /// space is short, at the risk that the transfer has to start over.
+    /// Queues the marking of each outgoing snapshot.
+    ///
+    /// A routine collection also keeps the part that has been sent, because a broken stream resumes
+    /// a little earlier. Any other frees it, at the risk that the transfer has to start over.
     fn list_snapshots(&mut self) {
         let is_routine = matches!(self.plan.collection, Collection::Routine { .. });
         for source in self.plan.pins.sources() {
-            let sent = Some(source.sent())
-                .filter(|_| !is_routine)
-                .unwrap_or_default();
+            let sent = if is_routine {
+                Sent::default()
+            } else {
+                source.sent()
+            };
             for position in sent.slices..source.files.len() {
                 let task = Task::SnapshotSlice(Arc::clone(&source), position);
                 self.tasks.push_back(task);

@@ -1,9 +1,11 @@
 //! Collects the garbage in the value files.
 //!
-//! It *marks* the values that one checkpoint and the outgoing snapshots refer to, copies those out
-//! of the files that core's [`Collection`] selects, and deletes these files. Later checkpoints
-//! continue meanwhile. Their new values go to other files, and [`Values`] keeps any existing one
-//! that they refer to.
+//! A *collection* is a mark and sweep. It marks the values that the last checkpoint, its history
+//! slices and the outgoing snapshots refer to. It then copies the marked values out of the files
+//! that core's [`Collection`] selects, and deletes those files. It also repairs known corruption.
+//!
+//! Checkpoints continue meanwhile. Their new values go to new files. If one refers to an unmarked
+//! value, [`Values`] refuses to delete that value's file.
 
 mod mark;
 mod repair;
@@ -33,7 +35,7 @@ pub(crate) struct Plan {
     /// The first v2 index in the slices on this disk.
     pub(crate) history_start: u64,
     pub(crate) pins: Pins,
-    /// The copies take about this much disk space before the originals are deleted.
+    /// After copying about this much, the collection deletes the originals before it copies more.
     pub(crate) batch_bytes: u64,
     /// Whether the tables have events whose values were lost before this member started.
     pub(crate) has_lost_events: bool,
@@ -58,7 +60,7 @@ pub(crate) struct Collected {
     pub(crate) is_unrepaired: bool,
 }
 
-/// The disk space that evicting a slice frees, after all older ones.
+/// The disk space that deleting a history slice frees, once all older slices are gone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SliceSize {
     pub(crate) file_bytes: u64,
@@ -72,7 +74,7 @@ type Outcome = Result<Collected, String>;
 pub(crate) struct Collector(Progress);
 
 enum Progress {
-    /// The caller takes the steps.
+    /// There is no thread, as in the simulator. The caller calls [`Collector::step`].
     Stepped(Box<Job>),
     OnThread {
         thread: JoinHandle<Outcome>,
@@ -85,7 +87,8 @@ impl Collector {
     /// Starts a collection for the checkpoint in `tables`. With a `lookup` for values in memory, it
     /// runs on its own thread. Otherwise the caller calls [`step`](Self::step).
     ///
-    /// No checkpoint or other collection may be in progress, and every open view must be pinned.
+    /// No checkpoint or other collection may be in progress. Every open view of the tables must
+    /// belong to a snapshot in `plan.pins`, or its values may be deleted.
     pub(crate) fn start(
         plan: Plan,
         tables: &Tables,
@@ -149,22 +152,24 @@ impl Drop for Collector {
     }
 }
 
+/// The state of one collection.
 struct Job {
     values: Arc<Values>,
     collection: Collection,
     batch_bytes: u64,
     /// The files that may be removed.
     files: Vec<u32>,
-    /// The corrupt value files, if the collection also has to check history and repair.
+    /// The corrupt value files. `Some`, even if empty, while a requested repair is unfinished.
     corrupt_files: Option<BTreeSet<u32>>,
     /// `None` once all values are marked.
     marker: Option<Marker>,
     marks: Marks,
-    /// The files that have yet to be copied, and those that are copied but not deleted.
+    /// The files that have yet to be copied.
     selected: VecDeque<ValueFile>,
+    /// The files that are copied but not deleted yet.
     batch: Vec<ValueFile>,
-    /// For the values of rows, and for those of history. Apart, the first are read in large pieces
-    /// at a start, and the others become garbage together.
+    /// One writer for the values of rows, and one for all others. In separate files, the former can
+    /// be read in large pieces at startup, and the latter become garbage together.
     writers: [Writer; 2],
     collected: Collected,
 }
@@ -193,9 +198,8 @@ impl Job {
     /// Marks some rows or a slice, copies a file, or deletes one. Returns the result at the end.
     fn step(&mut self, lookup: &Lookup<'_>) -> Result<Option<Collected>, String> {
         if let Some(marker) = &mut self.marker {
-            if !marker.step(lookup)?
-                && let Some(marker) = self.marker.take()
-            {
+            let has_more = marker.step(lookup)?;
+            if !has_more && let Some(marker) = self.marker.take() {
                 self.select(marker).map_err(|error| error.to_string())?;
             }
             return Ok(None);
@@ -204,8 +208,9 @@ impl Job {
         if !self.selected.is_empty() || !self.batch.is_empty() {
             return Ok(None);
         }
-        self.corrupt_files
-            .take_if(|_| !self.collected.is_unrepaired);
+        if !self.collected.is_unrepaired {
+            self.corrupt_files = None;
+        }
         Ok(Some(mem::take(&mut self.collected)))
     }
 
@@ -215,10 +220,10 @@ impl Job {
         let young_files;
         (self.marks, young_files) = marker.finish(collected)?;
         for number in self.corrupt_files.iter().flatten() {
-            // A file without marks is deleted.
+            // The repair has already copied the live values, so none is left to copy.
             self.marks.remove(number);
         }
-        // A file that has turned out to be corrupt may lack marks, so it waits for its repair.
+        // Marking may have missed live values in a corrupt file, so keep it until it is repaired.
         let is_repaired = |number| {
             !collected.is_unrepaired && self.corrupt_files.iter().any(|it| it.contains(&number))
         };
@@ -260,12 +265,13 @@ impl Job {
 
     /// Copies the next file, or deletes one whose copies are durable.
     fn sweep(&mut self) -> io::Result<()> {
+        // Once a batch is durable, all of its files are deleted before the next batch begins.
         let is_copying = self.batch.is_empty() || self.written() > 0;
         if let Some(file) = is_copying.then(|| self.selected.pop_front()).flatten() {
             // An open reader would keep the space of a deleted file in use.
             let marks = self.marks.entry(file.number).or_default();
-            let mut reader =
-                Reader::planned(&self.values, marks.iter().map(|it| (it.0, it.2.length)));
+            let wanted = marks.iter().map(|(at, _, value)| (*at, value.length));
+            let mut reader = Reader::planned(&self.values, wanted);
             for (_, owner, reference) in marks {
                 let writer = &mut self.writers[usize::from(*owner != Owner::Row)];
                 writer.append(*reference, reader.read(reference)?);
@@ -299,8 +305,9 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
+        // The repair did not finish, so request another.
         if self.corrupt_files.is_some() {
-            self.values.note_corruption(None);
+            self.values.suspect_history();
         }
         self.values.end_collection();
     }

@@ -1,8 +1,9 @@
 //! Repairs corruption that a running member has found in its value files or history.
 //!
-//! The values that are still needed are copied out of a corrupt file, from memory if it has lost
-//! them, so that the collection can delete it. A history slice that cannot be repaired is marked
-//! `.lost`, so that snapshots leave it out.
+//! A repair runs during the mark phase of a garbage collection. It copies the live values out of a
+//! corrupt file, so that the collection can delete the file. A row's value that is unreadable there
+//! is taken from the store in memory. A history slice that cannot be repaired is marked `.lost`, so
+//! that snapshots leave it out.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -40,7 +41,8 @@ impl Repair {
         }
     }
 
-    /// Saves a value of the row `key`. Unless it `is_needed`, the repair succeeds without it.
+    /// Ensures that a value of the row `key` has an intact copy. If it can be found neither on disk
+    /// nor in memory, the repair fails only if the value `is_needed`.
     pub(super) fn save_row_value(
         &mut self,
         key: &Bytes,

@@ -31,7 +31,7 @@ fn value(number: u64) -> Vec<u8> {
 }
 
 impl Member {
-    /// History keeps about 20 overwrites, in slices of three. Nothing compacts in the background,
+    /// History keeps about 20 overwrites, three per slice. Nothing compacts in the background,
     /// because `check` copies the files.
     fn new() -> Self {
         let scratch = Scratch::new();
@@ -130,7 +130,7 @@ impl Member {
         names.iter().filter(is_marker).count()
     }
 
-    /// Whether any file contains a value.
+    /// Whether any value file contains `value(number)`.
     fn has(&self, number: u64) -> bool {
         let text = &value(number)[..20];
         files_below(&self.path("tables/values")).iter().any(|name| {
@@ -379,7 +379,7 @@ fn a_corrupt_file_stays_while_the_checkpoint_needs_an_overwritten_value_in_it() 
     let mut member = member_with_garbage();
     member.checkpoint();
     corrupt_value(&member, 100);
-    member.tables.values().note_corruption(Some(0));
+    member.tables.values().note_corrupt_file(0);
     member.put(100, 300);
     assert!(member.repair().expect("collected").is_unrepaired);
     assert!(member.path("tables/values/0000000000").exists());

@@ -1,4 +1,5 @@
-//! Caches a summary of each slice, and the outlines that reads have used last.
+//! Caches a summary of each history slice, and the most recently used *outlines*. An [`Outline`] is
+//! a decoded slice without its large values.
 //!
 //! Clients tend to read several keys or pages at one revision, and decoding a slice costs far more
 //! than searching it. A slice's ID determines its events on every member.
@@ -11,8 +12,8 @@ use quorate_core::store::{Event, Outline, SliceId, SliceInfo};
 
 use super::key_spans::KeySpans;
 
-/// The memory of the outlines. The last one may exceed it, since a huge revision is one slice, and
-/// each page of it would otherwise load it again.
+/// The memory limit for outlines. The newest is kept even if it is larger: a huge revision is a
+/// single slice, which a paginated read would otherwise load again for each page.
 const OUTLINE_BYTES_MAX: usize = 64 << 20;
 /// The memory of a decoded row besides its key and values.
 const ROW_BYTES: usize = 256;
@@ -44,6 +45,7 @@ struct Cached {
 }
 
 impl SliceCache {
+    /// Whether the slice may have an event for one of `keys`. True if it has no summary yet.
     pub(super) fn may_change(&self, id: SliceId, keys: &KeyRange) -> bool {
         self.lock()
             .summaries
@@ -96,12 +98,15 @@ impl SliceCache {
         };
         let mut state = self.lock();
         state.outlines.retain(|it| it.id != id);
-        let mut total = bytes;
-        let newest = state.outlines.iter().rev().take_while(|it| {
-            total += it.bytes;
-            total <= OUTLINE_BYTES_MAX
-        });
-        let excess = state.outlines.len() - newest.count();
+        // Keep the most recently used outlines that fit beside this one.
+        let (mut total, mut excess) = (bytes, state.outlines.len());
+        for other in state.outlines.iter().rev() {
+            total += other.bytes;
+            if total > OUTLINE_BYTES_MAX {
+                break;
+            }
+            excess -= 1;
+        }
         let evicted = Vec::from_iter(state.outlines.drain(..excess));
         state.outlines.push_back(Cached {
             id,

@@ -1,17 +1,17 @@
-//! A summary of the keys that a slice changes, by which a read of a range skips the slice.
+//! Summarizes the keys that a history slice changes, so that a read of other keys can skip it.
 
 use std::sync::Arc;
 
 use quorate_core::store::Event;
 use quorate_core::store::v3::KeyRange;
 
-/// Enough for each resource that Kubernetes changes within one slice.
+/// Enough for one span per resource type that Kubernetes changes within one slice.
 const SPANS_MAX: usize = 32;
 /// Longer keys are truncated, which widens their span.
 const KEY_BYTES_MAX: usize = 64;
 
-/// The first and the last key of a few spans that cover all keys. The spans end where neighboring
-/// keys have the least in common.
+/// A few inclusive key ranges, each as `[first, last]`, that together cover all keys of a slice.
+/// The sorted keys are split where two neighbors have the shortest common prefix.
 #[derive(Debug)]
 pub(super) struct KeySpans(Box<[[Box<[u8]>; 2]]>);
 
@@ -24,12 +24,13 @@ impl KeySpans {
         keys.iter_mut().for_each(|key| *key = truncated(key));
         keys.sort_unstable();
         keys.dedup();
-        let shared = |end: &usize| {
+        let common_prefix_length = |end: &usize| {
             let pairs = keys[end - 1].iter().zip(keys[*end]);
             pairs.take_while(|(a, b)| a == b).count()
         };
+        // The exclusive end of each span in `keys`: the best places to split, and the last key.
         let mut ends = Vec::from_iter(1..keys.len());
-        ends.sort_by_cached_key(shared);
+        ends.sort_by_cached_key(common_prefix_length);
         ends.truncate(SPANS_MAX - 1);
         ends.extend((!keys.is_empty()).then_some(keys.len()));
         ends.sort_unstable();

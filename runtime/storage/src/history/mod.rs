@@ -1,8 +1,11 @@
 //! Writes, verifies, reads and removes history slices, which are immutable files that each hold a
 //! run of past events.
 //!
-//! The events of a *packed* slice refer to value files, and follow a record with a
-//! `PackedHeader`. A snapshot carries such a slice unpacked.
+//! A *packed* slice starts with a `PackedHeader`, and its events refer to the value files instead
+//! of containing large values. A snapshot carries such a slice unpacked.
+//!
+//! A marker file `NAME.lost` lets the member run without a slice that the checkpoint lists, either
+//! because it is corrupt or because it was *evicted*: deleted early to free disk space.
 
 mod cache;
 mod key_spans;
@@ -86,7 +89,8 @@ impl SliceFiles {
         }
     }
 
-    /// The replica uses a snapshot's history while its files are still being moved into place.
+    /// Reads a slice from `history/` or else from `incoming/`, because the replica uses a snapshot
+    /// while its slices are still being moved. The third try finds a slice that moved in between.
     fn read_records(&self, id: SliceId) -> Result<SliceRecords, WalError> {
         let in_place = || read_records(&self.directory, id);
         let received = || {
@@ -105,6 +109,7 @@ pub fn write(
     writer: Option<&mut Writer>,
 ) -> Result<u64, WalError> {
     let bytes_min = files.disk().limits().value_bytes_min;
+    // The slice is packed if there is a writer and a large value. The header is then record 0.
     let mut header = (writer.as_ref()).and_then(|_| PackedHeader::encode(closed, bytes_min));
     let mut writer = writer.filter(|_| header.is_some());
     let (first, mut bytes) = (usize::from(header.is_some()), 0);
@@ -183,11 +188,11 @@ pub struct Survey(BTreeMap<SliceId, Result<Surveyed, WalError>>);
 /// The summary of a slice file.
 #[derive(Debug)]
 enum Surveyed {
-    /// Its checksums are verified when a watch or a read needs it.
+    /// An older slice that startup skips. It is verified when it is scrubbed or read.
     Unread,
-    /// `None` if a record is not an event.
+    /// The sum over an unpacked slice's events; `None` if a record is not an event.
     Unpacked(Option<SliceSum>),
-    /// The contents of its header, and its values.
+    /// The description in a packed slice's header, and the values that it refers to.
     Packed(SliceInfo, Vec<ValueRef>),
 }
 
@@ -322,8 +327,8 @@ pub(crate) struct OpenSlice {
 }
 
 impl OpenSlice {
-    /// The values that the slice refers to, each with whether it was overwritten or deleted there.
-    /// A corrupt slice has none.
+    /// The values that the slice refers to, each with `true` if it is an event's previous value,
+    /// which that event overwrote or deleted. A corrupt slice has none.
     pub(crate) fn references(&self) -> io::Result<Vec<(ValueRef, bool)>> {
         if !self.is_packed {
             return Ok(Vec::new());
@@ -360,7 +365,7 @@ impl OpenSlice {
                 Ok(())
             });
             if let Err(error) = unpacked {
-                // The file then ends too early.
+                // An empty record makes the file shorter than announced, which the caller detects.
                 warn!(slice = %id, %error, "cannot read history slice");
                 row.clear();
             }
@@ -370,8 +375,11 @@ impl OpenSlice {
     }
 }
 
-/// Summarizes a slice for verification. The values of a packed one are added to `writer`, and then
-/// it is copied into the directory `to`, so that both stay when the current tables are replaced.
+/// Reuses a local slice for an incoming snapshot. Returns its sum, for the snapshot's verification,
+/// or `None` if it is unreadable.
+///
+/// A packed slice refers to value files that are deleted with the current tables. So its values are
+/// added to `writer`, and the slice is copied into the directory `to`.
 pub(crate) fn adopt(
     files: &SliceFiles,
     id: SliceId,
@@ -469,7 +477,7 @@ pub(crate) fn mark_lost(files: &Directory, id: SliceId, problem: &str) -> io::Re
 }
 
 /// The length of a `.lost` marker for a slice that was evicted, that is, deleted early to free disk
-/// space. An operator's marker is empty.
+/// space. The marker of a corrupt slice is empty.
 const EVICTED_MARKER_BYTES: u64 = 1;
 
 /// Replaces a slice, which need not exist, by a durable marker. The marker is a sparse file, so

@@ -1,4 +1,8 @@
-//! Reads the events of slices, and of their values only those that are needed.
+//! Reads history slices, and fetches only those large values that the request needs.
+//!
+//! A slice is first decoded into an [`Outline`]: its events, with an encoded `Locator` in place of
+//! each value that is in a value file. The locators of the wanted events are then *resolved*, which
+//! replaces them by their values.
 
 use std::sync::Arc;
 
@@ -22,8 +26,9 @@ const BATCH_VALUES: usize = 4096;
 struct Locator {
     reference: ValueRef,
     slice: SliceId,
-    /// Of the event in its slice.
+    /// The position of the event in its slice.
     position: usize,
+    /// Whether this is the key's previous value, rather than the one that the event wrote.
     is_previous: bool,
 }
 
@@ -59,7 +64,9 @@ impl SliceReader for Request<'_> {
     }
 
     fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
-        (self.is_wanted)().then_some(()).ok_or(HistoryLost)?;
+        if !(self.is_wanted)() {
+            return Err(HistoryLost);
+        }
         let outline = self
             .files
             .cache
@@ -69,7 +76,9 @@ impl SliceReader for Request<'_> {
 
     fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
         for batch in locators.chunks_mut(BATCH_VALUES) {
-            (self.is_wanted)().then_some(()).ok_or(HistoryLost)?;
+            if !(self.is_wanted)() {
+                return Err(HistoryLost);
+            }
             self.files.resolve(batch)?;
         }
         Ok(())
@@ -90,7 +99,8 @@ impl SliceFiles {
         if self.read_values(&decoded, locators).is_ok() {
             return Ok(());
         }
-        // A snapshot may have replaced the value files, and the slices by unpacked ones.
+        // Since the outline was read, installing a snapshot may have replaced the value files and
+        // the slices. Read each slice again in full, and take the values from its events.
         let mut order = Vec::from_iter(decoded.iter().zip(locators));
         order.sort_by_key(|(locator, _)| locator.slice);
         for same in order.chunk_by_mut(|a, b| a.0.slice == b.0.slice) {
@@ -108,7 +118,7 @@ impl SliceFiles {
         Ok(())
     }
 
-    /// Reads a slice, with locators for the large values of the events that are not `is_selected`.
+    /// Reads a slice, and resolves the values of the selected events. The others keep locators.
     fn read_selected(
         &self,
         id: SliceId,
@@ -121,12 +131,17 @@ impl SliceFiles {
         let (mut rows, omitted) = (outline.rows.to_vec(), Arc::clone(&outline.omitted));
         drop(outline);
         let mut locators = Vec::new();
-        for (row, [value, previous]) in rows.iter_mut().zip(&*omitted) {
+        for (row, [value_bytes, previous_bytes]) in rows.iter_mut().zip(&*omitted) {
             if is_selected(row) {
                 let event = Arc::make_mut(row);
                 let before = event.previous.as_mut().and_then(|it| it.value.as_mut());
-                locators.extend(event.node.value.as_mut().filter(|_| *value > 0));
-                locators.extend(before.filter(|_| *previous > 0));
+                // A length of zero means that the event has the value itself, not a locator.
+                if *value_bytes > 0 {
+                    locators.extend(event.node.value.as_mut());
+                }
+                if *previous_bytes > 0 {
+                    locators.extend(before);
+                }
             }
         }
         let decoded = decode_locators(&locators).ok_or("it contains an invalid event record")?;
@@ -148,6 +163,7 @@ impl SliceFiles {
         let (mut rows, mut omitted, mut row) = (Vec::new(), Vec::new(), Vec::new());
         let events = records.iter().filter(|it| !it.starts_with(&HEADER_MARKER));
         for (position, record) in events.enumerate() {
+            // The lengths of the omitted value and previous value: see `Outline::omitted`.
             let mut lengths = [0; 2];
             let event = match Packed::parse(record) {
                 None => decode(record),
@@ -183,7 +199,7 @@ impl SliceFiles {
             .disk_order(&references)
             .map_err(|it| it.to_string())?;
         let mut reader = values.reader_for(&references, &order);
-        // One event's value is the previous value of another.
+        // Read each value once, though one event's value is also the previous value of another.
         for same in order.chunk_by(|a, b| references[a.1] == references[b.1]) {
             let value = reader.read(&references[same[0].1]);
             let value = Value::new(value.map_err(|error| error.to_string())?);
@@ -193,11 +209,11 @@ impl SliceFiles {
         Ok(())
     }
 
-    /// Makes the next collection check the history, unless the slice is known to be gone.
+    /// Makes the next garbage collection verify history, unless the slice is known to be gone.
     fn note_failure(&self, id: SliceId) {
         let exists = self.directory.len(&slice::file_name(id)).is_ok();
         if exists && !is_marked(&self.directory, id) {
-            self.values.load().note_corruption(None);
+            self.values.load().suspect_history();
         }
     }
 }

@@ -148,6 +148,7 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Loads the new tables, gathers the slices, and checks both against `header`.
     fn verify(
         &self,
         mut header: SnapshotHeader,
@@ -156,9 +157,14 @@ impl<'a> Builder<'a> {
     ) -> Result<VerifiedSnapshot, BuildError> {
         let mut store = load(&tables).map_err(corruption_error)?;
         let (mut sums, mut writer) = (BTreeMap::new(), Writer::new(tables.values()));
+        // Each slice was left out by the sender (`bytes` is `None`), was received, or is reused
+        // from this member's history. Go from newest to oldest: if a slice to reuse is gone, it and
+        // all older ones count as left out.
         let mut is_evicted = false;
         for file in header.slices.iter_mut().rev() {
-            file.bytes = file.bytes.filter(|_| !is_evicted);
+            if is_evicted {
+                file.bytes = None;
+            }
             let path = self.incoming.path().join(slice::file_name(file.id));
             let sum = if file.bytes.is_none() {
                 None
@@ -167,15 +173,18 @@ impl<'a> Builder<'a> {
                 records.ok().and_then(|it| SliceSum::of(it.iter()))
             } else {
                 let sum = history::adopt(local, file.id, &mut writer, &self.incoming);
-                // This member may have evicted or trimmed the slice since it declined it.
+                // This member may have evicted or trimmed the slice since it offered to reuse it.
                 let kept = local.directory.path().join(slice::file_name(file.id));
                 is_evicted = !self.disk().exists(&kept).map_err(disk_error)?;
-                file.bytes = file.bytes.filter(|_| !is_evicted);
+                if is_evicted {
+                    file.bytes = None;
+                }
                 sum.map_err(disk_error)?
             };
-            sums.extend(file.bytes.and(sum).map(|sum| (file.id, sum)));
             if file.bytes.is_none() {
                 history::evict(&self.incoming, file.id).map_err(disk_error)?;
+            } else if let Some(sum) = sum {
+                sums.insert(file.id, sum);
             }
         }
         writer.finish().map_err(disk_error)?;

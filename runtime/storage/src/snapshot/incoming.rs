@@ -43,15 +43,16 @@ struct State {
     interrupted: Option<Suspended>,
     /// The verified snapshot, unless its files are being moved or removed.
     verified: Option<Verified>,
-    /// The first slice of a checkpoint that is unfinished or has failed. Its values may be missing.
+    /// The first slice written by a checkpoint that is unfinished or has failed. From this slice
+    /// on, values may be missing from the value files, so a snapshot must not reuse packed slices.
     unlisted: Option<SliceId>,
 }
 
-/// The caller's handle to the builder of an interrupted snapshot. Dropping it must end the parts of
-/// that builder, which then removes what it wrote.
+/// The caller's handle to the builder of an interrupted snapshot. Dropping it must end the iterator
+/// of parts that the builder reads, so that the builder fails and removes what it wrote.
 pub type Suspended = Box<dyn Any + Send>;
 
-/// The step after the reply to a header.
+/// What the caller does with a stream after it has replied to its header.
 #[derive(Debug)]
 pub enum Next {
     /// The stream ends.
@@ -113,6 +114,7 @@ impl Incoming {
         let history = &self.local.directory;
         let volume = self.layout.disk().volume(history.path());
         let mut available = volume.map_or(u64::MAX, |volume| volume.available);
+        // The length of each slice that this member has and can reuse, chosen from the newest on.
         let mut local = vec![None; header.slices.len()];
         for (length, file) in local.iter_mut().zip(&header.slices).rev() {
             let Ok(Some(slice)) = history::open(history, file.id) else {
@@ -121,8 +123,8 @@ impl Incoming {
             if slice.is_packed && self.lock().unlisted.is_some_and(|first| file.id >= first) {
                 continue;
             }
-            // The values of a packed slice are copied to the new tables. Like a received slice, it
-            // takes its space out of the half that is not left for the tables.
+            // Reusing a packed slice, which refers to value files, copies its values. That counts
+            // twice, because slices may use only half of the free space: the rest is for tables.
             let needed = match slice.is_packed {
                 true => slice.unpacked_bytes.saturating_mul(2),
                 false => 0,
@@ -176,10 +178,11 @@ impl Incoming {
     }
 
     /// Writes and verifies the snapshot `header` as its parts arrive, and passes the result to
-    /// `finish`. That returns `false` if the snapshot was dropped meanwhile. Blocks.
+    /// `finish`. If that returns `false`, because the snapshot was dropped meanwhile, the files are
+    /// removed. Blocks.
     ///
-    /// If `parts` is `None` once the previous builder has ended, this does nothing: a later builder
-    /// may have run first, and its files must stay.
+    /// `parts` is called once no other builder runs. If it returns `None`, no file is touched: the
+    /// builder of a later snapshot may have run first, and its files must stay.
     pub fn build<P: Iterator<Item = Part>>(
         &self,
         header: &SnapshotHeader,
@@ -227,7 +230,11 @@ impl Incoming {
     fn take_verified(&self, last: LogId) -> Option<Verified> {
         let mut state = self.lock();
         let is_ready = state.receiver.ready() == Some(last);
-        state.verified.take_if(|_| is_ready)
+        if is_ready {
+            state.verified.take()
+        } else {
+            None
+        }
     }
 
     /// Installs the snapshot on disk: moves its slices into place, then atomically switches to its
@@ -248,7 +255,8 @@ impl Incoming {
         let generation = previous_generation + 1;
         let switched = self.switch(&builder, &snapshot.slices, generation);
         if switched.is_ok() {
-            // No checkpoint runs during an installation, and an idle member writes none after it.
+            // Remove the old slices now, since an idle member writes no checkpoint that would. This
+            // is safe because no checkpoint runs during an installation.
             history::remove_others(&mut self.layout.history(), snapshot.summary.slices());
         }
         let mut state = self.lock();
@@ -285,7 +293,7 @@ impl Incoming {
                 Err(error) if error.kind() == ErrorKind::NotFound => drop(disk.metadata(&target)?),
                 moved => moved?,
             }
-            // The slice replaces one that this member had lost.
+            // If the slice replaces one that this member had lost, remove that one's marker.
             if slice::id_of(name).is_some_and(|id| !history::is_evicted(history, id)) {
                 let marker = history.path().join(history::lost_marker(name));
                 unless_missing(disk.remove_file(&marker))?;

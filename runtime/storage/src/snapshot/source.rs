@@ -1,4 +1,8 @@
-//! Pins a checkpoint (its tables and history slices) and reads it as snapshot frames.
+//! Reads a checkpoint (its tables and history slices) as snapshot frames.
+//!
+//! The checkpoint is first *pinned*: a view of the tables and open slice files keep it readable
+//! while later checkpoints are written. *Packed* rows and slices, which refer to value files, are
+//! sent with their values filled in.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -74,16 +78,16 @@ pub struct SnapshotSource {
     sent: Mutex<Sent>,
 }
 
-/// The part of a snapshot that has been read.
+/// How far a snapshot has been read. A garbage collection may free the values before this point.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sent {
-    /// The number of slices.
+    /// The number of slices that were read in full.
     pub(crate) slices: usize,
-    /// The last key of the rows.
+    /// The key of the last row that was read.
     pub(crate) key: Option<Value>,
 }
 
-/// The snapshots that are being sent, whose values a collection must keep.
+/// The snapshots that are being sent, whose values a garbage collection must keep.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pins(Arc<Mutex<Vec<Weak<SnapshotSource>>>>);
 
@@ -104,8 +108,8 @@ impl Pins {
 }
 
 impl SnapshotSource {
-    /// Pins the checkpoint `summary`, of which `view` must be a view. It goes without the slices
-    /// that this member has evicted or lost.
+    /// Pins the checkpoint `summary`, of which `view` must be a view. The snapshot leaves out the
+    /// slices that this member has evicted or lost.
     ///
     /// # Errors
     ///
@@ -114,7 +118,7 @@ impl SnapshotSource {
         let (mut slices, mut files) = (Vec::new(), Vec::new());
         for info in &summary.slices {
             let file = history::open(history, info.id).map_err(|error| {
-                view.values().note_corruption(None);
+                view.values().suspect_history();
                 format!("slice {} in {}: {error}", info.id, history.path().display())
             })?;
             let bytes = file.as_ref().map(|file| file.unpacked_bytes);
@@ -137,7 +141,7 @@ impl SnapshotSource {
     /// Makes the next collection check the history, so that a later snapshot leaves out what is
     /// corrupt.
     pub fn note_corruption(&self) {
-        self.view.values().note_corruption(None);
+        self.view.values().suspect_history();
     }
 
     /// Fails if the checkpoint thread waits for this view to be dropped.
@@ -169,16 +173,20 @@ pub struct FrameReader {
 struct Position {
     source: Arc<SnapshotSource>,
     rows: Option<RowIterator>,
-    /// The next rows as they are stored, each with its values in memory.
+    /// The next rows: the key, the row as stored, and the values that the store has for it now.
     batch: VecDeque<(Bytes, Bytes, Vec<Value>)>,
+    /// A buffer for unpacking a row.
     row: Vec<u8>,
     unpacking: Option<Unpacking>,
 }
 
-/// The rest of a packed slice, from `offset` in its unpacked file.
+/// A packed slice that is being unpacked, piece by piece.
 struct Unpacking {
+    /// The slice's position in the snapshot.
     position: usize,
+    /// The offset of `bytes` in the unpacked file.
     offset: u64,
+    /// The part that has been unpacked. `pieces` yields what follows it.
     bytes: Vec<u8>,
     pieces: Box<dyn Iterator<Item = Vec<u8>>>,
 }
@@ -233,6 +241,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Reads the next rows into `batch`, and looks up the values of the packed ones in memory.
     fn read_batch(&mut self, after: Option<&[u8]>) -> Result<(), String> {
         let (view, Position { rows, batch, .. }) = (&self.source.view, &mut *self.position);
         let rows = rows.get_or_insert_with(|| view.rows_after(after));
@@ -260,6 +269,8 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Reads `length` bytes at `offset` of a packed slice's unpacked file. It continues the
+    /// previous call's unpacking, unless that is for another slice or already past `offset`.
     fn read_packed(
         &mut self,
         position: usize,

@@ -23,7 +23,7 @@ use crate::error::is_unreadable;
 pub(super) const UNFINISHED: &str = ".new";
 const MAGIC: [u8; 4] = *b"qrv1";
 const TRAILER_BYTES: u64 = 16;
-/// Enough for two varints.
+/// `peek` reads this much of the list: enough for two varints, the count and the first v2 index.
 const PEEK_BYTES: u64 = 20;
 
 pub(super) fn name(number: u32) -> String {
@@ -39,7 +39,7 @@ pub(super) fn number_of(file_name: &str) -> Option<u32> {
 #[derive(Default)]
 pub(super) struct Contents {
     pub(super) values: Vec<ValueRef>,
-    /// Their size, which is where the list starts.
+    /// The total size of the values, which is also the offset of the list in the file.
     pub(super) bytes: u64,
     encoded: Vec<u8>,
 }
@@ -62,12 +62,13 @@ impl Contents {
         out.extend(MAGIC);
     }
 
-    /// Where in the file the first value is listed, after their count.
+    /// The file offset of the list's first reference, which follows the number of references.
     pub(super) fn list_offset(&self) -> u64 {
         self.bytes + encoded_size(&self.values.len()) as u64
     }
 
-    /// The encoding of `values`, which are listed `offset` bytes after the first value.
+    /// The part of the encoded list that holds `values`. It starts `offset` bytes after
+    /// `list_offset`.
     pub(super) fn list(&self, offset: usize, values: &[ValueRef]) -> &[u8] {
         let start = encoded_size(&self.values.len()) + offset;
         let length: usize = values.iter().map(encoded_size).sum();

@@ -1,9 +1,12 @@
-//! Maps the IDs of values to their locations, in memory that hardly grows with history.
+//! The in-memory index from a value's ID to its location in the value files.
 //!
-//! Checkpoints write values in the order of their v2 indexes. A *run* is a short part of a file
-//! whose range of indexes overlaps no other run's. Memory has only that range, and a lookup reads
-//! the run's part of the file's list. The other values have an entry each. They were written by a
-//! snapshot or copied by a collection, so there are about as many of them as keys.
+//! One entry per value would make memory grow with history. But a checkpoint writes values in the
+//! order of their v2 indexes, so one entry can cover a *run*: up to `run_values_max` adjacent
+//! values, whose range of v2 indexes overlaps no other run's. Each value file ends with a list of
+//! its values (see `file`), and a lookup reads the part of that list which describes the run.
+//!
+//! A value outside any run has an entry of its own. Most of these come from a snapshot, or were
+//! copied by the garbage collector, so there are about as many of them as there are keys.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
@@ -15,39 +18,52 @@ use super::file::Contents;
 use super::{Location, ValueId, ValueRef};
 use crate::disk::Limits;
 
-/// The IDs of a run's values in order, each with its offset in the file.
+/// A run must have more than `run_values_max` divided by this many values: more than 4 by default.
+/// Shorter sequences are indexed value by value.
+const RUN_LENGTH_DIVISOR: usize = 32;
+
+/// A run's values, sorted by ID, each with its offset in the file.
 pub(super) type Entries = Arc<[(ValueId, u32)]>;
 
 #[derive(Default)]
 pub(super) struct Index {
-    /// By the first v2 index.
+    /// The runs, keyed by the v2 index of their first value.
     runs: BTreeMap<u64, Run>,
-    /// The runs that have their entries in memory, oldest first.
+    /// The keys of the runs whose entries are cached, oldest first.
     cached: VecDeque<u64>,
+    /// The values that are in no run.
     others: HashMap<ValueId, Location>,
 }
 
 #[derive(Clone)]
 pub(super) struct Run {
+    /// The v2 index of the run's last value.
     last_index: u64,
-    /// Of the first value.
+    /// The location of the run's first value.
     pub(super) start: Location,
-    /// Where the file lists the values, and the XXH3 of those bytes.
+    /// The byte range of the file that lists the run's values.
     pub(super) list: Range<u64>,
+    /// The XXH3 of the bytes in `list`.
     hash: u64,
+    /// The decoded `list`, while it is cached.
     pub(super) entries: Option<Entries>,
 }
 
 impl Index {
-    /// Adds the values of a file. Of two copies of a value, the one in the later file counts, or
-    /// this one if it `is_new`.
+    /// Adds the values of a file. `is_new` means that the file was just written, not found at
+    /// startup.
+    ///
+    /// A value can be in two files, as when the collector has copied it. The copy in a new file, or
+    /// else in the file with the higher number, replaces the other one in `others`.
     pub(super) fn add(&mut self, file: u32, contents: &Contents, is_new: bool, limits: &Limits) {
+        // The current position among the file's values, and within its list of them.
         let (mut offset, mut listed) = (0_u32, 0);
         let ascending = (contents.values).chunk_by(|a, b| a.id.index <= b.id.index);
         for values in ascending.flat_map(|it| it.chunks(limits.run_values_max)) {
             let (start, list) = (Location { file, offset }, contents.list(listed, values));
             let indexes = values[0].id.index..=values[values.len() - 1].id.index;
-            let is_run = values.len() > limits.run_values_max / 32 && !self.overlaps(&indexes);
+            let is_run = values.len() > limits.run_values_max / RUN_LENGTH_DIVISOR
+                && !self.overlaps(&indexes);
             if is_run {
                 let first_byte = contents.list_offset() + listed as u64;
                 let run = Run {
@@ -70,7 +86,8 @@ impl Index {
         }
     }
 
-    /// Removes a file whose values have `indexes`, and are `values` if its list is readable.
+    /// Removes the values of a file. `indexes` is the range of their v2 indexes. `values` is the
+    /// file's list; if that was unreadable, all of `others` is searched instead.
     pub(super) fn remove(
         &mut self,
         file: u32,
@@ -97,7 +114,8 @@ impl Index {
         }
     }
 
-    /// The run that may have the value, and where the value is otherwise.
+    /// Returns the run that covers the value's v2 index, and the value's own entry, if they exist.
+    /// The caller searches the run first, so it is left out unless its file is the later one.
     pub(super) fn get(&self, id: ValueId) -> (Option<Run>, Option<Location>) {
         let other = self.others.get(&id).copied();
         let run = self.runs.range(..=id.index).next_back().map(|(_, run)| run);
@@ -107,7 +125,7 @@ impl Index {
         (run.cloned(), other)
     }
 
-    /// Keeps the entries of `run` in memory, instead of the oldest ones.
+    /// Caches the entries of `run`, if it is still in the index. A full cache drops its oldest run.
     pub(super) fn cache(&mut self, run: &Run, entries: &Entries, limits: &Limits) {
         let found = self.runs.range_mut(..=run.last_index).next_back();
         if let Some((first, found)) = found.filter(|(_, it)| it.start == run.start) {
@@ -137,9 +155,11 @@ impl Index {
 }
 
 impl Run {
-    /// Decodes the run's part of the file's list, unless that is corrupt.
+    /// Decodes the bytes that were read from the range `self.list`; `None` if they are corrupt.
     pub(super) fn decode(&self, mut list: &[u8]) -> Option<Entries> {
-        (xxh3_64(list) == self.hash).then_some(())?;
+        if xxh3_64(list) != self.hash {
+            return None;
+        }
         let (mut entries, mut offset) = (Vec::new(), self.start.offset);
         while !list.is_empty() {
             let value: ValueRef;

@@ -1,8 +1,9 @@
 //! Value files, which hold each large value once, however many rows and history events contain it.
 //!
 //! From cluster format 5 on, such rows and events are stored *packed*: they refer to the
-//! value by its `ValueId`. An index maps IDs to files, so collecting garbage moves a value without
-//! rewriting anything that refers to it. A start indexes only the files that it needs.
+//! value by its `ValueId`. An index maps IDs to files, so a garbage *collection* (see `collector`)
+//! moves a value without rewriting anything that refers to it. Files are added to the index on
+//! demand, so that startup reads only those that it needs.
 //!
 //! Invariants:
 //! - A file is immutable, and enters the index only once it is durable.
@@ -95,7 +96,7 @@ pub struct Values {
 struct State {
     index: Index,
     files: BTreeMap<u32, FileState>,
-    /// The files that are not indexed yet, each after the v2 index of its first value.
+    /// The files that are not indexed yet, as (v2 index of the first value, file number).
     unindexed: BTreeSet<(u64, u32)>,
     next_file: u32,
     /// During a collection, the existing values that checkpoints have referred to since it began,
@@ -115,7 +116,7 @@ struct State {
 pub(crate) struct FileState {
     /// The size of its values.
     pub(crate) bytes: u64,
-    /// The range of their v2 indexes, while they are in the index.
+    /// The range of its values' v2 indexes; `None` while the file is not indexed.
     pub(crate) indexes: Option<RangeInclusive<u64>>,
 }
 
@@ -154,7 +155,7 @@ impl Values {
         };
         for number in values.names()?.iter().filter_map(|it| file::number_of(it)) {
             let (bytes, first) = match file::peek(disk, &values.path(number)) {
-                // Indexing the file reports that.
+                // The corruption is reported later, when the file is indexed.
                 Err(error) if is_corruption(&error) => (0, 0),
                 peeked => peeked?,
             };
@@ -169,7 +170,7 @@ impl Values {
         &self.disk
     }
 
-    /// Why some values are missing, if the reason is known.
+    /// The first corruption found while indexing a file, which explains why values are missing.
     pub(crate) fn open_error(&self) -> Option<String> {
         self.lock().open_error.clone()
     }
@@ -196,7 +197,7 @@ impl Values {
         let (numbers, names) = (self.numbers(), self.names()?);
         let is_missing = |number: &u32| names.binary_search(&file::name(*number)).is_err();
         for number in numbers.into_iter().filter(is_missing) {
-            self.note_corruption(Some(number));
+            self.note_corrupt_file(number);
         }
         Ok(())
     }
@@ -230,7 +231,7 @@ impl Values {
         }
     }
 
-    /// Like [`locate`](Self::locate), but a value in a corrupt part of a list counts as missing.
+    /// Like [`locate`](Self::locate), but returns `None` if the file's list of values is corrupt.
     pub(crate) fn locate_intact(&self, value: &ValueRef) -> io::Result<Option<Location>> {
         match self.locate(value) {
             Err(error) if is_corruption(&error) => Ok(None),
@@ -238,6 +239,7 @@ impl Values {
         }
     }
 
+    /// Finds a value in the files that are already indexed.
     fn locate_indexed(&self, id: ValueId) -> io::Result<Option<Location>> {
         loop {
             let (run, other) = self.lock().index.get(id);
@@ -254,13 +256,14 @@ impl Values {
                     });
                     return Ok(found.or(other));
                 }
-                // A collection has just deleted the file.
+                // A collection has just deleted the file, so look the value up again.
                 Err(_) if !self.lock().is_indexed(file) => {}
                 Err(error) => return Err(self.failed(file, &error)),
             }
         }
     }
 
+    /// The values of a run, from the index's cache or else from the run's file.
     fn entries(&self, run: &Run) -> io::Result<Entries> {
         if let Some(entries) = &run.entries {
             return Ok(Entries::clone(entries));
@@ -276,13 +279,13 @@ impl Values {
     fn failed(&self, number: u32, error: &io::Error) -> io::Error {
         let error = file::at(&self.path(number), error);
         if is_corruption(&error) {
-            self.note_corruption(Some(number));
+            self.note_corrupt_file(number);
         }
         error
     }
 
-    /// Indexes the file that most likely has the value of the v2 index `near`. Returns `false` if
-    /// all files are indexed.
+    /// Indexes one more file: the one most likely to have the value written at the v2 index `near`.
+    /// Returns `false` if all files were already indexed.
     pub(crate) fn index_next(&self, near: u64) -> io::Result<bool> {
         let state = self.lock();
         let before = state.unindexed.range(..=(near, u32::MAX)).next_back();
@@ -304,7 +307,7 @@ impl Values {
             if let Some(error) = corruption {
                 state.open_error.get_or_insert(error);
                 drop(state);
-                self.note_corruption(Some(number));
+                self.note_corrupt_file(number);
             }
         }
         Ok(true)
@@ -334,18 +337,18 @@ impl Values {
         self.has_unpacked_rows.swap(false, Ordering::Relaxed)
     }
 
-    /// Asks the next collection to check history, and to repair the value file `number`.
-    pub(crate) fn note_corruption(&self, number: Option<u32>) {
+    /// Asks the next collection to verify all history slices and the values they refer to.
+    pub(crate) fn suspect_history(&self) {
+        self.lock().is_history_suspect = true;
+    }
+
+    /// Asks the next collection to repair the value file `number`, which also verifies history.
+    pub(crate) fn note_corrupt_file(&self, number: u32) {
         let mut state = self.lock();
-        match number {
-            None => state.is_history_suspect = true,
-            Some(number) => {
-                if state.files.contains_key(&number) && state.corrupt_files.insert(number) {
-                    state.unreported_files += 1;
-                    let path = self.path(number);
-                    error!(?path, "found a corrupt value file; check the disk");
-                }
-            }
+        if state.files.contains_key(&number) && state.corrupt_files.insert(number) {
+            state.unreported_files += 1;
+            let path = self.path(number);
+            error!(?path, "found a corrupt value file; check the disk");
         }
     }
 
@@ -354,7 +357,8 @@ impl Values {
         state.is_history_suspect || !state.corrupt_files.is_empty()
     }
 
-    /// The corrupt files, if a repair is needed. They count as corrupt until they are removed.
+    /// Takes the request for a repair, if any. Returns the corrupt files, which may be none if only
+    /// history is suspect. They count as corrupt until they are removed.
     pub(crate) fn take_corruption(&self) -> Option<BTreeSet<u32>> {
         let mut state = self.lock();
         let is_needed = mem::take(&mut state.is_history_suspect) || !state.corrupt_files.is_empty();
@@ -387,14 +391,18 @@ impl Values {
     pub(crate) fn remove(&self, number: u32, copied: &[ValueRef]) -> io::Result<bool> {
         let contents = match self.contents(number) {
             Ok(contents) => Some(contents),
-            // It is also gone if an earlier attempt could not sync the deletion.
+            // The file is corrupt, or an earlier attempt deleted it but could not sync that.
             Err(error) if is_corruption(&error) => None,
             Err(error) => return Err(error),
         };
         let copied = HashSet::from_iter(copied.iter().map(|value| value.id));
         let mut state = self.lock();
-        let referenced = state.referenced.as_ref().map(|files| files.get(&number));
-        if referenced.is_none_or(|ids| ids.is_some_and(|ids| !ids.is_subset(&copied))) {
+        let Some(referenced) = &state.referenced else {
+            // No collection is in progress, so new references have not been tracked.
+            return Ok(false);
+        };
+        let needed = referenced.get(&number);
+        if needed.is_some_and(|ids| !ids.is_subset(&copied)) {
             return Ok(false);
         }
         if let Some(indexes) = state
@@ -427,6 +435,7 @@ impl Values {
         is_stored
     }
 
+    /// Allocates the number of a new file.
     fn next_file(&self) -> u32 {
         let mut state = self.lock();
         let mut number = state.next_file;

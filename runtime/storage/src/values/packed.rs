@@ -1,9 +1,10 @@
-//! Packed rows, in which references stand for the large values.
+//! The encoding of *packed* rows, whose large values are replaced by references to the value files.
 //!
 //! ```text
-//! 0x80 0x00 | in postcard, each reference with its position in the rest | the rest of the row
+//! 0x80 0x00 | list of (position, reference), in postcard | rest: the row without those values
 //! ```
 //!
+//! A position is the offset in `rest` at which the value was cut out. Its length prefix stays.
 //! Unpacking gives the original bytes, so state hashes and snapshots are unaffected. The rows that
 //! can have values all start with a varint, and postcard never encodes one as `0x80 0x00`.
 
@@ -46,22 +47,29 @@ impl Kind {
     fn large_values(self, row: &[u8], bytes_min: usize) -> impl Iterator<Item = (u64, &[u8])> {
         let is_candidate = row.len() >= bytes_min && !row.starts_with(&MARKER);
         let values = is_candidate.then(|| self.values(row)).flatten();
-        // The store's own rows among the keys have index 0, which is not unique to one write.
+        // Reserved rows in the key table have v2 index 0, which does not identify one write. They
+        // are not packed.
         (values.into_iter().flatten().flatten())
             .map(|(modified, value)| (modified.revision.0, value))
             .filter(move |(index, value)| *index > 0 && value.len() >= bytes_min)
     }
 
+    /// The row's value and, for an event, the key's previous value. `None` if the row has no event
+    /// or key that can be decoded.
     fn values(self, row: &[u8]) -> Option<[Option<Written<'_>>; 2]> {
         let event: EventView<'_> = match self {
             Self::Key => {
                 let (changed, _, _, value): KeyView<'_> = prefix(row)?;
                 return Some([Some((changed.modified(), value)), None]);
             }
-            Self::Response => prefix::<ResponseView<'_>>(row)?.3.ok()??,
+            Self::Response => {
+                let (_, _, _, result): ResponseView<'_> = prefix(row)?;
+                result.ok().flatten()?
+            }
             Self::Event => prefix(row)?,
         };
-        let nodes = [Some(event.5), event.6];
+        let (.., current, previous) = event;
+        let nodes = [Some(current), previous];
         Some(nodes.map(|node| node.and_then(|(value, _, modified, _)| Some((modified, value?)))))
     }
 }
@@ -69,7 +77,8 @@ impl Kind {
 /// A value, and the change that wrote it.
 type Written<'a> = (ChangeId, &'a [u8]);
 
-// The fields of `KeyRow`, `NodeState`, `Event` and `CachedResponse`, borrowing their bytes.
+// These tuples decode like the leading fields of core's `KeyRow`, `NodeState`, `Event` and
+// `CachedResponse`. They borrow from the row, which tells `pack` where in it each value lies.
 type KeyView<'a> = (Changed, u64, Option<u64>, &'a [u8]);
 type NodeView<'a> = (Option<&'a [u8]>, ChangeId, ChangeId, Option<Lease>);
 type EventView<'a> = (
@@ -92,6 +101,7 @@ type EventStart<'a> = (
 );
 type ResponseView<'a> = (u64, ClusterTime, u64, Result<Option<EventView<'a>>, ()>);
 
+/// Decodes the start of `row`, and ignores the remainder.
 fn prefix<'a, T: Deserialize<'a>>(row: &'a [u8]) -> Option<T> {
     postcard::take_from_bytes(row).ok().map(|(view, _)| view)
 }
@@ -130,8 +140,8 @@ pub(crate) struct Packed<'a> {
 }
 
 impl<'a> Packed<'a> {
-    /// Parses a stored row of any [`Kind`]. Returns `None` if it is not packed. So does a malformed
-    /// one, which then fails to decode or to match its hash.
+    /// Parses a stored row of any [`Kind`]. Returns `None` if it is not packed, or malformed. The
+    /// caller then treats a malformed row as unpacked, and it fails to decode or to match its hash.
     pub(crate) fn parse(row: &'a [u8]) -> Option<Self> {
         let (references, rest): (Vec<(usize, ValueRef)>, _) =
             postcard::take_from_bytes(row.strip_prefix(&MARKER)?).ok()?;
@@ -150,21 +160,22 @@ impl<'a> Packed<'a> {
         self.references.iter().map(|(_, reference)| *reference)
     }
 
-    /// For an event, its references with whether each is that of the previous value.
+    /// The references of an event, each with `true` if it is for the key's previous value.
     pub(crate) fn event_references(&self) -> impl Iterator<Item = (ValueRef, bool)> {
-        // Without the values, the view of the event is valid only up to the first one's length.
+        // With its values cut out, the event decodes only up to the length of the new value. A
+        // reference at that position is the new value's, and any other is the previous value's.
         let start = postcard::take_from_bytes::<EventStart<'_>>(self.rest).ok();
         let value_at = start.map(|(_, after)| self.rest.len() - after.len());
         let references = self.references.iter();
         references.map(move |(position, reference)| (*reference, Some(*position) != value_at))
     }
 
-    /// Replaces `row` by a row that has `substitutes` in place of the values.
+    /// Overwrites `row` with an unpacked row that has `substitutes` in place of the values.
     pub(crate) fn substitute(&self, row: &mut Vec<u8>, substitutes: &[Vec<u8>]) -> Option<()> {
         row.clear();
         let mut copied = 0;
         for ((position, reference), value) in self.references.iter().zip(substitutes) {
-            // The value's length precedes it.
+            // Replace the value's length prefix too.
             let end = position.checked_sub(serialized_size(&reference.length).ok()?)?;
             row.extend_from_slice(self.rest.get(copied..end)?);
             *row = postcard::to_extend(&value.len(), std::mem::take(row)).ok()?;
@@ -175,7 +186,7 @@ impl<'a> Packed<'a> {
         Some(())
     }
 
-    /// Replaces `row` by the original row. `append` appends a value to it.
+    /// Overwrites `row` with the original row. `append` must append the referenced value to it.
     pub(crate) fn unpack(
         &self,
         row: &mut Vec<u8>,

@@ -16,7 +16,7 @@ pub(crate) struct Reader<'a> {
     open: Option<(u32, Box<dyn File>)>,
     /// The files and ranges that will be read, in order. Each range is read at once.
     plan: Vec<(u32, Range<u64>)>,
-    /// Whether what was read leaves the kernel's page cache.
+    /// Whether to drop a file from the kernel's page cache when moving on to the next.
     is_uncached: bool,
     /// The part of the open file that is in `buffer`.
     buffered: Range<u64>,
@@ -24,13 +24,13 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// For values in any order.
+    /// Creates a reader that reads each value on its own, in any order.
     pub(crate) fn new(values: &'a Values) -> Self {
         Self::planned(values, [])
     }
 
-    /// For the values with these locations and lengths, which must be in order. It reads neighbors
-    /// together, and no bytes of other values.
+    /// Creates a reader for the values with these locations and lengths, which must be sorted. It
+    /// reads neighboring values with one system call, and skips the larger gaps between them.
     pub(crate) fn planned(
         values: &'a Values,
         wanted: impl IntoIterator<Item = (Location, u32)>,
@@ -60,8 +60,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// For values that stay in memory. Caching their files as well would take as much memory again,
-    /// and allocating it slows down the start.
+    /// Makes the reader drop finished files from the page cache, for values that stay in memory.
+    /// Caching them too would take as much memory again, and allocating that slows down startup.
     pub(crate) fn uncached(self) -> Self {
         Self {
             is_uncached: true,
@@ -69,6 +69,8 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads a value and verifies its hash.
+    ///
     /// # Errors
     ///
     /// `InvalidData` if the value is missing or corrupt.
@@ -89,7 +91,8 @@ impl<'a> Reader<'a> {
                 Ok(_) => invalid("corrupt"),
                 Err(error) => error,
             };
-            // A collection may have just moved it, or an interrupted repair has left a copy.
+            // Another copy may exist: a garbage collection may have just moved the value, or an
+            // interrupted repair may have left one. Index all files, and retry if there is one.
             while values.index_next(0)? {}
             if values.locate(reference)? == Some(location) {
                 return Err(values.failed(location.file, &error));
@@ -99,6 +102,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a value into the buffer unless it is there, and returns its range in the buffer.
     fn fill(&mut self, location: Location, length: u32) -> io::Result<Range<usize>> {
+        // Narrow the plan to the ranges in this file.
         let plan = &self.plan[self.plan.partition_point(|it| it.0 < location.file)..];
         let plan = &plan[..plan.partition_point(|it| it.0 == location.file)];
         let (_, file) = match &mut self.open {
@@ -135,13 +139,14 @@ fn range_of(location: Location, length: u32) -> Range<u64> {
 }
 
 impl Values {
-    /// The positions of `references` in the order of their values on disk. Missing ones come first.
+    /// Returns each value's location and its position in `references`, sorted by location. Missing
+    /// values come first.
     pub(crate) fn disk_order(
         &self,
         references: &[ValueRef],
     ) -> io::Result<Vec<(Option<Location>, usize)>> {
         let mut order = Vec::from_iter((0..references.len()).map(|position| (None, position)));
-        // In this order, each run of the index is read once.
+        // Locate the values in the order of their IDs, so that the index reads each list only once.
         order.sort_unstable_by_key(|(_, position)| references[*position]);
         for (location, position) in &mut order {
             *location = self.locate_intact(&references[*position])?;

@@ -14,7 +14,7 @@ use crate::disk::{Disk, File, Mode};
 /// The most unsynced bytes, so that the WAL's syncs never queue behind a large one.
 const SYNC_BYTES: u64 = 2 << 20;
 
-/// Adds values. If it is dropped before `finish`, some of them may be missing.
+/// Appends values to new value files. They are all durable only once `finish` has succeeded.
 #[derive(Debug)]
 pub struct Writer {
     values: Arc<Values>,
@@ -31,8 +31,11 @@ struct OpenFile {
     number: u32,
     path: PathBuf,
     file: Box<dyn File>,
+    /// The bytes that have not been written to `file` yet.
     piece: Vec<u8>,
+    /// The size of the values added, including those in `piece`.
     bytes: u64,
+    /// The value of `bytes` at the last sync.
     synced: u64,
     contents: Vec<ValueRef>,
     ids: HashSet<ValueId>,
@@ -49,7 +52,7 @@ impl Writer {
         }
     }
 
-    /// Returns `row` as it is to be stored, and adds those of its large values that are new.
+    /// Returns `row` with references in place of its large values, and adds those that are new.
     pub(crate) fn pack(&mut self, kind: Kind, row: Vec<u8>) -> Vec<u8> {
         let bytes_min = self.values.disk.limits().value_bytes_min;
         let packed = pack(kind, &row, bytes_min, |it, value| self.add(it, value));
@@ -92,7 +95,9 @@ impl Writer {
 
     /// Makes all values durable, and returns their size.
     pub(crate) fn finish(mut self) -> io::Result<u64> {
-        self.error.take().map_or(Ok(()), Err)?;
+        if let Some(error) = self.error.take() {
+            return Err(error);
+        }
         self.finish_file()?;
         Ok(self.written)
     }

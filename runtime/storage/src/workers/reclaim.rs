@@ -1,7 +1,8 @@
 //! Frees disk space when it is low: measures the disk for core's [`Reclaimer`], and evicts (deletes
 //! early) the history files that it selects.
 //!
-//! Runs on the checkpoint thread, which owns the history files.
+//! It also measures for core's policies on *merges* (full compactions of the tables) and on garbage
+//! *collections* of the value files. It runs on the checkpoint thread, which owns these files.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -38,9 +39,10 @@ pub(super) struct SpaceManager {
     saved_at: Instant,
     /// The garbage that the last collection left.
     garbage_bytes: u64,
-    /// The values that only outgoing snapshots needed then.
+    /// The size of the values that only outgoing snapshots needed at the last collection.
     pinned_bytes: u64,
-    /// The space that evicting each slice would have freed then. It is estimated for newer ones.
+    /// The space that evicting each slice frees, as the last collection measured it. For a newer
+    /// slice, `SliceInfo::bytes` serves as an estimate.
     slice_sizes: BTreeMap<SliceId, SliceSize>,
     shared: Arc<Shared>,
     next_warning: Instant,
@@ -97,7 +99,7 @@ impl SpaceManager {
         self.slice_sizes = collected.slice_sizes;
     }
 
-    /// Reports that no snapshot is being sent, so that their values are garbage.
+    /// Reports that no snapshot is being sent, so the values kept for snapshots are garbage now.
     pub(super) fn on_unpinned(&mut self) {
         if self.pinned_bytes > 0 {
             self.garbage_bytes += std::mem::take(&mut self.pinned_bytes);
@@ -179,12 +181,14 @@ impl SpaceManager {
     pub(super) fn poll_collection(&mut self, slices: &[Arc<SliceInfo>]) -> Option<Collection> {
         let usage = self.value_usage(slices);
         if usage.shortage_bytes > 0 && usage.known_garbage_bytes > 0 {
-            // History has been spared on account of this garbage.
+            // `make_room` counted this garbage as free space and evicted less history, so a
+            // collection has to follow even if nothing else has changed.
             self.collections.on_change();
         }
         self.collections.poll(usage)
     }
 
+    /// Measures the value files for the collection policy. `slices` are the last checkpoint's.
     pub(super) fn value_usage(&self, slices: &[Arc<SliceInfo>]) -> ValueUsage {
         let mut stored = slices.iter().filter(|slice| !self.policy.is_evicted(slice));
         let history = &self.shared.history;
@@ -201,6 +205,7 @@ impl SpaceManager {
         usage.is_short = self.policy.is_short();
         usage.shortage_bytes = self.policy.shortage_bytes();
         usage.pinned_bytes = self.pinned_bytes;
+        // The values of the slices that were removed since the last collection are garbage too.
         let gone = match stored.next() {
             Some(oldest) => self.slice_sizes.range(..oldest.id),
             None => self.slice_sizes.range(..),
@@ -214,7 +219,7 @@ impl SpaceManager {
         self.shared.row_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns whether all slices were deleted.
+    /// Notifies the replica, and deletes the slices. Returns whether all of them were deleted.
     fn evict(&mut self, eviction: &Eviction) -> bool {
         let through = eviction.through;
         self.shared.notify(Input::HistoryEvicted { through });

@@ -1,7 +1,8 @@
 //! Verifies the value files and the history in the background.
 //!
 //! A member reads most of these files only when it starts. Corruption must be found before that,
-//! while the live values are still in memory and a collection can repair their files.
+//! while the live values are still in memory and the garbage collector can repair their files.
+//! Each *step* verifies a limited number of bytes, and a *pass* covers all files.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,14 +16,14 @@ use crate::history;
 use crate::shared::Shared;
 use crate::values::{Reader, ValueRef, Values, is_corruption};
 
-/// The directories are listed at every this many steps, which finds a deleted file long before a
+/// The directories are listed once in this many steps, which finds a deleted file long before a
 /// pass over a large store would.
 const STEPS_PER_LISTING: u32 = 10;
 
 /// A file counts as at least this many bytes, since opening it has a cost too.
 const FILE_BYTES_MIN: u64 = 16 << 10;
 
-/// Locating a value counts as this many bytes, since it may read a part of a list.
+/// Locating a value counts as this many bytes, since it may read part of a value file's list.
 const LOOKUP_BYTES: u64 = 256;
 
 /// The progress of the current pass.
@@ -32,8 +33,10 @@ pub(super) struct Scrubber {
     next_pass: Option<Instant>,
     steps: u32,
     files: VecDeque<u32>,
-    /// The file that is being verified, and its remaining values.
-    current: (u32, VecDeque<ValueRef>),
+    /// The value file that is being verified.
+    current_file: u32,
+    /// The values in it that have yet to be verified.
+    unverified: VecDeque<ValueRef>,
     slices: VecDeque<SliceId>,
 }
 
@@ -55,8 +58,8 @@ impl Scrubber {
             let _ = values.check_presence();
             check_presence(shared, slices);
         }
-        // The start has just read the live values.
-        if self.is_idle() && now >= *self.next_pass.get_or_insert(now + first_pause(shared)) {
+        let next_pass = *self.next_pass.get_or_insert(now + first_pause(shared));
+        if self.is_idle() && now >= next_pass {
             self.next_pass = Some(now + limits.scrub_interval);
             self.files = values.numbers().into();
             self.slices = slices.iter().map(|slice| slice.id).collect();
@@ -71,24 +74,25 @@ impl Scrubber {
     }
 
     fn is_idle(&self) -> bool {
-        self.files.is_empty() && self.current.1.is_empty() && self.slices.is_empty()
+        self.files.is_empty() && self.unverified.is_empty() && self.slices.is_empty()
     }
 
     /// Verifies a slice, or about `budget` bytes of one value file. Returns how much it has read.
     fn verify_next(&mut self, shared: &Shared, values: &Values, budget: u64) -> u64 {
-        if self.current.1.is_empty() {
+        if self.unverified.is_empty() {
             let Some(number) = self.files.pop_front() else {
                 return (self.slices.pop_front()).map_or(0, |id| verify_slice(shared, values, id));
             };
-            // The cache would hide what the disk has.
+            // Read from the disk, because the page cache would hide corruption there.
             values.evict_from_cache(number);
             match values.contents(number) {
-                Ok(contents) => self.current = (number, contents.into()),
-                Err(error) if is_corruption(&error) => values.note_corruption(Some(number)),
+                Ok(contents) => (self.current_file, self.unverified) = (number, contents.into()),
+                Err(error) if is_corruption(&error) => values.note_corrupt_file(number),
+                // Other errors say nothing about the file. The next pass tries it again.
                 Err(_) => {}
             }
         }
-        let ((number, rest), mut bytes) = (&mut self.current, 0);
+        let (number, rest, mut bytes) = (self.current_file, &mut self.unverified, 0);
         let mut wanted = Vec::new();
         while bytes < budget
             && let Some(reference) = rest.pop_front()
@@ -96,24 +100,23 @@ impl Scrubber {
             bytes += u64::from(reference.length);
             // A collection may have moved or dropped the value.
             let location = values.locate(&reference).ok().flatten();
-            wanted.extend(
-                location
-                    .filter(|it| it.file == *number)
-                    .map(|at| (at, reference)),
-            );
+            if let Some(location) = location.filter(|it| it.file == number) {
+                wanted.push((location, reference));
+            }
         }
         let mut reader = Reader::planned(values, wanted.iter().map(|(at, it)| (*at, it.length)));
-        // The reader notes corruption.
+        // The reader itself requests the repair of a corrupt file, so the rest of it is skipped.
         if wanted.iter().any(|(_, it)| reader.read(it).is_err()) {
             rest.clear();
         }
         if rest.is_empty() {
-            values.evict_from_cache(*number);
+            values.evict_from_cache(number);
         }
         bytes
     }
 }
 
+/// The delay before the first pass, since startup has just read the live values.
 fn first_pause(shared: &Shared) -> Duration {
     shared.layout.disk().limits().scrub_interval / 10
 }
@@ -129,14 +132,14 @@ fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
             let references = history::references_in(&records);
             let order = values.disk_order(&references).unwrap_or_default();
             if order.iter().any(|(location, _)| location.is_none()) {
-                values.note_corruption(None);
+                values.suspect_history();
             }
             let bytes: u64 = records.iter().map(|record| record.len() as u64).sum();
             bytes + references.len() as u64 * LOOKUP_BYTES
         }
         Err(error) => {
             if matches!(error, WalError::Damaged { .. }) {
-                values.note_corruption(None);
+                values.suspect_history();
             }
             0
         }

@@ -52,7 +52,7 @@ impl WalWriter {
         }
     }
 
-    /// Allocates the reserve. Call it before the first step.
+    /// Allocates the disk space that is released when the disk is full. Call it before `step`.
     pub fn start(&mut self) {
         if let Err(error) = self.reserve.hold() {
             warn!(%error, "cannot allocate the disk space reserve");
@@ -125,7 +125,8 @@ impl WalWriter {
         }
     }
 
-    /// Appends the waiting writes. A snapshot is installed before the WAL records it.
+    /// Appends the waiting writes. A snapshot is installed before the WAL records it. The outer
+    /// error is fatal; the inner one may be a full disk, after which the writes are retried.
     fn append(&mut self) -> Result<Result<(), WalError>, String> {
         match self.shared.format_gate.ensure() {
             Ok(()) => {}

@@ -1,8 +1,8 @@
 //! Writes checkpoints to the tables.
 //!
 //! A checkpoint saves the store's changed rows and its newly closed history files (*slices*), so
-//! that the WAL can be trimmed. This worker also pins checkpoints for sending as snapshots, frees
-//! disk space, and starts *merges* (full compactions of the tables).
+//! that the WAL can be trimmed. This worker also *pins* checkpoints (keeps them readable while they
+//! are sent as snapshots), frees disk space, and starts *merges* (full compactions of the tables).
 
 mod purge;
 mod values;
@@ -37,7 +37,7 @@ use values::Maintenance;
 
 /// Owns the table store.
 pub struct Checkpointer {
-    /// Declared before the tables, because a collection may keep them open.
+    /// Declared first so that it is dropped first: a garbage collection keeps the tables open.
     maintenance: Maintenance,
     /// `None` after reopening failed. It is retried when the tables are next needed.
     tables: Option<Tables>,
@@ -60,7 +60,7 @@ pub struct Checkpointer {
     /// Whether the files that the last merge replaced are still on disk.
     has_merged_files: bool,
     purge: Option<Purge>,
-    /// The last one that was requested, until it begins.
+    /// The latest request for a defragmentation, until it begins.
     defragmentation: Option<Defragmentation>,
     /// The members whose snapshots have yet to be pinned.
     pending_pins: Vec<NodeId>,
@@ -350,8 +350,12 @@ impl Checkpointer {
         let bytes = tables.ingest_with(writer, &mut changes.encode())?;
         let is_behind = tables.is_compaction_behind();
         history::remove_others(&mut self.history, &changes.slices);
-        let is_closed = |lost: &mut SliceId| changes.closed.iter().any(|it| it.info.id >= *lost);
-        self.lost_slice.take_if(is_closed);
+        if let Some(lost) = self.lost_slice
+            && changes.closed.iter().any(|it| it.info.id >= lost)
+        {
+            // The slice has closed, and was evicted above.
+            self.lost_slice = None;
+        }
 
         let took = begun.elapsed();
         metrics.count(bytes, took);
@@ -420,7 +424,7 @@ impl Checkpointer {
         self.reopen_uncounted();
     }
 
-    /// Reopens the tables without counting that as a fault.
+    /// Reopens the tables without counting that in the metric `quorate_tables_reopened`.
     fn reopen_uncounted(&mut self) {
         self.has_merged_files = false;
         if self.tables.as_ref().is_some_and(Tables::has_views) {

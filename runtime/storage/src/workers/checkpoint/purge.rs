@@ -23,7 +23,7 @@ use crate::shared::Defragmentation;
 /// How often the progress of a purge is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A purge in progress.
+/// A purge or a defragmentation in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Purge {
     goal: Goal,
@@ -42,16 +42,16 @@ enum Goal {
 enum Step {
     /// Waits for outgoing snapshots to abort, and for an earlier merge to end.
     Draining,
+    /// Rewrites the tables without their overwritten and deleted rows.
     Merging,
     /// Rewrites the value files that have garbage.
     Collecting,
-    /// Waits for an incoming snapshot, whose files must not be deleted.
+    /// Deletes the remaining files, once no incoming snapshot uses them and a continuous backup has
+    /// had time to fetch the log.
     Cleaning(Index),
     /// Like `Draining`, but lets outgoing snapshots finish. A retry starts here, because otherwise
     /// a persistent failure would abort every one of them.
-    Waiting {
-        until: Instant,
-    },
+    Waiting { until: Instant },
 }
 
 impl Checkpointer {
@@ -60,7 +60,8 @@ impl Checkpointer {
         let (goal, step) = (Goal::Erase(index), Step::Draining);
         let before = self.purge.replace(Purge { goal, step });
         if let Some(Goal::Shrink(number)) = before.map(|it| it.goal) {
-            // It is repeated after the purge. Its history is already evicted.
+            // Repeat the interrupted defragmentation after the purge. It has already deleted the
+            // compacted history, so the new request names none.
             self.defragmentation.get_or_insert(Defragmentation {
                 number,
                 applied: Index::ZERO,
@@ -69,6 +70,7 @@ impl Checkpointer {
         }
     }
 
+    /// Begins the requested defragmentation, once its checkpoint is written and no purge runs.
     pub(super) fn begin_defragmentation(&mut self, now: Instant) {
         let saved = self.summary.last().index;
         let is_due = |it: &mut Defragmentation| it.applied <= saved && self.purge.is_none();
@@ -78,7 +80,11 @@ impl Checkpointer {
         info!(compacted_index = %request.compacted, "defragmenting");
         let slices = self.summary.slices();
         let compacted = slices.iter().rfind(|it| it.last_index <= request.compacted);
-        if compacted.is_some_and(|last| !self.reclaimer.evict_through(slices, last.id)) {
+        let is_deleted = match compacted {
+            Some(last) => self.reclaimer.evict_through(slices, last.id),
+            None => true,
+        };
+        if !is_deleted {
             let what = "cannot delete the compacted history".to_owned();
             return self.end_defragmentation(request.number, Err(what));
         }
@@ -96,7 +102,7 @@ impl Checkpointer {
         }
     }
 
-    /// The longest time until the next step.
+    /// The longest time that the caller may wait before it calls [`step`](Self::step) again.
     #[must_use]
     pub fn check_interval(&self) -> Duration {
         let usual = self.shared.layout.disk().limits().check_interval;
@@ -138,7 +144,7 @@ impl Checkpointer {
         }
     }
 
-    /// Returns the next step, or `None` at the end.
+    /// Runs one step. Returns the next, which is the same while it waits, or `None` at the end.
     fn run_step(&mut self, now: Instant, goal: Goal, step: Step) -> Result<Option<Step>, String> {
         if matches!(step, Step::Waiting { until } if now < until) {
             return Ok(Some(step));
@@ -190,6 +196,7 @@ impl Checkpointer {
                 (None, _) => step,
                 (Some(_), Goal::Shrink(_)) => return Ok(None),
                 (Some(0), Goal::Erase(index)) => Step::Cleaning(index),
+                // The collection had to keep some files, which may still hold purged values.
                 (Some(_), Goal::Erase(_)) => restart,
             },
             Step::Cleaning(index) => return Ok((!self.clean(now, index)?).then_some(step)),
@@ -197,7 +204,7 @@ impl Checkpointer {
         Ok(Some(next))
     }
 
-    /// A merge that fills the disk would also stop the WAL.
+    /// Fails if the merge may not fit, because filling the disk would also stop the WAL.
     fn check_space_for_merge(&self) -> Result<(), String> {
         let row_bytes = self.shared.row_bytes.load(Ordering::Relaxed);
         let needed = row_bytes.min(self.reclaimer.table_bytes);

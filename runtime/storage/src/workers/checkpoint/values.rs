@@ -1,5 +1,7 @@
-//! Maintains the value files between checkpoints: scrubs them, starts collections of their garbage,
-//! and packs the rows that were stored before cluster format 5, or by a restore.
+//! Maintains the value files between checkpoints: verifies them, and starts garbage *collections*.
+//!
+//! It also *packs* the rows that were stored before cluster format 5 or by a restore: it moves
+//! their large values to the value files.
 
 use std::thread;
 use std::time::Duration;
@@ -24,7 +26,7 @@ const PACK_SPARE_BYTES: u64 = 1 << 30;
 /// abort of snapshots, and a collection after each of two evictions.
 const FREEING_STEPS_MAX: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Senders drop their snapshots within a fraction of this many polls.
+/// The most polls to wait for aborted snapshots to be dropped, which normally takes far fewer.
 const ABORT_POLLS_MAX: usize = 500;
 
 /// The work in progress on the value files.
@@ -42,7 +44,7 @@ impl Maintenance {
         self.collector.is_some()
     }
 
-    /// Cancels the collection, if any. It has a view of the tables at first.
+    /// Cancels the collection, if any, which releases the view of the tables that it marks from.
     pub(super) fn cancel(&mut self) {
         self.collector = None;
     }
@@ -64,8 +66,8 @@ impl Checkpointer {
         }
     }
 
-    /// Evicts history for a checkpoint. If that does not fit yet, waits until it does or nothing
-    /// more can be freed, because a checkpoint that fails for lack of space refuses all writes.
+    /// Deletes old history if the checkpoint needs its space. Then waits until the checkpoint fits
+    /// or nothing more can be freed, because if it runs out of space, the member refuses writes.
     pub(super) fn make_room_for(&mut self, changes: &Changes) {
         (self.reclaimer).make_room(self.summary.slices(), Some(changes));
         for _ in 0..FREEING_STEPS_MAX {
@@ -135,6 +137,7 @@ impl Checkpointer {
             return Ok(());
         }
         let needs_repair = (self.tables.as_ref()).is_some_and(|it| it.values().needs_repair());
+        // Without a target size, this collection does little besides the repair.
         let repair = needs_repair.then_some(Collection::Routine {
             target_bytes: u64::MAX,
         });
@@ -164,7 +167,7 @@ impl Checkpointer {
         !tables.is_closing()
     }
 
-    /// No collection may be in progress.
+    /// Starts a collection. No other may be in progress.
     pub(super) fn start_collection(&mut self, collection: Collection) -> Result<(), String> {
         let batch_bytes_max = self.shared.layout.disk().limits().collection_batch_bytes;
         let mut slices = self.summary.slices().iter();
@@ -174,6 +177,7 @@ impl Checkpointer {
             collection,
             history: self.shared.layout.history(),
             pins: self.pins.clone(),
+            // The copies take extra space until their originals are deleted.
             batch_bytes: batch_bytes_max.min(self.available_bytes() / 4),
             has_lost_events: self.lost_slice.is_some(),
         };
