@@ -127,7 +127,7 @@ pub struct ExtendedOptions {
     /// The most disk space for the log that is retained while a continuous backup runs, by default
     /// 1 GiB.
     pub backup_log_bytes: Option<u64>,
-    /// The most history that this member fetches with a snapshot. It goes without older events.
+    /// The most bytes of history that this member fetches with a snapshot. It skips older events.
     pub snapshot_history_bytes: Option<u64>,
     /// `--wal-dir`: where to keep the log instead of in the data directory, which then has a link
     /// to it. An existing log is moved there.

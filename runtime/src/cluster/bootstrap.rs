@@ -64,7 +64,7 @@ pub(crate) fn bootstrap(
             info!("bootstrap needs all initial members: waiting for {missing}");
         }
         let until = bootstrap.deadline().map_or(log_at, |at| at.min(log_at));
-        let Some(arrivals) = context.receive(clock.moment(until)) else {
+        let Some(arrivals) = context.receive(clock.std_instant(until)) else {
             return Ok(None);
         };
         for arrival in arrivals {

@@ -36,7 +36,7 @@ pub(crate) struct StartContext<'a> {
     pub(crate) metrics: &'a Metrics,
     pub(crate) runtime: &'a Handle,
     pub(crate) clock: Clock,
-    /// Until [`Peers`] takes it.
+    /// The peer port, if it was opened early in startup. [`Peers`] takes it.
     pub(crate) port: Cell<Option<StartingPort>>,
 }
 

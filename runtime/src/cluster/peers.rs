@@ -33,11 +33,12 @@ pub(crate) struct Peers {
     runtime: Handle,
     /// `None` as long as the cluster has never had another member.
     transport: Option<Transport>,
-    /// Until the transport starts, or proves to be unnecessary.
+    /// The peer port that was opened early in startup. It is held until the transport starts, or
+    /// turns out to be unnecessary.
     starting_port: Option<StartingPort>,
     listen_retry_at: Option<Instant>,
     listen_errors: LogThrottle,
-    /// The list of peers that the transport was last given.
+    /// The list of peers that the transport was last given; `None` before the first.
     directory: Option<Arc<PeerDirectory>>,
     /// Responds to members that are still bootstrapping, and reports those whose data directory was
     /// wiped.

@@ -14,6 +14,7 @@ use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatu
 const RECENT_HASHES: usize = 256;
 
 impl Driver {
+    /// Remembers the state hash at the applied index. Runs after each round of the event loop.
     pub(super) fn record_hash(&mut self) {
         let store = self.replica.store();
         if store.has_backlog() {

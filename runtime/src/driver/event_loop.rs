@@ -32,7 +32,7 @@ impl Driver {
     pub(crate) fn run_blocking(mut self) -> Result<Option<Transport>, Fatal> {
         let mut batch = Vec::new();
         while !self.round(&mut batch)? {
-            let until = self.deadline().and_then(|at| self.clock.moment(at));
+            let until = self.deadline().and_then(|at| self.clock.std_instant(at));
             self.shared.inbox.receive(&mut batch, until);
         }
         Ok(self.peers.into_transport())

@@ -33,8 +33,9 @@ impl Driver {
     pub(super) fn report_rollback(&mut self) {
         let raft = self.replica.raft();
         if let Some(rollback) = raft.rollback()
-            && self.fitness.rollback.replace(rollback) != Some(rollback)
+            && self.fitness.rollback != Some(rollback)
         {
+            self.fitness.rollback = Some(rollback);
             warn!(
                 peer = self.name_of(rollback.witness),
                 term = %rollback.term,
@@ -47,8 +48,9 @@ impl Driver {
             self.fitness.is_repairing = true;
         }
         let is_repairing = raft.repairing().is_some();
-        if std::mem::replace(&mut self.fitness.is_repairing, is_repairing) && !is_repairing {
+        if self.fitness.is_repairing && !is_repairing {
             info!("the log is repaired; this member votes again");
         }
+        self.fitness.is_repairing = is_repairing;
     }
 }

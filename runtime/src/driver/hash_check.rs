@@ -63,6 +63,7 @@ impl Driver {
                 Output::Alarm(alarm) => self.publish_alarm(now, alarm),
                 Output::TransferLeadership(to) => {
                     if self.replica.raft().is_leader() {
+                        // No client waits for this request, so its reply is discarded.
                         let reply = Reply::Plain(oneshot::channel().0);
                         let request = self.pending.add(now, reply, false);
                         let input = Input::TransferLeadership { request, to };
@@ -120,7 +121,8 @@ impl Driver {
         self.replica.handle_input(now, Input::Corrupt(is_corrupt));
         self.has_outputs = true;
         if is_corrupt {
-            // The initial check may admit clients before the next round publishes the impairment.
+            // Step aside right now. Otherwise the check at startup could end, and let clients in,
+            // before the event loop's next round publishes the impairment.
             self.shared
                 .impairment
                 .send_replace(self.replica.impairment());

@@ -83,7 +83,8 @@ impl Driver {
         }
     }
 
-    /// Proposes that `joiner` claims the member that was added with its peer URLs.
+    /// Handles a join request. `member add` has created a member with the joiner's peer URLs, and
+    /// this proposes a *claim*: the membership change that gives that member's ID to the joiner.
     pub(super) fn on_join(
         &mut self,
         now: Instant,

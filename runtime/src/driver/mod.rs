@@ -67,12 +67,12 @@ pub(crate) struct Driver {
     /// The requests for a report in the current batch of mail.
     view_requests: Vec<oneshot::Sender<View>>,
     diagnostics_requests: Vec<oneshot::Sender<Diagnostics>>,
-    /// When the checkpoint in flight began, and when to warn next that it is slow.
-    checkpoint: Option<(Instant, Instant)>,
+    checkpoint: Option<RunningCheckpoint>,
     checkpoint_warning_interval: Duration,
     /// The store's count of displaced (overwritten or removed) bytes after the previous round.
     displaced_bytes: u64,
-    /// A round ends after this long even if there are more outputs, so that timers fire on time.
+    /// Half the heartbeat interval. A round ends after this long even if there are more outputs, so
+    /// that timers fire on time.
     round_max: Duration,
     /// Whether the last round ended before the replica ran out of outputs.
     has_outputs: bool,
@@ -87,10 +87,19 @@ pub(crate) struct Driver {
     backup_cursor: backup_log::Cursor,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
-    /// The known leader, and when it last changed.
-    leader: (Option<NodeId>, Instant),
+    /// The leader as of the previous round.
+    leader: Option<NodeId>,
+    leader_changed_at: Instant,
     /// When shutdown was requested. Core is finishing its pending work since then.
     stop: Option<Instant>,
+}
+
+/// The checkpoint in flight.
+#[derive(Clone, Copy)]
+struct RunningCheckpoint {
+    began: Instant,
+    /// When to warn next that it is slow.
+    warn_at: Instant,
 }
 
 impl Driver {
@@ -117,7 +126,8 @@ impl Driver {
             backup_cursor: backup_log::Cursor::new(&replica),
             fault_log: LogThrottle::new(1, FAULT_LOG_INTERVAL),
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
-            leader: (None, clock.now()),
+            leader: None,
+            leader_changed_at: clock.now(),
             replica,
             clock,
             pending: PendingRequests::new(options.request_timeout),
@@ -196,9 +206,10 @@ impl Driver {
     /// When to wake up even if no mail arrives.
     fn deadline(&self) -> Option<Instant> {
         if self.has_outputs {
+            // The clock's origin is in the past, so the next round starts at once.
             return Some(Instant::default());
         }
-        let checkpoint = self.checkpoint.map(|(_, warn_at)| warn_at);
+        let checkpoint = self.checkpoint.map(|it| it.warn_at);
         let stop = self.stop.map(|since| since + STOP_TIMEOUT);
         let replica = self.replica.deadline();
         [
@@ -280,7 +291,7 @@ impl Driver {
                     peers.snapshot_ended(*to, &name, *delivered);
                 }
                 if let Input::Persisted { through } = &input
-                    && let Some(now) = self.clock.moment(now)
+                    && let Some(now) = self.clock.std_instant(now)
                 {
                     self.shared.metrics.syncs().on_persisted(now, *through);
                 }
@@ -288,7 +299,9 @@ impl Driver {
                     input,
                     Input::Checkpointed { .. } | Input::CheckpointFailed { .. }
                 );
-                self.checkpoint = self.checkpoint.filter(|_| !ends_checkpoint);
+                if ends_checkpoint {
+                    self.checkpoint = None;
+                }
                 input
             }
             Mail::HashCheck(mail) => {
@@ -444,7 +457,7 @@ impl Driver {
         }
         match output {
             Output::Persist(write) => {
-                if let Some(now) = self.clock.moment(now) {
+                if let Some(now) = self.clock.std_instant(now) {
                     self.shared.metrics.syncs().on_write(now, write.seq);
                 }
                 self.workers.write(LogMail::Write(write));
@@ -452,7 +465,10 @@ impl Driver {
             Output::TrimLog { below } => self.workers.write(LogMail::Trim(below)),
             Output::Checkpoint(changes) => {
                 assert!(self.checkpoint.is_none(), "two checkpoints in flight");
-                self.checkpoint = Some((now, now + self.checkpoint_warning_interval));
+                self.checkpoint = Some(RunningCheckpoint {
+                    began: now,
+                    warn_at: now + self.checkpoint_warning_interval,
+                });
                 self.report_row_bytes();
                 self.retain_applied(now);
                 self.workers.checkpoint(changes);
@@ -528,10 +544,10 @@ impl Driver {
     /// Logs, counts and publishes a change of leader.
     fn report_leader_change(&mut self, now: Instant) {
         let leader = self.replica.raft().leader();
-        if leader == self.leader.0 {
+        if leader == self.leader {
             return;
         }
-        self.leader = (leader, now);
+        (self.leader, self.leader_changed_at) = (leader, now);
         self.shared.leader.send_replace(leader);
         self.traffic.on_leader_change();
         let term = self.replica.raft().hard_state().term;
@@ -547,7 +563,7 @@ impl Driver {
 
     /// Takes a [`View`] and refreshes the metrics from it.
     fn view(&self, now: Instant) -> View {
-        let (_, since) = self.leader;
+        let since = self.leader_changed_at;
         let metrics = &self.shared.metrics;
         let is_full = self.shared.storage.is_full.load(Ordering::Relaxed);
         let view = View::of(&self.replica, now, since, is_full, &self.traffic);
@@ -561,7 +577,8 @@ impl Driver {
             .publish(&view.stats, keys, status.revision, watchers);
         let peers = &self.replica.peer_directory().peers;
         metrics.peers.publish(peers, status.id);
-        // A joiner knows its role before its log does.
+        // Use the membership, not Raft's status: a joining member is a learner before its log
+        // has the entry that says so.
         let is_learner = self.replica.membership().is_learner(status.id);
         metrics.raft.is_learner.set(is_learner.into());
         let matched = status.matched.iter();
@@ -575,12 +592,12 @@ impl Driver {
 
     /// Logs a checkpoint that takes too long, since the WAL grows meanwhile.
     fn report_slow_checkpoint(&mut self, now: Instant) {
-        if let Some((since, warn_at)) = self.checkpoint
-            && warn_at <= now
+        if let Some(checkpoint) = &mut self.checkpoint
+            && checkpoint.warn_at <= now
         {
-            let seconds = now.since(since).as_secs();
+            let seconds = now.since(checkpoint.began).as_secs();
             error!(seconds, "checkpoint is taking too long; check the disk");
-            self.checkpoint = Some((since, now + self.checkpoint_warning_interval));
+            checkpoint.warn_at = now + self.checkpoint_warning_interval;
         }
     }
 

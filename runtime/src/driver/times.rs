@@ -54,7 +54,8 @@ impl TimesState {
 }
 
 impl Driver {
-    /// Runs after each round.
+    /// Runs after each round of the event loop. Starts a span if one is due, extends the timeline
+    /// over the newly applied entries, and saves and shares it after a new span or term.
     pub(super) fn record_times(&mut self, now: Instant) {
         let span = self.next_span(now);
         let (raft, store) = (self.replica.raft(), self.replica.store());
@@ -114,6 +115,7 @@ impl Driver {
                 if !is_old && !is_purged && own_span.origin_ms.abs_diff(origin_ms) <= DRIFT_MAX_MS {
                     return None;
                 }
+                // The new span covers the entries that this round has applied.
                 state.clock.max(own_span.start) + Duration::from_nanos(1)
             }
         };
@@ -154,6 +156,7 @@ impl Driver {
         }
     }
 
+    /// Merges a peer's timeline into this member's.
     pub(super) fn on_times(&mut self, from: NodeId, received: &Timeline) {
         let (mut timeline, store) = (self.shared.times.lock(), self.replica.store());
         if timeline.merge(received) {
@@ -161,6 +164,7 @@ impl Driver {
         }
         timeline.confirm(store.applied().term.0, store.clock());
         if received.len() < timeline.len() {
+            // The peer lacks some spans, so make the next `share_times` send them.
             self.times.sent_at.remove(&from);
         }
     }

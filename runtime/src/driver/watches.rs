@@ -1,6 +1,8 @@
 //! The sending ends of open v2 watches and v3 streams. Core's [`Pacer`] decides when to deliver.
 //!
-//! Flow control uses *credit*: the number of events or bytes that a client may have unread.
+//! Flow control uses *credit*: the number of events or bytes that a client may have unread. Each
+//! watch is charged a fixed amount of its client's memory budget. Events beyond that amount are
+//! recorded in the reader's [`Backlog`], so that they are charged too.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,6 +24,9 @@ const V2_UNRECORDED_BYTES: usize = 8 << 10;
 
 /// The fixed memory charge of a v3 watch covers one batch of this size.
 const V3_UNRECORDED_BYTES: usize = 2 << 10;
+
+/// The largest capacity that a tokio channel supports.
+const CHANNEL_CAPACITY_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
 /// Open watches and streams by ID. The maps are never iterated, so their order does not matter.
 pub(crate) struct WatchStreams {
@@ -101,9 +106,10 @@ impl WatchStreams {
         let Some(Stream::Requested { credit, started }) = self.open.remove(&watch) else {
             return;
         };
+        // One slot for each credit, one for a progress report, and one for the end.
         let capacity =
             usize::try_from(credit).map_or(usize::MAX, |credit| credit.saturating_add(2));
-        let (sender, receiver) = mpsc::channel(capacity.min(mpsc_max()));
+        let (sender, receiver) = mpsc::channel(capacity.min(CHANNEL_CAPACITY_MAX));
         let backlog = Arc::default();
         let channel = (sender, Arc::clone(&backlog));
         self.open
@@ -196,9 +202,8 @@ impl Dispatch {
                     unread = Some(self.deliveries.add(backlogs, backlog, [event; 2], bytes));
                 }
             }
-            if let Err(TrySendError::Full((WatchItem::Event(_), _))) =
-                sender.try_send((item, unread))
-            {
+            let sent = sender.try_send((item, unread));
+            if let Err(TrySendError::Full((WatchItem::Event(_), _))) = sent {
                 panic!("{watch} got an event beyond its credit");
             }
         }
@@ -223,9 +228,4 @@ impl Dispatch {
             let _ = sender.send((notification, unread));
         }
     }
-}
-
-/// The largest capacity that a tokio channel supports.
-const fn mpsc_max() -> usize {
-    tokio::sync::Semaphore::MAX_PERMITS
 }

@@ -66,9 +66,10 @@ impl<T> Inbox<T> {
     /// Adds an item with `bytes` of payload, unless that exceeds a limit.
     ///
     /// A reader that is a task wakes only after the caller's thread has run its other ready tasks.
-    /// Their requests then share one round, and so one sync and one message to each peer.
+    /// Their requests then form one batch, and so share one sync and one message to each peer.
     pub(crate) fn offer(&self, item: T, bytes: usize) -> Result<(), Refused> {
-        // The waker stays in place, so that `send` does not depend on a busy client thread.
+        // Clone the waker instead of taking it. A later `send` can then wake the reader at once,
+        // even while this thread is too busy for the deferred wake-up.
         let waker = self.add(item, bytes, self.limit, |waker| waker.clone())?;
         if let Some(waker) = waker {
             // `yield_now` hands the waker to the scheduler, or wakes it at once outside of one.
@@ -151,8 +152,8 @@ impl<T> Inbox<T> {
         self.lock().items.len()
     }
 
-    /// Wakes a reader that is a thread. Returns the waker of a task, which `get_waker` clones or
-    /// takes.
+    /// Queues an item, and wakes the reader if it is a thread. If it is a task, returns its waker,
+    /// which `get_waker` clones or takes.
     fn add(
         &self,
         item: T,

@@ -1,4 +1,4 @@
-//! Messages to the driver and the queues that carry them.
+//! Messages (*mail*) to the driver, which is the member's event loop, and the queues for them.
 //!
 //! Workers and client handles depend on this module, so they need not import the driver.
 
@@ -150,7 +150,8 @@ pub(crate) enum HashCheckMail {
 }
 
 impl Mail {
-    /// The class of the client, if this is a request or a new watch.
+    /// How soon this request or new watch fails if the member steps aside, so that its client tries
+    /// another member. Other mail has no client, and gets `Immediate`.
     pub(crate) const fn failover(&self) -> Failover {
         if let Self::Propose { failover, .. }
         | Self::Read { failover, .. }
@@ -200,7 +201,9 @@ pub struct LazyRead {
 /// Where the response to a request goes.
 #[derive(Debug)]
 pub(crate) enum Reply {
+    /// For a v2 write or an administrative request.
     Plain(oneshot::Sender<Result<Response, RequestError>>),
+    /// For a v2 read.
     Read(oneshot::Sender<Result<LazyRead, RequestError>>),
     V3(v3::V3Reply),
 }

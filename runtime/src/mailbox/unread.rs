@@ -4,6 +4,9 @@
 //! A reader that has stalled is not polled, so it cannot do this itself. The driver records what it
 //! queues, and one task reports the sums. An event that several readers wait for is divided between
 //! them, and one that is read promptly is usually never counted.
+//!
+//! A *delivery* is a batch of events, which several readers may share. A reader's *backlog* lists
+//! its unread deliveries, and its *meter* is the callback that is told their size.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
@@ -62,7 +65,10 @@ struct Delivery {
 
 /// A guard that is queued with events. They count as unread until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Unread(Arc<Backlog>, Weak<Delivery>);
+pub(crate) struct Unread {
+    backlog: Arc<Backlog>,
+    delivery: Weak<Delivery>,
+}
 
 /// The reader's end of a backlog.
 pub(crate) struct BacklogReader {
@@ -76,8 +82,9 @@ pub(crate) struct BacklogReader {
 #[derive(Debug, Default)]
 pub(crate) struct Deliveries(HashMap<DeliveryKey, Weak<Delivery>>);
 
-/// The first and last event, their size, and the address of a value. Each read of a history slice
-/// makes a new copy of its events, which only the address reveals.
+/// Identifies deliveries that share their memory: the first and last event, their size, and the
+/// address of a value. The address tells apart two copies of the same events that were read from
+/// disk separately.
 type DeliveryKey = ([ChangeId; 2], usize, usize);
 
 impl Backlogs {
@@ -91,6 +98,7 @@ impl Backlogs {
             sleep(pause).await;
             let now = Instant::now();
             listed.extend(mem::take(&mut *lock(&self.listed)));
+            // Report each backlog, and keep those that still have unread events.
             listed.retain(|it| it.upgrade().is_some_and(|it| it.report(now)));
             pause = REPORT_INTERVAL.max(now.elapsed() * REPORT_DUTY_DIVISOR);
             // A pass that was merely preempted must not delay the next one for long.
@@ -126,9 +134,9 @@ impl Backlog {
 
 impl Drop for Unread {
     fn drop(&mut self) {
-        let unread = &mut lock(&self.0.0).unread;
+        let unread = &mut lock(&self.backlog.0).unread;
         // This delivery is at the front of the queue, unless the reader was dropped.
-        let is_own = |it: &Arc<Delivery>| Arc::as_ptr(it) == self.1.as_ptr();
+        let is_own = |it: &Arc<Delivery>| Arc::as_ptr(it) == self.delivery.as_ptr();
         if let Some(position) = unread.iter().position(is_own) {
             unread.remove(position);
         }
@@ -186,9 +194,10 @@ impl Deliveries {
         });
         let mut state = lock(&backlog.0);
         state.unread.push_back(delivery);
-        if !mem::replace(&mut state.is_listed, true) {
+        if !state.is_listed {
+            state.is_listed = true;
             let mut listed = lock(&backlogs.listed);
-            // Without a task that reports, nothing else would remove closed readers.
+            // Drop closed readers before the list grows, in case no task runs `Backlogs::report`.
             if listed.len() == listed.capacity() {
                 listed.retain(|it| it.strong_count() > 0);
                 let open = listed.len();
@@ -197,7 +206,10 @@ impl Deliveries {
             listed.push(Arc::downgrade(backlog));
             backlogs.added.notify_one();
         }
-        Unread(Arc::clone(backlog), known.clone())
+        Unread {
+            backlog: Arc::clone(backlog),
+            delivery: known.clone(),
+        }
     }
 }
 

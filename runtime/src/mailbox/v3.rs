@@ -46,8 +46,9 @@ pub(crate) enum V3Mail {
         reply: V3Reply,
         failover: Failover,
     },
+    /// A view of a past revision that a read has built, for the replica to cache.
     Cache(Box<View>),
-    /// The channel is bounded by the credit of the stream's watches.
+    /// Opens the watch stream with this ID. Flow control in its watches bounds the channel.
     OpenStream(u64, mpsc::UnboundedSender<Update>, Arc<Backlog>),
     CloseStream(u64),
     Watch {
@@ -57,6 +58,7 @@ pub(crate) enum V3Mail {
         credit: u32,
         failover: Failover,
     },
+    /// A control message for the watch stream with this ID.
     Control(u64, WatchControl),
 }
 
@@ -77,8 +79,8 @@ pub(crate) struct V3Shared {
     next_id: AtomicU64,
     pub(crate) scans: FairSemaphore,
     pub(crate) history_scans: FairSemaphore,
-    /// For backups only.
     pub(crate) backup_reads: Arc<Semaphore>,
+    /// Limits the reads of the backup log that wait or run.
     pub(crate) queued_scans: Semaphore,
 }
 

@@ -1,4 +1,7 @@
-//! The client's end of a watch: an event stream with credit-based flow control.
+//! The client's end of a v2 watch: an event stream with flow control.
+//!
+//! A watch has *credit* for a number of events. The driver spends it as it sends them, and the
+//! [`Watcher`] returns it as they are read.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -117,7 +120,8 @@ impl Watcher {
 
     /// Requests a [`WatchItem::Progress`], which follows the events already in flight.
     pub fn ask_progress(&mut self) {
-        if !std::mem::replace(&mut self.awaits_progress, true) {
+        if !self.awaits_progress {
+            self.awaits_progress = true;
             // If the driver has stopped, the watch has ended anyway.
             let _ = self.shared.inbox.send(Mail::Progress { watch: self.id });
         }
@@ -167,7 +171,9 @@ impl Watcher {
     /// Returns credit in batches of half the total, so that a reader that keeps up never stalls and
     /// the driver gets one message for many events.
     fn return_credit(&mut self, item: Option<&WatchItem>) {
-        self.awaits_progress &= !matches!(item, Some(WatchItem::Progress(_)));
+        if matches!(item, Some(WatchItem::Progress(_))) {
+            self.awaits_progress = false;
+        }
         let Some(WatchItem::Event(notice)) = item else {
             return;
         };

@@ -146,7 +146,8 @@ impl Metrics {
         self.syncs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a round of the driver that was slow enough to delay requests or heartbeats.
+    /// Records an iteration of the event loop, and counts it if it was slow enough to delay
+    /// requests or heartbeats. `heartbeat_interval` is `None` unless this member is the leader.
     pub(crate) fn round_ended(&self, took: Duration, heartbeat_interval: Option<Duration>) {
         self.record_pause(took);
         if took > SLOW_ROUND {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_core::WriteSeq;
 
-/// A shorter sync explains no slow request.
+/// Shorter syncs are not recorded, because they cannot be why a request was slow.
 const DURATION_MIN: Duration = Duration::from_millis(2);
 const SYNCS_MAX: usize = 256;
 
@@ -13,19 +13,21 @@ const SYNCS_MAX: usize = 256;
 pub(crate) struct RecentSyncs {
     /// When the current sync began, and the last write that waits for the disk.
     current: Option<(Instant, WriteSeq)>,
-    /// The start and end of each.
+    /// The start and end of each recent slow sync, oldest first.
     finished: VecDeque<(Instant, Instant)>,
 }
 
 impl RecentSyncs {
     pub(crate) fn on_write(&mut self, now: Instant, seq: WriteSeq) {
-        self.current.get_or_insert((now, seq)).1 = seq;
+        let start = self.current.map_or(now, |(start, _)| start);
+        self.current = Some((start, seq));
     }
 
     pub(crate) fn on_persisted(&mut self, now: Instant, through: WriteSeq) {
         let Some((start, last)) = self.current else {
             return;
         };
+        // If later writes still wait, the next sync begins now.
         self.current = (through < last).then_some((now, last));
         if now - start >= DURATION_MIN {
             if self.finished.len() == SYNCS_MAX {
@@ -35,8 +37,9 @@ impl RecentSyncs {
         }
     }
 
-    /// A write waits for at most two syncs: the one in progress, and its own. Counting more would
-    /// blame a disk that is fast but never idle.
+    /// How long a write that was pending from `from` to `to` waited for the disk: the two longest
+    /// syncs in that period. A write waits only for the sync in progress and for its own, so
+    /// counting more would blame a disk that is fast but never idle.
     pub(super) fn wait_between(&self, from: Instant, to: Instant) -> Duration {
         let current = self.current.map(|(start, _)| (start, to));
         let syncs = self.finished.iter().copied().chain(current);

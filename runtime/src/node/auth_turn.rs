@@ -43,6 +43,7 @@ impl Node {
             match timeout(self.shared.request_timeout, &mut turn).await {
                 Ok(guard) => break guard,
                 Err(_) if version == self.auth_version() => return Err(RequestError::Busy),
+                // Other changes are succeeding, so keep this place in the queue.
                 Err(_) => {}
             }
         };

@@ -80,7 +80,8 @@ impl Node {
         let slot = Arc::clone(&self.shared.v3.backup_reads)
             .acquire_owned()
             .await;
-        // The driver has queued all entries through this one before it runs the closure.
+        // By the time the driver runs this closure, it has queued all applied entries for the
+        // backup log, so the read below finds them.
         let applied = self.inspect(|replica, _| LogPosition::applied(replica.store()));
         let applied = applied.await?;
         if after.index >= applied.index {
@@ -118,6 +119,7 @@ impl Node {
     pub async fn copy_store(&self) -> Result<Store, RequestError> {
         let copy = self.inspect(|replica, _| {
             let store = replica.store();
+            // If the next entry is only partly applied, the copy has to finish it.
             let partial = replica.raft().entry(store.applied().index.next());
             let partial: Option<Entry> = partial.filter(|_| store.is_mid_entry()).cloned();
             (store.clone(), partial)
@@ -143,7 +145,7 @@ fn correct_times(frames: Vec<u8>, timeline: &Timeline) -> Vec<u8> {
                 batch.encode(&mut redated);
             }
             Ok(None) => return redated,
-            // A newer version wrote it, and the backup may be able to read it.
+            // A newer version wrote this batch. Pass all on unchanged: the backup may know it.
             Err(_) => return frames,
         }
     }

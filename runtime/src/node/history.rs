@@ -1,7 +1,8 @@
 //! Reads the retained changes with their wall-clock times, outside the driver.
 //!
-//! A *stamp* is an entry's cluster time, which the timeline converts to wall-clock time. Older
-//! changes are read from *slices*, the history files on disk.
+//! A *stamp* is an entry's cluster time, which the [timeline](crate::times::timeline) converts to
+//! wall-clock time, one *span* of stamps at a time. Older changes are read from *slices*, the
+//! history files on disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::times::time_map::Located;
 use crate::times::timeline::Dates;
 use crate::util::fair_semaphore::Owner;
 
-/// The pause between checks whether a large removal has been recorded.
+/// How often to check whether history has caught up. It lags while a large removal is recorded.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(10);
 
 /// A member's history at one moment. Its methods may block on the disk.
@@ -204,11 +205,14 @@ impl History {
     fn revision_after(&self, stamp: ClusterTime) -> Result<i64, HistoryGone> {
         let found = self.view.revision_at(stamp, &mut |it| self.load(it))?;
         let spans = &self.dates.spans;
-        let span = spans[..spans.partition_point(|it| it.0.start <= stamp)].last();
+        let begun = spans.partition_point(|(span, _)| span.start <= stamp);
+        // History may no longer have the change, but its span has the revision at its start.
+        let at_span_start = spans[..begun].last().map(|(span, _)| span.revision);
         // A new cluster starts at revision 1 without a change.
-        Ok(found.max(span.map(|it| it.0.revision)).unwrap_or(0).max(1))
+        Ok(found.max(at_span_start).unwrap_or(0).max(1))
     }
 
+    /// The error for a time before the history, with the oldest time that can be resolved.
     fn too_old(&self) -> UnknownRevision {
         let first = match self.view.oldest_stamp(&mut |slice| self.load(slice)) {
             Ok(first) => first,

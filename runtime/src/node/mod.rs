@@ -43,7 +43,7 @@ impl Node {
         Self { shared, failover }
     }
 
-    /// A handle for a client of this class, which decides how soon an
+    /// Returns a handle with the given `failover`, which decides how soon an
     /// [impairment](Node::impairment) ends its requests and watches. By default, that is at once.
     #[must_use]
     pub fn with_failover(&self, failover: Failover) -> Self {
@@ -153,8 +153,8 @@ impl Node {
         self.shared.space.quota_bytes
     }
 
-    /// A counter whose growth since a snapshot was taken bounds the memory that only snapshots
-    /// keep alive.
+    /// The total bytes that writes have overwritten, removed or copied in memory. Its growth since
+    /// a snapshot was taken bounds the memory that only that snapshot keeps alive.
     #[must_use]
     pub fn displaced_bytes(&self) -> u64 {
         self.shared.space.displaced_bytes.load(Ordering::Relaxed)
@@ -195,6 +195,7 @@ impl Node {
     ///
     /// As [`Node::read`]. It is safe to retry.
     pub async fn catch_up(&self) -> Result<(), RequestError> {
+        // A linearizable read of any key has this effect.
         let query = Query {
             path: Path::root().child(b"_"),
             recursive: false,

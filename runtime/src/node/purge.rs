@@ -35,7 +35,7 @@ impl Node {
     pub async fn defragment(&self) -> Result<(), DefragmentError> {
         let number = loop {
             let shared = Arc::clone(&self.shared);
-            // A large delete is still being added to history.
+            // Wait while a large delete is still being added to history.
             let request = self.inspect(move |replica, _| {
                 let store = replica.store();
                 (!store.has_backlog()).then(|| shared.storage.defragment(store))

@@ -1,6 +1,8 @@
 //! v3 requests through a [`Node`]. Large reads are evaluated here, outside the driver.
 //!
-//! An evaluation stops when its request is dropped or times out, so that its slot becomes free.
+//! The driver responds with an [`Outcome`], which holds a snapshot of the store. *Evaluating* it
+//! builds the reply. A large evaluation runs on a blocking thread, once it has one of a few
+//! *slots*. It stops when its request is dropped or times out, so that its slot becomes free.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,9 +142,13 @@ impl Node {
         self.catch_up().await?;
         let activation = async { while !is_active() && changes.changed().await.is_ok() {} };
         let _ = timeout(ACTIVATION_TIMEOUT, activation).await;
-        is_active().then_some(()).ok_or(Error::NotCapable.into())
+        if !is_active() {
+            return Err(Error::NotCapable.into());
+        }
+        Ok(())
     }
 
+    /// Waits for a slot, reserves memory for the reply, and evaluates on a blocking thread.
     async fn evaluate_blocking<C: Send + 'static, F: Future<Output = Option<C>> + Send>(
         &self,
         (owner, reserve): (Owner, impl FnOnce(usize) -> F + Send + 'static),

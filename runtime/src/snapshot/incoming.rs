@@ -115,7 +115,7 @@ impl Receiver {
                 Err(error)
             }
             Err(StreamError::Refused(reason, description)) => {
-                // The builder ends with its channel, and knows why a write failed.
+                // Closing the channel ends the builder, whose result says why a write failed.
                 drop(job.parts);
                 let description = match job.built.await {
                     Ok(Err(error)) if reason == SnapshotRefusal::Disk => error.what,
@@ -158,6 +158,7 @@ impl Receiver {
         let builder = thread::Builder::new().name("quorate-build".to_owned());
         builder.spawn(move || {
             background::lower_priority(NICE_STEPS);
+            // Two closures share the sender: one checks for a receiver, and the other uses it up.
             let done = std::cell::RefCell::new(Some(done));
             let is_wanted = || done.borrow().as_ref().is_some_and(|it| !it.is_closed());
             let mut pace = Pace::start();
@@ -229,11 +230,14 @@ impl Receiver {
             })
         });
         let (reply, store) = self.incoming.on_built(built);
-        let sent = store.map(|store| {
-            self.inbox
-                .send(Mail::Input(Input::SnapshotReceived { store }))
-        });
-        (reply, sent.err().unwrap_or_default())
+        match store {
+            Ok(store) => {
+                let input = Input::SnapshotReceived { store };
+                let _ = self.inbox.send(Mail::Input(input));
+                (reply, String::new())
+            }
+            Err(cause) => (reply, cause),
+        }
     }
 }
 

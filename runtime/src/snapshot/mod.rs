@@ -23,8 +23,8 @@ use tokio::task::AbortHandle;
 use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
 
-/// Requests go before the threads that read and build a snapshot. They have the priority of
-/// checkpoints, because a member on a busy machine must still catch up.
+/// Added to the nice value of the threads that read and build a snapshot, so that requests go
+/// first. It is no higher than for checkpoints, because a busy member must still catch up.
 const NICE_STEPS: i32 = 5;
 
 /// A member's incoming and outgoing snapshot transfers. Dropping this aborts them.

@@ -125,7 +125,7 @@ pub(crate) async fn send(
                 let took = Duration::from_nanos(clock.now().0);
                 info!(peer, %last, ?took, "snapshot delivered");
             }
-            // An open view keeps the tables from being compacted.
+            // Release the snapshot before the pause: its view of the tables blocks compaction.
             drop(transfer);
             sleep(pause).await;
             return delivered;
@@ -133,7 +133,8 @@ pub(crate) async fn send(
     }
 }
 
-/// Waits until `source` must be dropped, which cannot wait for a slow receiver to take a frame.
+/// Returns once the checkpoint thread needs `source` to be dropped. Reading a frame would notice
+/// that too, but a slow receiver can delay the next read for too long.
 async fn aborted(source: Arc<SnapshotSource>) -> String {
     loop {
         sleep(ABORT_CHECK_INTERVAL).await;

@@ -1,4 +1,7 @@
 //! Snapshot transfers over streams that break, corrupt data or end early.
+//!
+//! A snapshot has a checkpoint's rows and its history files (*slices*). On disk, those with large
+//! values are *packed*: they refer to value files.
 
 use std::io;
 use std::pin::Pin;
@@ -101,6 +104,7 @@ fn apply(store: &mut Store, index: u64, operation: Operation) {
     applied.expect("nothing is refused");
 }
 
+/// Writes `changes` as the first checkpoint in `data_dir`.
 fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
     let tables = Tables::open(&Os::disk(), &data_dir.tables(1)).expect("opens");
     let mut writer = Writer::new(tables.values());
@@ -111,6 +115,7 @@ fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
     tables
 }
 
+/// Starts the receiving side of a member: its storage, and the server for its streams.
 fn start(data_dir: &DataDir, inbox: &Arc<Inbox<Mail>>) -> (Arc<Incoming>, Arc<super::Receiver>) {
     let generation = data_dir.generation().expect("there");
     let values = Values::open_read_only(data_dir.disk(), &data_dir.tables(generation));
@@ -357,7 +362,7 @@ fn a_receiver_with_a_small_disk_takes_only_the_newest_history() {
     receiver.check_history(&installed.tables, &store);
 }
 
-/// Otherwise no checkpoint could be written until the transfer ends.
+/// If the transfer kept the tables open, no checkpoint could be written until it ends.
 #[test]
 fn a_transfer_releases_tables_that_must_reopen() {
     let sender = Sender::new(600);

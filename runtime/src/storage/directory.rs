@@ -44,7 +44,7 @@ pub(crate) struct DataDir {
     layout: Layout,
     /// Unlocked when dropped.
     _lock: File,
-    /// The same for a log that is elsewhere.
+    /// The lock on the WAL's directory, if `--wal-dir` has moved it.
     _log_lock: Option<File>,
 }
 

@@ -91,7 +91,7 @@ pub(crate) fn force_new_cluster(
             info!("--force-new-cluster: this is already the only member, so it keeps its IDs");
             if !is_empty {
                 interrupt_log(data_dir, state)?;
-                // The directory may be an older copy.
+                // Move the revision ahead all the same, since the directory may be an older copy.
                 let mut state = recover(data_dir, enrollment, options)?;
                 advance(&mut state, last_write, bump);
                 checkpoint(data_dir, state)?;
@@ -136,7 +136,8 @@ pub(crate) fn force_new_cluster(
     Ok(())
 }
 
-/// The token ends with `origin`, for [`forced_from`].
+/// The bootstrap record of a new cluster with a random token. The token ends with `origin`, which
+/// names the old cluster and its last v2 index for [`forced_from`].
 fn new_record(me: MemberIdentity, origin: &str) -> BootstrapRecord {
     let token = format!("forced-{:016x}{:016x}{origin}", seed(), seed());
     BootstrapRecord::new(token, vec![me])
@@ -154,7 +155,8 @@ pub fn forced_from(data_dir: &Path) -> Option<(String, u64)> {
     Some((cluster.to_owned(), index.parse().ok()?))
 }
 
-/// Durably appends an entry, and drops the log that holds it.
+/// Leaves a gap in the log for continuous backups: appends an empty entry, checkpoints it, and
+/// drops the log that holds it.
 ///
 /// A lone member keeps its cluster ID, and its revision is about to change outside the log. A
 /// continuous backup that followed the log across that change could not be replayed. No member can
@@ -173,7 +175,8 @@ fn interrupt_log(data_dir: &DataDir, mut state: RecoveredState) -> Result<(), St
     checkpoint(data_dir, state).map(drop)
 }
 
-/// Applies and returns the entries that a forced lone member withholds from a continuous backup.
+/// Applies and returns one empty entry, which a lone member uses to leave a gap in its log for
+/// continuous backups when it forces a new cluster.
 #[doc(hidden)]
 pub fn skip_log_entries(store: &mut Store) -> Vec<Entry> {
     let mut id = store.applied();
@@ -187,7 +190,8 @@ pub fn skip_log_entries(store: &mut Store) -> Vec<Entry> {
     entries
 }
 
-/// Applies the whole log and skips the indexes of lost writes. After a crash it skips more.
+/// Applies the whole log, and moves the index and the revision past any writes that this member may
+/// have missed. Repeating this after a crash only moves them further.
 fn advance(state: &mut RecoveredState, last_write: SystemTime, bump: Option<u64>) {
     let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let store = &mut state.opening.store;

@@ -20,7 +20,8 @@ pub(crate) struct RecoveredState {
     pub(crate) files: OpenFiles,
 }
 
-/// Finishes a restore, if any, and then does what [`recovery::recover`] does.
+/// Finishes a restore, if any, and then verifies and loads the directory: see
+/// [`recovery::recover`].
 pub(crate) fn recover(
     data_dir: &DataDir,
     enrollment: Enrollment,

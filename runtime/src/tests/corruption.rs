@@ -12,6 +12,7 @@ use quorate_storage::testing::{Corruption, Scratch, files_below};
 /// The number of single-bit flips to try in a large file.
 const SAMPLED: u64 = 24;
 
+/// An intact data directory, and the keys and events that it holds.
 struct Sample {
     scratch: Scratch,
     contents: Contents,
@@ -168,7 +169,8 @@ async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
     assert_eq!(end.reason, EndReason::HistoryLost);
 }
 
-/// The overwritten value is in the open slice, which is part of the state hash.
+/// The overwritten value is in the newest history, which is stored with the tables and covered by
+/// the state hash. The member must start all the same.
 #[tokio::test]
 async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
     let scratch = Scratch::new();

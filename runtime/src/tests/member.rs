@@ -138,15 +138,11 @@ async fn a_dropped_watch_is_forgotten() {
                 .1,
         );
     }
-    assert_eq!(
-        node.view().await.expect("the member runs").status.pending.2,
-        10
-    );
+    let (_, _, watches) = node.view().await.expect("the member runs").status.pending;
+    assert_eq!(watches, 10);
     watchers.truncate(3);
-    assert_eq!(
-        node.view().await.expect("the member runs").status.pending.2,
-        3
-    );
+    let (_, _, watches) = node.view().await.expect("the member runs").status.pending;
+    assert_eq!(watches, 3);
     let mut context = Context::from_waker(Waker::noop());
     assert!(matches!(watchers[0].poll_next(&mut context), Poll::Pending));
 }

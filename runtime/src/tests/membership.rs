@@ -52,6 +52,7 @@ impl Host {
         &self.member.as_ref().expect("the member is running").0
     }
 
+    /// Starts the only member of a new cluster, and writes `/first`.
     async fn first(name: &str) -> Self {
         let mut host = Self::new(name);
         host.start().await;
@@ -396,7 +397,8 @@ async fn directories_keep_their_format_until_every_member_offers_a_higher_one() 
         assert_eq!(host.node().membership().format(), ClusterFormat::V1);
         assert_eq!(host.directory_format(), [3]);
     }
-    // After activation the limit has no effect.
+    // Each row has b's `--cluster-format`, and the resulting cluster and directory formats. The
+    // last shows that the flag cannot lower an active format.
     for (limit, active, directory) in [
         (Some(2), 2, 4),
         (Some(4), 3, 5),

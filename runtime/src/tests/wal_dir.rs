@@ -78,12 +78,14 @@ async fn a_path_in_the_data_directory_brings_the_log_back() {
     }
 }
 
+/// Recreates the files that a crash leaves in each of the four steps in `directory::wal_dir`.
 #[tokio::test]
 async fn an_interrupted_move_is_repeated_or_finished() {
     for step in 1..=4 {
         let ((data, mut expected), disk) = (member().await, Scratch::new());
         let [link, new, old] = ["wal", "wal.new", "wal.old"].map(|it| data.path().join(it));
         let original = Scratch::copy_of(&link);
+        // Move the log of a throwaway copy, only to learn the target's path.
         let probe = Scratch::copy_of(data.path());
         let target = restart(&probe, disk.path(), &mut expected.clone()).await;
         fs::remove_dir_all(&target).expect("removed");
@@ -93,6 +95,7 @@ async fn an_interrupted_move_is_repeated_or_finished() {
             fs::rename(original.path(), &target).expect("moved");
         }
         match step {
+            // The copy is incomplete.
             2 => fs::remove_file(target.join("wal.seals")).expect("removed"),
             3.. => fs::rename(&link, &old).expect("renamed"),
             _ => {}
@@ -113,8 +116,10 @@ async fn a_missing_shared_or_second_log_is_refused() {
         let started = start_with_log_in(data.path(), disk.path()).await;
         started.map(drop).expect_err("it is refused").to_string()
     };
+    // The copy has its own log, and finds a second one in `--wal-dir`.
     assert!(refusal(&older_copy).await.contains("another log"));
 
+    // A copy that links to the original's log starts only once that log is copied too.
     fs::remove_dir_all(older_copy.path().join("wal")).expect("removed");
     symlink(&log, older_copy.path().join("wal")).expect("linked");
     assert!(refusal(&older_copy).await.contains("is a copy; copy"));
@@ -131,6 +136,7 @@ async fn a_missing_shared_or_second_log_is_refused() {
     assert!(refusal(&data).await.contains("the log is missing"));
     assert!(!log.exists());
 
+    // An empty directory of the right name does not replace the missing log.
     let empty = Scratch::new();
     fs::create_dir(empty.path().join(name)).expect("created");
     assert!(start_with_log_in(data.path(), empty.path()).await.is_err());

@@ -17,7 +17,7 @@ use super::time_map::{Stretch, TimeMap, real_ms};
 /// Beyond this many spans, the oldest are dropped.
 const SPANS_MAX: usize = 1024;
 
-/// The most bytes in an encoded [`Timeline`].
+/// An upper bound on the size of an encoded [`Timeline`], with every varint at its longest.
 pub(crate) const BYTES_MAX: usize = 16 + SPANS_MAX * 56;
 
 /// A stretch of cluster time, as one leader's wall clock saw it. Stored and sent to peers.
@@ -72,6 +72,7 @@ impl Timeline {
                 *end = span.end.max(*end);
                 is_longer && position + 1 < self.0.len()
             }
+            // The list is full, and this span would be the oldest.
             Err(0) if self.0.len() >= SPANS_MAX => false,
             Err(position) => {
                 self.0.insert(position, span);
@@ -84,8 +85,11 @@ impl Timeline {
     /// Inserts the newest spans of `other`, and returns whether any was worth saving.
     pub(crate) fn merge(&mut self, other: &Self) -> bool {
         let newest = &other.0[other.len().saturating_sub(SPANS_MAX)..];
-        let inserted = newest.iter().filter(|&&span| self.insert(span));
-        inserted.count() > 0
+        let mut is_worth_saving = false;
+        for &span in newest {
+            is_worth_saving |= self.insert(span);
+        }
+        is_worth_saving
     }
 
     /// Records that an entry of `term` with this stamp is committed.

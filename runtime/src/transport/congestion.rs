@@ -1,6 +1,6 @@
 //! Congestion control between members: quinn's Cubic, with a floor under its window.
 //!
-//! Cubic takes every loss for congestion, so 1% loss limits it to about a dozen packets per round
+//! Cubic treats every loss as congestion, so 1% loss limits it to about a dozen packets per round
 //! trip. The floor is twice what the path has been delivering in its shortest round trip, like the
 //! window of BBR. It doubles while the path keeps up, and queues at most one round trip of data at
 //! a bottleneck. It is suspended after ECN marks, an outage, or more than about 3% loss.
@@ -165,7 +165,7 @@ impl Floor {
             return;
         }
         if !sample.is_app_limited {
-            // Gradually, since one retransmission can stall a whole sample.
+            // Lower the floor only gradually, since one retransmission can stall a whole sample.
             self.bytes -= self.bytes / 8;
         }
         let delivered = u128::from(sample.bytes) * rtt_min.as_nanos() / elapsed.as_nanos();

@@ -102,6 +102,7 @@ pub(super) fn no_response() -> Failure {
 
 fn explain_timeout(address: SocketAddr, mtu: Option<u32>, is_tcp_open: bool) -> PeerError {
     let port = address.port();
+    // The IP header has 20 or 40 bytes, and the UDP header 8.
     let headers = if address.is_ipv4() { 28 } else { 48 };
     let needed = QUIC_DATAGRAM_BYTES + headers;
     let (kind, message) = match mtu.filter(|&mtu| mtu < needed) {

@@ -26,7 +26,9 @@ pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
     let (mut pause, mut last_failure) = (min, None);
     loop {
         let mut began = Instant::now();
-        last_failure.take_if(|_| peer.is_connected());
+        if peer.is_connected() {
+            last_failure = None;
+        }
         peer.wait_until_disconnected().await;
         if !peer.is_listed() {
             // A peer that the membership does not list was admitted by proving that it knows the
@@ -53,6 +55,7 @@ pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
 }
 
 /// Tries each address of each peer URL, until one connects or the peer connects to this member.
+/// `last_failure` carries the kind of error from one call to the next.
 async fn dial_all(
     network: &Arc<Network>,
     peer: &Arc<Peer>,

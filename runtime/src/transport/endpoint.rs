@@ -1,4 +1,7 @@
 //! QUIC endpoints: their settings, and accepting connections.
+//!
+//! An incoming connection is unauthenticated until the peer has sent its signed handshake message,
+//! the *hello*. Until then it runs on the handshake thread: see [`super::isolation`].
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -154,6 +157,7 @@ fn admit(network: &Network, incoming: Incoming) -> Option<Admitted> {
     let address = incoming.remote_address().ip();
     let permit = Arc::clone(permits).try_acquire_owned().ok();
     if permit.is_none() {
+        // At the limit, take the place of a connection from a host that has more of them.
         network.count_drop("handshake", "full");
         if !network.unauthenticated.evict_for(address) {
             incoming.refuse();
@@ -167,6 +171,7 @@ fn admit(network: &Network, incoming: Incoming) -> Option<Admitted> {
     })
 }
 
+/// Authenticates a connection unless it is evicted first, and then runs it.
 async fn serve(network: Arc<Network>, admitted: Admitted) {
     let Admitted {
         incoming,
@@ -204,7 +209,8 @@ async fn serve(network: Arc<Network>, admitted: Admitted) {
     }
 }
 
-/// Authenticates an incoming connection. Returns `None` after serving a join request.
+/// Authenticates an incoming connection. Returns `None` after serving a join request, or the status
+/// query of a [`rendezvous`].
 async fn accept(
     network: &Arc<Network>,
     incoming: Incoming,

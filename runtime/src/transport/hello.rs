@@ -48,7 +48,7 @@ pub(super) struct Hello {
     /// The supported protocol versions. They are the first two bytes of the encoding, so they can
     /// be checked before the rest is decoded.
     pub(super) protocol: Versions,
-    /// The cluster formats it can work in.
+    /// The cluster formats that the sender can work in.
     pub(super) formats: Versions,
     /// A random number that changes when the sender restarts.
     pub(super) run: u64,

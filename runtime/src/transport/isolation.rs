@@ -65,10 +65,16 @@ struct Filter {
 }
 
 /// The handle with which [`Isolation::promote`] moves one connection to the peer thread.
-pub(super) struct Promotion(oneshot::Sender<()>, SocketAddr);
+pub(super) struct Promotion {
+    signal: oneshot::Sender<()>,
+    address: SocketAddr,
+}
 
 /// Exempts a promoted connection's datagrams from the limit, until it is dropped.
-pub(super) struct Promoted(Arc<Isolation>, SocketAddr);
+pub(super) struct Promoted {
+    isolation: Arc<Isolation>,
+    address: SocketAddr,
+}
 
 impl Isolation {
     pub(super) fn start(peer_thread: Handle, handshake_thread: Handle) -> Arc<Self> {
@@ -100,24 +106,27 @@ impl Isolation {
         if *next_accept > Instant::now() {
             sleep_until((*next_accept).into()).await;
         }
-        let (promote, promoted) = oneshot::channel();
-        let promotion = Promotion(promote, incoming.remote_address());
+        let (signal, promoted) = oneshot::channel();
+        let address = incoming.remote_address();
+        let promotion = Promotion { signal, address };
         let (routing, began) = (lock(&self.routing), Instant::now());
         ACCEPTING.set(Some(promoted));
         let connecting = incoming.accept();
         ACCEPTING.set(None);
         drop(routing);
         lock(&self.paused).drain(..).for_each(Waker::wake);
-        // Routing then gets at least as much time as it has lost.
+        // Delay the next accept by as long as this one took, so routing gets half of the time.
         *next_accept = Instant::now() + began.elapsed();
         Ok((connecting?, promotion))
     }
 
     /// Moves an authenticated member's connection to the peer thread.
-    pub(super) fn promote(self: &Arc<Self>, Promotion(signal, address): Promotion) -> Promoted {
+    pub(super) fn promote(self: &Arc<Self>, promotion: Promotion) -> Promoted {
+        let Promotion { signal, address } = promotion;
         *lock(&self.filter).known.entry(address).or_default() += 1;
         let _ = signal.send(());
-        Promoted(Arc::clone(self), address)
+        let isolation = Arc::clone(self);
+        Promoted { isolation, address }
     }
 
     async fn reset_datagram_count(self: Arc<Self>) {
@@ -163,8 +172,10 @@ impl Isolation {
 
 impl Drop for Promoted {
     fn drop(&mut self) {
-        lock(&self.0.filter).known.retain(|address, count| {
-            *count -= usize::from(*address == self.1);
+        lock(&self.isolation.filter).known.retain(|address, count| {
+            if *address == self.address {
+                *count -= 1;
+            }
             *count > 0
         });
     }

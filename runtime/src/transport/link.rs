@@ -1,4 +1,4 @@
-//! The streams of one authenticated connection.
+//! The streams of one authenticated connection. It begins with the *hello*, a signed handshake.
 //!
 //! | First byte | Stream | Carries |
 //! |---|---|---|
@@ -56,8 +56,9 @@ const FORWARD_WINDOW_BYTES: usize = 4 << 20;
 /// The size limit for a control frame, and for all control frames from one peer that wait for the
 /// driver. The largest holds a bootstrap record.
 pub(super) const CONTROL_BYTES: usize = 1 << 20;
-/// The most confirmations from one peer that may wait for the driver, however small they are.
-const CONFIRMATIONS_MAX: usize = 16;
+/// A control frame counts as at least this large, because even a small one costs the driver work.
+/// So at most 16 from one peer wait for the driver.
+const CONTROL_CHARGE_MIN: usize = CONTROL_BYTES / 16;
 /// The size limit for a received forwarded message. A client's request has at most 10 MiB, plus its
 /// path.
 const FORWARD_BYTES_MAX: usize = 16 << 20;
@@ -258,6 +259,8 @@ impl Link {
         }
     }
 
+    /// Returns whether the message was queued. The first overflow is reported as an unreachable
+    /// peer, which tells Raft that messages were lost.
     fn push(&self, kind: Kind, message: PeerMessage, bytes: usize) -> bool {
         let channel = self.channel(kind);
         let is_queued = channel.queue.push(Item::Message(message), bytes);
@@ -270,7 +273,10 @@ impl Link {
     /// Sends the cluster secret, if the peer is a listed member that understands it.
     pub(super) fn share_secret(&self, secret: Option<ClusterSecret>) {
         let is_member = self.peer.is_listed() && self.node().is_some();
-        if let Some(secret) = secret.filter(|_| is_member && self.is_extended) {
+        if let Some(secret) = secret
+            && is_member
+            && self.is_extended
+        {
             self.control(Control::Secret(secret));
         }
     }
@@ -319,9 +325,8 @@ impl Link {
             error = self.connection.closed() => error.into(),
             failure = self.sample_round_trips() => failure,
         };
-        match &failure {
-            Failure::Refused(refusal) => refusal.close(&self.connection),
-            Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_) => {}
+        if let Failure::Refused(refusal) = &failure {
+            refusal.close(&self.connection);
         }
         let about = RemoteName::Peer(self.peer.name.clone());
         self.network.refusals.record(about, &failure);
@@ -335,10 +340,13 @@ impl Link {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if let Some(node) = self.network.member(self).filter(|_| self.peer.is_listed()) {
+            if let Some(node) = self.network.member(self)
+                && self.peer.is_listed()
+            {
                 let seconds = self.connection.rtt().as_secs_f64();
                 metrics.record_round_trip(node, &self.peer.name, seconds);
-                // The smoothed time would grow with the load, which is when batching matters most.
+                // Core overlaps appends if the peer is distant. Give it the minimum, because the
+                // smoothed time grows under load, when batching serves a nearby peer better.
                 let time = self.connection.stats().path.min_rtt;
                 let arrival = Arrival::RoundTrip { peer: node, time };
                 self.network.receiver.receive(arrival);
@@ -396,6 +404,7 @@ impl Link {
         loop {
             for message in self.forwards.take(WRITE_BYTES).await {
                 let frame = codec::encode_peer_message(&message);
+                // The lower bound makes the same permits limit the number of messages too.
                 let bytes = frame.len().clamp(
                     FORWARD_WINDOW_BYTES / FORWARDS_IN_FLIGHT_MAX,
                     FORWARD_WINDOW_BYTES,
@@ -426,11 +435,9 @@ impl Link {
     async fn serve_uni_stream(self: Arc<Self>, mut stream: RecvStream) -> Result<(), Failure> {
         match read_kind(&mut stream).await? {
             Some(kind @ (Kind::Priority | Kind::Raft)) => {
-                if self
-                    .channel(kind)
-                    .has_incoming_stream
-                    .swap(true, Ordering::Relaxed)
-                {
+                let is_open = &self.channel(kind).has_incoming_stream;
+                let was_open = is_open.swap(true, Ordering::Relaxed);
+                if was_open {
                     return Err(Failure::malformed("duplicate message stream"));
                 }
                 self.read_channel(stream).await
@@ -497,7 +504,7 @@ impl Link {
     async fn handle_frame(&self, frame: &[u8]) -> Result<(), Failure> {
         self.peer.counts.received_bytes.inc_by(count(frame.len()));
         match codec::frame_tag(frame) {
-            // Skip decoding: a message can take far more memory than its frame.
+            // Drop a non-member's large message undecoded: decoding can multiply its size.
             Some(tag)
                 if codec::is_peer_message(tag)
                     && frame.len() > CONTROL_BYTES
@@ -526,11 +533,10 @@ impl Link {
     }
 
     async fn handle_control(&self, control: Control, bytes: usize) -> Result<(), Failure> {
+        let bytes = bytes.max(CONTROL_CHARGE_MIN);
         match control {
             Control::Confirm(confirmation) => {
                 let permits = &self.peer.control_budget;
-                // Charge a minimum size, because even a small confirmation costs the driver work.
-                let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
                 let permit = acquire(permits, bytes, CONTROL_BYTES).await?;
                 self.network.receiver.receive(Arrival::Confirmation {
                     from: self.peer.name.clone(),
@@ -542,7 +548,6 @@ impl Link {
             }
             Control::Hashes(message) => {
                 if let Some(from) = self.network.member(self) {
-                    let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
                     let permit = acquire(&self.peer.control_budget, bytes, CONTROL_BYTES).await?;
                     self.network.receiver.receive(Arrival::Hashes {
                         from,
@@ -554,8 +559,7 @@ impl Link {
             }
             Control::Times(timeline) => {
                 let controls = Arc::clone(&self.peer.control_budget);
-                let bytes = bytes.max(CONTROL_BYTES / CONFIRMATIONS_MAX);
-                // Waiting would delay heartbeats, and the peer sends its timeline again.
+                // Without budget, drop it: waiting would delay heartbeats, and the peer resends it.
                 if let Some(from) = self.network.member(self)
                     && let Ok(permit) =
                         controls.try_acquire_many_owned(permits(bytes, CONTROL_BYTES))

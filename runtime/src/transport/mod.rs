@@ -74,7 +74,8 @@ pub(crate) trait Receiver: Send + Sync + 'static {
     fn receive(&self, arrival: Arrival);
 }
 
-/// A queued message's share of the receive budget. Drop it once the driver has taken the message.
+/// A queued message's share of the *receive budget*, the bytes from one peer that may wait for the
+/// driver (the member's event loop). Drop it once the driver has taken the message.
 pub(crate) type Permit = OwnedSemaphorePermit;
 
 /// An event from the transport to the driver.
@@ -212,7 +213,7 @@ impl Transport {
     ) -> Result<Self, StartError> {
         let credentials = Credentials::load(options.tls.clone(), options.tls_options.clone());
         let credentials = credentials.map_err(|what| StartError::PeerTls { what })?;
-        warn_of_open_network(&options);
+        warn_if_peers_unverified(&options);
         socket::report_small_buffer(&sockets);
         let configs = credentials.configs();
         let handshake_thread = RuntimeThread::start("quorate-accept").map_err(|error| {
@@ -271,9 +272,11 @@ impl Transport {
 
     /// Queues a timeline. Returns `false` if the member is not connected or too old to support it.
     pub(crate) fn send_times(&self, to: NodeId, timeline: Timeline) -> bool {
-        let link = self.network.link_to(to).filter(|it| it.supports_times);
-        link.map(|it| it.control(link::Control::Times(timeline)))
-            .is_some()
+        let Some(link) = self.network.link_to(to).filter(|it| it.supports_times) else {
+            return false;
+        };
+        link.control(link::Control::Times(timeline));
+        true
     }
 
     /// Makes this member `node` of the cluster `bootstrap`, so that it exchanges messages with
@@ -372,14 +375,14 @@ impl Transport {
 impl Drop for Transport {
     fn drop(&mut self) {
         self.end();
-        // Its connections use the peer thread's timers, so it must stop first.
+        // The handshake thread must stop before the peer thread, whose timers it uses.
         self.handshake_thread.stop();
     }
 }
 
 /// Warns about unverified certificates on a non-loopback address. Identity keys authenticate known
 /// members, but any host that reaches the port can claim to be one that has not started yet.
-fn warn_of_open_network(options: &TransportOptions) {
+fn warn_if_peers_unverified(options: &TransportOptions) {
     let is_open = options.listen.iter().any(|at| !at.ip().is_loopback());
     if options.tls == PeerTls::SelfMade && is_open {
         warn!(

@@ -1,4 +1,5 @@
-//! State shared by the transport's tasks: the known peers and their connections.
+//! State shared by the transport's tasks: the known peers (the *roster*) and their connections
+//! (*links*). A connection is authenticated by a signed handshake message, the *hello*.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -239,6 +240,7 @@ impl Network {
                 self.unreachable(&peer);
             }
         }
+        // This member has finished its bootstrap since it sent its hello.
         if let (None, Some(cluster)) = (own.cluster, self.cluster.get()) {
             let cluster = cluster.hash;
             link.control(Control::Initialized { cluster });
@@ -259,7 +261,8 @@ impl Network {
         Ok(link)
     }
 
-    /// Before bootstrap, any connection with the right name may turn out to be the member's.
+    /// Whether `link` is a member's connection, or may turn out to be one. Before bootstrap, that
+    /// is any connection with the right name.
     pub(super) fn may_be_member(&self, link: &Link) -> bool {
         self.cluster.get().is_none() || link.node().is_some()
     }
@@ -327,7 +330,10 @@ impl Network {
     /// The member at the other end, once both sides are initialized in the same cluster.
     pub(super) fn member(&self, link: &Link) -> Option<NodeId> {
         let hash = self.cluster.get()?.hash;
-        link.node().filter(|_| link.cluster.get() == Some(&hash))
+        if link.cluster.get() != Some(&hash) {
+            return None;
+        }
+        link.node()
     }
 
     /// Aborts all tasks and drops all connections, which hold references back to this.

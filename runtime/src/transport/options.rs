@@ -96,8 +96,8 @@ pub(crate) struct Limits {
     /// Bytes from one peer that may wait for the driver. At the limit, reading from that peer
     /// stops, which applies backpressure to its sender.
     pub(crate) receive_budget_bytes: usize,
-    /// Unauthenticated connections. Above half of this, new ones must validate their address first;
-    /// at the limit, they are refused.
+    /// Unauthenticated connections. Above half of this, new ones must validate their address first.
+    /// At the limit, a new one evicts that of a host with more of them, or is refused.
     pub(crate) handshakes: usize,
     /// The time from a connection's first packet until it must be authenticated.
     pub(crate) hello_timeout: Duration,

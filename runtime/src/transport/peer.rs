@@ -33,7 +33,7 @@ pub(super) struct Peer {
     pub(super) priority_budget: Arc<Semaphore>,
     /// The same for forwarded proposals.
     pub(super) forward_budget: Arc<Semaphore>,
-    /// The same for bootstrap confirmations, which unknown peers may send.
+    /// The same for control frames, including bootstrap confirmations from unknown peers.
     pub(super) control_budget: Arc<Semaphore>,
     pub(super) counts: Counts,
 }

@@ -94,8 +94,10 @@ impl Reason {
         Self::ALL.get(usize::try_from(position).ok()?).copied()
     }
 
-    /// Classifies a TLS alert (RFC 8446 §6). 42 and 46 have many causes, which `text` tells apart.
+    /// Classifies a TLS alert (RFC 8446 §6). `bad_certificate` (42) and `certificate_unknown` (46)
+    /// have many causes, which `text` tells apart.
     fn of_alert(code: TransportErrorCode, text: &str) -> Option<Self> {
+        // QUIC reports an alert as this code plus the alert's number (RFC 9001 §4.8).
         const CRYPTO: u64 = 0x100;
         match u64::from(code).checked_sub(CRYPTO)? {
             42 | 46 if text.contains("not valid for name") => Some(Self::WrongHost),

@@ -79,6 +79,7 @@ impl Network {
         self.sync_peers(&mut roster);
         for peer in &roster.peers {
             let mut slots = peer.slots();
+            // Now that IDs are known, demote a connection that has only the member's name.
             if let Some(link) = slots.member.take_if(|link| link.node().is_none()) {
                 slots.unknown = Some(link);
                 peer.lost.notify_one();
@@ -105,7 +106,10 @@ impl Network {
             if is_new_secret && let Some(link) = peer.member() {
                 link.share_secret(directory.secret);
             }
-            let Some(node) = peer.node().filter(|_| removed.contains(&peer.handle)) else {
+            if !removed.contains(&peer.handle) {
+                continue;
+            }
+            let Some(node) = peer.node() else {
                 continue;
             };
             let peer = Arc::clone(peer);

@@ -54,7 +54,8 @@ pub(super) fn listen(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, StartEr
     if sockets.is_empty() {
         return skipped.map_or(Ok(sockets), Err);
     }
-    // This fails harmlessly if the host has no IPv6, or an IPv6 address was listed as well.
+    // Also listen on `[::]` for each `0.0.0.0`. That fails harmlessly if the host has no IPv6, or
+    // an IPv6 address was listed as well.
     let ipv6: Vec<_> = sockets
         .iter()
         .filter_map(|socket| socket.local_addr().ok())

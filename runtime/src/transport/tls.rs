@@ -1,7 +1,7 @@
 //! TLS configuration for peers: self-signed at startup, or loaded from files and reloaded.
 //!
-//! A certificate admits a host to the cluster's network; the hello identifies the member. Sessions
-//! are never resumed, so a replaced certificate is not trusted again.
+//! A certificate admits a host to the cluster's network, and the handshake in [`super::hello`]
+//! identifies the member. Sessions are never resumed, so a replaced certificate is not trusted.
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
-//! Makes threads whose work no client waits for give way to requests.
+//! Lowers the CPU use of background threads, so that client requests run first.
 
 use std::thread;
 use std::time::Duration;
 
-/// On a busy machine, a [`Pace`] rests until its thread has run for one part in this many.
+/// On a busy machine, a [`Pace`] limits its thread to the time of one core divided by this.
 const DUTY_DIVISOR: u32 = 6;
 
 /// A rest lasts at most this many times as long as the thread has waited for a core.
@@ -29,25 +29,25 @@ impl Pace {
 
     /// Sleeps if the thread has had to wait for a core since the last call.
     pub(crate) fn rest(&mut self) {
-        if let (Some(before), Some(now)) = (self.times, scheduler_times()) {
-            let (ran, waited) = (
-                now.0.saturating_sub(before.0),
-                now.1.saturating_sub(before.1),
-            );
+        if let Some((ran_before, waited_before)) = self.times
+            && let Some((ran, waited)) = scheduler_times()
+        {
+            let ran = ran.saturating_sub(ran_before);
+            let waited = waited.saturating_sub(waited_before);
             thread::sleep(pause(ran, waited));
             self.times = scheduler_times();
         }
     }
 }
 
-/// The rest after a step. It is zero on an idle machine, and on one that is so busy that the thread
-/// got less than its share anyway.
+/// How long to sleep, given how long the thread ran and waited for a core. It is zero on an idle
+/// machine, and on one that is so busy that the thread got less than its share anyway.
 fn pause(ran: Duration, waited: Duration) -> Duration {
     let rest = (ran * (DUTY_DIVISOR - 1)).saturating_sub(waited);
     rest.min(waited * REST_PER_WAIT)
 }
 
-/// How long the calling thread has run, and how long it has waited for a core. Only Linux tells.
+/// How long the calling thread has run, and how long it has waited for a core. Linux only.
 fn scheduler_times() -> Option<(Duration, Duration)> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let mut fields = text

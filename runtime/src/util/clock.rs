@@ -24,7 +24,7 @@ impl Clock {
     }
 
     /// Converts `at` to a standard `Instant`, or `None` if that would overflow.
-    pub(crate) fn moment(&self, at: Instant) -> Option<time::Instant> {
+    pub(crate) fn std_instant(&self, at: Instant) -> Option<time::Instant> {
         self.origin.checked_add(Duration::from_nanos(at.0))
     }
 }
@@ -38,11 +38,11 @@ mod tests {
         let clock = Clock::start();
         let now = clock.now();
         let moment = clock
-            .moment(now)
+            .std_instant(now)
             .expect("the current time is representable");
         assert!(moment <= time::Instant::now());
         assert!(clock.now() >= now);
         // The largest instant may or may not be representable, but must not cause a panic.
-        let _ = clock.moment(Instant(u64::MAX));
+        let _ = clock.std_instant(Instant(u64::MAX));
     }
 }

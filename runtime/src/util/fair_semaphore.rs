@@ -55,7 +55,11 @@ struct State {
 
 /// An owner's place in the queue, lowest first: the permits that it holds, then the sequence number
 /// of its last grant or of its first request.
-type Rank = (usize, u64);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    held: usize,
+    sequence: u64,
+}
 
 #[derive(Debug, Default)]
 struct Share {
@@ -117,7 +121,7 @@ impl Drop for FairPermit {
         let was_waiting = state.update(&self.owner, |share| {
             let was_waiting = share.waiting.remove(&self.ticket).is_some();
             if !was_waiting {
-                share.rank.0 -= self.permits;
+                share.rank.held -= self.permits;
             }
             was_waiting
         });
@@ -138,7 +142,8 @@ impl State {
             self.used += self.update(&owner, |share| {
                 let (_, (permits, sender)) = share.waiting.pop_first().expect("the owner waits");
                 let _ = sender.send(());
-                share.rank = (share.rank.0 + permits, now);
+                share.rank.held += permits;
+                share.rank.sequence = now;
                 permits
             });
             self.waiting -= 1;
@@ -148,12 +153,12 @@ impl State {
     /// The owner whose oldest request may start now.
     fn next_owner(&self) -> Option<Owner> {
         let root = self.owners.get(&Owner::Root);
-        if root.is_some_and(|it| it.rank.0 == 0 && !it.waiting.is_empty()) {
+        if root.is_some_and(|it| it.rank.held == 0 && !it.waiting.is_empty()) {
             return Some(Owner::Root);
         }
-        let (&(held, _), owner) = self.queue.first_key_value()?;
+        let (rank, owner) = self.queue.first_key_value()?;
         let (permits, _) = self.owners.get(owner)?.waiting.values().next()?;
-        let limit = self.shared + if held == 0 { self.spare } else { 0 };
+        let limit = self.shared + if rank.held == 0 { self.spare } else { 0 };
         (self.used + permits <= limit).then(|| owner.clone())
     }
 
@@ -161,7 +166,10 @@ impl State {
     fn update<T>(&mut self, owner: &Owner, change: impl FnOnce(&mut Share) -> T) -> T {
         self.sequence += 1;
         let mut share = self.owners.remove(owner).unwrap_or_else(|| Share {
-            rank: (0, self.sequence),
+            rank: Rank {
+                held: 0,
+                sequence: self.sequence,
+            },
             ..Share::default()
         });
         self.queue.remove(&share.rank);
@@ -169,7 +177,7 @@ impl State {
         if !share.waiting.is_empty() {
             self.queue.insert(share.rank, owner.clone());
         }
-        if !share.waiting.is_empty() || share.rank.0 > 0 {
+        if !share.waiting.is_empty() || share.rank.held > 0 {
             self.owners.insert(owner.clone(), share);
         }
         result

@@ -25,6 +25,9 @@ use crate::util::clock::Clock;
 /// How long another thread waits for the driver before it reads values from disk instead.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Added to the checkpoint thread's nice value. Requests go first, but checkpoints must keep up.
+const CHECKPOINT_NICE_STEPS: i32 = 5;
+
 /// The queues into the worker threads.
 #[derive(Clone)]
 pub(crate) struct Workers {
@@ -127,8 +130,7 @@ pub(crate) fn run_log(mut writer: WalWriter, inbox: &Inbox<LogMail>) -> Result<(
 
 /// Runs the checkpoint thread until its inbox is closed and drained.
 pub(crate) fn run_checkpoints(mut checkpointer: Checkpointer, inbox: &Inbox<CheckpointMail>) {
-    // Requests go first, but checkpoints must keep up with them.
-    background::lower_priority(5);
+    background::lower_priority(CHECKPOINT_NICE_STEPS);
     let (clock, mut batch) = (Clock::start(), Vec::new());
     while inbox.receive(
         &mut batch,

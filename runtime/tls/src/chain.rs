@@ -33,6 +33,7 @@ const MISMATCHES_MAX: usize = 6;
 const SIGNATURES_MAX: usize = 32;
 /// The limit on issuers that are added to a path, which also limits its length.
 const STEPS_MAX: usize = 100;
+/// The limit on comparisons of a name with a name constraint.
 const NAME_COMPARISONS_MAX: usize = 250_000;
 
 /// The inputs of a search.
@@ -194,7 +195,9 @@ impl<'a> Search<'a> {
                     }
                     state.path.pop();
                 }
-                Err(error) => drop(state.refusal.get_or_insert(error)),
+                Err(error) => {
+                    state.refusal.get_or_insert(error);
+                }
             }
         }
         Ok(false)
@@ -273,6 +276,7 @@ impl SearchState<'_> {
     }
 }
 
+/// Counts one unit of work against a limit, and fails the search if none is left.
 fn consume_budget(left: &mut usize) -> Result<(), Error> {
     *left =
         (left.checked_sub(1)).ok_or_else(|| reject("the chain has too many possible issuers"))?;

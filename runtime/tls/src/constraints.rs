@@ -81,6 +81,7 @@ impl<'a> Name<'a> {
             Self::Dns(domain) | Self::Email(domain) => is_suffix(domain),
             Self::Uri(domain) => is_suffix(domain) && domain.parse::<IpAddr>().is_err(),
             Self::Ip(range) => {
+                // An IPv4 or IPv6 address, then a mask whose ones all precede its zeros.
                 let mask = range[range.len() / 2..].iter();
                 let bits = mask.flat_map(|byte| (0..8).map(move |bit| byte << bit & 0x80));
                 matches!(range.len(), 8 | 32) && bits.is_sorted_by(|a, b| a >= b)
@@ -111,6 +112,7 @@ pub(super) fn check(
             .checked_sub(permitted.len() + excluded.len())
             .ok_or("has too many name constraints for the names in the chain")?;
         let is_allowed = name.comparable().is_some_and(|name| {
+            // A name must be in a permitted subtree of its type, if any, and in no excluded one.
             let same_type = permitted.iter().filter_map(|&it| name.is_within(it));
             let mut excluded = excluded.iter();
             same_type.max().unwrap_or(true)

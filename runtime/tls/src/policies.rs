@@ -70,6 +70,7 @@ pub(super) fn are_satisfied(chain: &[&X509Certificate<'_>]) -> bool {
         return true;
     };
     let mut expected = BTreeSet::from([ANY]);
+    // The RFC's counters `explicit_policy`, `policy_mapping` and `inhibit_anyPolicy`.
     let [mut until_explicit, mut until_no_mapping, mut until_no_any] = [u32::MAX; 3];
     for ca in intermediates.iter().rev() {
         let (policies, is_renewal) = (Policies::of(ca), is_self_issued(ca));
@@ -82,6 +83,7 @@ pub(super) fn are_satisfied(chain: &[&X509Certificate<'_>]) -> bool {
         for policy in valid {
             match policies.mappings.get(policy) {
                 Some(mapped) if until_no_mapping > 0 => expected.extend(mapped),
+                // Mapping is inhibited, so a mapped policy is dropped.
                 Some(_) => {}
                 None => expected.extend([policy]),
             }

@@ -81,7 +81,7 @@ impl<S: Source> Reloader<S> {
             Ok(made) => {
                 let made = Arc::new(made);
                 self.current.store(Arc::clone(&made));
-                // An operator may connect as soon as this is logged.
+                // Log only after the switch, since an operator may connect as soon as this appears.
                 info!("the {name} have changed: new connections use them");
                 Some(made)
             }

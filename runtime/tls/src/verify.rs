@@ -146,7 +146,8 @@ fn may_issue(cert: &X509Certificate<'_>) -> bool {
     cert.is_ca() || cert.version() == X509Version::V1 && is_self_issued(cert)
 }
 
-/// rustls's own function would refuse certificates that webpki cannot parse.
+/// Verifies a handshake signature. rustls's own function would refuse certificates that webpki
+/// cannot parse.
 fn verify_tls12_signature(
     message: &[u8],
     cert: &CertificateDer<'_>,

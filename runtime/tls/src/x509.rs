@@ -75,6 +75,7 @@ impl<'a> Signed<'a> {
         Some(Self {
             data,
             algorithm: contents(algorithm, SEQUENCE)?,
+            // A bit string starts with its number of unused bits, which must be zero.
             signature: contents(signature, BIT_STRING)?.strip_prefix(&[0])?,
         })
     }

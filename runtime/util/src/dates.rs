@@ -16,6 +16,7 @@ pub fn parse_time(text: &str) -> Option<i64> {
     if let Some(unix) = text.trim().strip_prefix('@') {
         let (seconds, fraction) = unix.split_once('.').unwrap_or((unix, ""));
         let seconds: u32 = seconds.parse().ok()?;
+        // Append the fraction, padded or cut to three digits.
         let millis = is_digits(fraction).then(|| format!("{seconds}{fraction:0<3.3}"))?;
         return millis.parse().ok();
     }
@@ -35,7 +36,8 @@ pub fn parse_time(text: &str) -> Option<i64> {
     Some(time.unix_timestamp() * 1000 + i64::from(time.millisecond()))
 }
 
-/// The order of the words depends on the program and the locale, so each is found by its form.
+/// Reads a date such as `Fri Jan 2 00:01:00 UTC 1970`. The order of the words depends on the
+/// program and the locale, so each is found by its form.
 fn with_month_name(words: &[&str]) -> Option<OffsetDateTime> {
     let mut words = words.to_vec();
     let mut take = |accepts: fn(&str) -> bool| {
@@ -69,7 +71,11 @@ fn iso_8601(text: &str) -> Option<OffsetDateTime> {
     let (day, rest) = text.split_once(['T', 't', ' '])?;
     let is_clock = |c: char| c.is_ascii_digit() || ":.,".contains(c);
     let (clock, zone) = rest.split_at(rest.find(|c| !is_clock(c))?);
-    let seconds = if clock.len() == 5 { ":00" } else { "" };
+    let seconds = if clock.len() == "HH:MM".len() {
+        ":00"
+    } else {
+        ""
+    };
     let (clock, zone) = (clock.replace(',', "."), offset(zone.trim_start())?);
     OffsetDateTime::parse(&format!("{day}T{clock}{seconds}{zone}"), &Rfc3339).ok()
 }

@@ -1,5 +1,5 @@
-//! Small helpers that several of quorate's crates need. They are apart from the runtime, so that
-//! the client compiles no storage.
+//! Small helpers that several of quorate's crates need. They are a crate of their own, so that
+//! the client does not depend on the storage code.
 //!
 //! This crate is internal to quorate, and promises nothing: any release may change its API.
 

@@ -10,6 +10,7 @@ pub fn resolvable(authority: &str) -> String {
     let Some((address, zone)) = host.trim_matches(['[', ']']).split_once('%') else {
         return authority.to_owned();
     };
+    // A URL escapes `%` as `%25`. If nothing follows, 25 is itself the zone.
     let zone = zone
         .strip_prefix("25")
         .filter(|it| !it.is_empty())

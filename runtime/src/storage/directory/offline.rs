@@ -92,8 +92,8 @@ fn load_copy(tables: &Path, copy: &Path) -> Result<Store, String> {
         .map_err(|description| format!("{original}: {description}"))
 }
 
-/// Leaves out the value files, which are read in place, and the journal, which is large but unused.
-/// `verify` creates an empty one.
+/// Copies the tables without the value files, which are read in place, and without the journal,
+/// which is large but unused. `verify_rows` creates an empty one.
 fn copy_tables(from: &Path, to: &Path) -> io::Result<()> {
     Os.make_directory(to)?;
     for entry in fs::read_dir(from)? {

@@ -113,6 +113,7 @@ pub fn restore_with(
     data_dir
         .populate(options, records, checksum)
         .inspect_err(|_| {
+            // Remove the files written so far, and the directories that this call has created.
             for name in list_names(path)
                 .iter()
                 .flatten()
@@ -159,6 +160,7 @@ impl DataDir {
             return Ok(());
         }
         let Restored { options, .. } = self.load(RESTORED)?;
+        // The upper half of each disk ID is that member's proposal.
         let proposals = bootstrap
             .founders
             .iter()
@@ -201,6 +203,7 @@ impl DataDir {
         wal.reset(RESTORED_AT)
             .map_err(|error| wal_error(self.wal().path(), error))?;
 
+        // Ingestion takes an infallible iterator, so the first error ends it and goes to `outcome`.
         let (mut builder, mut outcome) = (RowBuilder::new(options.index), Ok(()));
         let rows = records.map(|record| builder.add(record?).map_err(|error| error.to_string()));
         let rows = rows.map_while(|row| row.map_err(|error| outcome = Err(error)).ok());

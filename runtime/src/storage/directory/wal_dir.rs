@@ -31,12 +31,15 @@ use crate::error::{Damage, StartError};
 
 const NEW: &str = "wal.new";
 pub(super) const OLD: &str = "wal.old";
+/// A new link, just before it is renamed to `wal`.
 const STAGED: &str = "wal.link";
+/// The log's subdirectory is named with this prefix and the disk ID.
 const PREFIX: &str = "quorate-";
 /// In the log's subdirectory: the path of the data directory that used it last.
 const OWNER: &str = "owner";
 
-/// Small writes keep the later syncs of a segment fast, as when it is filled with zeros.
+/// The log is copied in pieces of this size. Linux sizes page cache folios by the write that
+/// creates them, and large ones would slow down every later sync of the segment.
 const COPY_BYTES: usize = 16 << 10;
 
 const MISSING: &str = "Nothing was changed. Check that the log's disk is mounted, and that \
@@ -56,22 +59,28 @@ impl DataDir {
         let link = self.path().join(WAL);
         let failed = |error| StartError::io("move the log of", self.path(), error);
         self.finish_move().map_err(failed)?;
+        // A copy of a data directory still links to the original's log, which it must not use.
         let is_copy = self.other_owner().is_some();
         let mut lock = if is_copy { None } else { lock_log(&link)? };
         if let Some(wal_dir) = wal_dir {
             let wal_dir = std::path::absolute(wal_dir).map_err(failed)?;
             let target = wal_dir.join(format!("{PREFIX}{:032x}", disk.0));
-            // The files of a converted etcd member are beside this directory, and get deleted.
+            // A `--wal-dir` inside the data directory means the default place. So does one inside
+            // `member`, which holds the files of a converted etcd member and will be deleted.
             let own = std::path::absolute(self.path()).map_err(failed)?;
-            let homes = [own.with_file_name("member"), own];
-            let is_at_home = homes.iter().any(|home| wal_dir.starts_with(home));
-            let is_prepared = if is_at_home {
+            let default_places = [own.with_file_name("member"), own];
+            let is_default_place = default_places.iter().any(|it| wal_dir.starts_with(it));
+            let is_prepared = if is_default_place {
                 !is_copy && self.prepare_return()
             } else {
                 self.prepare_move(&wal_dir, &target, is_copy)?
             };
             if is_prepared {
-                let place = if is_at_home { self.path() } else { &wal_dir };
+                let place = if is_default_place {
+                    self.path()
+                } else {
+                    &wal_dir
+                };
                 self.switch_to_copy(place).map_err(failed)?;
                 drop(lock);
                 lock = lock_log(&link)?;
@@ -110,7 +119,8 @@ impl DataDir {
         (is_shared && inode(&owner) != inode(self.path())).then_some(owner)
     }
 
-    /// Copies a log that an earlier start has moved away. Returns whether `wal.new` now holds it.
+    /// Copies a log that an earlier start has moved away back into the data directory. Returns
+    /// whether `wal.new` now holds it.
     fn prepare_return(&self) -> bool {
         let (link, new) = (self.path().join(WAL), self.path().join(NEW));
         if !is_placed(&link) || !link.exists() {
@@ -123,7 +133,8 @@ impl DataDir {
         copied.is_ok()
     }
 
-    /// Steps 1 and 2. Returns whether `wal.new` now names a complete log.
+    /// Steps 1 and 2 of a move to `target`, the subdirectory of `wal_dir`. If the only log is
+    /// already there, this just points `wal` at it. Returns whether to call `switch_to_copy`.
     fn prepare_move(
         &self,
         wal_dir: &Path,
@@ -131,11 +142,13 @@ impl DataDir {
         is_copy: bool,
     ) -> Result<bool, StartError> {
         let (link, new) = (self.path().join(WAL), self.path().join(NEW));
+        // The real path of a directory, unless it is missing or has no log.
         let log_in = |path: &Path| {
             let is_empty = log_files(path).is_ok_and(|names| names.is_empty());
             path.canonicalize().ok().filter(|_| !is_empty)
         };
-        let (current, wanted) = (log_in(&link).filter(|_| !is_copy), log_in(target));
+        let current = if is_copy { None } else { log_in(&link) };
+        let wanted = log_in(target);
         let is_in_place = current == wanted || current == wal_dir.canonicalize().ok();
         if current.is_some() && is_in_place || current.is_none() && wanted.is_none() {
             return Ok(false);
@@ -166,13 +179,16 @@ impl DataDir {
         // Earlier releases ignored the flag, so a directory that cannot be used is no error.
         let prepared = prepare().inspect_err(|error| {
             warn!(wal_dir = %wal_dir.display(), %error, "cannot move the log to --wal-dir");
-            let _ = current.as_ref().map(|_| fs::remove_dir_all(target));
+            if current.is_some() {
+                // Remove the partial copy.
+                let _ = fs::remove_dir_all(target);
+            }
             if !target.exists() {
                 let _ = fs::remove_file(&new);
             }
         });
         if prepared.is_ok() && current.is_none() {
-            // The link is replaced in one step, since it has no log to keep.
+            // There is no old log to keep until the switch, so one rename replaces the link.
             let staged = self.path().join(STAGED);
             let relink = unless_missing(fs::remove_file(&staged))
                 .and_then(|_| symlink(target, &staged))
@@ -183,7 +199,7 @@ impl DataDir {
         Ok(prepared.is_ok())
     }
 
-    /// Steps 3 and 4.
+    /// Steps 3 and 4 of a move: makes the copy the member's log.
     fn switch_to_copy(&self, wal_dir: &Path) -> io::Result<()> {
         if self.path().join(NEW).symlink_metadata().is_ok() {
             match fs::rename(self.path().join(WAL), self.path().join(OLD)) {
@@ -208,7 +224,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Step 4, if step 3 is done.
+    /// Step 4 of a move, if step 3 is done: renames `wal.new`, and deletes the old log.
     fn finish_move(&self) -> io::Result<()> {
         let [link, new, old] = [WAL, NEW, OLD].map(|name| self.path().join(name));
         let exists =
@@ -265,7 +281,8 @@ fn log_files(directory: &Path) -> io::Result<Vec<String>> {
     Ok(files.map(|it| it.name).collect())
 }
 
-/// A copy of a data directory in another mount namespace must not write to a running member's log.
+/// Locks the log's directory, if `link` is a symbolic link. That keeps a copy of the data directory
+/// in another mount namespace, which `other_owner` cannot detect, from writing to a log in use.
 fn lock_log(link: &Path) -> Result<Option<File>, StartError> {
     if !link.is_symlink() || !link.exists() {
         return Ok(None);

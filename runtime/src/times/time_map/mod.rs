@@ -126,9 +126,9 @@ impl TimeMap {
             let Some(found) = self.locate_in_stretch(position, time_ms, &mut state_at)? else {
                 continue;
             };
-            match *result.insert(result.map_or(found, |earlier| combine(earlier, found))) {
-                ambiguous @ Located::Ambiguous(..) => return Ok(ambiguous),
-                Located::At(..) | Located::Before | Located::After(_) | Located::Undated(_) => {}
+            result = Some(result.map_or(found, |earlier| combine(earlier, found)));
+            if matches!(result, Some(Located::Ambiguous(..))) {
+                break;
             }
         }
         match result {
@@ -164,14 +164,19 @@ impl TimeMap {
             }
             return Ok(Some(Located::At(state, stamp)));
         }
-        let Some(next) = next.filter(|_| time_ms > this.last_ms()) else {
+        // The time is outside this stretch, but it may fall in the gap that follows.
+        let Some(next) = next else {
             return Ok(None);
         };
+        if time_ms <= this.last_ms() {
+            return Ok(None);
+        }
         let is_adjacent = next.term == this.term && next.start == next_stamp(this.end);
         let is_between = time_ms < next.first_ms();
         let is_step = this.has_step_to(next);
         if is_adjacent && is_step {
-            // The step came at some point before the next change.
+            // The clock stepped at some point before the next change. Until that change, the old
+            // reading still counts.
             if stamp > next.end {
                 return Ok(None);
             }
@@ -181,6 +186,7 @@ impl TimeMap {
         if !(is_between || is_step && stamp < next.start) {
             return Ok(None);
         }
+        // If the state changed within the gap, the entries there have unknown times.
         let state = state_at(this.end)?;
         let last = ClusterTime(next.start.0.saturating_sub(1));
         Ok(Some(if state_at(last)? == state {

@@ -20,10 +20,11 @@ struct Model {
     elapsed: i64,
     /// What the leader's clock shows.
     clock: i64,
-    /// The stamp and the date of each change. The revision is their number.
+    /// The cluster time and the wall-clock time of each change. Their count is the revision.
     changes: Vec<(ClusterTime, i64)>,
     /// The periods that the clock went through, each with the revision during it.
     shown: Vec<(i64, i64, usize)>,
+    /// The term and the cluster time of the last entry.
     last: (u64, ClusterTime),
     span: Option<Span>,
     /// What the members know, and what a backup holds.
@@ -64,6 +65,7 @@ impl Model {
         self.append();
     }
 
+    /// Appends an entry that changes no key. A new term or clock offset starts a new span.
     fn append(&mut self) {
         let (term, stamp) = (self.term, self.stamp());
         let origin_ms = origin(stamp, self.clock);
@@ -218,11 +220,13 @@ fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
             model.advance(1 + below(scale));
             let step = (1000 + below(scale)) * (below(2) * 2 - 1) * i64::from(has_steps);
             match below(20) {
+                // The clock steps while the cluster is idle.
                 0 => {
                     model.clock += step;
                     model.advance(below(scale));
                     model.append();
                 }
+                // A leader with another clock takes over.
                 1 => {
                     model.clock += step;
                     model.elect();
@@ -231,6 +235,7 @@ fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
                     model.advance_during_outage(1000 + below(scale));
                     model.elect();
                 }
+                // The clock is wrong for a single write.
                 3 => {
                     model.clock += step;
                     model.write();
@@ -252,7 +257,8 @@ fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
                 None => assert!(has_steps || actual.is_empty(), "{context}"),
             }
             if has_steps && actual.len() == 1 {
-                *found.map_or(&mut refused, |_| &mut resolved) += 1;
+                resolved += usize::from(found.is_some());
+                refused += usize::from(found.is_none());
             }
         }
         let map = model.timeline.dates().map;

@@ -257,6 +257,7 @@ fn initial_member(name: &str, identity: &Identity, url: String) -> MemberIdentit
     }
 }
 
+/// A small Raft message that carries `number` as its term.
 fn message(number: u64) -> Message {
     Message {
         birth: 1,
@@ -295,6 +296,7 @@ fn initialized<const N: usize>(names: [&str; N]) -> ([Member; N], BootstrapRecor
     (members, record)
 }
 
+/// Gives each member the addresses of all others.
 fn introduce(members: &mut [Member]) {
     let initial_members: Vec<_> = members.iter().map(Member::me).collect();
     for member in members {

@@ -1,4 +1,5 @@
-//! Connections with a wrong identity or malformed input are refused.
+//! Connections with a wrong identity or malformed input are refused. Most tests tamper with the
+//! *hello*, the signed handshake message.
 
 use std::net::Ipv4Addr;
 

@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use super::*;
 use crate::x509::{KEYS_USED, parse};
 
-/// The positions of a name and of a key.
+/// A subject or an issuer: the number in its name, and the position of its key in [`Pki`].
 type Entity = (usize, usize);
 
 /// The trusted CA. No other certificate has its key.
@@ -22,6 +22,7 @@ struct Certificate {
     der: CertificateDer<'static>,
 }
 
+/// The keys from which the tests issue certificates.
 struct Pki(Vec<KeyPair>);
 
 impl Pki {
@@ -146,8 +147,11 @@ fn random_chains_get_the_verdict_of_a_naive_search_within_the_limits() {
             entities.push(subject);
         }
         chain.reverse();
-        for position in (2..length).filter(|_| seed % 2 == 0) {
-            chain.swap(position, 1 + below(&mut rng, position));
+        if seed % 2 == 0 {
+            // Shuffle the intermediates.
+            for position in 2..length {
+                chain.swap(position, 1 + below(&mut rng, position));
+            }
         }
         let (is_accepted, used) = pki.verify(&chain);
         let authentic = authentic(&chain[1..]);
