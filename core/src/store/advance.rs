@@ -45,19 +45,20 @@ impl Store {
     /// revisions count as compacted. Repeating the call changes nothing.
     pub fn advance_restored(&mut self, index: u64) {
         let (index, revision) = (index.min(INDEX_MAX), self.v3.revision);
-        let distance = index.saturating_sub(self.revision.0);
+        let distance = index.saturating_sub(self.v2_index.0);
         self.advance_index(V2Index(index));
         if self.has_v3() {
             self.skip_to_revision(revision + distance.cast_signed());
         }
     }
 
+    /// Carries out [`Operation::advance_index`]. The v3 history is cleared too.
     pub(super) fn advance_index(&mut self, to: V2Index) {
-        if to > self.revision {
+        if to > self.v2_index {
             self.finish_backlog();
             self.history
-                .skip(&mut self.tracker, self.revision..to, self.applied.index);
-            (self.revision, self.before) = (to, to);
+                .skip(&mut self.tracker, self.v2_index..to, self.applied.index);
+            (self.v2_index, self.v2_index_before) = (to, to);
             if self.has_v3() {
                 self.skip_to_revision(self.v3.revision + 1);
             }

@@ -61,9 +61,9 @@ pub struct Auth {
     users: BTreeMap<String, Arc<User>>,
     roles: BTreeMap<String, Arc<Role>>,
     v3: V3State,
-    /// Derived from the roles and their grants.
+    /// The key ranges that each role may access, derived from its patterns and grants.
     coverage: BTreeMap<String, Arc<Coverage>>,
-    /// Derived from the grants that hold them.
+    /// The quotas and rates, decoded from the grants in which `rules` stores them.
     rules: Arc<[Rule]>,
 }
 
@@ -184,6 +184,7 @@ impl Auth {
         record(tracker, RowKey::Auth, old, Some(Row::Auth(auth.head)));
     }
 
+    /// Rebuilds what is derived from a role and its grants, after either has changed.
     fn index_role(&mut self, name: &str) {
         if name == rules::HOLDER {
             self.index_rules();

@@ -26,7 +26,8 @@ use crate::protocol::Settings;
 use crate::time::ClusterTime;
 use crate::work;
 
-/// A step is divided into units: one per row, plus one per this many bytes hashed.
+/// The store's budget per step (see `work`) counts units: one per row, plus one per this many bytes
+/// hashed.
 pub(super) const BYTES_PER_UNIT: usize = 2048;
 
 /// For each unit of work that an entry adds to a backlog, this many units must be done. A factor of
@@ -37,12 +38,12 @@ const PACE: usize = 3;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Backlog {
     tasks: VecDeque<Task>,
-    /// While there are tasks: the revision through which history is complete.
+    /// While there are tasks: the v2 index through which history is complete.
     pub(super) recorded: V2Index,
     /// The same point as a v3 revision.
     pub(super) recorded_v3: V3Revision,
     /// Units of work per step; `None` finishes every entry at once.
-    pub(super) step: Option<NonZeroUsize>,
+    pub(super) units_per_step: Option<NonZeroUsize>,
     /// The units of work that are owed for entries applied while there was a backlog. The next
     /// entry waits while this exceeds one step.
     debt: usize,
@@ -76,7 +77,7 @@ impl Store {
     /// Lets large removals leave a backlog, which the caller drains with
     /// [`work_off_backlog`](Self::work_off_backlog) in steps of about `step` nodes.
     pub fn defer_removals(&mut self, step: Option<NonZeroUsize>) {
-        self.backlog.step = step;
+        self.backlog.units_per_step = step;
     }
 
     /// Whether history lags behind the keys. Until it has caught up, [`hash`](Self::hash) and
@@ -93,8 +94,8 @@ impl Store {
     /// A removal's debt therefore does not depend on its size, and the entries after it are slowed
     /// down but never stopped.
     pub(crate) fn is_outpacing_history(&self) -> bool {
-        let Backlog { step, debt, .. } = self.backlog;
-        step.is_some_and(|step| debt > step.get())
+        let units_per_step = self.backlog.units_per_step;
+        units_per_step.is_some_and(|units| self.backlog.debt > units.get())
     }
 
     pub(super) fn node_count(&self) -> usize {
@@ -104,7 +105,10 @@ impl Store {
     /// Does one step of deferred work. Calls `recorded` whenever an entry's events have become
     /// visible in history, since the next entry may already discard them.
     pub fn work_off_backlog(&mut self, mut recorded: impl FnMut(&Self)) {
-        let mut budget = self.backlog.step.map_or(usize::MAX, NonZeroUsize::get);
+        let mut budget = self
+            .backlog
+            .units_per_step
+            .map_or(usize::MAX, NonZeroUsize::get);
         while self.record_entry(&mut budget) {
             recorded(self);
         }
@@ -117,12 +121,12 @@ impl Store {
         }
     }
 
-    /// The revision through which history is complete, and watches can be served.
+    /// The v2 index through which history is complete, and watches can be served.
     #[must_use]
     pub fn recorded_revision(&self) -> V2Index {
         match self.has_backlog() {
             true => self.backlog.recorded,
-            false => self.revision,
+            false => self.v2_index,
         }
     }
 
@@ -177,11 +181,11 @@ impl Store {
         self.defer(Task::EndOfEntry {
             settings: self.settings.clone(),
             clock: self.clock,
-            revisions: self.before..self.revision,
+            revisions: self.v2_index_before..self.v2_index,
             v3_revisions: self.v3.before..self.v3.revision,
             index: self.applied.index,
         });
-        match self.backlog.step {
+        match self.backlog.units_per_step {
             Some(step) => {
                 self.record_entry(&mut step.get().min(self.thresholds.inline_history_units));
             }
@@ -201,6 +205,7 @@ impl Store {
         is_finished
     }
 
+    /// Runs tasks until the end of an entry or of the budget. Returns whether it was the former.
     fn record_tasks(&mut self, budget: &mut usize) -> bool {
         while *budget > 0
             && let Some(mut task) = self.backlog.tasks.pop_front()
@@ -214,6 +219,7 @@ impl Store {
                     action,
                     v3_revision,
                 } => {
+                    // Take one node, and queue the task again for the rest.
                     let Some((path, taken)) = nodes.next() else {
                         continue;
                     };

@@ -172,10 +172,13 @@ pub type EncodedRow = (Vec<u8>, Vec<u8>);
 #[derive(Debug)]
 pub struct RowBuilder {
     index: u64,
+    /// The key of the last record other than a system row, for checking the order.
     previous: RowKey,
     /// Every row but the keys. Directories wait here for their child counts.
     deferred: BTreeMap<RowKey, Row>,
+    /// The number of direct children of each directory.
     children: BTreeMap<Path, u64>,
+    /// The number of v2 TTLs so far, which also gives the next one its ID.
     leases: u64,
     hash: u128,
     scratch: Vec<u8>,
@@ -222,9 +225,12 @@ impl RowBuilder {
             record,
             Record::Revision(_) | Record::Lease { .. } | Record::AuthRow(..)
         );
-        let is_misplaced = match is_reserved {
-            true => self.deferred.contains_key(&key),
-            false => core::mem::replace(&mut self.previous, key.clone()) >= key,
+        // System rows are sorted by their kind, not by their keys, so they need only be unique.
+        let is_misplaced = if is_reserved {
+            self.deferred.contains_key(&key)
+        } else {
+            let previous = core::mem::replace(&mut self.previous, key.clone());
+            previous >= key
         };
         if is_misplaced {
             return Err(invalid("the record is repeated or out of order"));
@@ -319,6 +325,7 @@ impl RowBuilder {
                 hash,
             }))
         };
+        // The state hash covers the head row with a hash of zero.
         let (key, _) = self.encode(&RowKey::Head, &head(0));
         rows.insert(0, (key, head(self.hash).encode()));
         rows
@@ -405,7 +412,8 @@ impl RowBuilder {
 pub fn load(index: u64, records: impl IntoIterator<Item = Record>) -> Result<Store, LoadError> {
     let (mut builder, mut records) = (Some(RowBuilder::new(index)), records.into_iter());
     let (mut rest, mut outcome) = (Vec::new().into_iter(), Ok(()));
-    // The rows are produced one by one, so that the data is in memory only once.
+    // The rows are produced one by one, so that the data is in memory only once: first the keys,
+    // then the `rest` from `finish`. A bad record ends them, and its error takes precedence.
     let rows = core::iter::from_fn(|| {
         while let Some(unfinished) = &mut builder {
             match records.next().map(|record| unfinished.add(record)) {

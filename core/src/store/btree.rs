@@ -87,6 +87,7 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         level.pop().map_or_else(Self::default, tree)
     }
 
+    /// Groups `items` into full nodes, which form one level of the tree.
     fn pack<T>(items: Vec<(K, T)>, node: impl Fn(Vec<(K, T)>) -> Node<K, V>) -> Vec<Child<K, V>> {
         let mut items = items.into_iter();
         let next = || {
@@ -352,6 +353,9 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
                 }
             }
             Node::Branch(children, hints) => {
+                // Children inside the range move to `out` whole, and those at its ends are
+                // descended into. `edge` becomes the position of the child in which the range
+                // begins.
                 let (mut start, mut edge, width) = (0, 0, children.len());
                 children.retain_mut(|(_, child)| {
                     let clamp = |rank: usize| rank.saturating_sub(start).min(child.len);

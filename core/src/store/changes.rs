@@ -54,6 +54,7 @@ impl Changes {
     /// Encoding is lazy so that it can run outside the driver's event loop.
     pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> + '_ {
         let encode = |(key, row): (&RowKey, &Option<Row>)| {
+            // A key that is queued as the event that wrote it is stored as a key.
             let row = row.as_ref().map(|row| {
                 let key = if let Row::Event(event) = row {
                     event.key_after()
@@ -66,9 +67,9 @@ impl Changes {
         };
         let before = self.rows.range(..RowKey::Auth).map(encode);
         let after = self.rows.range(RowKey::Auth..).map(encode);
-        // Event rows sort between `before` and `after`. The chain stays sorted because deletions in
-        // `rows` belong to dropped slices, which are older than the closed ones, which in turn are
-        // older than the open one.
+        // The rows of history events sort between `before` and `after`. They come in order too,
+        // from oldest to newest: deletions for dropped slices (at the end of `before`), deletions
+        // for closed slices (`removed`), and the open slice's new events (`added`).
         let removed = self
             .closed
             .iter()
@@ -221,7 +222,7 @@ impl Store {
             format: row::FORMAT,
             applied: self.applied,
             clock: self.clock,
-            revision: self.revision,
+            revision: self.v2_index,
             oldest: self.history.oldest(),
             hash,
         }

@@ -23,7 +23,7 @@ pub(super) struct ColdSlices {
     slots: BTreeMap<SliceId, Slot>,
     readers: BTreeMap<SliceId, BTreeSet<WatchId>>,
     queue: VecDeque<SliceId>,
-    /// The slices that keep their slots, and have yet to be requested in full.
+    /// The slices that must be read again in full, until that is requested. They keep their slots.
     reloads: BTreeSet<SliceId>,
     /// A use counter, for evicting the least recently used slot.
     uses: u64,
@@ -67,8 +67,9 @@ impl ColdSlices {
             Some(slot) => {
                 slot.used = self.uses;
                 let is_covered = |read: &[KeyRange]| read.iter().any(|it| it.covers(keys));
-                if slot.keys.take_if(|read| !is_covered(read)).is_some() {
-                    (slot.events, slot.is_reloaded) = (None, true);
+                if slot.keys.as_deref().is_some_and(|read| !is_covered(read)) {
+                    // The slice was read only for other keys, so it must be read again in full.
+                    (slot.keys, slot.events, slot.is_reloaded) = (None, None, true);
                     self.reloads.insert(slice);
                 }
                 slot.events.clone()
@@ -88,7 +89,8 @@ impl ColdSlices {
         slot.is_some_and(|slot| slot.events.as_ref().is_some_and(|it| it.is_empty()))
     }
 
-    /// The watches for whose keys `slice` may be read, unless it must be read in full.
+    /// The watches that wait for `slice`, if it is enough to read the values of their keys. `None`
+    /// if it must be read in full.
     pub(super) fn selective_readers(&self, slice: SliceId) -> Option<&BTreeSet<WatchId>> {
         self.slots.get(&slice).filter(|slot| !slot.is_reloaded)?;
         self.readers.get(&slice)

@@ -1,6 +1,8 @@
 //! Table `hist`: the event history, divided into *slices* of consecutive events. The newest slice
-//! is open; the others are closed, and each is saved as an immutable file. Its *floor* is the
-//! oldest retained index.
+//! is open; the others are closed, and each is saved as an immutable file. The *floor* is the
+//! oldest retained v2 index, and there is a second one for v3 revisions. A *row* is an event, or
+//! the record of a node that was removed with its directory; the rows of a *command* share one v2
+//! index in their IDs.
 //!
 //! A slice is closed between two log entries, once its encoding reaches [`Settings::slice_bytes`]
 //! or an eighth of the retention limit. The age and size limits advance the floor by whole slices,
@@ -327,9 +329,9 @@ impl History {
         history
     }
 
-    /// Stops serving all events so far, because the open slice has some with placeholders for their
-    /// values. `correction` is what the original values add to the state hash instead, so that the
-    /// slice gets the same hash as on the other members.
+    /// Stops serving all events so far, because the open slice was loaded with placeholders for
+    /// corrupt values. `correction` is the difference that this makes to the state hash. Adding it
+    /// gives the slice the same hash as on the other members.
     pub(super) fn lose(&mut self, tracker: &mut ChangeTracker, correction: u128, index: V2Index) {
         let Some((first, last)) = self.open.events.first().zip(self.open.events.last()) else {
             return;
@@ -371,6 +373,8 @@ impl History {
             }
             let command =
                 &rows[..first_position(rows, |other| other.id.revision != row.id.revision)];
+            // A command's rows are numbered from 0, and its events (at least one) precede its
+            // records.
             let dense = command.iter().zip(0..).all(|(row, sub)| row.id.sub == sub);
             let events = command
                 .iter()
@@ -408,7 +412,7 @@ impl History {
 
     /// Runs after the entry `at`, which advanced the v2 index over `changes` and the v3 revision
     /// over `revisions`. Closes the open slice if it is too large or too old, and advances the
-    /// floor. This entry's events are kept until the next entry regardless of the limits, so that
+    /// floors. This entry's events are kept until the next entry regardless of the limits, so that
     /// watches that are caught up receive them.
     pub(super) fn enforce_limits(
         &mut self,
@@ -471,6 +475,7 @@ impl History {
         missing.map_or(self.oldest, |index| self.oldest.max(index))
     }
 
+    /// The newest slice that this member has neither in memory nor on disk.
     fn last_evicted(&self) -> Option<&Closed> {
         let is_gone = |it: &Closed| it.events.is_none() && it.info.last_index <= self.evicted;
         self.closed
@@ -592,6 +597,7 @@ impl History {
         self.closed_bytes + self.open.bytes
     }
 
+    /// Closes the open slice, which ends at the v2 index `revision`, in the entry `at`.
     fn close(&mut self, tracker: &mut ChangeTracker, revision: V2Index, at: Index) {
         let open = mem::take(&mut self.open);
         let (first, last) = (&open.events[0], &open.events[open.events.len() - 1]);

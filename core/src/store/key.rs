@@ -16,7 +16,8 @@ use crate::ids::{ChangeId, LeaseId, V2Index, V3Revision};
 /// How a key was last written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// Before cluster format 3. Its row has no v3 fields, and its revisions are its indexes plus 1.
+    /// Before cluster format 3. Its row has no v3 fields, and its v3 revisions are its v2 indexes
+    /// plus 1.
     Legacy,
     V2,
     V3,
@@ -85,9 +86,11 @@ impl Key {
         Self::new(row, meta, by_v2)
     }
 
+    /// Decodes what `encode_into` has written. `None` if it is malformed.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (row, rest): (KeyRow, _) = postcard::take_from_bytes(bytes).ok()?;
-        // The hash covers the key as it is encoded again, so it would miss a corrupt unused field.
+        // A `Key` does not keep `sub`, and the state hash is computed by encoding the `Key` again.
+        // The hash would therefore miss a corrupt `sub`.
         if row.changed.created().sub != 0 || row.changed.modified().sub != 0 {
             return None;
         }
@@ -261,6 +264,8 @@ impl Keys {
     }
 }
 
+/// The positions in `tree` of the keys in `range`. As in etcd, an empty end selects a single key,
+/// and `\0` has no upper bound.
 pub(super) fn ranks<V: Clone + ByteSize>(tree: &BTree<Value, V>, range: &KeyRange) -> Range<usize> {
     let start = tree.rank(&range.key);
     match &*range.end {

@@ -1,4 +1,8 @@
-//! Tables `cur` and `dir`: keys and directories.
+//! Tables `cur` and `dir`: keys and directories, which together are called *nodes*.
+//!
+//! A v3 key whose name is a valid v2 path (`is_path`) is also a v2 key, and gets parent
+//! directories. Those that v3 creates are *transient*: they are removed with their last child. A
+//! key is *shadowed*, which hides it from v2, while a directory has the same path.
 
 mod restore;
 
@@ -250,6 +254,7 @@ impl Keyspace {
         self.insert_key(tracker, &row.path, is_path, key, Row::Event(row.clone()));
     }
 
+    /// Stores `key`, and queues `saved` as its row for the next checkpoint.
     fn insert_key(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -290,7 +295,7 @@ impl Keyspace {
         if is_path {
             self.uncount_child(tracker, path);
         }
-        self.leases.reattach(path.as_key(), key.lease(), 0);
+        self.leases.detach(path.as_key(), key.lease());
         let name = reserved::escape(path.as_key());
         tracker.subtract_key(&name, &key);
         tracker.erase(name);

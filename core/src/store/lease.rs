@@ -154,8 +154,9 @@ impl Leases {
         &self.rows
     }
 
-    /// Dequeues up to `budget` leases that expiring `limit` nodes at `now` would skip, including
-    /// those below a directory that expires first. Returns their number.
+    /// Dequeues up to `budget` of the orphans that an entry which expires `limit` nodes at `now`
+    /// would have to skip. That includes the leases below a directory that it expires first.
+    /// Returns their number.
     pub(super) fn prune_orphans(
         &mut self,
         keyspace: &Keyspace,

@@ -132,6 +132,8 @@ impl Level {
                 }
             };
             let name = &path[self.name_offset..];
+            // A name that starts with `_` is hidden, and one with a slash belongs to a deeper
+            // level. `skip` is the position of that byte.
             let skip = match name.first() {
                 Some(b'_') => Some(0),
                 _ => name.iter().position(|&byte| byte == b'/'),

@@ -234,8 +234,10 @@ struct LoadedRows {
 }
 
 impl LoadedRows {
+    /// Adds a row other than a client's key to the state hash, and keeps it for its table.
     fn read(&mut self, row_key: RowKey, row: Row) -> Result<(), LoadError> {
         let escaped = || row_key.encode().escape_ascii().to_string();
+        // `Store::hash` adds the head and the revisions, and `History::restore` the events.
         let is_hashed_elsewhere = matches!(row_key, RowKey::Head | RowKey::Event(_))
             || matches!(&row_key, RowKey::Key(name) if **name == *SystemTable::Revisions.prefix());
         let bytes = match is_hashed_elsewhere {
@@ -296,11 +298,13 @@ impl LoadedRows {
             }
             (key, row) => self.auth.restore(key, row),
         };
-        is_valid
-            .then_some(())
-            .ok_or_else(|| inconsistent(escaped(), DUPLICATE_ROW))
+        if !is_valid {
+            return Err(inconsistent(escaped(), DUPLICATE_ROW));
+        }
+        Ok(())
     }
 
+    /// Loads a system row (see `reserved`). Returns `None` if it is malformed.
     fn read_reserved(&mut self, name: &[u8], row: &KeyRow) -> Option<()> {
         match SystemTable::of(name)? {
             (SystemTable::Cluster, []) => self.cluster = ClusterRow::decode(row)?,
@@ -308,12 +312,16 @@ impl LoadedRows {
                 self.revisions = encoding::take(&row.value).ok()?;
                 // The hash covers this row as it is rebuilt, so it would miss a corrupt wrapper.
                 let (_, rebuilt) = self.revisions.row();
-                matches!(rebuilt, Row::Key(rebuilt) if rebuilt == *row).then_some(())?;
+                if !matches!(rebuilt, Row::Key(rebuilt) if rebuilt == *row) {
+                    return None;
+                }
             }
             (SystemTable::Leases, id) => {
                 let id = i64::from_be_bytes(id.try_into().ok()?);
                 let lease: SharedLease = encoding::take(&row.value).ok()?;
-                (id != 0 && (1..=TTL_MAX).contains(&lease.ttl)).then_some(())?;
+                if id == 0 || !(1..=TTL_MAX).contains(&lease.ttl) {
+                    return None;
+                }
                 self.shared_leases.replace(id, Some(lease));
             }
             (SystemTable::SliceRevisions, index) => {
@@ -328,6 +336,7 @@ impl LoadedRows {
         Some(())
     }
 
+    /// Assembles the store, then verifies its hash and the invariants between its tables.
     fn into_store(mut self) -> Result<Store, LoadError> {
         let head = self.head.take().ok_or(LoadError::NoHead)?;
         if head.format != FORMAT {
@@ -371,12 +380,13 @@ impl LoadedRows {
             tracker: self.tracker,
             applied: head.applied,
             clock: head.clock,
-            revision: head.revision,
-            before: head.revision,
+            v2_index: head.revision,
+            v2_index_before: head.revision,
             stats: StoreStats::default(),
             lease_stats: super::LeaseStats::default(),
         };
         store.v3.purge = self.purge;
+        // Placeholders hash differently from the lost values. The saved hash gives the difference.
         if self.has_lost_events {
             let correction = head.hash.wrapping_sub(store.hash());
             (store.history).lose(&mut store.tracker, correction, head.revision);

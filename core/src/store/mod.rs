@@ -9,7 +9,8 @@
 //! | `meta` | Settings, members, users and roles | This module and `auth` |
 //! | System rows | v3 revisions and leases | [`v3`]; `tag` has the v3 fields of history |
 //!
-//! `row` defines the tables' rows; `tracker`, `changes` and `load` save and restore them.
+//! `row` defines the tables' rows; `tracker`, `changes` and `load` save and restore them. Where a
+//! public `revision` has the type `V2Index`, it is the v2 index, under the name that was released.
 //!
 //! Every log entry goes through [`Store::apply`], [`Store::expire`], [`Store::reconfigure`],
 //! [`Store::set_membership`], [`Store::grant_anew`] or [`Store::skip`], in order. The result
@@ -152,9 +153,9 @@ pub struct Store {
     tracker: ChangeTracker,
     applied: LogId,
     clock: ClusterTime,
-    revision: V2Index,
+    v2_index: V2Index,
     /// The v2 index before the last entry.
-    before: V2Index,
+    v2_index_before: V2Index,
     stats: StoreStats,
     lease_stats: LeaseStats,
 }
@@ -194,8 +195,8 @@ impl Store {
             tracker,
             applied: LogId::ZERO,
             clock: ClusterTime::ZERO,
-            revision: V2Index::ZERO,
-            before: V2Index::ZERO,
+            v2_index: V2Index::ZERO,
+            v2_index_before: V2Index::ZERO,
             stats: StoreStats::default(),
             lease_stats: LeaseStats::default(),
         }
@@ -271,7 +272,7 @@ impl Store {
     /// Replaces this store with the state from a snapshot. Member-local state, such as statistics
     /// and history evictions, is kept.
     pub fn install(&mut self, mut state: Self) {
-        state.backlog.step = self.backlog.step;
+        state.backlog.units_per_step = self.backlog.units_per_step;
         state.history_evicted(self.history.evicted);
         *self = Self {
             stats: self.stats,
@@ -302,13 +303,13 @@ impl Store {
     /// An upper bound on the IDs of existing v2 TTLs. Later ones get higher IDs.
     #[must_use]
     pub const fn last_lease(&self) -> LeaseId {
-        LeaseId(LeaseId::PRIVATE.0 | self.revision.0)
+        LeaseId(LeaseId::PRIVATE.0 | self.v2_index.0)
     }
 
     /// The v2 index of the last event.
     #[must_use]
     pub const fn revision(&self) -> V2Index {
-        self.revision
+        self.v2_index
     }
 
     /// The last entry applied.
@@ -402,6 +403,8 @@ impl Store {
         &self.stats
     }
 
+    /// Starts every entry: checks its order, and saves the counters from before it. A partly
+    /// applied entry is continued instead.
     fn begin(&mut self, id: LogId, stamp: ClusterTime) {
         if self.resume(id) {
             return;
@@ -424,7 +427,7 @@ impl Store {
         self.work.add(work::ROW);
         self.applied = id;
         self.clock = stamp;
-        self.before = self.revision;
+        self.v2_index_before = self.v2_index;
         self.backlog.recorded = self.recorded_revision();
         self.backlog.recorded_v3 = self.recorded_v3_revision();
         self.backlog.nodes_before = self.node_count();
@@ -467,7 +470,7 @@ impl Store {
                 let response = CachedResponse {
                     at,
                     stamp,
-                    revision: self.revision,
+                    revision: self.v2_index,
                     outcome: outcome.clone(),
                 };
                 let name = RequestKey::of(request);
@@ -478,6 +481,7 @@ impl Store {
         }
     }
 
+    /// Executes a command other than a v3 one, and returns its v2 event, if any.
     fn perform(&mut self, command: &Command) -> Result<Option<Arc<Event>>, StoreError> {
         if command.admitted.is_some_and(|at| at != self.auth.changed()) {
             return Err(self.refusal(Refusal::AuthChanged));
@@ -486,7 +490,7 @@ impl Store {
             self.advance_index(index);
             return Ok(None);
         }
-        let before = self.revision;
+        let before = self.v2_index;
         let outcome = match &command.operation {
             Operation::Put(put) => self.put(put).map(Some),
             Operation::Append(append) => self.append(append).map(Some),
@@ -514,7 +518,7 @@ impl Store {
         // A removal takes a second index if a v3 key with the directory's path becomes visible to
         // v2.
         assert!(
-            (before.plus(events)..=before.plus(2 * events)).contains(&self.revision),
+            (before.plus(events)..=before.plus(2 * events)).contains(&self.v2_index),
             "the counter counts v2 events"
         );
         outcome.map_err(|reason| self.refusal(reason))
@@ -541,7 +545,7 @@ impl Store {
     fn done(&self, event: Option<Arc<Event>>) -> Applied {
         Applied {
             event,
-            revision: self.revision,
+            revision: self.v2_index,
             replay: false,
         }
     }
@@ -549,7 +553,7 @@ impl Store {
     fn refusal(&self, reason: Refusal) -> StoreError {
         StoreError {
             reason,
-            revision: self.revision,
+            revision: self.v2_index,
         }
     }
 }

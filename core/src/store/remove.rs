@@ -59,20 +59,22 @@ impl Store {
             .expect("one removal makes one event"))
     }
 
-    /// Dequeues some of the leases of already removed nodes, which an expiry would have to skip.
-    /// Returns whether none is left. That expiry must be the next entry applied; its result is
-    /// unaffected.
+    /// Before an expiry entry, dequeues a bounded number of the TTLs of already removed nodes,
+    /// which that entry would have to skip. Returns whether none is left. The entry must be the
+    /// next one applied; its result is unaffected.
     pub(super) fn prepare_expiry(&mut self, until: ClusterTime, limit: u32) -> bool {
-        let step = self.thresholds.orphans_per_step;
-        self.backlog.step.is_none()
-            || self
-                .leases
-                .prune_orphans(&self.keyspace, until, limit, step)
-                < step
+        if self.backlog.units_per_step.is_none() {
+            return true;
+        }
+        let budget = self.thresholds.orphans_per_step;
+        let pruned = self
+            .leases
+            .prune_orphans(&self.keyspace, until, limit, budget);
+        pruned < budget
     }
 
     /// Removes up to `limit` nodes that are due. A directory takes all its descendants with it, due
-    /// or not, so that it produces a single event (property T10).
+    /// or not, so that it produces a single event.
     pub(super) fn remove_due(&mut self, until: ClusterTime, limit: u32) -> u32 {
         let mut tops = Vec::new();
         let mut removed = 0;
@@ -90,6 +92,7 @@ impl Store {
         removed
     }
 
+    /// Expires one node from cluster format 3 on, where its history row also has v3 fields.
     fn expire_versioned(&mut self, path: &Path, lease: LeaseId) {
         if let Some(NodeRef::Key(_)) = self.keyspace.lease_holder(path, lease) {
             self.delete_v3(path.as_key().clone(), self.v3.revision + 1, Action::Expire);
@@ -136,8 +139,8 @@ impl Store {
         }
     }
 
-    /// Makes one v2 event for each removed node, followed by the records of their descendants, all
-    /// in one revision.
+    /// Records removals before cluster format 3: one v2 event for each removed node, followed by
+    /// the records of their descendants, all as one command.
     fn publish_removals(&mut self, removed: Vec<Removed>, action: Action) -> Vec<Arc<Event>> {
         let (mut id, at) = (self.next_change(), self.clock);
         let mut subtrees = Vec::new();
@@ -159,7 +162,7 @@ impl Store {
                 v3_revision: None,
             });
         }
-        self.revision = V2Index(self.revision.0 + events.len() as u64);
+        self.v2_index = V2Index(self.v2_index.0 + events.len() as u64);
         events
     }
 }

@@ -86,10 +86,10 @@ impl RequestKey {
 /// requests: members number the writes that they forward, and those must not evict responses that a
 /// client may still retry.
 ///
-/// Eviction must not let a late duplicate of a forwarded write execute twice. Each lookup of an
-/// opaque ID moves its response to the current entry. The duplicate therefore either finds the
-/// response, or `evicted_through` has passed the entry that executed the write. That entry came
-/// after the duplicate's `since`, so the duplicate is refused.
+/// Eviction must not let a late duplicate of a forwarded write execute twice. Such a write carries
+/// `since`, a log index from before its first copy (see `ClientRequest::Passed`). If an earlier
+/// copy was executed, the duplicate finds its response, unless that was evicted. `evicted_through`
+/// is then above `since`, so the duplicate is refused.
 ///
 /// Invariant: `sessions_by_use` holds every session, keyed by the index of its latest entry.
 #[derive(Clone, Debug, Default)]
@@ -251,6 +251,7 @@ impl Requests {
         progress: &mut Redaction,
         budget: &mut usize,
     ) -> bool {
+        // The numbered responses begin only once the opaque ones are done.
         let opaque = |id: &Value| RowKey::Opaque(id.clone());
         let numbered = |&(client, sequence): &(u64, u64)| RowKey::Numbered(client, sequence);
         (self.opaque).redact(tracker, opaque, &mut progress.opaque, budget)

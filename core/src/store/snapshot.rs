@@ -27,9 +27,10 @@ pub struct Snapshot {
     members: BTreeMap<NodeId, Arc<Member>>,
     cluster_format: ClusterFormat,
     applied: LogId,
-    revision: V2Index,
+    v2_index: V2Index,
     v3_revision: V3Revision,
     clock: ClusterTime,
+    /// The number of records that a backup reads at a time.
     pub(super) backup_batch: usize,
 }
 
@@ -45,7 +46,7 @@ impl Store {
             members: self.members.clone(),
             cluster_format: self.cluster_format(),
             applied: self.applied,
-            revision: self.revision,
+            v2_index: self.v2_index,
             v3_revision: self.v3.revision,
             clock: self.clock,
             backup_batch: self.thresholds.backup_batch,
@@ -72,7 +73,7 @@ impl Snapshot {
     /// The v2 index of the last event.
     #[must_use]
     pub const fn revision(&self) -> V2Index {
-        self.revision
+        self.v2_index
     }
 
     /// The v3 revision, or 0 before cluster format 3.

@@ -22,7 +22,7 @@ const APPENDED_NAME_BYTES: u64 = 21;
 /// A defragmentation keeps compacted history of up to this many full slices.
 const KEPT_SLICES: u64 = 8;
 
-/// The key through which API servers agree on who compacts next.
+/// The key through which Kubernetes API servers agree on which of them compacts next.
 const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
 
 /// The keys and bytes under a prefix, as its quota counts them.
@@ -101,12 +101,15 @@ impl Operation {
 /// How many history slices to evict so that `free` bytes grow to `wanted`, given the sizes of the
 /// slices from oldest to newest. All of them if that is not enough.
 pub fn slices_to_evict(sizes: impl IntoIterator<Item = u64>, mut free: u64, wanted: u64) -> usize {
-    let is_needed = |size: &u64| {
-        let is_short = free < wanted;
-        free = free.saturating_add(*size);
-        is_short
-    };
-    sizes.into_iter().take_while(is_needed).count()
+    let mut count = 0;
+    for size in sizes {
+        if free >= wanted {
+            break;
+        }
+        free = free.saturating_add(size);
+        count += 1;
+    }
+    count
 }
 
 impl Store {
@@ -126,8 +129,8 @@ impl Store {
         usage
     }
 
-    /// How much the [`usage`](Self::usage) of `prefix` would grow by a key below it with a value of
-    /// `length` bytes, or else by a directory.
+    /// How much the [`usage`](Self::usage) of `prefix` would grow by writing `name` below it: a key
+    /// with a value of `length` bytes, or a directory if that is `None`.
     pub(crate) fn growth_below(&self, prefix: &[u8], name: &Value, length: Option<usize>) -> Usage {
         let (keys, bytes) = match (length, self.keyspace.all().get(name)) {
             (Some(length), Some(old)) => (0, length.saturating_sub(old.value.len()) as u64),
@@ -210,11 +213,12 @@ impl Store {
         self.history.evicted = self.history.evicted.max(through);
     }
 
-    /// The last v2 index that a defragmentation evicts: that of the slices which v3 compaction has
-    /// hidden. They include the events of the compacted revision itself, which hold the deleted
-    /// values if an operator compacts right after a delete.
+    /// The last v2 index of the slices that a defragmentation evicts, or zero for none. These are
+    /// the slices that v3 compaction has hidden. They include the events of the compacted revision
+    /// itself, which hold the deleted values if an operator compacts right after a delete.
     ///
-    /// Undo needs that history, so it stays if it is small, or if Kubernetes compacts routinely.
+    /// `quoratectl undo` needs that history, so it stays if it is small, or if Kubernetes compacts
+    /// routinely.
     #[must_use]
     pub fn compacted_index(&self) -> V2Index {
         let last = self.history.last_index_through(self.v3_compacted());

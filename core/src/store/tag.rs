@@ -20,13 +20,14 @@ pub struct RevisionTag {
     pub(super) by_v2: bool,
     /// The store's revision after the row. It never decreases along history.
     pub(super) revision: V3Revision,
-    /// The key's metadata before this change; all zero if it did not exist.
+    /// The key's metadata before this change; all zero if it did not exist. With `Effect::None`, it
+    /// is also the metadata afterwards.
     pub(super) before: Meta,
     /// The key's lease after a put.
     pub(super) lease: i64,
 }
 
-/// The [`Audience`] of a tagged row in v2.
+/// The [`Audience`] of a tagged row in v2. The variants mean the same as there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Visibility {
     Everyone,

@@ -3,10 +3,10 @@
 //! History is divided into *slices*, of which older ones must be loaded from disk.
 //!
 //! A watch has a filter, its next v2 index, and flow-control credit. Each event sent consumes
-//! credit, so a slow reader costs only a cursor. Up-to-date watches with credit are indexed by
-//! path, so an event touches only the watches that it matches. The others take turns scanning
-//! history in bounded chunks. Both paths use the same filter. v3 watches share all of this, but
-//! count revisions and are indexed by range.
+//! credit, so a slow reader costs only a cursor. Up-to-date (*live*) watches with credit are
+//! indexed by path, and each new event is *offered* only to those that it matches (`fan_out`). The
+//! others take turns scanning history in bounded chunks (`catch_up`). Both use the same filter. v3
+//! watches share all of this, but count revisions and are indexed by range (`ranges`).
 
 mod catch_up;
 mod fan_out;
@@ -32,7 +32,8 @@ use fan_out::FanOut;
 use key_index::KeyIndexes;
 use ranges::{Ranges, position};
 
-/// A slice that more watches wait for is read in full, instead of comparing each row with each.
+/// If more watches than this wait for a slice, it is read with all its values. That is cheaper than
+/// comparing each row with each watch's keys.
 const SELECTIVE_READERS_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,11 +72,11 @@ impl Target {
         matches!(self, Self::Range { filter, .. } if filter.matches(row))
     }
 
-    /// Includes the keys of all rows that decide what the watch gets.
+    /// A range that includes the key of every history row that this watch needs.
     fn keys(&self) -> KeyRange {
         match self {
             Self::Path(Filter { path, recursive }) => {
-                // This byte follows the slash.
+                // `0` is the byte after `/`, so this range ends after all descendants.
                 let end = [if path.is_root() { &[] } else { &path[..] }, b"0"].concat();
                 KeyRange::new(path, if *recursive { &end } else { &[] })
             }
@@ -175,9 +176,10 @@ pub struct Watches {
     ready: VecDeque<WatchOutput>,
     /// Watches that were closed while `ready` may still hold output for them.
     unwatched: BTreeSet<WatchId>,
-    /// The member refuses the next watch, because it is shutting down or sends the client away.
+    /// Whether to refuse the next watch, because the member is shutting down or wants that client
+    /// to use another member.
     stopping: bool,
-    /// The class of the client that opens the next watch.
+    /// The [`Failover`] class of the client that opens the next watch.
     next_failover: Failover,
 }
 
@@ -269,13 +271,17 @@ impl Watches {
 
     /// Takes credit from a watch, which pauses if none is left. An unknown ID is ignored.
     pub(crate) fn reclaim(&mut self, watch: WatchId, bytes: u32) {
-        let Some(owed) = self.cursors.get(&watch).map(|cursor| self.owed(cursor)) else {
+        let Some(next) = self
+            .cursors
+            .get(&watch)
+            .map(|cursor| self.first_unoffered(cursor))
+        else {
             return;
         };
         let cursor = self.cursors.get_mut(&watch).expect("it was there above");
         cursor.credit -= i64::from(bytes);
         if cursor.credit <= 0 {
-            cursor.next = owed;
+            cursor.next = next;
             self.set_state(watch, State::Idle);
         }
     }
@@ -286,7 +292,7 @@ impl Watches {
     pub fn progress(&mut self, store: &Store, watch: WatchId) {
         self.applied(store);
         if let Some(cursor) = self.cursors.get(&watch) {
-            let next = self.owed(cursor);
+            let next = self.first_unoffered(cursor);
             match cursor.filter {
                 Target::Path(_) => self.ready.push_back(WatchOutput::Progress { watch, next }),
                 Target::Range { stream, .. } if self.is_caught_up(watch) => {
@@ -358,8 +364,10 @@ impl Watches {
         }
     }
 
-    /// The keys for which a `ReadHistory` output may be completed with
-    /// [`Input::HistoryReadFor`](crate::replica::Input::HistoryReadFor), unless all are needed.
+    /// The keys of the watches that wait for `slice`. The driver may read only their values, and
+    /// complete `ReadHistory` with
+    /// [`Input::HistoryReadFor`](crate::replica::Input::HistoryReadFor). `None` if it must read all
+    /// values.
     #[must_use]
     pub fn watched_keys(&self, slice: SliceId) -> Option<Arc<[KeyRange]>> {
         let readers = self.cold.selective_readers(slice)?;
@@ -386,7 +394,7 @@ impl Watches {
         keys: Option<Arc<[KeyRange]>>,
         events: Result<SliceEvents, HistoryLost>,
     ) {
-        // The copy may be from an earlier read of this slice, without the values of other keys.
+        // `last_copy` may be from an earlier read of this slice, without the values of other keys.
         self.last_copy = None;
         let events = events.ok();
         let lost = events.is_none();
@@ -407,7 +415,8 @@ impl Watches {
         self.send_away(store, Failover::LastResort);
     }
 
-    /// Ends the watches of the clients of class `last`, and of the classes before it.
+    /// Ends the watches whose [`Failover`] class is `last` or an earlier one, so that their clients
+    /// move to another member.
     pub(crate) fn send_away(&mut self, store: &Store, last: Failover) {
         self.applied(store);
         let ended = self.cursors.iter().filter(|(_, it)| it.failover <= last);
@@ -563,7 +572,7 @@ impl Watches {
             self.ranges.send(stream, Some(watch), update);
             return self.remove(watch);
         }
-        let resume = self.owed(&self.cursors[&watch]);
+        let resume = self.first_unoffered(&self.cursors[&watch]);
         self.ready.push_back(WatchOutput::End {
             watch,
             reason,
@@ -573,7 +582,7 @@ impl Watches {
     }
 
     /// The first index that a watch has not been offered.
-    fn owed(&self, cursor: &Cursor) -> V2Index {
+    fn first_unoffered(&self, cursor: &Cursor) -> V2Index {
         match cursor.state {
             // A live watch is caught up, even if its cursor lags.
             State::Live => cursor.next.max(self.seen_by(cursor).next()),

@@ -49,6 +49,8 @@ impl Store {
         }
     }
 
+    /// Runs a write of a user who may change only directories (if `directory`) or only keys at its
+    /// path, and refuses it if the other kind of node is there.
     pub(super) fn write_guarded(
         &mut self,
         directory: bool,
@@ -66,8 +68,9 @@ impl Store {
         }
     }
 
+    /// Creates an in-order child, named after the next v2 index.
     pub(super) fn append(&mut self, append: &Append) -> Result<Arc<Event>, Refusal> {
-        let name = format!("{:020}", self.revision.next().0);
+        let name = format!("{:020}", self.v2_index.next().0);
         let child = append.directory.try_child(name.as_bytes());
         let path = child.ok_or_else(|| Refusal::TooLong(append.directory.clone()))?;
         self.create(&path, append.value.clone(), append.ttl)
@@ -274,7 +277,7 @@ impl Store {
             );
         }
         self.record(event.clone());
-        self.revision = id.revision;
+        self.v2_index = id.revision;
         event
     }
 
@@ -301,7 +304,7 @@ impl Store {
     /// The ID of the change in progress, which takes the next v2 index.
     pub(super) const fn next_change(&self) -> ChangeId {
         ChangeId {
-            revision: self.revision.next(),
+            revision: self.v2_index.next(),
             sub: 0,
         }
     }

@@ -81,8 +81,14 @@ impl Request {
         matches!(self, Self::Kv(op) if op.is_deeper_than(DEPTH_MAX))
     }
 
-    /// The lowest revision, at or above `floor`, that the request reads explicitly in any branch.
-    pub(crate) fn oldest_read(&self, floor: V3Revision) -> Option<i64> {
+    /// The lowest revision that the request reads explicitly in any branch. `None` if it reads only
+    /// the current state.
+    pub(crate) fn oldest_read(&self) -> Option<i64> {
+        self.oldest_read_from(1)
+    }
+
+    /// Like [`oldest_read`](Self::oldest_read), but ignores the revisions below `floor`.
+    pub(crate) fn oldest_read_from(&self, floor: V3Revision) -> Option<i64> {
         let mut oldest = None;
         let mut note = |revision| {
             if revision >= floor.max(1) && oldest.is_none_or(|oldest| revision < oldest) {
@@ -170,6 +176,7 @@ impl Op {
         levels == 0 || txn.ops().any(|op| op.is_deeper_than(levels - 1))
     }
 
+    /// The size of its keys, values and comparisons, without the operations in its branches.
     fn own_bytes(&self) -> usize {
         let bytes = |keys: &KeyRange| keys.key.len() + keys.end.len();
         match self {
@@ -206,6 +213,7 @@ impl Op {
                     .len()
                     .max(txn.success.len())
                     .max(txn.failure.len());
+                // As in etcd, a nested transaction gets only the part of the limit that is left.
                 let nested_max = max_ops.checked_sub(width).ok_or(Error::TooManyOps)?;
                 txn.compare.iter().try_for_each(|it| has_key(&it.keys))?;
                 txn.ops().try_for_each(|op| op.validate(nested_max))
@@ -248,6 +256,7 @@ impl<'a> Writes<'a> {
         Ok(writes)
     }
 
+    /// Adds `puts`, and fails if one of these keys is already put or deleted.
     fn add_puts(&mut self, puts: BTreeSet<&'a Value>) -> Result<(), Error> {
         let is_deleted = self.deletes.iter().any(|&range| {
             let first = puts.range::<&Value, _>(&range.key..).next();

@@ -87,8 +87,8 @@ impl NodeKinds {
         (self.key || !other.key) && (self.directory || !other.directory)
     }
 
-    /// Returns `watched` if the user may not read the key at that path. The watch must then filter
-    /// its events with [`NodeKinds::reveals_key`].
+    /// Returns `watched` if the user may read the keys below that path, but not the key at it. The
+    /// watch must then filter its events with [`NodeKinds::reveals_key`].
     #[must_use]
     pub fn hidden_key(self, watched: &Path) -> Option<Path> {
         (!self.key).then(|| watched.clone())
@@ -182,6 +182,7 @@ impl Auth {
         };
         let (first, end) = children(access);
         NodeKinds {
+            // Without its trailing slash, `first` is the path itself.
             key: is_granted(&first[..first.len() - 1], b""),
             directory: is_granted(&first, &end),
         }
@@ -216,7 +217,7 @@ impl Auth {
     }
 }
 
-/// The range of the keys below a path.
+/// The range of the keys below a path. `0` is the byte after `/`.
 fn children(access: Access<'_>) -> (Vec<u8>, Vec<u8>) {
     let path = access.key.strip_suffix(b"/").unwrap_or(access.key);
     ([path, b"/"].concat(), [path, b"0"].concat())

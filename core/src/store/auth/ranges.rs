@@ -12,6 +12,7 @@ pub(in crate::store) enum End {
 }
 
 impl End {
+    /// Converts etcd's `range_end`, which is empty for a single key and `\0` for no bound.
     fn of(key: &[u8], range_end: &[u8]) -> Self {
         match range_end {
             [] => Self::Before([key, &[0]].concat()),
@@ -38,6 +39,7 @@ impl RangeSet {
             .map(|grant| (grant.key.clone(), End::of(&grant.key, &grant.range_end)))
             .collect();
         ranges.sort();
+        // Merge overlapping ranges: the earlier one is kept, and takes the higher end.
         ranges.dedup_by(|(start, end), (_, kept_end)| {
             let overlaps = kept_end.is_after(start);
             if overlaps && end > kept_end {
@@ -63,6 +65,7 @@ pub(super) fn covers<'a>(
     key: &'a [u8],
     range_end: &[u8],
 ) -> bool {
+    // Jump from range to range, until one reaches the end or a key is in none.
     let mut next = key;
     loop {
         match sets.clone().filter_map(|set| set.end_of(next)).max() {

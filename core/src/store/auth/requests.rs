@@ -60,9 +60,11 @@ impl Operation {
 }
 
 impl Put {
+    /// Whether this put sets a TTL, and would accept a directory at its path or create one.
     pub(crate) fn may_expire_directory(&self) -> bool {
         let may_write_directory = match (&self.when, &self.content) {
             (When::Matches(_), _) => false,
+            // v2 accepts an update of a directory only with an empty value.
             (When::Exists, Content::Value(value)) => value.is_empty(),
             (When::Exists, _) => true,
             (When::Always | When::Missing, content) => *content == Content::Directory,
@@ -76,13 +78,14 @@ impl NodeKinds {
     /// the write is never allowed.
     #[must_use]
     pub fn restrict(self, operation: Operation) -> Option<Operation> {
+        // If both kinds are allowed, or neither is, no guard is needed.
         if self.key == self.directory {
             return self.key.then_some(operation);
         }
         let write = match operation {
             Operation::Append(_) => return self.directory.then_some(operation),
             Operation::Delete(delete) => GuardedWrite::Delete(delete),
-            // An update keeps the node's kind.
+            // An update keeps the node's kind. Any other put must write the allowed kind.
             Operation::Put(put)
                 if put.when == When::Exists || self.allows(put.content == Content::Directory) =>
             {

@@ -20,7 +20,8 @@ impl Snapshot {
         let others = self.auth_and_lease_records();
         // The first directory is the root, which has no record.
         let (mut keys, mut directory) = (KeyRange::all(), 1);
-        // An iterator cannot borrow from a snapshot that it owns, so it works in batches.
+        // An iterator cannot borrow from a snapshot that it owns, so it collects the records in
+        // batches: first those of the keys, then those of the directories.
         let batches = core::iter::from_fn(move || {
             let batch: Vec<_> = self
                 .keyspace
@@ -29,6 +30,7 @@ impl Snapshot {
                 .take(self.backup_batch)
                 .collect();
             if let Some((last, _)) = batch.last() {
+                // Continue at the smallest key after `last`.
                 keys.key = [&**last, &[0]].concat().into();
                 return Some(
                     batch
@@ -73,6 +75,7 @@ impl Snapshot {
 
     fn key_record(&self, name: &Value, key: &Key) -> Record {
         let node = || self.backup_node(name, NodeRef::Key(key));
+        // The revision is 0 before cluster format 3, whose backups have no v3 fields.
         match self.v3_revision() {
             0 => Record::Key {
                 node: node(),

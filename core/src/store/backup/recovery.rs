@@ -53,7 +53,7 @@ impl Store {
     /// this member last wrote its log, and clears the history. A resumed watch then fails instead
     /// of missing events, and fencing tokens stay unique. Both times are Unix times.
     pub fn skip_lost_writes(&mut self, last_write: Duration, now: Duration) {
-        self.advance_restored(safe_index(self.revision.0, last_write, now));
+        self.advance_restored(safe_index(self.v2_index.0, last_write, now));
     }
 }
 

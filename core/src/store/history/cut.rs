@@ -60,7 +60,8 @@ impl History {
     }
 
     /// Sums the hashes and sizes of the rows that `cut` removes from the open slice, and queues
-    /// their deletion from the tables. Returns whether the budget sufficed.
+    /// their deletion from the tables. Returns `false` if `budget` (in the units of `backlog`) ran
+    /// out first, in which case the next call continues.
     pub(in crate::store) fn measure_cut(
         &self,
         tracker: &mut ChangeTracker,

@@ -66,6 +66,7 @@ impl KeyFilter {
     }
 }
 
+/// The word that a key uses, and its four bits there, each chosen by six bits of the hash.
 fn position(hash: u64, words: usize) -> (usize, u64) {
     let bits = (0..4).fold(0, |bits, n| bits | 1 << (hash >> (6 * n) & 63));
     ((hash >> 32) as usize % words, bits)

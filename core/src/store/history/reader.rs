@@ -1,4 +1,5 @@
-//! How a read gets the history that is only on disk, without the values that it does not return.
+//! The interface through which a read loads history slices (files of events) from disk. It first
+//! gets the events without their large values, and then fetches only the values that it returns.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -8,8 +9,8 @@ use crate::store::Value;
 use crate::store::key::Key;
 use crate::store::v3::KeyRange;
 
-/// The events of a slice, in which *locators* may stand in for large values. Only the
-/// [`SliceReader`] that made a locator knows what it means.
+/// The events of a slice, in which *locators* may stand in for large values. A locator is an opaque
+/// reference to a value on disk, which only the [`SliceReader`] that made it can resolve.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Outline {
@@ -64,7 +65,8 @@ impl Outline {
     /// The key that the event at `position` has replaced or removed.
     pub(in crate::store) fn key_before(&self, position: usize) -> Option<Key> {
         let mut key = self.rows[position].key_before()?;
-        key.has_locator = self.omitted_at(position)[1] > 0;
+        let [_, previous_bytes] = self.omitted_at(position);
+        key.has_locator = previous_bytes > 0;
         Some(key)
     }
 }
@@ -78,8 +80,13 @@ impl<F: FnMut(SliceId) -> Result<SliceEvents, HistoryLost>> SliceReader for Whol
         Ok(Outline::new(self.0(slice)?, Vec::new()))
     }
 
-    /// The locators come from a view that another reader has built.
+    /// This reader makes no locators. Any that it is given come from a cached view that another
+    /// reader has built, and cannot be resolved here.
     fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
-        locators.is_empty().then_some(()).ok_or(HistoryLost)
+        if locators.is_empty() {
+            Ok(())
+        } else {
+            Err(HistoryLost)
+        }
     }
 }

@@ -17,15 +17,18 @@ use crate::time::ClusterTime;
 /// The most slices that are kept beyond the limits because the first is pinned; see `is_pinned`.
 const PINNED_SLICES_MAX: usize = 1024;
 
-/// Consecutive history rows, which a read can hold after the store has changed.
+/// A closed slice or a part of the open one, in a form that a read can hold after the store has
+/// changed.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Segment {
     /// The revision at its end.
     pub(in crate::store) last: V3Revision,
+    /// A Bloom filter of the keys that it changes, if it has one.
     pub(in crate::store) keys: Option<KeyFilter>,
     pub(in crate::store) rows: SegmentRows,
 }
 
+/// The rows of a segment: `Hot` in memory, or `Cold` in the file of a slice.
 #[derive(Clone, Debug)]
 pub(in crate::store) enum SegmentRows {
     Hot(SliceEvents),
@@ -84,7 +87,8 @@ impl History {
         self.closed.iter().filter_map(Closed::revision_row)
     }
 
-    /// Sets the slices' last revisions, given by first index. Returns whether they are consistent.
+    /// Restores each closed slice's last revision from `saved`, which is keyed by the slice's first
+    /// v2 index. Returns whether all were used, and revisions never decrease up to `current`.
     pub(in crate::store) fn restore_revisions(
         &mut self,
         mut saved: BTreeMap<u64, i64>,
@@ -104,7 +108,8 @@ impl History {
                 .is_sorted()
     }
 
-    /// The floor that results from this member's evictions and lost events.
+    /// The oldest revision that this member can serve, given the slices that it has evicted from
+    /// its disk and the events that it has lost to corruption. 0 if there are none.
     pub(in crate::store) fn evicted_floor(&self) -> i64 {
         let evicted = self.last_evicted().map_or(0, Closed::floor_after);
         evicted.max(self.lost.map_or(0, |lost| lost.v3_floor))
@@ -182,9 +187,9 @@ impl History {
         }
     }
 
-    /// Whether the first slice is pinned: it must stay because it holds the newest revision, from
-    /// which clients watch an idle cluster. v2 refreshes add rows without revisions, so pinning is
-    /// limited in bytes and slices too.
+    /// Whether the first slice is *pinned*: it stays despite the limits, because it holds the
+    /// newest revision, from which clients watch an idle cluster. v2 refreshes add rows without new
+    /// revisions and would pile up behind it, so the pin ends at a number of bytes or slices.
     pub(super) fn is_pinned(
         &self,
         first: &Closed,

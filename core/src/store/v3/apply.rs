@@ -1,8 +1,12 @@
 //! Applies v3 writes and expires leases, in bounded steps.
 //!
-//! One entry can touch any number of keys, so the replica runs it through [`Store::prepare`] until
-//! it is complete. Between steps the store shows its counters from before the entry, and its keys
-//! must not be read. The result does not depend on how the work was divided.
+//! One entry can touch any number of keys, so the replica calls [`Store::prepare`] once per *step*
+//! (see `work`) until the entry is complete. Between steps the store shows its counters from before
+//! the entry, and its keys must not be read. The result does not depend on how the work was
+//! divided.
+//!
+//! A `budget` is the work left in this step, in units of one changed key or `BYTES_PER_UNIT` bytes.
+//! The *backlog* is the history of earlier entries that has yet to be recorded; see `backlog`.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -11,7 +15,7 @@ use core::mem;
 use core::num::NonZeroUsize;
 
 use super::outcome::{Outcome, Part};
-use super::plan::{Planner, Step};
+use super::plan::{PlannedOp, Planner};
 use super::purge::Purging;
 use super::source::Source;
 use super::{Call, Delete, Error, Op, OpResult, Reply, Request};
@@ -39,6 +43,7 @@ pub(super) struct Progress {
     revoking: Option<i64>,
 }
 
+/// The counters that an entry advances.
 #[derive(Clone, Copy, Debug)]
 struct Position {
     applied: LogId,
@@ -51,14 +56,15 @@ struct Position {
 #[derive(Clone, Debug, Default)]
 struct Write {
     planner: Planner,
-    steps: Option<Vec<Step>>,
-    /// The result of each step that has begun.
+    /// The operations to run, once the planner has chosen all branches.
+    plan: Option<Vec<PlannedOp>>,
+    /// The result of each planned operation that has begun.
     parts: Vec<Part>,
-    /// The number of finished steps, or of imported keys.
+    /// The number of finished operations, or of imported keys.
     done: usize,
     /// The results of the keepalives in a batch so far.
     renewed: Vec<Result<i64, Error>>,
-    /// The state before the write, if a step reads an explicit revision.
+    /// The state before the write, if one of its ranges reads an explicit revision.
     past: Option<Arc<Source>>,
     purge: Option<Box<Purging>>,
 }
@@ -76,22 +82,30 @@ impl Store {
     }
 
     /// Does one step of the next entry's work, and returns whether applying it is now quick. That
-    /// entry must be the next one applied.
+    /// entry must be the next one applied. If the store does not divide work, this does nothing.
     pub fn prepare(&mut self, entry: &Entry) -> bool {
-        let Some(budget) = self.backlog.step.map(NonZeroUsize::get) else {
+        let Some(budget) = self.backlog.units_per_step.map(NonZeroUsize::get) else {
             return true;
         };
         if let Payload::Expire { limit, until } = entry.payload {
             let until = until.min(entry.stamp);
-            (self.is_mid_entry() || self.prepare_expiry(until, limit))
-                && self.step(entry, |store| store.run_expiry(until, limit, budget))
+            if !self.is_mid_entry() {
+                let is_ready = self.prepare_expiry(until, limit);
+                if !is_ready {
+                    return false;
+                }
+            }
+            self.within_entry(entry, |store| store.run_expiry(until, limit, budget))
         } else if let Payload::Command(command) = &entry.payload
             && let Operation::V3(call) = &command.operation
         {
-            let needs_history = call.request.oldest_read(0).is_some()
+            let needs_history = call.request.oldest_read().is_some()
                 || matches!(call.request, Request::Import { .. } | Request::Purge(_));
-            let awaits_history = needs_history && !self.is_mid_entry() && self.has_backlog();
-            !awaits_history && self.step(entry, |store| store.run_command(command, call, budget))
+            if needs_history && !self.is_mid_entry() && self.has_backlog() {
+                // Starting now would record the whole backlog at once, however large it is.
+                return false;
+            }
+            self.within_entry(entry, |store| store.run_command(command, call, budget))
         } else {
             true
         }
@@ -107,6 +121,7 @@ impl Store {
         true
     }
 
+    /// Finishes whatever part of a command `prepare` has not run, and returns its result.
     pub(in crate::store) fn apply_v3(
         &mut self,
         command: &Command,
@@ -126,7 +141,9 @@ impl Store {
         self.v3.progress.expired.take().unwrap_or(0)
     }
 
-    fn step(&mut self, entry: &Entry, work: impl FnOnce(&mut Self) -> bool) -> bool {
+    /// Begins or continues `entry`, runs `work`, and suspends the entry again. Returns the result
+    /// of `work`, which is whether the entry is complete.
+    fn within_entry(&mut self, entry: &Entry, work: impl FnOnce(&mut Self) -> bool) -> bool {
         let before = self.position();
         self.begin(entry.id, entry.stamp);
         let is_complete = work(self);
@@ -139,16 +156,17 @@ impl Store {
         Position {
             applied: self.applied,
             clock: self.clock,
-            index: self.revision,
+            index: self.v2_index,
             revision: self.v3.revision,
         }
     }
 
     const fn move_to(&mut self, position: Position) {
         (self.applied, self.clock) = (position.applied, position.clock);
-        (self.revision, self.v3.revision) = (position.index, position.revision);
+        (self.v2_index, self.v3.revision) = (position.index, position.revision);
     }
 
+    /// Runs or continues an expiry entry, and returns whether it is complete.
     fn run_expiry(&mut self, until: ClusterTime, limit: u32, mut budget: usize) -> bool {
         let mut expired = match self.v3.progress.expired {
             Some(expired) => expired,
@@ -156,8 +174,11 @@ impl Store {
         };
         while expired < limit
             && let Some(id) = self.keyspace.leases.first_due(until)
-            && self.revoke(id, Action::Expire, &mut budget)
         {
+            let is_revoked = self.revoke(id, Action::Expire, &mut budget);
+            if !is_revoked {
+                break;
+            }
             expired += 1;
         }
         self.v3.progress.expired = Some(expired);
@@ -180,10 +201,11 @@ impl Store {
             }
             charge(budget, &name, 0);
             if self.keyspace.lease_of(&name) == id {
-                *budget =
-                    budget.saturating_sub(self.delete_v3(name, revision, action) / BYTES_PER_UNIT);
+                let value_bytes = self.delete_v3(name, revision, action);
+                *budget = budget.saturating_sub(value_bytes / BYTES_PER_UNIT);
             } else {
-                self.keyspace.leases.reattach(&name, id, 0);
+                // The key was removed with its v2 directory, and only the lease still lists it.
+                self.keyspace.leases.detach(&name, id);
             }
         }
         self.keyspace.leases.write(&mut self.tracker, id, None);
@@ -214,7 +236,7 @@ impl Store {
             let response = CachedResponse {
                 at: self.applied.index,
                 stamp: self.clock,
-                revision: self.revision,
+                revision: self.v2_index,
                 outcome: Ok(Some(outcome.to_stored())),
             };
             self.requests
@@ -240,8 +262,8 @@ impl Store {
                 }))
             }
             Some(CacheLookup::New) | None => {
-                let outdated = command.admitted.filter(|&at| at != self.auth.changed());
-                outdated.map(|_| Err(self.refusal(Refusal::AuthChanged)))
+                let is_outdated = command.admitted.is_some_and(|at| at != self.auth.changed());
+                is_outdated.then(|| Err(self.refusal(Refusal::AuthChanged)))
             }
         }
     }
@@ -319,6 +341,7 @@ impl Store {
         Ok(Some(Outcome::ready(self.v3.revision, Ok(reply))))
     }
 
+    /// Plans, checks and runs a put, delete or transaction. Returns `None` if the budget ran out.
     fn run_op(
         &mut self,
         write: &mut Write,
@@ -326,28 +349,34 @@ impl Store {
         op: &Op,
         mut budget: usize,
     ) -> Result<Option<Outcome>, Error> {
-        let steps = match write.steps.take() {
-            Some(steps) => steps,
+        let plan = match write.plan.take() {
+            Some(plan) => plan,
             None => {
                 let comparisons = budget.saturating_mul(self.thresholds.comparisons_per_unit);
-                let steps = write.planner.plan(op, self.keyspace.all(), comparisons);
+                let plan = write.planner.plan(op, self.keyspace.all(), comparisons);
                 self.work.add(write.planner.visited * work::VISIT);
-                let Some(steps) = steps else {
+                let Some(plan) = plan else {
                     return Ok(None);
                 };
-                self.check_steps(call, &steps)?;
-                if call.request.oldest_read(0).is_some() {
+                self.check_plan(call, &plan)?;
+                if call.request.oldest_read().is_some() {
                     write.past = Some(Arc::new(self.source_for(&call.request)));
                 }
-                steps
+                plan
             }
         };
-        while let Some(step) = steps.get(write.done) {
-            if budget == 0 || !self.run_step(write, step, &mut budget) {
-                write.steps = Some(steps);
-                return Ok(None);
+        while budget > 0
+            && let Some(next) = plan.get(write.done)
+        {
+            let is_finished = self.run_planned(write, next, &mut budget);
+            if !is_finished {
+                break;
             }
             write.done += 1;
+        }
+        if write.done < plan.len() {
+            write.plan = Some(plan);
+            return Ok(None);
         }
         Ok(Some(Outcome::of_write(
             self.v3.revision,
@@ -356,19 +385,23 @@ impl Store {
         )))
     }
 
-    /// Returns whether the step is finished.
-    fn run_step(&mut self, write: &mut Write, step: &Step, budget: &mut usize) -> bool {
-        let part = match step {
-            &Step::Branch { succeeded, len } => Part::Branch { succeeded, len },
-            Step::Range(range) => {
+    /// Runs one operation of the plan, and returns whether it is finished. Only a delete can stop
+    /// halfway.
+    fn run_planned(&mut self, write: &mut Write, op: &PlannedOp, budget: &mut usize) -> bool {
+        let part = match op {
+            &PlannedOp::Branch { succeeded, len } => Part::Branch { succeeded, len },
+            PlannedOp::Range(range) => {
                 charge(budget, &[], 0);
                 self.work.add(work::ROW);
-                match write.past.clone().filter(|_| range.revision > 0) {
-                    Some(past) => Part::deferred(self.v3.revision, range.clone(), past),
-                    None => self.read_current(range),
+                if range.revision > 0
+                    && let Some(past) = &write.past
+                {
+                    Part::deferred(self.v3.revision, range.clone(), Arc::clone(past))
+                } else {
+                    self.read_current(range)
                 }
             }
-            Step::Put(put) => {
+            PlannedOp::Put(put) => {
                 let revision = self.v3.before + 1;
                 let old = self.put_v3(put, revision, None);
                 charge(
@@ -379,12 +412,13 @@ impl Store {
                 let prev_kv = old.filter(|_| put.prev_kv).map(|old| old.to_kv(&put.key));
                 Part::Ready(OpResult::Put { revision, prev_kv })
             }
-            Step::Delete(delete) => return self.run_delete(write, delete, budget),
+            PlannedOp::Delete(delete) => return self.run_delete(write, delete, budget),
         };
         write.parts.push(part);
         true
     }
 
+    /// Deletes keys of a range until the budget is spent, and returns whether none is left.
     fn run_delete(&mut self, write: &mut Write, delete: &Delete, budget: &mut usize) -> bool {
         let revision = self.v3.before + 1;
         let remaining = self.keyspace.all().count(&delete.keys);
@@ -392,6 +426,7 @@ impl Store {
             charge(budget, &[], 0);
             self.work.add(work::ROW);
         }
+        // The first call for this delete adds its result, while all keys can still be counted.
         if write.parts.len() == write.done {
             write.parts.push(Part::Ready(OpResult::Delete {
                 revision: if remaining > 0 {

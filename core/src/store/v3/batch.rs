@@ -48,7 +48,8 @@ pub enum WatchUpdate {
     Ended(EndReason),
 }
 
-/// The events of one or more whole revisions. The rows are shared and filtered on demand.
+/// The events of one or more whole revisions. It shares history rows with other watches, and
+/// applies its watch's filter only when it is read.
 #[derive(Clone, Debug)]
 pub struct Batch {
     pub(in crate::store) shared: SliceEvents,
@@ -122,12 +123,15 @@ impl Batch {
         self.credit
     }
 
-    /// The first and the last row, if this batch has used up its watch's credit. It may then be far
-    /// larger than that credit, and a watch has at most one such batch unread.
+    /// The first and the last row, if this batch has used up its watch's credit. Revisions are
+    /// never split, so such a batch may be far larger than the credit. A watch has at most one
+    /// unread.
     #[must_use]
     pub fn overdraft(&self) -> Option<[&Event; 2]> {
-        let ends = || Some([&**self.rows().next()?, &**self.rows().next_back()?]);
-        self.exhausts_credit.then(ends).flatten()
+        if !self.exhausts_credit {
+            return None;
+        }
+        Some([&**self.rows().next()?, &**self.rows().next_back()?])
     }
 
     /// Adds the same watch's next batch.

@@ -1,5 +1,8 @@
-//! Caches the key trees that recent paged reads used, so that the next page at the same revision
-//! need not be rebuilt from history.
+//! Caches the key trees (*views*) that recent paged reads used, so that the next page at the same
+//! revision need not be rebuilt from history.
+//!
+//! A view shares its memory with the live keys until writes *displace* them: overwrite, remove or
+//! copy them. The growth of the store's count of displaced bytes thus bounds what views keep alive.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -17,7 +20,7 @@ const STORE_SHARE_DIVISOR: u64 = 8;
 /// The keys of one range at one revision.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// Those outside the range are unspecified.
+    /// The keys. Only those within `range` are known to be at `revision`.
     pub(super) keys: Keys,
     /// `None` for all keys.
     range: Option<KeyRange>,
@@ -60,7 +63,7 @@ impl View {
     }
 
     /// An upper bound on the bytes that undoing later events has added to the snapshot.
-    fn own_bytes(&self) -> u64 {
+    fn restored_bytes(&self) -> u64 {
         let total = self.keys.bytes() + self.keys.displaced_bytes();
         let added = total.saturating_sub(self.taken_bytes + self.taken_at);
         added.min(self.keys.bytes())
@@ -76,13 +79,15 @@ pub(crate) struct ViewCache {
     valid_until: u64,
     /// No view is older than this revision, through which history was purged.
     purged: V3Revision,
-    /// Evicted views, from the first call of `take_evicted` on. Until then they are dropped here.
+    /// Evicted views, kept for another thread to free. `None`, which drops them at once, until the
+    /// first call of `take_evicted`.
     evicted: Option<Vec<View>>,
 }
 
 impl ViewCache {
+    /// Caches `view`, in place of the views of the same revision whose ranges it covers.
     pub(crate) fn insert(&mut self, now: Instant, view: View, store: &Store) {
-        // The read may have begun before a purge.
+        // A read that began before a purge must not bring the purged values back into the cache.
         if view.revision < store.purged_revision() {
             return;
         }
@@ -90,7 +95,7 @@ impl ViewCache {
         self.views
             .retain(|(_, old)| old.revision != view.revision || !is_covered(old));
         self.views.push_back((now, view));
-        self.measure(store);
+        self.update_valid_until(store);
         self.trim(now, store);
     }
 
@@ -109,7 +114,7 @@ impl ViewCache {
         if self.purged != purged {
             self.purged = purged;
             self.views.retain(|(_, view)| view.revision >= purged);
-            self.measure(store);
+            self.update_valid_until(store);
         }
         while let Some((used, _)) = self.views.front()
             && (self.views.len() > store.thresholds.views_max
@@ -120,7 +125,7 @@ impl ViewCache {
             if let Some(evicted) = &mut self.evicted {
                 evicted.extend(view);
             }
-            self.measure(store);
+            self.update_valid_until(store);
         }
     }
 
@@ -140,14 +145,16 @@ impl ViewCache {
         self.views.back().map(|(_, view)| view)
     }
 
-    /// Recomputes `valid_until`.
-    fn measure(&mut self, store: &Store) {
+    /// Recomputes `valid_until`. The limit covers the bytes displaced since the oldest snapshot,
+    /// and those restored from history into all views but the largest; see
+    /// `Thresholds::view_bytes_max`.
+    fn update_valid_until(&mut self, store: &Store) {
         let views = self.views.iter().map(|(_, view)| view);
-        let own = views.clone().map(View::own_bytes);
-        let own = own.clone().sum::<u64>() - own.max().unwrap_or(0);
+        let sizes = views.clone().map(View::restored_bytes);
+        let restored = sizes.clone().sum::<u64>() - sizes.max().unwrap_or(0);
         let oldest = views.map(|view| view.taken_at).min().unwrap_or(0);
         let share = store.keyspace.all().bytes() / STORE_SHARE_DIVISOR;
         let limit = store.thresholds.view_bytes_max.max(share);
-        self.valid_until = oldest.saturating_add(limit).saturating_sub(own);
+        self.valid_until = oldest.saturating_add(limit).saturating_sub(restored);
     }
 }

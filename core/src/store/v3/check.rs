@@ -2,7 +2,7 @@
 
 use alloc::collections::BTreeSet;
 
-use super::plan::Step;
+use super::plan::PlannedOp;
 use super::source::check_revision;
 use super::{Call, Error, KeyValue, Op, Put, Request, SharedLease};
 use crate::ids::V3Revision;
@@ -21,10 +21,12 @@ impl Store {
     }
 
     /// Checks the operations of the chosen branches in etcd's order: all puts, then all ranges.
-    pub(super) fn check_steps(&mut self, call: &Call, steps: &[Step]) -> Result<(), Error> {
+    pub(super) fn check_plan(&mut self, call: &Call, plan: &[PlannedOp]) -> Result<(), Error> {
         let mut permitted_leases = BTreeSet::new();
-        for step in steps {
-            let Step::Put(put) = step else { continue };
+        for planned in plan {
+            let PlannedOp::Put(put) = planned else {
+                continue;
+            };
             self.work.add(work::LOOKUP);
             check_key(&put.key)?;
             if !self.permissions(call).is_root() {
@@ -39,16 +41,18 @@ impl Store {
                 Error::KeyNotFound,
             );
             let lease = self.check_lease(put.lease);
-            match steps {
+            // If both checks fail, a single put reports the lease, and a transaction the key.
+            match plan {
                 [_] => lease.and(key)?,
                 _ => key.and(lease)?,
             }
         }
-        for step in steps {
-            if let Step::Range(range) = step
+        for planned in plan {
+            if let PlannedOp::Range(range) = planned
                 && range.revision > 0
             {
-                // The floor is the same on all members only when history is complete.
+                // All members must reach the same verdict, but the oldest retained revision lags on
+                // one that has yet to record the history of earlier entries.
                 self.finish_backlog();
                 let floor = self.replicated_floor();
                 check_revision(range.revision, floor, self.v3.revision)?;
@@ -63,8 +67,8 @@ impl Store {
         leases.try_for_each(|lease| self.check_lease_access(call, lease))
     }
 
-    /// Requires write permission on every key of a lease. It visits one key for each granted range
-    /// that holds any, because the others in that range need no check.
+    /// Requires write permission on every key of a lease. After a writable key, it skips to the end
+    /// of the granted range that contains that key, so the cost depends on the number of grants.
     pub(super) fn check_lease_access(&mut self, call: &Call, lease: i64) -> Result<(), Error> {
         let permissions = self.auth.permissions(call.user.as_deref());
         if permissions.is_root() {
@@ -86,6 +90,7 @@ impl Store {
         Ok(())
     }
 
+    /// Checks that imported keys have possible revisions and versions, and that their leases exist.
     pub(super) fn check_import(&self, revision: V3Revision, kvs: &[KeyValue]) -> Result<(), Error> {
         ensure(
             revision.cast_unsigned() <= INDEX_MAX / 2,

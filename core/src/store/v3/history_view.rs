@@ -2,7 +2,8 @@
 //!
 //! Unlike watches, these reads disregard v3 compaction, which hides history without deleting it.
 //!
-//! History is divided into *slices* of consecutive events, of which older ones are only on disk.
+//! History is read in segments: closed slices and parts of the open one. A *cold* segment is only
+//! on disk, and is loaded with *locators* in place of its large values; see [`Outline`].
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -65,9 +66,9 @@ pub struct HistoryQuery {
     pub has_values: bool,
     /// Whether the values that would have to be read from disk are left empty.
     pub omits_values: bool,
-    /// Lists TTL changes instead of the keys' changes: those in which a v2 directory among or above
-    /// the keys gained or lost a TTL, or a v2 refresh gave one of the keys a TTL. Such a change has
-    /// the revision that was current after it.
+    /// Lists TTL changes instead of the keys' changes: a v2 directory in the range, or above its
+    /// first key, gained or lost a TTL, or a v2 refresh gave a key in the range a TTL. These take
+    /// no v3 revision, so each is reported at the revision that was current after it.
     pub lists_directories: bool,
 }
 
@@ -209,15 +210,16 @@ impl HistoryView {
         let mut omitted = Vec::new();
         let mut page = self.select(query, reader, &mut omitted)?;
         let mut locators = Vec::new();
-        for (event, [value, previous]) in page.events.iter_mut().zip(omitted) {
+        for (event, [value_bytes, previous_bytes]) in page.events.iter_mut().zip(omitted) {
             let WatchEvent { kv, prev_kv, .. } = &mut event.change;
-            locators.extend((value > 0).then_some(&mut kv.value));
-            locators.extend(
-                prev_kv
-                    .as_mut()
-                    .filter(|_| previous > 0)
-                    .map(|it| &mut it.value),
-            );
+            if value_bytes > 0 {
+                locators.push(&mut kv.value);
+            }
+            if previous_bytes > 0
+                && let Some(previous) = prev_kv
+            {
+                locators.push(&mut previous.value);
+            }
         }
         if query.omits_values {
             locators.into_iter().for_each(|it| *it = Value::default());
@@ -228,7 +230,8 @@ impl HistoryView {
         Ok(page)
     }
 
-    /// Returns a page with locators. `omitted` gets the [`Outline::omitted`] of its events.
+    /// Returns a page whose large values may still be locators. For each of its events, `omitted`
+    /// gets the lengths of those values, as in [`Outline::omitted`].
     fn select(
         &self,
         query: &HistoryQuery,
@@ -243,14 +246,16 @@ impl HistoryView {
         let mut page = HistoryPage::default();
         let (mut visited, mut loads, mut skipped) = (0, 0, 0);
         // The revision being read, and the size of the page before it in events and bytes.
-        let (mut revision, mut complete) = (from, (0, 0));
-        let mut passed = from - 1;
+        let (mut revision, mut events_before, mut bytes_before) = (from, 0, 0);
+        let mut previous_last = from - 1;
         for segment in &self.segments[self.segments.partition_point(|it| it.last < from)..] {
-            let first = core::mem::replace(&mut passed, segment.last).saturating_add(1);
+            let first = previous_last.saturating_add(1);
+            previous_last = segment.last;
             if !query.may_select(segment, reader) {
                 continue;
             }
-            // Slices end between revisions, and all those on disk precede the open one.
+            // The page may end before a cold segment. Only closed slices precede it, and they never
+            // end inside a revision, so the next page can start at `first`.
             if segment.is_cold() {
                 if first > to || loads == PAGE_LOADS_MAX {
                     page.next = (first <= to).then_some(HistoryPosition::new(first, 0));
@@ -265,7 +270,8 @@ impl HistoryView {
                     return Ok(page);
                 }
                 if row.v3_revision() > revision {
-                    (revision, complete) = (row.v3_revision(), (page.events.len(), page.bytes));
+                    revision = row.v3_revision();
+                    (events_before, bytes_before) = (page.events.len(), page.bytes);
                     if page.events.len() >= query.limit.max(1) || visited >= PAGE_ROWS_MAX {
                         page.next = Some(HistoryPosition::new(revision, 0));
                         return Ok(page);
@@ -290,9 +296,10 @@ impl HistoryView {
                 let bytes = EVENT_BYTES + 2 * row.path.len() + values;
                 if !page.events.is_empty() && page.bytes + bytes > query.bytes_max {
                     let mut offset = page.events.len() + if revision == from { skipped } else { 0 };
-                    if complete.0 > 0 {
-                        page.events.truncate(complete.0);
-                        (page.bytes, offset) = (complete.1, 0);
+                    // Leave this whole revision to the next page, unless it alone fills this one.
+                    if events_before > 0 {
+                        page.events.truncate(events_before);
+                        (page.bytes, offset) = (bytes_before, 0);
                     }
                     page.next = Some(HistoryPosition::new(revision, offset));
                     return Ok(page);
@@ -350,11 +357,12 @@ impl HistoryView {
 impl HistoryEvent {
     fn of(row: &Arc<Event>, omitted: [u32; 2]) -> Option<Self> {
         let tag = row.tag()?;
-        // A row also shows a v3 lease as a TTL.
+        // A row shows a v3 lease to v2 as a TTL. Only a node without a lease has a TTL of its own.
         let deadline = |node: Option<&NodeState>, lease: i64| {
             Some(node?.lease.filter(|_| lease == 0)?.deadline)
         };
         let mut change = WatchEvent::of(row)?;
+        // A directory has no v3 metadata, so only its path and the revision are reported.
         if row.node.value.is_none() {
             change.is_delete = row.action.removes();
             change.kv = KeyValue {

@@ -113,6 +113,7 @@ impl SharedLeases {
         old
     }
 
+    /// Like [`replace`](Self::replace), but also updates the state hash and the next checkpoint.
     pub(super) fn write(&mut self, tracker: &mut ChangeTracker, id: i64, new: Option<SharedLease>) {
         let [old, new] = [self.replace(id, new), new].map(|it| it.as_ref().map(reserved::row));
         tracker.change(SharedLease::row_key(id), old, new);
@@ -126,6 +127,11 @@ impl SharedLeases {
         if from != to && to != 0 {
             self.attached.insert((to, key.clone()), ());
         }
+    }
+
+    /// Removes a key from those of the lease `id`.
+    pub(in crate::store) fn detach(&mut self, key: &Value, id: i64) {
+        self.reattach(key, id, 0);
     }
 
     /// Restarts the leases that were granted or renewed at `since` or later.
@@ -143,6 +149,7 @@ impl SharedLeases {
         }
     }
 
+    /// The lease that expires first, if its deadline is at or before `until`.
     pub(super) fn first_due(&self, until: ClusterTime) -> Option<i64> {
         let &((deadline, id), _) = self.due.nth(0)?;
         (deadline <= until).then_some(id)

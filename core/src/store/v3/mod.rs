@@ -51,7 +51,7 @@ use crate::store::SystemTable;
 /// The v2 indexes that a new cluster uses up without writing a key.
 const RESERVED_INDEXES: V2Index = V2Index(2);
 
-/// The store's v3 counters, and the entry that is being applied.
+/// The store's v3 counters, and the progress and outcome of the entry that is being applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     pub(super) revision: V3Revision,
@@ -120,10 +120,10 @@ impl Store {
     /// Sets the first v3 revision, above the revisions that existing keys derive from their v2
     /// indexes.
     pub(super) fn activate_v3(&mut self) {
-        if self.revision <= RESERVED_INDEXES && self.key_count() == 0 {
+        if self.v2_index <= RESERVED_INDEXES && self.key_count() == 0 {
             self.v3.revision = 1;
         } else {
-            self.skip_to_revision(self.revision.0.cast_signed() + 1);
+            self.skip_to_revision(self.v2_index.0.cast_signed() + 1);
         }
     }
 
@@ -133,6 +133,7 @@ impl Store {
         self.history.v3_floor = revision;
     }
 
+    /// The row that stores the v3 counters. There is none before cluster format 3.
     pub(super) fn revisions_row(&self) -> Option<(RowKey, Row)> {
         let revisions = Revisions {
             current: self.v3.revision,

@@ -1,7 +1,8 @@
 //! Puts or deletes one key, and keeps the v2 view consistent.
 //!
-//! Each row takes its own v2 index. A key is *shadowed* while a directory has its path; v2 watchers
-//! see it deleted, and set again when the directory is removed.
+//! Each change adds a *row* to history, which takes its own v2 index and has a tag with its v3
+//! fields. A key is *shadowed* while a v2 directory has the same path: v3 still sees it, but v2
+//! watchers see it deleted, and set again when the directory is removed.
 
 use alloc::sync::Arc;
 
@@ -14,7 +15,7 @@ use crate::store::{Action, Audience, Event, NodeState, Path, Store, Value};
 
 impl Store {
     /// Writes a key at `revision` and returns its previous state. With `imported`, the key gets
-    /// that metadata, and there is no v3 event.
+    /// that metadata, and v3 watches get no event.
     pub(super) fn put_v3(
         &mut self,
         put: &Put,
@@ -52,6 +53,7 @@ impl Store {
             }
         }
         let visibility = Visibility::of(is_path && !self.keyspace.is_directory(&path));
+        // A tag without an effect leaves the key with the metadata that it is given.
         let mut tag = match imported {
             Some(_) => RevisionTag::new(visibility, Effect::None, revision, imported),
             None => RevisionTag::new(
@@ -97,7 +99,7 @@ impl Store {
         key.value.len()
     }
 
-    /// Removes the directories above a removed node that existed only for it.
+    /// Removes the empty directories above a removed node, if v3 created them only as its parents.
     pub(in crate::store) fn prune_parents(&mut self, path: &Path) {
         for parent in path.ancestors() {
             let row = self.keyspace.directories().get(&*parent);
@@ -128,7 +130,8 @@ impl Store {
         self.set_key(path.clone(), true, node, None, tag);
     }
 
-    /// Reports to v2 watchers that the parents of a new key are about to shadow another key.
+    /// If a directory that is about to be created above the new key `path` shadows another key,
+    /// reports that key to v2 watchers as deleted.
     fn shadow_ancestor(&mut self, path: &Path) {
         let missing = path
             .ancestors()
@@ -141,6 +144,7 @@ impl Store {
         }
     }
 
+    /// Stores a key and records its row. `is_path` is whether v2 can address its name.
     fn set_key(
         &mut self,
         path: Path,
@@ -170,7 +174,7 @@ impl Store {
 
     /// Adds a row with v3 fields to history, and advances the v2 index and the v3 revision to it.
     pub(in crate::store) fn record_versioned(&mut self, row: Arc<Event>) {
-        self.revision = row.id.revision;
+        self.v2_index = row.id.revision;
         self.v3.revision = row.v3_revision();
         self.record(row);
     }

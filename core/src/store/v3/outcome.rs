@@ -1,12 +1,12 @@
-//! The result of a v3 request. Its expensive parts are evaluated later, outside the replica's
-//! thread.
+//! The result of a v3 request. The replica only captures the state that a large range needs (see
+//! `source`), and the caller evaluates the range later, on another thread.
 
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::{IntoIter, Vec};
 
-use super::plan::{Planner, Step};
+use super::plan::{PlannedOp, Planner};
 use super::source::Source;
 use super::{Error, KeyRange, Op, OpResult, Range, Reply, View};
 use crate::encoding;
@@ -70,7 +70,8 @@ pub(super) enum Read {
     },
 }
 
-/// The result of one [`Step`].
+/// The result of one operation of a transaction. A `Branch` is followed by the results of its `len`
+/// operations, and a `Deferred` range is still to be read from its `source`.
 #[derive(Clone, Debug)]
 pub(super) enum Part {
     Ready(OpResult),
@@ -301,6 +302,7 @@ impl Outcome {
         })
     }
 
+    /// Decodes what [`to_stored`](Self::to_stored) has kept.
     pub(super) fn from_stored(response: &CachedResponse) -> Self {
         // No v2 write has an event at the root, so a client's value is never decoded here.
         let event = response
@@ -324,6 +326,7 @@ impl Read {
     ) -> Result<Reply, Error> {
         Ok(match self {
             Self::Range(range, source) => {
+                // Even a failed read returns the view that it has reached, for the cache.
                 let mut past = source.start.clone();
                 let rewound = source.rewind(&mut past, &range.keys, range.revision, reader);
                 let result = rewound.and_then(|()| past.read(&range, current, reader));
@@ -334,14 +337,14 @@ impl Read {
             }
             Self::Txn(op, source) => {
                 let source = Arc::new(source);
-                let (mut planner, mut steps) = (Planner::default(), None);
-                while steps.is_none() && is_wanted() {
-                    steps = planner.plan(&op, &source.start.keys, UNCHECKED_KEYS_MAX);
+                let (mut planner, mut plan) = (Planner::default(), None);
+                while plan.is_none() && is_wanted() {
+                    plan = planner.plan(&op, &source.start.keys, UNCHECKED_KEYS_MAX);
                 }
-                let parts = steps.into_iter().flatten().filter_map(|step| match step {
-                    Step::Branch { succeeded, len } => Some(Part::Branch { succeeded, len }),
-                    Step::Range(range) => Some(Part::deferred(current, range, source.clone())),
-                    Step::Put(_) | Step::Delete(_) => None,
+                let parts = plan.into_iter().flatten().filter_map(|op| match op {
+                    PlannedOp::Branch { succeeded, len } => Some(Part::Branch { succeeded, len }),
+                    PlannedOp::Range(range) => Some(Part::deferred(current, range, source.clone())),
+                    PlannedOp::Put(_) | PlannedOp::Delete(_) => None,
                 });
                 assemble(parts.collect(), 0, is_wanted, reader)?
             }
@@ -424,9 +427,13 @@ struct Assembler<'a> {
 }
 
 impl Assembler<'_> {
+    /// Evaluates the next part, with the parts of its branch if it is a transaction.
     fn next_result(&mut self, reader: &mut dyn SliceReader) -> Result<OpResult, Error> {
-        let part = self.parts.next().filter(|_| (self.is_wanted)());
-        let result = match part.ok_or(Error::ResultLost)? {
+        let part = self.parts.next().ok_or(Error::ResultLost)?;
+        if !(self.is_wanted)() {
+            return Err(Error::ResultLost);
+        }
+        let result = match part {
             Part::Ready(result) => result,
             Part::Deferred {
                 revision,
@@ -435,7 +442,8 @@ impl Assembler<'_> {
             } => {
                 let past = source.rewound(&range.keys, range.revision, reader)?;
                 let result = past.read(&range, revision, reader)?;
-                // The size of the view omits the values on disk.
+                // `past.keys.bytes()` omits the large values that were left on disk, so add those
+                // that this range has fetched.
                 let omitted = if past.has_locators {
                     returned_bytes(&result)
                 } else {

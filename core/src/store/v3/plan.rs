@@ -1,4 +1,5 @@
-//! Evaluates a transaction's comparisons, and lists the operations on the chosen path.
+//! Evaluates a transaction's comparisons, and lists the operations of the branches that they
+//! choose. That list, in pre-order, is the transaction's *plan*.
 
 use alloc::vec::Vec;
 
@@ -6,9 +7,9 @@ use super::{Compare, Delete, KeyRange, Op, Put, Range, Relation, Target};
 use crate::store::Value;
 use crate::store::key::{Key, Keys};
 
-/// One operation on the chosen path, in pre-order.
+/// One operation of a plan.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(super) enum PlannedOp {
     Range(Range),
     Put(Put),
     Delete(Delete),
@@ -19,7 +20,8 @@ pub(super) enum Step {
     },
 }
 
-/// Remembers the comparisons made so far, because one over many keys can take several calls.
+/// Builds a plan, over several calls if the comparisons cover many keys. Each call walks the
+/// transaction from its start, and reuses the results of the finished comparisons.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Planner {
     /// The results of the finished comparisons, in order.
@@ -33,48 +35,59 @@ pub(super) struct Planner {
 }
 
 impl Planner {
-    /// Compares about `budget` keys, and returns the steps once all branches are decided. Every
-    /// call must get the same operation and keys.
-    pub(super) fn plan(&mut self, op: &Op, keys: &Keys, mut budget: usize) -> Option<Vec<Step>> {
+    /// Compares about `budget` keys, and returns the plan once all branches are decided. Every call
+    /// must get the same operation and keys.
+    pub(super) fn plan(
+        &mut self,
+        op: &Op,
+        keys: &Keys,
+        mut budget: usize,
+    ) -> Option<Vec<PlannedOp>> {
         (self.used, self.visited) = (0, 0);
-        let mut steps = Vec::with_capacity(2);
-        self.walk(op, keys, &mut budget, &mut steps)?;
-        Some(steps)
+        let mut plan = Vec::with_capacity(2);
+        self.walk(op, keys, &mut budget, &mut plan)?;
+        Some(plan)
     }
 
+    /// Appends `op` and its chosen branch to `plan`. `None` if the budget ran out.
     fn walk(
         &mut self,
         op: &Op,
         keys: &Keys,
         budget: &mut usize,
-        steps: &mut Vec<Step>,
+        plan: &mut Vec<PlannedOp>,
     ) -> Option<()> {
         match op {
-            Op::Range(range) => steps.push(Step::Range(range.clone())),
-            Op::Put(put) => steps.push(Step::Put(put.clone())),
-            Op::Delete(delete) => steps.push(Step::Delete(delete.clone())),
+            Op::Range(range) => plan.push(PlannedOp::Range(range.clone())),
+            Op::Put(put) => plan.push(PlannedOp::Put(put.clone())),
+            Op::Delete(delete) => plan.push(PlannedOp::Delete(delete.clone())),
             Op::Txn(txn) => {
                 let mut succeeded = true;
                 for compare in &txn.compare {
-                    succeeded = succeeded && self.verdict(compare, keys, budget)?;
+                    succeeded = self.verdict(compare, keys, budget)?;
+                    if !succeeded {
+                        break;
+                    }
                 }
                 let branch = if succeeded {
                     &txn.success
                 } else {
                     &txn.failure
                 };
-                steps.push(Step::Branch {
+                plan.push(PlannedOp::Branch {
                     succeeded,
                     len: branch.len(),
                 });
                 for op in branch {
-                    self.walk(op, keys, budget, steps)?;
+                    self.walk(op, keys, budget, plan)?;
                 }
             }
         }
         Some(())
     }
 
+    /// The result of the next comparison, which is evaluated unless an earlier call has finished
+    /// it.
     fn verdict(&mut self, compare: &Compare, keys: &Keys, budget: &mut usize) -> Option<bool> {
         if self.used == self.verdicts.len() {
             let verdict = self.evaluate(compare, keys, budget)?;
@@ -84,6 +97,8 @@ impl Planner {
         Some(self.verdicts[self.used - 1])
     }
 
+    /// Whether `compare` holds for all its keys. `None` if the budget ran out, in which case
+    /// `resume` is the next key. Each KiB of a value counts as one more key.
     fn evaluate(&mut self, compare: &Compare, keys: &Keys, budget: &mut usize) -> Option<bool> {
         if compare.keys.end.is_empty() {
             return Some(compare.holds(keys.get(&compare.keys.key)));

@@ -1,7 +1,8 @@
 //! Removes old values from the replicated state: from history, and from stored responses.
 //!
 //! This is the part of a purge that is applied from the log. Each member then erases its other
-//! copies, such as those in its log, by itself.
+//! copies, such as those in its log, by itself. A `budget` is the work left in this step; see
+//! `apply`.
 
 use alloc::boxed::Box;
 
@@ -35,7 +36,9 @@ impl Purge {
 /// A purge that is partly applied. Watches see no change until its last step.
 #[derive(Clone, Debug)]
 pub(super) struct Purging {
+    /// The history to remove.
     cut: Cut,
+    /// How far the stored responses have been cleared of values.
     responses: Redaction,
 }
 
@@ -74,11 +77,14 @@ impl Store {
         revision: V3Revision,
         mut budget: usize,
     ) -> Result<bool, Error> {
-        let Purging { cut, responses } = &mut **match progress {
+        let purging = match progress {
             Some(purging) => purging,
             None => progress.insert(Box::new(self.begin_purge(revision)?)),
         };
+        let Purging { cut, responses } = &mut **purging;
         let before = budget;
+        // Three stages run in order. Each continues where it stopped, and returns `false` if the
+        // budget ran out. History itself is cut only when all are done.
         let is_ready = self
             .history
             .measure_cut(&mut self.tracker, cut, &mut budget)
@@ -88,7 +94,7 @@ impl Store {
             && self.retire_tombstones(&mut budget);
         self.work.add((before - budget) as u64 * work::ROW);
         if is_ready {
-            self.history.cut(&mut self.tracker, cut, self.revision);
+            self.history.cut(&mut self.tracker, cut, self.v2_index);
             let new = Purge {
                 revision: cut.through,
                 index: self.applied.index,
@@ -115,7 +121,7 @@ impl Store {
     /// Drops all tombstones. They predate the first revision, and hold the names of removed keys.
     fn retire_tombstones(&mut self, budget: &mut usize) -> bool {
         let floor = ChangeId {
-            revision: self.revision.next(),
+            revision: self.v2_index.next(),
             sub: 0,
         };
         while *budget > 0 {

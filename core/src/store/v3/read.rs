@@ -1,4 +1,5 @@
-//! Answers small reads at once, and captures the state that the others need.
+//! Answers small v3 reads at once. For the others it captures a [`Source`], which is a snapshot of
+//! the keys and the history back to the revision read, for another thread to evaluate.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -25,14 +26,15 @@ impl Store {
         )
     }
 
-    /// Whether a read must wait until history is complete.
+    /// Whether a read of a past revision must wait, because recent events are not yet in history.
     pub(crate) fn awaits_history(&self, request: &Request) -> bool {
         self.has_backlog()
             && request
-                .oldest_read(0)
+                .oldest_read()
                 .is_some_and(|it| it < self.v3.revision)
     }
 
+    /// Like `read_v3`, but reuses the views in `cache`. Remaining TTLs are counted from `clock`.
     pub(crate) fn read_cached(
         &self,
         call: &Call,
@@ -59,6 +61,7 @@ impl Store {
                 user: call.user.clone(),
             },
             Request::TimeToLive { id, keys } => {
+                // As in etcd, an unknown lease has a TTL of -1.
                 let (ttl, granted) = self.keyspace.leases.get(id).map_or((-1, 0), |lease| {
                     (
                         lease.deadline.since(clock).as_secs().cast_signed(),
@@ -106,6 +109,7 @@ impl Store {
                 range.revision,
             )
         } else {
+            // The client will read the next page at this revision, which may be past by then.
             if range.is_page(live) {
                 let view = View::new(live, current).within(range.keys.clone());
                 cache.insert(now, view, self);
@@ -129,7 +133,7 @@ impl Store {
 
     /// A source for every available revision that `request` reads.
     pub(super) fn source_for(&self, request: &Request) -> Source {
-        let oldest = request.oldest_read(self.v3_floor());
+        let oldest = request.oldest_read_from(self.v3_floor());
         self.source(None, oldest.unwrap_or(self.v3.revision))
     }
 

@@ -1,4 +1,10 @@
-//! Evaluates ranges on a snapshot of the keys, after undoing later events if necessary.
+//! Evaluates v3 ranges on a snapshot of the keys. For a past revision, it first undoes later
+//! events.
+//!
+//! Those events come in [`Segment`]s. A segment is either a closed history slice or a part of the
+//! open slice, and is *hot* if its events are in memory and *cold* if they are only on disk.
+//! Loading one gives an [`Outline`]: its events, with a *locator* in place of each large value that
+//! is still on disk. A read fetches only the values that it returns or sorts by.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -18,7 +24,9 @@ const VERSIONS_FOLLOWED_MAX: usize = 2;
 /// The keys at one revision, and the history that leads back to the revisions to be read.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
+    /// The snapshot from which events are undone.
     pub(super) start: View,
+    /// The oldest revision that may be read.
     pub(super) floor: V3Revision,
     /// The most keys that a cheap evaluation visits.
     pub(super) cheap_keys: usize,
@@ -39,9 +47,9 @@ impl Source {
         Ok(view)
     }
 
-    /// Takes `view`, a copy of the start, back to `revision` within `range`. It reads no large
-    /// value, and no slice that is known to change only other keys. After an error, the view is
-    /// valid at the revision that it has reached.
+    /// Takes `view`, a copy of `start`, back to `revision` within `range`. It reads no large value,
+    /// and no segment that is known to change only other keys. After an error, the view is valid at
+    /// the revision that it has reached.
     pub(super) fn rewind(
         &self,
         view: &mut View,
@@ -51,6 +59,7 @@ impl Source {
     ) -> Result<(), Error> {
         let newest = self.start.revision;
         check_revision(revision, self.floor, newest)?;
+        // As in etcd, a revision of 0 or less selects the current one.
         if revision <= 0 || is_unchanged(&view.keys, range, revision) {
             return Ok(());
         }
@@ -62,7 +71,9 @@ impl Source {
             if !segment.may_change(range, reader) {
                 continue;
             }
-            // A slice ends between revisions, unlike a part of the open one.
+            // Loading a cold segment can fail, so first record how far the view has come. That is a
+            // whole revision, because a cold segment is a closed slice, which never ends inside
+            // one.
             if segment.is_cold() {
                 view.revision = view.revision.min(segment.last);
             }
@@ -78,8 +89,8 @@ impl Source {
         Ok(())
     }
 
-    /// The single key of `range` at `revision`, found without reading the slices that do not change
-    /// it.
+    /// The single key of `range` at `revision`, found without reading the segments that do not
+    /// change it.
     fn key_at(
         &self,
         range: &KeyRange,
@@ -87,9 +98,9 @@ impl Source {
         reader: &mut dyn SliceReader,
     ) -> Result<Option<Key>, Error> {
         let newest = self.start.keys.get(&range.key).cloned();
-        // A key's `mod_revision` leads to its event, which holds the previous version. Unlike the
-        // Bloom filters, following this chain works right after a restart, but the chain ends at
-        // the key's creation.
+        // First step back through the key's versions: its `mod_revision` leads to the event that
+        // holds the previous one. This works right after a restart, when the segments' Bloom
+        // filters are still unfilled, but it cannot go back beyond the key's creation.
         let mut key = newest.clone();
         for _ in 0..VERSIONS_FOLLOWED_MAX {
             let meta = key.as_ref().map(Key::meta);
@@ -105,11 +116,13 @@ impl Source {
                 return Ok(key);
             }
         }
+        // Otherwise the key's first change after `revision` holds the version that it replaced.
         let change = self.first_change(range, revision, reader)?;
         Ok(change.map_or(newest, |(outline, position)| outline.key_before(position)))
     }
 
-    /// The slice and the position of the first event in `range` after `revision`.
+    /// The first event in `range` after `revision`, as its segment's outline and a position in
+    /// that.
     fn first_change(
         &self,
         range: &KeyRange,
@@ -167,7 +180,7 @@ impl View {
         Ok(result)
     }
 
-    /// The keys, with all values in `range`.
+    /// The keys, with each locator in `range` replaced by its value.
     pub(super) fn with_values(
         &self,
         range: &KeyRange,
@@ -195,14 +208,20 @@ impl Segment {
 
     /// Whether it may have an event in `range`.
     pub(super) fn may_change(&self, range: &KeyRange, reader: &mut dyn SliceReader) -> bool {
-        let filter = self.keys.as_ref().filter(|_| range.end.is_empty());
-        filter.is_none_or(|keys| keys.may_contain(KeyFilter::hash(&range.key)))
-            && match &self.rows {
-                SegmentRows::Hot(_) => true,
-                SegmentRows::Cold(info) => reader.may_change(info.id, range),
-            }
+        // The Bloom filter can only rule out a single key.
+        if range.end.is_empty()
+            && let Some(filter) = &self.keys
+            && !filter.may_contain(KeyFilter::hash(&range.key))
+        {
+            return false;
+        }
+        match &self.rows {
+            SegmentRows::Hot(_) => true,
+            SegmentRows::Cold(info) => reader.may_change(info.id, range),
+        }
     }
 
+    /// Returns its events. Reading them from disk also fills its Bloom filter.
     pub(super) fn load(&self, reader: &mut dyn SliceReader) -> Result<Outline, Error> {
         match &self.rows {
             SegmentRows::Hot(rows) => Ok(Outline::new(rows.clone(), Vec::new())),
@@ -228,6 +247,7 @@ pub(super) fn is_unchanged(keys: &Keys, range: &KeyRange, revision: V3Revision) 
             .is_some_and(|key| key.meta().mod_revision <= revision)
 }
 
+/// Checks that `revision` is in `floor..=current`, or is 0 or less and so selects the current one.
 pub(super) fn check_revision(
     revision: V3Revision,
     floor: V3Revision,
@@ -252,11 +272,16 @@ impl Range {
                 found.map(|key| (&self.keys.key, key)).as_slice(),
             );
         }
+        // One key beyond the limit shows whether there are `more`.
         let wanted = self.max_keys().saturating_add(1);
-        let tail = match (self.count_only, self.descending && self.stops_early()) {
-            (true, _) => 0,
-            (false, true) => wanted,
-            (false, false) => usize::MAX,
+        let count = keys.count(&self.keys);
+        // How many keys at the end of the range can be in the result.
+        let tail = if self.count_only {
+            0
+        } else if self.descending && self.stops_early() {
+            wanted
+        } else {
+            count
         };
         let admitted = keys
             .tail(&self.keys, tail)
@@ -264,12 +289,12 @@ impl Range {
             .filter(|it| self.admits(it.1));
         let is_sorted = self.sort_by == SortBy::Key && !self.descending;
         let mut found: Vec<_> = admitted
-            .take(if is_sorted { wanted } else { usize::MAX })
+            .take(if is_sorted { wanted } else { count })
             .collect();
         if !is_sorted {
             found.sort_by(|&a, &b| self.order(a, b));
         }
-        self.result(revision, keys.count(&self.keys), &found)
+        self.result(revision, count, &found)
     }
 
     /// The number of keys that [`evaluate`](Self::evaluate) visits, roughly.
@@ -323,12 +348,14 @@ impl Range {
             .unwrap_or(usize::MAX)
     }
 
+    /// Whether the read can stop at its limit: it is in key order, and has no revision filter.
     fn stops_early(&self) -> bool {
         self.sort_by == SortBy::Key
             && (self.min_mod_revision, self.max_mod_revision) == (0, 0)
             && (self.min_create_revision, self.max_create_revision) == (0, 0)
     }
 
+    /// Whether a key passes the revision filters, in which a maximum of 0 means none.
     fn admits(&self, key: &Key) -> bool {
         let is_within = |revision, min, max| revision >= min && (max == 0 || revision <= max);
         let meta = key.meta();

@@ -43,8 +43,8 @@ impl Watches {
         }
     }
 
-    /// Scans history for one watch, until the budget, its credit or its slice ends. Returns the
-    /// number of rows visited.
+    /// Scans history for one watch, until `budget` rows, its credit or its slice ends. Returns the
+    /// number of rows visited, or 1 for the attempt if it could not scan.
     fn scan_one(&mut self, store: &Store, watch: WatchId, budget: usize) -> usize {
         let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
         let (api, next) = (cursor.filter.api(), cursor.next);
@@ -58,6 +58,7 @@ impl Watches {
             Api::V2 => store.locate(next),
             Api::V3 => Some(store.locate_v3(next.0.cast_signed())),
         };
+        // Find the rest of the watch's current slice. One on disk may have to be loaded first.
         let cold;
         let (slice, rows) = match location {
             Some(EventLocation::Hot(rows @ [first, ..])) => (store.history.slice(first.id), rows),
@@ -70,6 +71,7 @@ impl Watches {
                     self.set_state(watch, State::Waiting);
                     return 1;
                 };
+                // The slice has no event for this watch's keys, so the cursor moves past it.
                 if self.cold.is_skipped(info.id) {
                     cursor.next = match api {
                         Api::V2 => info.last_index.next(),
@@ -96,7 +98,10 @@ impl Watches {
         let queued = self.ranges.ready.len();
         let visited = match (self.select(store, watch, slice, rows), api) {
             (Selection::Pending, _) => return 1,
-            (Selection::All, Api::V2) => self.scan_events(watch, rows, budget).0,
+            (Selection::All, Api::V2) => {
+                let (visited, _is_past) = self.scan_events(watch, rows, budget);
+                visited
+            }
             (Selection::All, Api::V3) => self.scan_revisions(store, watch, slice, rows, budget),
             (Selection::Rows(selected), Api::V2) => self.skip_to_events(watch, rows, &selected),
             (Selection::Rows(selected), Api::V3) => self.skip_to_revisions(watch, rows, &selected),
@@ -224,7 +229,8 @@ impl Watches {
         1
     }
 
-    /// The rows of `revision` as a part of a shared array, usually without copying them.
+    /// The rows of `revision` as a span of an array that batches can share: the slice itself, or
+    /// else a copy that the watches of this revision reuse.
     fn share(&mut self, slice: Slice<'_>, revision: &[Arc<Event>]) -> (SliceEvents, Range<usize>) {
         let first = revision[0].id;
         // An unread batch keeps its array alive, so that must not be much larger than the revision.
@@ -232,7 +238,8 @@ impl Watches {
             let start = shared.partition_point(|row| row.id < first);
             return (shared.clone(), start..start + revision.len());
         }
-        // The copy has a limited size, because a huge revision closes its slice and is most of it.
+        // Copying is cheap enough: a huge revision closes its slice and makes up most of it, so it
+        // is shared above.
         let copy = self.last_copy.as_ref().and_then(|it| it.upgrade());
         let is_same = |copy: &SliceEvents| copy[0].id == first && copy.len() == revision.len();
         let copy = copy.filter(is_same).unwrap_or_else(|| {

@@ -149,12 +149,14 @@ impl Watches {
         fan_out.offer.is_none()
     }
 
-    /// Chooses direct delivery, unless the waiting items would take too long if all were like this.
+    /// Chooses between direct delivery and demotion. It demotes for a revision with many rows, and
+    /// if the `later` items would take too many deliveries, assuming that each has as many watches.
     fn plan(&mut self, store: &Store, item: Item<'_>, later: u64) -> Offer {
         let thresholds = &store.thresholds;
         if item.api() == Api::V3 && item.rows() > thresholds.matched_rows_max {
             return Offer::Demote { row: 0 };
         }
+        // A single row with nothing behind it delays no other event.
         let watches_max = match (item.rows(), later) {
             (1, 0) => usize::MAX,
             _ => usize::try_from(thresholds.offer_backlog_max / (later + 1)).unwrap_or(usize::MAX),
@@ -195,6 +197,7 @@ impl Watches {
         found.extend(watches.take(limit));
     }
 
+    /// Sends `item` to the next `watches` while the step has budget.
     fn deliver(&mut self, item: Item<'_>, watches: &mut IntoIter<WatchId>) {
         let mut notified = Vec::new();
         let mut shared = None;
@@ -236,16 +239,19 @@ impl Watches {
         }
     }
 
-    /// Makes the watches of `item` lagging. Each leaves the index, so no lookup finds it again.
+    /// Makes the watches of `item` lagging, from `row` on and while the step has budget. Each
+    /// leaves the index of live watches, so a row is looked up repeatedly until it has no more.
     fn demote(&mut self, item: Item<'_>, row: &mut usize) {
         let mut found = Vec::new();
         while *row < item.rows() && self.fan_out(item.api()).work.has_budget() {
             self.find(item, *row, DEMOTED_PER_LOOKUP, &mut found);
             let cost = work::LOOKUP * (1 + 2 * found.len() as u64);
             self.fan_out(item.api()).work.add(cost);
-            *row += usize::from(found.len() < DEMOTED_PER_LOOKUP);
+            if found.len() < DEMOTED_PER_LOOKUP {
+                *row += 1;
+            }
             for watch in found.drain(..) {
-                let next = self.owed(&self.cursors[&watch]);
+                let next = self.first_unoffered(&self.cursors[&watch]);
                 self.set_state(watch, State::Lagging);
                 let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
                 (cursor.next, cursor.is_demoted) = (next, true);

@@ -68,6 +68,7 @@ impl Intervals {
 
 fn find(tree: Option<&Node>, key: &[u8], limit: usize, found: &mut Vec<WatchId>) {
     let Some(node) = tree else { return };
+    // Skip a subtree whose ranges all end at or before `key`.
     if found.len() >= limit || bound(&node.highest_end) <= (false, key) {
         return;
     }
@@ -81,7 +82,7 @@ fn find(tree: Option<&Node>, key: &[u8], limit: usize, found: &mut Vec<WatchId>)
     }
 }
 
-/// Orders range ends, of which `\0` is the highest.
+/// A sort key for range ends: whether the end is `\0`, which means no bound, and then its bytes.
 fn bound(end: &[u8]) -> (bool, &[u8]) {
     (end == [0], end)
 }

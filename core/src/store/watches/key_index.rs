@@ -33,6 +33,7 @@ impl KeyIndexes {
         self.0.retain(|index| index.slice >= first);
     }
 
+    /// The index of `slice`, which is empty if it is new. The least recently used one makes way.
     pub(super) fn of(&mut self, slice: SliceId) -> &mut KeyIndex {
         let found = self.0.iter().rposition(|it| it.slice == slice);
         let index = found.and_then(|at| self.0.remove(at));
@@ -49,7 +50,8 @@ impl KeyIndexes {
 }
 
 impl KeyIndex {
-    /// Whether the index covers `slice`, or scans have wasted `ratio` times the missing rows.
+    /// Whether to use this index: it is complete, or scans of `slice` have visited `ratio` times as
+    /// many rows as it would take to complete it.
     pub(super) fn is_worthwhile(&self, slice: &[Arc<Event>], ratio: u64) -> bool {
         let missing = slice.len().saturating_sub(self.rows.len());
         self.wasted >= missing as u64 * ratio
@@ -69,7 +71,8 @@ impl KeyIndex {
     }
 
     /// Selects the `rows` whose key is `first` or a later one that `is_within` accepts, in order.
-    /// `None` if the index has more than `limit` of them, so that a scan is not wasted.
+    /// Returns `None` if there are more than `limit`, in which case a plain scan finds enough
+    /// matches.
     pub(super) fn select(
         &self,
         rows: &[Arc<Event>],

@@ -19,6 +19,7 @@ use crate::work;
 /// The credit that a row uses besides its key and values.
 pub(super) const ROW_BYTES: usize = 256;
 
+/// The state that only v3 watches have.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
     pub(super) live: Intervals,
@@ -30,7 +31,7 @@ pub(super) struct Ranges {
     pub(super) closed: Closed,
     /// The streams that await progress, each with the watch that last held it up.
     awaiting: BTreeMap<u64, WatchId>,
-    /// Whether the budget ended before all of them were checked.
+    /// Whether the step's budget ended before all streams in `awaiting` were checked.
     owes_progress: bool,
 }
 
@@ -54,8 +55,10 @@ impl Ranges {
 
     /// Takes a removed watch out of its stream.
     pub(super) fn forget(&mut self, stream: u64, watch: WatchId) {
-        if !remove(&mut self.streams, stream, watch) {
-            self.closed.len -= usize::from(remove(&mut self.closed.streams, stream, watch));
+        let was_open = remove(&mut self.streams, stream, watch);
+        if !was_open {
+            let was_closed = remove(&mut self.closed.streams, stream, watch);
+            self.closed.len -= usize::from(was_closed);
         }
     }
 
@@ -72,7 +75,7 @@ impl Ranges {
     }
 }
 
-/// A v3 revision as a cursor position.
+/// A v3 revision as a cursor position. Cursors of both APIs store theirs as a `V2Index`.
 pub(super) const fn position(revision: V3Revision) -> V2Index {
     V2Index(revision.cast_unsigned())
 }
@@ -184,6 +187,8 @@ impl Watches {
     /// Sends the requested progress to each stream whose watches have all caught up.
     fn report_progress(&mut self) {
         let mut awaiting = core::mem::take(&mut self.ranges.awaiting);
+        // A stream stays in `awaiting` while a watch is behind. The search begins at the watch that
+        // blocked it last time, which probably still does.
         awaiting.retain(|&stream, blocker| {
             let mut visited = 0;
             let watches = self.ranges.streams.get(&stream).into_iter();
@@ -212,18 +217,18 @@ impl Watches {
 
     /// Whether a v3 watch has had every event, and does not start in the future.
     pub(super) fn is_caught_up(&self, watch: WatchId) -> bool {
-        self.owed(&self.cursors[&watch]) == position(self.ranges.seen + 1)
+        self.first_unoffered(&self.cursors[&watch]) == position(self.ranges.seen + 1)
     }
 
     /// Marks the batch that a scan has queued at `queued`, if it has brought `watch` up to date.
     pub(super) fn mark_caught_up(&mut self, watch: WatchId, queued: usize) {
         let cursor = &self.cursors[&watch];
-        let (is_live, owed) = (cursor.state == State::Live, self.owed(cursor));
+        let (is_live, next) = (cursor.state == State::Live, self.first_unoffered(cursor));
         if is_live
             && let Some(notification) = self.ranges.ready.get_mut(queued)
             && let WatchUpdate::Events(batch) = &mut notification.update
         {
-            batch.caught_up_at = Some(owed.0.cast_signed() - 1);
+            batch.caught_up_at = Some(next.0.cast_signed() - 1);
         }
     }
 
@@ -276,6 +281,7 @@ pub(super) fn first_revision(rows: &[Arc<Event>]) -> &[Arc<Event>] {
     &rows[..first_position(rows, |row| Some(row.v3_revision()) != revision)]
 }
 
+/// The credit that sending a row uses.
 pub(super) fn cost(row: &Event) -> usize {
     ROW_BYTES + row.payload_bytes()
 }
