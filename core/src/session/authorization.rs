@@ -69,9 +69,10 @@ enum State {
     /// As `Refused`, after the member has tried to catch up.
     CaughtUp(Index, Denial),
     Allowed(Permit),
+    /// In flight under this version of the users and roles, for these kinds of v2 node.
     Submitted(Index, NodeKinds),
-    /// The store did not check the version for this result. It is valid only if `version` is still
-    /// current, or the request passes authorization again.
+    /// The store did not check the version of the users and roles for this result. It may be sent
+    /// only if `version` is still current, or the request passes authorization again.
     Unconfirmed {
         version: Index,
         kinds: NodeKinds,
@@ -186,6 +187,7 @@ impl Authorization {
     }
 }
 
+/// Whether the store refused a v2 write because a kind of node outside `kinds` is at its path.
 fn is_wrong_kind(kinds: NodeKinds, operation: &Operation, refusal: &Refusal) -> bool {
     let path = match operation {
         Operation::Put(put) => &put.path,

@@ -183,6 +183,7 @@ impl MemoryBudget {
             return Vec::new();
         }
         self.scarce_since = None;
+        // Users by whether they may be evicted, then by size. A class within its reserve is exempt.
         let mut users: BinaryHeap<_> = self
             .by_user
             .iter()
@@ -194,6 +195,7 @@ impl MemoryBudget {
                 (!is_exempt, holdings.bytes, connections)
             })
             .collect();
+        // Evict until an eighth of the shared memory is free.
         let mut excess = self.shared_used() - self.shared() / 8 * 7;
         let spared_max = match self.used() > self.total {
             true => 0,

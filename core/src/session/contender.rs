@@ -4,8 +4,8 @@
 //! A waiter watches only its predecessor and itself, so a release wakes one waiter. Events never
 //! grant the lock. Only a linearizable read does, which finds the contender's key and no older one.
 //!
-//! That read visits the whole queue. A contender that knows of an earlier one only confirms that
-//! its key is older, and waits behind it, so joining does not depend on the length of the queue.
+//! That read visits the whole queue. To avoid it when joining, the caller can name a contender that
+//! joined just before. The new one then only confirms that this key is older, and waits behind it.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -30,7 +30,8 @@ pub struct Contender {
     /// A contender that is probably ahead in the queue.
     earlier: Option<Ticket>,
     changes: Changes,
-    /// Whether an earlier call with this lease holds the lock, so that the key must stay.
+    /// Whether an earlier call with this lease already holds the lock. Canceling this call must
+    /// then not delete the key.
     was_held: bool,
     is_canceled: bool,
     read_revision: V3Revision,
@@ -111,10 +112,13 @@ impl Contender {
                 ttl: DEFAULT_TTL,
             },
             State::Joining => {
+                // Create the key unless it exists: the ticket's revision is still 0. Either way,
+                // read it back together with the oldest key, or with the `earlier` one.
                 let reads = [ticket.keys().into(), self.queue.oldest()].map(Op::Range);
                 let mut writes = vec![ticket.put(value())];
                 if let Some(earlier) = &self.earlier {
-                    // The count makes the request need the permission to read the whole queue.
+                    // The count is unused. It makes the request need permission to read the whole
+                    // queue, as it does without a hint.
                     let count = Range {
                         count_only: true,
                         ..self.queue.0.clone().into()
@@ -209,6 +213,7 @@ impl Contender {
         self.leave_if_canceled();
     }
 
+    /// Handles the reply to joining, which holds this contender's key and the queue's oldest.
     fn on_joined(&mut self, reply: &QueueReply) -> State {
         let [own, first] = &reply.kvs[..] else {
             return State::Failed(QueueError::Expired);
@@ -225,6 +230,7 @@ impl Contender {
         }
     }
 
+    /// Handles the reply to joining, which holds this contender's key and, if it exists, `earlier`.
     fn on_joined_behind(&mut self, link: &mut impl WatchLink, reply: &QueueReply) -> State {
         let Some(own) = reply.kvs.first() else {
             return State::Failed(QueueError::Expired);

@@ -21,8 +21,9 @@ const PAUSE_PER_MESSAGE: Duration = Duration::from_micros(50);
 /// Shorter pauses, for fewer than a hundred messages, are skipped.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// A pause never ends before this share of its length. The delivery keeps the client threads busy
-/// for about a third, and only then can a writer get its reply and send the next request.
+/// A pause never ends before this share of its length. Sending the delivery occupies the client
+/// threads for about a third of the pause, and only then can a writer get its reply and send the
+/// next request.
 const BUSY_PERCENT: u32 = 40;
 /// A pause ends when no event has arrived for this fraction of its length, or for the minimum.
 const QUIET_DIVISOR: u32 = 8;
@@ -118,8 +119,10 @@ pub struct Pacer<K> {
 struct Gathered {
     /// The number of different changes.
     changes: u32,
-    /// The latest change, when it arrived, and its items so far.
-    latest: (u64, Instant, usize),
+    /// The index or revision of the latest change, when it arrived, and its items so far.
+    latest_change: u64,
+    latest_at: Instant,
+    latest_items: usize,
     /// The most items of one change. A v3 stream has a message for each.
     widest: usize,
     /// Whether a change arrived early enough in a pause for another one to follow.
@@ -151,12 +154,13 @@ impl<K> Pacer<K> {
     /// Announces that the next `items` are events of one change, named by its index or revision.
     pub fn on_change(&mut self, now: Instant, change: u64, items: usize) {
         let gathered = &mut self.gathered;
-        if gathered.changes == 0 || gathered.latest.0 != change {
+        if gathered.changes == 0 || gathered.latest_change != change {
             gathered.changes = gathered.changes.saturating_add(1);
-            gathered.latest.2 = 0;
+            gathered.latest_items = 0;
         }
-        gathered.latest = (change, now, gathered.latest.2 + items);
-        gathered.widest = gathered.widest.max(gathered.latest.2);
+        (gathered.latest_change, gathered.latest_at) = (change, now);
+        gathered.latest_items += items;
+        gathered.widest = gathered.widest.max(gathered.latest_items);
         gathered.has_waited |= now + self.quiet < self.paused_until;
     }
 
@@ -174,7 +178,8 @@ impl<K> Pacer<K> {
             return Some(outbox.take_with(item));
         }
         outbox.queued.push(item);
-        if !mem::replace(&mut outbox.is_listed, true) {
+        if !outbox.is_listed {
+            outbox.is_listed = true;
             self.listed.push(receiver);
         }
         None
@@ -182,11 +187,15 @@ impl<K> Pacer<K> {
 
     /// The receivers whose outboxes are due, unless the pause after the last delivery is running.
     pub fn poll(&mut self, now: Instant) -> Option<Drain<'_, K>> {
-        self.deadline().filter(|&at| at <= now)?;
+        if self.deadline()? > now {
+            return None;
+        }
         let gathered = mem::take(&mut self.gathered);
         let messages = u32::try_from(self.listed.len().max(gathered.widest)).unwrap_or(u32::MAX);
         let pause = (self.pause_per_message * messages).min(PAUSE_MAX);
         if pause >= PAUSE_MIN {
+            // If the last pause batched several changes, keep pausing. If it only delayed one, back
+            // off.
             if gathered.changes > 1 {
                 (self.skips, self.backoff) = (0, 0);
             } else if gathered.has_waited {
@@ -204,7 +213,7 @@ impl<K> Pacer<K> {
     /// When to call [`poll`](Self::poll) next.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        let early_end = self.busy_until.max(self.gathered.latest.1 + self.quiet);
+        let early_end = self.busy_until.max(self.gathered.latest_at + self.quiet);
         (!self.listed.is_empty()).then(|| self.paused_until.min(early_end))
     }
 }

@@ -19,7 +19,8 @@ pub struct Observer {
     /// Whether the current leader must be read from the store before further events can be
     /// interpreted.
     must_read: bool,
-    /// Revisions and keys from at most one batch of events.
+    /// The states of the leader's key that are still to be sent, each with its revision. They come
+    /// from at most one batch of events.
     unsent: VecDeque<(i64, KeyValue)>,
     error: Option<QueueError>,
 }
@@ -97,8 +98,9 @@ impl Observer {
 
     fn on_events(&mut self, batch: &Batch) {
         for event in batch.events() {
-            // The first key to appear in an empty queue leads.
-            if *self.leader.get_or_insert_with(|| event.kv.key.clone()) != event.kv.key {
+            // The first key to appear in an empty queue leads. Other keys' events are ignored.
+            let leader = self.leader.get_or_insert_with(|| event.kv.key.clone());
+            if *leader != event.kv.key {
                 continue;
             }
             if event.is_delete {

@@ -164,6 +164,7 @@ impl Need<'_> {
             Identity::Certificate(name) if auth.users().contains_key(name) => Ok(name),
             Identity::Certificate(_) => Err(Denial::Forbidden),
         };
+        // v3 needs a user. Root passes every check, and any other user must satisfy `is_allowed`.
         let v3 = |is_allowed: &dyn Fn(Permissions<'_>) -> bool| {
             let name = user?;
             match auth.permissions(Some(name)) {

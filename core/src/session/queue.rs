@@ -18,7 +18,8 @@ use crate::store::v3::{
 #[derive(Clone, Debug)]
 pub struct Queue(pub(super) KeyRange);
 
-/// A contender's key.
+/// A contender's key. It is *valid* while that key has this creation revision, which is 0 for a key
+/// that does not exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Ticket {
@@ -117,6 +118,7 @@ impl Ticket {
         self.if_valid(vec![Op::Delete(delete)], Vec::new())
     }
 
+    /// A transaction that runs `success` if the ticket is valid, and otherwise `failure`.
     pub(super) fn if_valid(&self, success: Vec<Op>, failure: Vec<Op>) -> Request {
         let compare = Compare {
             keys: self.keys(),
@@ -175,6 +177,7 @@ impl Changes {
         Self(WatchSet::new(limits))
     }
 
+    /// Watches each of `ranges` from the revision after `read_revision`.
     pub(super) fn follow(
         &mut self,
         link: &mut impl WatchLink,

@@ -1,4 +1,5 @@
-//! The responses of a v3 watch stream, and the queue that combines their events.
+//! The responses of a v3 watch stream, and the queue that combines their events. A batch's *credit*
+//! is its approximate size in bytes, as flow control counts it.
 
 use alloc::collections::{BTreeMap, VecDeque};
 
@@ -95,13 +96,16 @@ pub enum CancelReason {
 #[derive(Clone, Debug)]
 pub(super) struct Responses {
     queue: VecDeque<WatchResponse>,
-    /// For each watch, the position of the response that its next events may join.
+    /// For each watch, the position in `queue` of the response that its next events may join.
+    /// Cleared by any other response, which events must not overtake, and by `pop`, which shifts
+    /// positions.
     joinable: BTreeMap<i64, usize>,
-    /// The credit that the queued events used.
+    /// The total credit of the queued events.
     credit: usize,
     credit_max: usize,
-    /// Whether the queue holds nothing but small batches.
-    has_only_small_batches: bool,
+    /// Whether only small batches were queued since the queue was last empty. After any other
+    /// response, the queue should be sent instead of waiting for more events.
+    may_combine: bool,
 }
 
 impl Responses {
@@ -111,7 +115,7 @@ impl Responses {
             joinable: BTreeMap::new(),
             credit: 0,
             credit_max: limits.credit_bytes as usize,
-            has_only_small_batches: true,
+            may_combine: true,
         }
     }
 
@@ -119,20 +123,22 @@ impl Responses {
         self.credit
     }
 
+    /// Whether to add more events before the queue is sent.
     pub(super) const fn has_capacity(&self) -> bool {
-        self.has_only_small_batches && self.credit < self.credit_max
+        self.may_combine && self.credit < self.credit_max
     }
 
     /// Queues a response without events.
     pub(super) fn push(&mut self, response: WatchResponse) {
-        self.has_only_small_batches = false;
+        self.may_combine = false;
         self.joinable.clear();
         self.queue.push_back(response);
     }
 
+    /// Appends `next` to the watch's queued batch if the two are small enough, or else queues it.
     pub(super) fn push_events(&mut self, id: i64, options: WatchOptions, next: Batch) {
         self.credit += next.credit() as usize;
-        self.has_only_small_batches &= next.credit() <= COMBINED_BYTES_MAX;
+        self.may_combine &= next.credit() <= COMBINED_BYTES_MAX;
         let end = self.queue.len();
         let position = self.joinable.entry(id).or_insert(end);
         match self.queue.get_mut(*position) {
@@ -153,7 +159,9 @@ impl Responses {
     pub(super) fn pop(&mut self) -> Option<WatchResponse> {
         let response = self.queue.pop_front()?;
         self.joinable.clear();
-        self.has_only_small_batches |= self.queue.is_empty();
+        if self.queue.is_empty() {
+            self.may_combine = true;
+        }
         if let WatchResponse::Events { batch, .. } = &response {
             self.credit -= batch.credit() as usize;
         }

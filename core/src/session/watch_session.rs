@@ -18,9 +18,9 @@ const WATCH_BYTES: usize = 2048;
 /// The state of one stream.
 ///
 /// After each input, [`poll`](Self::poll) until it returns `None`. Notifications that are ready
-/// together may be passed first, while the session [`can_combine`](Self::can_combine) them. Pass
-/// further inputs only while the client reads: its watches then run out of credit, and later catch
-/// up from history.
+/// together may be passed first, while the session [`can_combine`](Self::can_combine) them. Pass no
+/// further input while the client does not read. Its watches then run out of flow-control credit,
+/// and later catch up from history.
 #[derive(Clone, Debug)]
 pub struct WatchSession {
     set: WatchSet,
@@ -166,7 +166,8 @@ impl WatchSession {
     /// Requests progress for the watches that want it and had no event since the last call.
     pub fn on_progress_timer(&mut self, link: &impl WatchLink) {
         for (&id, watch) in &mut self.watches {
-            if mem::replace(&mut watch.is_idle, true) && watch.options.progress_notify {
+            let was_idle = mem::replace(&mut watch.is_idle, true);
+            if was_idle && watch.options.progress_notify {
                 self.set.request_watch_progress(link, id);
             }
         }
@@ -180,7 +181,8 @@ impl WatchSession {
         let auth = link.auth();
         self.checked = Some(auth.changed());
         let identity = caller.identify(&auth);
-        // The others are checked when they are created, which keeps the responses in order.
+        // A watch that awaits its `Created` response is checked when that arrives, which keeps the
+        // responses in order.
         let created = self.watches.iter().filter(|(_, watch)| watch.is_created);
         let denied: Vec<_> = created
             .filter_map(|(&id, it)| Some((id, Need::Range(&it.keys).check(&auth, identity).err()?)))
@@ -229,12 +231,13 @@ impl WatchSession {
 
     /// The next message to the client.
     pub fn poll(&mut self, link: &impl WatchLink) -> Option<WatchResponse> {
-        match self.deferred.take_if(|_| self.creating == 0) {
-            Some(Deferred::Reject(reason)) => {
-                self.responses.push(WatchResponse::Rejected(reason));
+        if self.creating == 0
+            && let Some(deferred) = self.deferred.take()
+        {
+            match deferred {
+                Deferred::Reject(reason) => self.responses.push(WatchResponse::Rejected(reason)),
+                Deferred::Cancel(id) => self.end(link, id, CancelReason::Requested),
             }
-            Some(Deferred::Cancel(id)) => self.end(link, id, CancelReason::Requested),
-            None => {}
         }
         self.responses.pop()
     }

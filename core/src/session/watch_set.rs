@@ -193,7 +193,9 @@ impl WatchSet {
     ) -> Option<(i64, WatchUpdate)> {
         let Notification { watch, update, .. } = notification;
         let Some(watch) = watch else {
-            if mem::take(&mut self.progress_requests) > 1 {
+            // This is the stream's progress. Send the request that waited behind it, if any.
+            let requests = mem::take(&mut self.progress_requests);
+            if requests > 1 {
                 self.request_progress(link);
             }
             return Some((Self::ALL, update));
@@ -214,6 +216,7 @@ impl WatchSet {
     }
 }
 
+/// Grants a watch credit, or takes some back if `change` is negative.
 fn adjust(link: &impl WatchLink, watch: WatchId, change: i64) {
     let bytes = u32::try_from(change.unsigned_abs()).unwrap_or(u32::MAX);
     match change {

@@ -32,8 +32,9 @@ struct Window {
     size: u32,
     /// Read, but not yet returned as credit.
     unreturned: u32,
-    /// A period, and the bytes read in it.
-    read: (u64, u32),
+    /// The last period in which the watch was read, and the bytes read in that period.
+    read_period: u64,
+    read_bytes: u32,
 }
 
 impl Windows {
@@ -63,7 +64,8 @@ impl Windows {
         let window = Window {
             size: self.smallest,
             unreturned: 0,
-            read: (self.period, 0),
+            read_period: self.period,
+            read_bytes: 0,
         };
         self.watches.insert(watch, window);
     }
@@ -92,7 +94,7 @@ impl Windows {
             return;
         };
         let read = window.read_in(self.period).saturating_add(bytes);
-        window.read = (self.period, read);
+        (window.read_period, window.read_bytes) = (self.period, read);
         window.unreturned = window.unreturned.saturating_add(bytes);
         if window.unreturned >= window.size.div_ceil(2) {
             // A watch that has read less than its window in this period does not need more.
@@ -108,6 +110,7 @@ impl Windows {
         }
     }
 
+    /// Shrinks each grown window to what its watch has read in this period, and begins the next.
     pub(super) fn end_period(&mut self, mut adjust: impl FnMut(WatchId, i64)) {
         for watch in self.grown.clone() {
             let window = self.watches[&watch];
@@ -138,8 +141,8 @@ impl Windows {
 
 impl Window {
     const fn read_in(&self, period: u64) -> u32 {
-        if self.read.0 == period {
-            self.read.1
+        if self.read_period == period {
+            self.read_bytes
         } else {
             0
         }

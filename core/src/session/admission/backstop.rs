@@ -1,13 +1,14 @@
-//! Bounds the memory that clients make a library allocate without a charge, by the measured memory
-//! of the process.
+//! A last defense against memory that no account is charged for, such as the buffers that client
+//! input makes the HTTP libraries allocate. It watches the resident memory of the process.
 //!
-//! That also grows with the store, so the backstop closes only *suspects*:
+//! That memory also grows with the store, so the backstop closes only *suspects*:
 //!
-//! - After growth by half of the budget: connections with *stray input*, which has reached no
-//!   request. An ordinary client sends none.
-//! - Above the most that the member should need: also guests and stalled requests.
+//! - Once it has grown by about half of the client budget: connections with *stray input*, which is
+//!   input that has reached no request. An ordinary client sends none.
+//! - Above the most that the member should need: also stalled requests, and *guests*, the
+//!   connections without a login.
 //!
-//! Those without a login go first.
+//! In both cases, other suspects are spared while there is a guest among them.
 
 use alloc::vec::Vec;
 
@@ -18,14 +19,15 @@ use crate::time::{Duration, Instant};
 /// Less stray input does not make a suspect.
 const STRAY_BYTES_MIN: usize = 1 << 10;
 
-/// Growth is accepted as the store's once no suspect has appeared for this long. The allocator
-/// keeps the memory of closed suspects for a while, so it cannot tell sooner.
+/// Growth is attributed to the store, and raises the mark, once no suspect has been closed for this
+/// long. Until then it may be memory of closed suspects that the allocator still keeps.
 const CALM_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Backstop {
     /// The resident memory beyond which suspects are closed.
     mark: Option<usize>,
+    /// When a connection was last closed for stray input.
     closed_at: Option<Instant>,
 }
 
@@ -40,6 +42,8 @@ impl<H: Clone, W> Admission<H, W> {
     /// Passes the `resident` memory of the process, and the most that it should need. Call this a
     /// few times a second.
     pub fn on_measurement(&mut self, now: Instant, resident: usize, needed_max: usize) {
+        // Leave space for the accounts to grow to half of the budget. The mark follows falling
+        // memory at once, but rises only at the end of this function.
         let margin = self.level(8).saturating_sub(self.used());
         let next_mark = resident.saturating_add(margin.max(self.small_bytes()));
         let mark = self.backstop.mark.map_or(next_mark, |it| it.min(next_mark));
@@ -54,15 +58,17 @@ impl<H: Clone, W> Admission<H, W> {
             .map(|it| (it.is_guest, it.account))
             .collect();
         let has_guest = suspects.iter().any(|&(is_guest, _)| is_guest);
-        for &(_, account) in suspects.iter().filter(|it| it.0 == has_guest) {
-            self.evict(now, account, Measure::Close, Cause::Backstop);
+        for &(is_guest, account) in &suspects {
+            if is_guest || !has_guest {
+                self.evict(now, account, Measure::Close, Cause::Backstop);
+            }
         }
         if !suspects.is_empty() {
             self.backstop.closed_at = Some(now);
             return;
         }
         if resident > needed_max {
-            let mut candidates = self.candidates(now).0;
+            let (mut candidates, _) = self.candidates(now);
             let has_guest = candidates.iter().any(|it| it.tier == Tier::Guest);
             candidates.retain(|it| match it.tier {
                 Tier::Guest => true,

@@ -1,7 +1,10 @@
-//! Selects the connections and requests that lose their memory or their place.
+//! Selects the connections and requests to evict when the memory budget or the connection limit is
+//! reached. The parent module defines accounts, guests, lanes and levels (sixteenths of the
+//! budget).
 //!
-//! Nothing is evicted unless a client waits, or the use has passed 13 sixteenths. [`Tier`] gives
-//! the order. A client that has a login and makes progress loses memory only beyond the total.
+//! Nothing is evicted unless a client waits, or the use has passed 13 sixteenths. A *search* lists
+//! all candidates, and takes them in the order of their [`Tier`]. A client that has a login and
+//! makes progress loses memory only in an *overdraft*, when the use exceeds the whole budget.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -21,12 +24,13 @@ pub(super) const LARGE_BYTES: usize = 96 << 10;
 /// The memory of a victim counts as free for this long, so that no second one is taken for it.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// gRPC clients reconnect at once after GOAWAY, and then displace the next one. This pace, with
+/// gRPC clients reconnect at once after GOAWAY, and then displace the next one. This interval, with
 /// bursts of a second's worth, keeps that from becoming a storm.
 const GOAWAY_INTERVAL: Duration = Duration::from_millis(20);
 const GOAWAY_BURST: Duration = Duration::from_secs(1);
 
-/// Once waiting for the grace period has not helped, no connection gets one for this long.
+/// If a client has waited out the grace period of new connections in vain, they count as a *flood*
+/// for this long. Guests are then closed sooner.
 const FLOOD_PERIOD: Duration = Duration::from_secs(4);
 
 /// A burst of responses may overdraw the budget by a quarter for this long, while they are sent.
@@ -110,6 +114,7 @@ pub(super) enum Tier {
     Busy,
 }
 
+/// A connection or request that could be evicted, and the `bytes` that this would free.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub(super) tier: Tier,
@@ -117,13 +122,14 @@ pub(super) struct Candidate {
     order: (Reverse<usize>, Instant),
     pub(super) account: AccountId,
     pub(super) bytes: usize,
+    /// Its place in the queue, if it is evicted by refusing its waiting charge.
     place: Option<QueuePlace>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     next_search: Instant,
-    /// Runs ahead of the time by the GOAWAY frames that were sent lately.
+    /// The token bucket for GOAWAY frames: each moves this time ahead by [`GOAWAY_INTERVAL`].
     goaway_clock: Instant,
     flood_end: Instant,
     /// When the current overdraft began, and when a search last saw it.
@@ -132,7 +138,8 @@ pub(super) struct Timers {
     no_vacancy: Option<(Arc<str>, Instant)>,
 }
 
-/// The activity of the requests of one connection.
+/// A summary of one connection's requests: whether any is being served, how many streams wait for
+/// memory, and the bytes of complete responses that the client does not read.
 #[derive(Clone, Copy, Default)]
 struct Activity {
     is_served: bool,
@@ -141,8 +148,8 @@ struct Activity {
 }
 
 impl<H: Clone, W> Admission<H, W> {
-    /// Like [`force`](Self::force) for input, which grows faster than a search can follow. A large
-    /// guest that does not fit is closed at once.
+    /// Like [`force`](Self::force), for buffered input. That can grow too fast to wait for the next
+    /// search, so a large guest that does not fit is closed at once.
     pub fn force_input(&mut self, now: Instant, id: AccountId, bytes: usize) {
         self.force(id, bytes);
         let connection = self.connection(id);
@@ -159,12 +166,13 @@ impl<H: Clone, W> Admission<H, W> {
         }
         let is_flood = now < self.timers.flood_end;
         let cached = self.timers.no_vacancy.as_ref();
-        if is_flood && cached.is_some_and(|it| it.0 == *address && now < it.1) {
+        if is_flood && cached.is_some_and(|(refused, until)| *refused == *address && now < *until) {
             return Vacancy::None;
         }
         let count = |owner: usize| self.owners[owner].connections;
         let own_count = self.owner_names.get(address).map_or(0, |&it| count(it));
-        let mut candidates = self.candidates(now).0;
+        // Only whole connections free a place. Within a tier, those of the largest owners go first.
+        let (mut candidates, _) = self.candidates(now);
         candidates.retain(|it| self.connection(it.account).account == it.account);
         candidates.sort_by_key(|it| {
             let connection = self.connection(it.account);
@@ -186,25 +194,26 @@ impl<H: Clone, W> Admission<H, W> {
         for Candidate { tier, account, .. } in candidates {
             let connection = self.connection(account);
             let (is_guest, is_multiplexed) = (connection.is_guest, connection.is_multiplexed);
-            let is_larger = self.owners[connection.owner].connections > own_count + 1;
+            let owner_has_more = self.owners[connection.owner].connections > own_count + 1;
             let measure = match tier {
                 Tier::Guest => Measure::Close,
                 // A flood may ignore GOAWAY.
                 Tier::Idle | Tier::ServedGuest if is_guest && is_flood => Measure::Close,
-                // Other new connections wait behind this one, so a flood is not paced.
-                Tier::Idle
-                    if !is_multiplexed
-                        || is_larger
-                        || is_guest && are_most_guests
-                        || self.pace(now) =>
-                {
+                // Other new connections wait behind this one, so a flood is not rate-limited.
+                Tier::Idle if !is_multiplexed || owner_has_more || is_guest && are_most_guests => {
                     Measure::Drain
                 }
-                Tier::Idle => return Vacancy::Expected,
+                Tier::Idle => {
+                    if !self.take_goaway_slot(now) {
+                        return Vacancy::Expected;
+                    }
+                    Measure::Drain
+                }
                 // One client's watches must not lock out all others.
-                Tier::Unread | Tier::SmallStalled | Tier::Busy
-                    if is_flood && is_larger && self.pace(now) =>
-                {
+                Tier::Unread | Tier::SmallStalled | Tier::Busy if is_flood && owner_has_more => {
+                    if !self.take_goaway_slot(now) {
+                        continue;
+                    }
                     Measure::Close
                 }
                 Tier::Stalled
@@ -233,7 +242,8 @@ impl<H: Clone, W> Admission<H, W> {
         now >= self.timers.next_search
     }
 
-    /// Evicts for an overdraft, and then for the head of each lane.
+    /// Runs a search. It evicts stalled requests if memory is scarce, guests beyond their level,
+    /// and enough to end an overdraft. Then it frees memory for the first waiter of each lane.
     pub(super) fn reclaim(&mut self, now: Instant) {
         self.timers.next_search = now + self.search_pause();
         let (mut candidates, mut usage) = self.candidates(now);
@@ -277,19 +287,20 @@ impl<H: Clone, W> Admission<H, W> {
         let excess_without = |bytes: usize| {
             move |this: &Self, it: Usage| it.all().saturating_sub(this.level(15) + bytes)
         };
-        // A candidate goes first if all those before it hold too little. They may then be spared:
-        // a scrape of the metrics is not closed for a response that must be ended anyway.
+        // First evict each candidate that must go even if all those before it did. They may then be
+        // spared: a small metrics scrape is not closed if a huge response must be ended anyway.
         let mut earlier_bytes: usize = large.iter().map(|it| it.bytes).sum();
         for &candidate in large.iter().rev() {
             earlier_bytes -= candidate.bytes;
             let excess = excess_without(earlier_bytes);
             self.take_from(now, &[candidate], usage, excess, |_, _| true);
         }
-        // That sum counts a request again in its connection, so an excess may remain.
+        // `earlier_bytes` counts a request twice, alone and in its connection, so an excess may
+        // remain.
         self.take_from(now, &large, usage, excess_without(0), |_, _| true);
     }
 
-    /// Whether the total has been exceeded by too much, or for too long.
+    /// Tracks the current overdraft, and returns whether it is too large or has lasted too long.
     fn is_overdrawn(&mut self, now: Instant, usage: Usage) -> bool {
         let earlier = self.timers.overdraft.take();
         if usage.all() <= self.total {
@@ -301,6 +312,8 @@ impl<H: Clone, W> Admission<H, W> {
         now.since(began) >= OVERDRAFT_PERIOD || usage.all() > self.level(20)
     }
 
+    /// Evicts so that the waiter at `head` fits. The longer it has waited, the more tiers it may
+    /// take.
     fn reclaim_for(
         &mut self,
         now: Instant,
@@ -315,12 +328,12 @@ impl<H: Clone, W> Admission<H, W> {
         let lane = self.queue.range(head..).skip(1);
         let lane = lane.take_while(|(place, _)| place.lane == head.lane);
         let further: usize = lane.map(|(_, it)| it.bytes).sum();
-        // Room for the rest of the lane, as if it were in use.
+        // Also free memory for the rest of the lane, up to a sixteenth, by counting it as used.
         let (further, is_guest) = (further.min(self.level(1)), self.connection(id).is_guest);
         let shortfall = |this: &Self, mut usage: Usage| {
             *usage.part(is_guest) += further;
             usage.established += further * usize::from(!is_guest);
-            this.shortfall(now, usage, id, head.lane.0, bytes)
+            this.shortfall(now, usage, id, head.lane.kind, bytes)
         };
         let (is_modest, is_overdue) = (self.is_modest(id, bytes), waited >= OVERDUE);
         // Requests that each hold a part of what they need would wait for each other forever.
@@ -330,7 +343,7 @@ impl<H: Clone, W> Admission<H, W> {
             .values()
             .map(|it| self.accounts[it.account.0].upload_bytes);
         let are_all_waiting = uploads.sum::<usize>() == self.upload_bytes;
-        let is_deadlock = is_stuck && are_all_waiting && !head.lane.0.is_lasting();
+        let is_deadlock = is_stuck && are_all_waiting && !head.lane.kind.is_lasting();
         let is_flood = !is_guest || waited >= self.grace * 8 || now < self.timers.flood_end;
         let own = self.connection(id).account;
         let may_take = |it: &Candidate| match it.tier {
@@ -341,33 +354,34 @@ impl<H: Clone, W> Admission<H, W> {
             Tier::Idle => is_modest,
             Tier::ServedGuest => is_flood && (is_modest || !is_guest),
             Tier::SmallStalled => is_overdue,
-            Tier::Waiting => is_deadlock && it.place.is_some_and(|it| !it.lane.0.is_lasting()),
+            Tier::Waiting => is_deadlock && it.place.is_some_and(|it| !it.lane.kind.is_lasting()),
             Tier::Active | Tier::Busy => false,
         };
-        // Nothing is evicted in vain.
+        // Evict nothing if even all permitted victims together would free too little.
         let victims = candidates.iter().filter(|it| may_take(it));
         let least = victims.fold(*usage, |usage, it| self.usage_without(now, usage, it));
-        if self.shortfall(now, least, id, head.lane.0, bytes) > 0 {
+        if self.shortfall(now, least, id, head.lane.kind, bytes) > 0 {
             return;
         }
-        let mut awaits_pace = false;
+        let mut awaits_goaway_slot = false;
         let takes = |this: &mut Self, it: &Candidate| {
-            // Waiting for a GOAWAY does less harm than any later tier.
-            if !may_take(it) || awaits_pace && it.tier > Tier::Idle {
+            // Waiting for the next GOAWAY slot does less harm than evicting from any later tier.
+            if !may_take(it) || awaits_goaway_slot && it.tier > Tier::Idle {
                 return false;
             }
             if it.tier == Tier::ServedGuest && is_guest && now >= this.timers.flood_end {
                 this.timers.flood_end = now + FLOOD_PERIOD;
             }
             let is_paced = it.tier == Tier::Idle && this.connection(it.account).is_multiplexed;
-            let is_taken = !is_paced || is_overdue || this.pace(now);
-            awaits_pace |= !is_taken;
+            let is_taken = !is_paced || is_overdue || this.take_goaway_slot(now);
+            awaits_goaway_slot |= !is_taken;
             is_taken
         };
         self.take_from(now, candidates, usage, shortfall, takes);
     }
 
-    /// Evicts the candidates that reduce `excess` and that `takes` accepts, until none is left.
+    /// Evicts the candidates that reduce `excess` and that `takes` accepts, until the excess is
+    /// zero.
     fn take_from(
         &mut self,
         now: Instant,
@@ -440,6 +454,7 @@ impl<H: Clone, W> Admission<H, W> {
         for (&place, waiter) in &self.queue {
             places[waiter.account.0] = Some(place);
         }
+        // First the requests, whose activity also decides the tier of their connection.
         for (position, account) in self.accounts.iter() {
             let (id, connection) = (AccountId(position), &self.connections[account.connection]);
             if id == connection.account || self.is_leaving(now, connection.account) {
@@ -464,14 +479,15 @@ impl<H: Clone, W> Admission<H, W> {
             } else if is_stalled {
                 Tier::SmallStalled
             } else if let Some(place) = places[position] {
-                activity.waiting_streams += usize::from(place.lane.0.is_lasting());
+                activity.waiting_streams += usize::from(place.lane.kind.is_lasting());
                 Tier::Waiting
             } else if is_large {
                 Tier::Active
             } else {
                 continue;
             };
-            // A slow reader pauses too, so the longest stall goes first.
+            // A slow reader also stalls now and then, so stalled requests are ordered by how long
+            // they have stalled, not by their exact size.
             let size = if is_stalled { is_large.into() } else { bytes };
             candidates.push(Candidate {
                 tier,
@@ -507,6 +523,8 @@ impl<H: Clone, W> Admission<H, W> {
         (candidates, usage)
     }
 
+    /// The tier of a connection. `is_crowded` is whether its owner has over a sixteenth of all
+    /// connections.
     fn tier(
         &self,
         now: Instant,
@@ -560,8 +578,8 @@ impl<H: Clone, W> Admission<H, W> {
         self.accounts[id.0].is_finished || self.is_evicted(now, id)
     }
 
-    /// Whether the pace allows one more reconnect.
-    fn pace(&mut self, now: Instant) -> bool {
+    /// Counts one more forced reconnect, and returns `false` instead if the rate limit forbids it.
+    fn take_goaway_slot(&mut self, now: Instant) -> bool {
         let next = self.timers.goaway_clock.max(now) + GOAWAY_INTERVAL;
         let is_allowed = next.since(now) <= GOAWAY_BURST;
         if is_allowed {

@@ -1,8 +1,9 @@
-//! Decides when a client gets memory, and which clients lose theirs.
+//! Divides the client memory *budget*: decides when a client gets memory, and which clients lose
+//! theirs.
 //!
-//! Each connection and each request has an *account*. While a quarter of the budget is free, no
-//! client has a share. After that, memory is *scarce*, and a charge may raise the use only to the
-//! level of its kind:
+//! Each connection and each request has an *account*, and a *charge* adds bytes to one. Clients
+//! have no fixed shares. Instead, a charge may raise the total use only to the *level* of its kind,
+//! in sixteenths of the budget. A connection "holds little" if it has at most a thirty-second.
 //!
 //! | Sixteenths | Charge |
 //! |---|---|
@@ -15,9 +16,10 @@
 //! | 16 | A tiny request of a connection that holds little |
 //!
 //! Short-lived charges have the higher levels, so watches cannot starve the writes that feed them.
-//! A stream's level counts only the *established* connections, those that have been granted one.
-//! The others can be evicted, so there is always room for a probe or a login. *Guests*, the
-//! connections without a login, together hold at most eleven sixteenths.
+//! For a long-lived stream, only the memory of *established* connections counts toward the level:
+//! those that have been granted a stream. The others can be evicted, so there is always memory for
+//! a probe or a login. *Guests*, the connections without a login, together hold at most eleven
+//! sixteenths.
 //!
 //! A charge that does not fit waits, while [`eviction`] takes memory from clients that make no
 //! progress. Memory that is already allocated cannot wait, so the budget can be overdrawn.
@@ -43,18 +45,21 @@ use crate::time::{Duration, Instant};
 /// An upload is charged for this many copies of its body: as received, decoded and queued.
 pub const BODY_COPIES: usize = 3;
 
-/// The sixteenths that all guests together may hold. The last is for logins and probes.
+/// The sixteenths that all guests together may hold. The last of them is kept for logins and
+/// probes.
 const GUESTS_LEVEL: usize = 11;
 
-/// Uploads take turns in a quarter of the budget, which leaves the rest to those that wait. Slow
-/// clients must not block that quarter, so a further thirty-second may start after this time.
+/// Uploads in progress may hold a quarter of the budget, and further ones wait for their turn. Slow
+/// clients must not block that quarter, so another thirty-second may start after each such
+/// interval.
 const UPLOAD_TURN: Duration = Duration::from_millis(250);
 
-/// A charge is overdue once it has waited this long. It is also the longest that a large client's
-/// charge yields to later ones.
+/// A charge is overdue once it has waited this long. This also bounds how far the charge of a
+/// client that holds much memory is placed behind later ones.
 const OVERDUE: Duration = Duration::from_secs(2);
 
-/// After a lasting charge has waited in vain, further ones of its stream do not for this long.
+/// After a lasting charge has waited in vain, further ones of the same stream are refused at once
+/// for this long.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long memory is held, which selects the level up to which it is granted.
@@ -75,11 +80,19 @@ pub enum ChargeKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AccountId(usize);
 
-/// A place in the queue. Charges with the same levels form a lane, and are granted in order.
+/// A place in the queue. The charges of one kind from guests, or from other clients, form a *lane*,
+/// and are granted in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePlace {
-    lane: (ChargeKind, bool),
+    lane: Lane,
+    /// The time by which it is ordered, and a sequence number that breaks ties.
     rank: (Instant, u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Lane {
+    kind: ChargeKind,
+    is_guest: bool,
 }
 
 /// An action for the driver.
@@ -132,6 +145,7 @@ pub struct Admission<H, W> {
     outputs: VecDeque<AdmissionOutput<H, W>>,
 }
 
+/// The bytes that guests hold, and those that all other (*trusted*) connections hold.
 #[derive(Clone, Copy, Debug, Default)]
 struct Usage {
     guests: usize,
@@ -266,9 +280,10 @@ impl<H: Clone, W> Admission<H, W> {
     /// authentication is off. It belongs to its first user from then on.
     pub fn trust(&mut self, id: AccountId, user: Option<&Arc<str>>) {
         let connection = self.connection_mut(id);
-        if !core::mem::take(&mut connection.is_guest) {
+        if !connection.is_guest {
             return;
         }
+        connection.is_guest = false;
         let (bytes, old) = (connection.bytes, connection.owner);
         self.usage.guests -= bytes;
         self.usage.trusted += bytes;
@@ -310,7 +325,8 @@ impl<H: Clone, W> Admission<H, W> {
     /// Adds `bytes` to an account if they fit now.
     #[must_use]
     pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
-        let lane = (kind, self.connection(id).is_guest);
+        let is_guest = self.connection(id).is_guest;
+        let lane = Lane { kind, is_guest };
         let is_behind = self.needs_turn(id, kind) && self.lane_heads().any(|it| it.lane == lane);
         !is_behind && self.grant(now, id, kind, bytes)
     }
@@ -329,9 +345,12 @@ impl<H: Clone, W> Admission<H, W> {
     ) -> Result<QueuePlace, W> {
         let (account, connection) = (&self.accounts[id.0], self.connection(id));
         let is_upload = kind == ChargeKind::Upload;
+        // Waiting costs the memory that the request holds, and the body that arrives meanwhile.
         let buffered = (bytes / BODY_COPIES).min(self.stream_window()) * usize::from(is_upload);
         let cost = account.bytes.min(self.small_bytes()) + buffered;
-        // An overdraft is being evicted already, so a small charge may wait for that.
+        // The limits on the memory of all waiters, and on the use at which a charge may still wait.
+        // An upload that has begun is exempt from the first, and large waiters get less than small
+        // ones. Those may wait even in an overdraft, because eviction is already ending it.
         let (waiting_max, used_max) = if account.upload_bytes > 0 {
             (usize::MAX, self.level(20))
         } else if (is_upload || cost > eviction::LARGE_BYTES) && self.waiting_bytes > self.level(1)
@@ -360,13 +379,17 @@ impl<H: Clone, W> Admission<H, W> {
             return Err(handle);
         }
         let held = connection.bytes + self.owners[connection.owner].bytes;
-        // An upload that has begun goes first, because it holds memory already.
+        // An upload that has begun goes first, because it holds memory already. Other charges are
+        // placed further back the more their connection and its owner hold.
         let rank = match account.upload_bytes {
             0 => now + OVERDUE * percent(held / 2, self.total) / 100,
             _ => Instant::default(),
         };
         let place = QueuePlace {
-            lane: (kind, connection.is_guest),
+            lane: Lane {
+                kind,
+                is_guest: connection.is_guest,
+            },
             rank: (rank, self.sequence),
         };
         self.sequence += 1;
@@ -386,7 +409,7 @@ impl<H: Clone, W> Admission<H, W> {
     /// Removes a charge from the queue. Returns its handle unless it has left the queue already.
     pub fn cancel(&mut self, now: Instant, place: QueuePlace) -> Option<W> {
         let waiter = self.dequeue(place)?;
-        if place.lane.0 == ChargeKind::Lasting && now.since(waiter.since) >= OVERDUE {
+        if place.lane.kind == ChargeKind::Lasting && now.since(waiter.since) >= OVERDUE {
             self.accounts[waiter.account.0].refused_at = Some(now);
         }
         Some(waiter.handle)
@@ -502,6 +525,7 @@ impl<H: Clone, W> Admission<H, W> {
         (first < self.accounts.end()).then_some(accounts)
     }
 
+    /// Adds a charge to its account if it fits and, for a new upload, if its turn has come.
     fn grant(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
         let lacks_turn = self.needs_turn(id, kind)
             && self.upload_bytes > 0
@@ -530,6 +554,7 @@ impl<H: Clone, W> Admission<H, W> {
         true
     }
 
+    /// Whether the charge starts an upload, and so is subject to [`UPLOAD_TURN`].
     fn needs_turn(&self, id: AccountId, kind: ChargeKind) -> bool {
         let is_new = self.accounts[id.0].upload_bytes == 0;
         kind == ChargeKind::Upload && is_new && !self.connection(id).is_guest
@@ -537,7 +562,7 @@ impl<H: Clone, W> Admission<H, W> {
 
     fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
         let Waiter { account, bytes, .. } = self.queue[&place];
-        let is_granted = self.grant(now, account, place.lane.0, bytes);
+        let is_granted = self.grant(now, account, place.lane.kind, bytes);
         if is_granted && let Some(waiter) = self.dequeue(place) {
             self.granted_at = now;
             self.outputs
@@ -580,8 +605,8 @@ impl<H: Clone, W> Admission<H, W> {
         {
             above(usage.all(), 15)
         } else if is_brief {
-            // Messages for many slow readers must leave room for the events that follow them, but
-            // must never all wait.
+            // Large messages for many slow readers must leave memory for the events that follow
+            // them, but must never all wait. So the level is higher if none was granted recently.
             let is_busy = now.since(self.brief_at) < UPLOAD_TURN;
             let level = match kind == ChargeKind::Brief && !is_tiny {
                 true if !is_busy => 15,
@@ -590,6 +615,7 @@ impl<H: Clone, W> Admission<H, W> {
             };
             above(usage.all(), level)
         } else {
+            // A stream or a large charge. The half levels of the table add `small_bytes`.
             let is_minor = self.owners[connection.owner].bytes + bytes <= self.level(8);
             let is_keepalive = kind == ChargeKind::Keepalive;
             let is_returning = is_keepalive && connection.has_kept_alive;
@@ -614,6 +640,7 @@ impl<H: Clone, W> Admission<H, W> {
         self.connection(id).bytes + bytes <= self.small_bytes()
     }
 
+    /// This many sixteenths of the budget, in bytes. Levels above 16 are overdrafts.
     const fn level(&self, sixteenths: usize) -> usize {
         self.total / 16 * sixteenths
     }
@@ -622,6 +649,7 @@ impl<H: Clone, W> Admission<H, W> {
         self.total / 32
     }
 
+    /// The first waiting charge of each lane.
     fn lane_heads(&self) -> impl Iterator<Item = QueuePlace> {
         core::iter::successors(self.queue.keys().next().copied(), |head| {
             let end = QueuePlace {

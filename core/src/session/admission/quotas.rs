@@ -26,15 +26,16 @@ pub struct Quotas(BTreeMap<Value, Usage>);
 #[must_use]
 pub struct Reservation {
     growth: Vec<(Value, Usage)>,
+    /// The first rule for which a branch was fenced.
     fence: Option<Rule>,
 }
 
-/// One quota while a write is checked.
+/// The state of one quota while a write is checked against it.
 #[derive(Clone)]
 struct Tally<'a> {
     rule: &'a Rule,
     prefix: &'a Value,
-    /// Stored and reserved.
+    /// The prefix's stored data, plus the reservations of other writes.
     used: Usage,
     growth: Usage,
 }
@@ -160,8 +161,9 @@ fn puts_below(request: &Request, prefix: &[u8]) -> bool {
     is_found
 }
 
-/// Adds the most that `ops` can grow. Deletes do not make room, because several transactions in
-/// flight could each count on deleting the same key.
+/// Adds the greatest possible growth of `ops` to `tallies`, and fences the nested branches that do
+/// not fit. Deletes free nothing here, because several transactions in flight could each count on
+/// deleting the same key.
 fn fit(
     store: &Store,
     ops: &mut [Op],
@@ -188,6 +190,7 @@ fn fit(
                 fence.get_or_insert(rule);
                 continue;
             }
+            // Only one branch runs, so the larger growth counts.
             for (tally, branch) in tallies.iter_mut().zip(after) {
                 tally.growth.bytes = tally.growth.bytes.max(branch.growth.bytes);
                 tally.growth.keys = tally.growth.keys.max(branch.growth.keys);
@@ -197,7 +200,8 @@ fn fit(
     Ok(())
 }
 
-/// Adds a key with a value of `length` bytes, or else a directory.
+/// Adds the growth from writing a key with a value of `length` bytes, or a directory if that is
+/// `None`. Fails with the first rule whose quota this exceeds.
 fn add(
     store: &Store,
     tallies: &mut [Tally<'_>],

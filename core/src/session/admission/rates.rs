@@ -1,8 +1,9 @@
 //! Decides when a request may start under the rates of its user and prefixes.
 //!
-//! A rule admits a request while it is less than a second ahead of its rate, and then charges the
-//! whole request. So a request of any size passes, and the later ones wait for it to be paid off.
-//! A response is charged when its size is known.
+//! Each *rule* (see `store::Rule`) has a token bucket, kept as the time at which its rate will have
+//! paid for all admitted requests. It admits a request while that is at most a second away, and
+//! then charges the whole request. So a request of any size passes, and the later ones wait for it
+//! to be paid off. A response is charged when its size is known.
 //!
 //! Each rule has its own queue. A request waits for its slowest rule first, and costs its other
 //! rules nothing meanwhile. A flood on one prefix therefore cannot use up the rate of an enclosing
@@ -21,7 +22,7 @@ use crate::time::{Duration, Instant};
 /// How far a rule may run ahead of its rate.
 const BURST: Duration = Duration::from_secs(1);
 
-/// Recent rates are measured over one to two of these.
+/// The rates reported to operators are averages over one to two of these periods.
 const WINDOW: Duration = Duration::from_secs(5);
 
 /// The rates that apply to a request, and its size.
@@ -65,6 +66,7 @@ pub struct Rates<W> {
     outputs: Vec<(W, Result<(), Rule>)>,
 }
 
+/// The token bucket, queue and counters of one rule.
 #[derive(Debug)]
 struct Meter {
     rule: Rule,
@@ -85,8 +87,9 @@ struct Waiter<W> {
     demand: Demand,
     deadline: Instant,
     memory: usize,
-    /// The rules in whose queue it began, and waits now.
+    /// The rule in whose queue it began, which is charged for its memory.
     first: u32,
+    /// The rule in whose queue it waits now.
     current: u32,
 }
 
@@ -122,6 +125,7 @@ impl Demand {
             Some(_) | None => None,
         };
         let is_root = auth.is_enabled() && user.is_some_and(|name| auth.is_root(name));
+        // A refresh is exempt, like a v3 keepalive.
         if is_root || put.is_some_and(|put| put.content == Content::Kept) {
             return Self::default();
         }
@@ -231,8 +235,9 @@ impl<W> Rates<W> {
 
     /// Queues a request that [`take`](Self::take) did not admit. It holds `memory` bytes.
     ///
-    /// One rule's waiters get at most what all waiters leave of `memory_max`, so that a flood
-    /// leaves room for the other rules. Its first waiter is always accepted, whatever its size.
+    /// One rule's waiters may hold only as much memory as all waiters together leave free of
+    /// `memory_max`, so that a flood leaves some for the other rules. A rule's first waiter is
+    /// always accepted, whatever its size.
     ///
     /// # Errors
     /// The rule whose queue is full.
@@ -345,6 +350,7 @@ impl<W> Rates<W> {
         (counts, recent.map(|it| it as f64 / seconds))
     }
 
+    /// Dequeues the oldest waiter of a rule that admits requests now, and returns both IDs.
     fn next_ready(&mut self, now: Instant) -> Option<(u32, WaitId)> {
         let mut ready = self
             .meters
@@ -372,6 +378,7 @@ impl<W> Rates<W> {
     fn slowest(&self, now: Instant, demand: &Demand) -> Option<u32> {
         let meters = demand.rules.iter().filter_map(|id| self.meters.get(id));
         let busy = meters.filter(|it| it.ready_at() > now || !it.queue.is_empty());
+        // Estimate when the request's turn comes, as if the waiters ahead had its size.
         let turn = |meter: &&Meter| {
             let ahead = meter.queue.len() as u64;
             let [calls, bytes] = meter.costs([ahead, ahead.saturating_mul(demand.bytes)]);
@@ -408,6 +415,7 @@ impl Meter {
         }
     }
 
+    /// When the rule next admits a request: `BURST` before all admitted ones are paid off.
     fn ready_at(&self) -> Instant {
         let ahead = self.paid_at[0].max(self.paid_at[1]);
         Instant::default() + ahead.since(Instant::default() + BURST)

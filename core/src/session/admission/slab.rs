@@ -1,4 +1,5 @@
-//! A vector whose items keep their positions, so that a charge finds its sums without a search.
+//! A vector whose items keep their positions, and whose freed positions are reused. Accounts,
+//! connections and owners refer to each other by position, so following a link needs no search.
 
 use alloc::vec::Vec;
 use core::ops::{Index, IndexMut};
