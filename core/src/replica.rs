@@ -130,19 +130,20 @@ pub struct Replica {
     expiry: Expiry,
     /// Decides whether this member sends its clients to other members.
     fitness: Fitness,
+    /// This follower's last announcement of its priority to lead.
     announced: priority::Announced,
     /// Decides when to checkpoint.
     schedule: Schedule,
     purger: Purger,
     /// A received snapshot, until it is installed or dropped.
-    arrived: Option<Box<Store>>,
+    received_snapshot: Option<Box<Store>>,
     /// The last entry in a durable checkpoint.
     checkpointed: LogId,
     /// The index below which the driver was last told to trim the WAL.
     trimmed: Index,
     /// The latest cluster time reported in a header, so that remaining TTLs do not rise while the
     /// leader stays the same.
-    shown: ClusterTime,
+    reported_time: ClusterTime,
     stopping: bool,
     /// During shutdown, the deadline for pending writes. `None` once draining has ended.
     drain_until: Option<Instant>,
@@ -225,7 +226,7 @@ impl Replica {
             member_requests: MemberRequests::new(rng),
             coordinator: Coordinator::default(),
             cluster: ClusterView::new(bootstrap, options, applied, now + config.election_timeout),
-            arrived: None,
+            received_snapshot: None,
             drain_until: None,
             fitness: Fitness::default(),
             announced: priority::Announced::default(),
@@ -246,7 +247,7 @@ impl Replica {
             unclaimed: BTreeMap::new(),
             checkpointed: store.applied(),
             trimmed: log_start.index.next(),
-            shown: ClusterTime::ZERO,
+            reported_time: ClusterTime::ZERO,
             stopping: false,
             outbox: VecDeque::new(),
             notifying_at: None,
@@ -280,7 +281,8 @@ impl Replica {
             self.watches.expect_client(failover, is_refused);
         }
         self.dispatch(now, input);
-        // These entries must precede client writes, and one may be the next input.
+        // The entries that activate a cluster format or reserve the first v2 indexes must precede
+        // client writes, and the next input may be one.
         self.maybe_activate(now);
         self.reserve_first_indexes(now);
     }
@@ -443,6 +445,8 @@ impl Replica {
                     None => continue,
                 }
             }
+            // Each of these does one piece of work, and returns whether it had any. The loop then
+            // starts over, so that the resulting outputs leave first.
             if self.send_change(now)
                 || !self.is_membership_deferred() && self.coordinate(now)
                 || self.query_removal(now)
@@ -648,12 +652,14 @@ impl Replica {
             let live_bytes = self.store.live_bytes();
             let (had_begun, had_backlog) = (self.store.is_mid_entry(), self.store.has_backlog());
             if !had_begun {
-                // Before `prepare`, which already grants a v3 lease.
+                // This must precede `prepare`, which may already grant a v3 lease and so start a
+                // TTL.
                 self.forget_stale_time();
             }
-            let is_ready = self.store.work.has_budget()
-                && !self.store.is_outpacing_history()
-                && self.store.prepare(entry);
+            if !self.store.work.has_budget() || self.store.is_outpacing_history() {
+                return self.raft.pause_delivery();
+            }
+            let is_ready = self.store.prepare(entry);
             self.schedule
                 .freed(live_bytes.saturating_sub(self.store.live_bytes()));
             if !is_ready {
@@ -849,8 +855,9 @@ impl Replica {
     /// tables, or while the store has a backlog. A removed member creates no files, because an
     /// installer may already be emptying its directory.
     fn checkpoint_deadline(&self) -> Option<Instant> {
-        let is_free =
-            self.arrived.is_none() && !self.raft.is_installing() && !self.store.has_backlog();
+        let is_free = self.received_snapshot.is_none()
+            && !self.raft.is_installing()
+            && !self.store.has_backlog();
         self.schedule
             .deadline()
             .filter(|_| is_free && !self.is_removed())
@@ -917,29 +924,28 @@ impl Replica {
         saved.unwrap_or_else(|| self.header(now))
     }
 
-    /// Resets `shown`, the cluster time last reported in a header, before the store advances, if
-    /// the cluster may never reach that time. New TTLs would otherwise appear shortened by the
-    /// difference.
+    /// Resets `reported_time` before the store advances, if the cluster may never reach that time.
+    /// New TTLs would otherwise appear shortened by the difference.
     ///
     /// Without TTLs the log can be idle for any time, in which the members' clocks drift apart. A
     /// new leader continues from its own estimate, which after a restart is the last stamp. With
     /// TTLs and one leader, the leader's periodic entries correct the estimate.
     fn forget_stale_time(&mut self) {
         if !has_ttls(&self.store) || self.store.applied().term < self.raft.hard_state().term {
-            self.shown = ClusterTime::ZERO;
+            self.reported_time = ClusterTime::ZERO;
         }
     }
 
     fn header(&mut self, now: Instant) -> Header {
         // The estimate can step back when an entry was delayed longer than its predecessor.
         let estimate = self.raft.cluster_time(now).max(self.store.clock());
-        self.shown = self.shown.max(estimate);
+        self.reported_time = self.reported_time.max(estimate);
         Header {
             member: self.raft.id(),
             term: self.raft.hard_state().term,
             applied: self.store.applied(),
             revision: self.store.revision(),
-            now: self.shown,
+            now: self.reported_time,
         }
     }
 }

@@ -215,8 +215,9 @@ impl Bootstrap {
             self.writing = Some(self.current.clone());
             return Some(BootstrapOutput::Persist(self.current.clone()));
         }
-        if let (true, false, Some(record)) =
-            (self.durable.born, self.announced, &self.durable.record)
+        if self.durable.born
+            && !self.announced
+            && let Some(record) = &self.durable.record
         {
             self.announced = true;
             return Some(BootstrapOutput::Born(record.clone()));
@@ -262,7 +263,9 @@ impl Bootstrap {
 
     /// Handles a peer's proof of identity.
     fn on_handshake(&mut self, challenge: u64, initial_member: MemberIdentity) {
-        if let (true, Some(record)) = (self.current.born, &self.current.record) {
+        if self.current.born
+            && let Some(record) = &self.current.record
+        {
             if !record.names(initial_member.disk) {
                 let member = initial_member.name;
                 self.report(
@@ -335,7 +338,8 @@ impl Bootstrap {
             }
         } else if is_request {
             self.send_confirmation(String::from(from), true);
-        } else if let (true, Some(record)) = (confirmation.born, confirmation.record)
+        } else if confirmation.born
+            && let Some(record) = confirmation.record
             && record.hash() == confirmation.hash
         {
             self.on_peer_initialized(disk, record);

@@ -202,8 +202,9 @@ impl HashCheck {
                 Some(member) => member == id,
                 None => self.alarm.is_unattributed && !self.alarm.corrupt.contains(&id),
             };
-            if is_selected && peer.mismatch.take().is_some() {
-                // Without this, the peer would count as agreeing.
+            if is_selected && peer.mismatch.is_some() {
+                peer.mismatch = None;
+                // Forget the comparison too, or the peer would count as agreeing.
                 (peer.compared, peer.is_due) = (None, true);
                 self.has_changed = true;
             }

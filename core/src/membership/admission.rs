@@ -99,8 +99,8 @@ pub enum Rejection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Admission {
-    /// The peer that the connection belongs to. It may carry Raft messages only if the sender has
-    /// that entry's disk ID and key, and otherwise only those of the bootstrap.
+    /// The peer that the connection belongs to. The connection may carry Raft messages only if the
+    /// sender has the disk ID and key of that roster entry, and otherwise only bootstrap messages.
     pub peer: Result<PeerHandle, Rejection>,
     /// Whether to pass the sender's identity to the bootstrap state machine. This includes some
     /// refused senders, so that bootstrap can report the cause.

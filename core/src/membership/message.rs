@@ -1,5 +1,5 @@
-//! Messages that forward membership requests, announce removals and priorities, reveal rollbacks
-//! and let followers count a majority.
+//! Peer messages beyond Raft's own: forwarded membership requests, notices of removal, leader
+//! priorities, reminders that reveal a start on old data, and the leader's synced index.
 
 use core::fmt;
 

@@ -124,7 +124,7 @@ impl Grant {
             return Some(Self::new(pattern.as_bytes(), b"", read, write));
         };
         let mut end = Vec::from(prefix);
-        // UTF-8 has no byte 0xff.
+        // This cannot overflow, because UTF-8 has no byte 0xff.
         *end.last_mut()? += 1;
         Some(Self::new(prefix.as_bytes(), &end, read, write))
     }

@@ -1,12 +1,15 @@
-//! Lets the entry that creates the token secret keep [`Auth::revision`] as it was.
+//! Lets the entry that creates the token secret leave [`Auth::revision`] unchanged. That is etcd's
+//! auth revision, and raising it outdates every token issued so far.
 //!
-//! Every entry that edits users or roles sets [`Auth::changed`] to its own index, and released
-//! versions must compute the same state. The earlier revision is therefore a suffix of the secret,
-//! which they store as opaque bytes. The leader adds the index of the entry when it appends it.
+//! The revision normally equals [`Auth::changed`], which every auth entry sets to its own index.
+//! That cannot change, because released versions must compute the same state. The earlier revision
+//! is therefore appended to the secret, which they store as opaque bytes. The leader also writes
+//! the entry's index there when it appends the entry.
 //!
-//! A token that a change has outdated must stay outdated. The kept revision counts only while
-//! [`Auth::changed`] equals that index, so any later change ends it for good, whichever version
-//! proposes it. A leader of an older version leaves the index at zero, and the revision rises.
+//! A token that a change has outdated must stay outdated. The kept revision therefore counts only
+//! while [`Auth::changed`] equals the index in the secret, so any later change ends it for good,
+//! whichever version proposes it. A leader of an older version leaves that index at zero, and the
+//! revision rises as usual.
 //!
 //! [`Auth::revision`]: crate::store::Auth::revision
 //! [`Auth::changed`]: crate::store::Auth::changed
@@ -64,7 +67,8 @@ impl AuthEdit {
 }
 
 impl Payload {
-    /// The payload as a leader appends it at `entry`.
+    /// The payload as a leader appends it at the index `entry`: a token secret that keeps a
+    /// revision gets that index, and anything else is unchanged.
     pub(crate) fn appended_at(mut self, entry: Index) -> Self {
         if let Self::Command(command) = &mut self
             && matches!(command.operation, Operation::Authorize(_))

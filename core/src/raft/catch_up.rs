@@ -10,14 +10,15 @@ use crate::raft::{Payload, Raft};
 use crate::store::Command;
 use crate::time::{Duration, Instant};
 
-/// Beyond half of the limit, the rate falls with the square of the remainder, by this at most.
+/// Beyond half of the limit, the write rate falls with the square of the log that may still be
+/// retained. It falls by at most this factor.
 const RATE_RANGE: u64 = 64;
 
 /// The most time that one write accounts for, so that clients with large values do not time out.
 const SPACING_MAX: Duration = Duration::from_millis(25);
 
-/// When the next write may be appended. Forwarded writes cannot wait in the leader's queue, so they
-/// would lose every race with its own clients for a common allowance.
+/// When the next write of each origin may be appended. The two have separate clocks: local writes
+/// reserve future slots, and forwarded ones cannot, so a shared clock would starve them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WriteSlots {
     local: Instant,
@@ -59,6 +60,7 @@ impl Raft {
         if limit < self.thresholds.catch_up_bytes_min || used <= limit / 2 {
             return None;
         }
+        // The unused share of the limit's second half.
         let percent_left = (limit.saturating_sub(used) / (limit / 200)) as u64;
         let rate_max = self.thresholds.catch_up_rate_max;
         let rate = (rate_max * percent_left.pow(2) / 10_000).max(rate_max / RATE_RANGE);
@@ -66,9 +68,9 @@ impl Raft {
         Some(Duration::from_nanos(nanos).min(SPACING_MAX))
     }
 
-    /// How much of the limit the peer that is furthest behind uses. Half of the log that it has
-    /// replayed still counts. Otherwise writes would settle at exactly the peer's speed, and it
-    /// would never catch up.
+    /// The log bytes that count against the limit for the peer that is furthest behind: those that
+    /// it lacks, plus half of those that it has replayed. Without the latter, writes would settle
+    /// at exactly the peer's speed, and it would never catch up.
     fn catch_up_bytes(&self, now: Instant) -> Option<usize> {
         let RoleState::Leader(leadership) = &self.role else {
             return None;

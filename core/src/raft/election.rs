@@ -41,7 +41,7 @@ impl Raft {
     /// Tells `from` whether it would get this member's vote in `term`. This is not binding and
     /// changes no state.
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: NodeId, term: Term, last: LogId) {
-        if term > self.hard_state.term && self.is_sticky(now) {
+        if term > self.hard_state.term && self.has_active_leader(now) {
             return;
         }
         let granted = term > self.hard_state.term && self.would_vote(last);
@@ -93,7 +93,7 @@ impl Raft {
     ) {
         // Thesis §4.2.3: while a leader is active, a candidate must be partitioned or removed. Its
         // term must not depose the leader, unless the leader requested this election.
-        if term > self.hard_state.term && !transfer && self.is_sticky(now) {
+        if term > self.hard_state.term && !transfer && self.has_active_leader(now) {
             return;
         }
         let granted =
@@ -251,7 +251,7 @@ impl Raft {
 
     /// Whether this member believes that a leader is active, and so ignores campaigns (thesis
     /// §4.2.3).
-    fn is_sticky(&self, now: Instant) -> bool {
+    fn has_active_leader(&self, now: Instant) -> bool {
         match &self.role {
             RoleState::Follower(Some(following)) => {
                 now.since(following.last_contact) < self.config.election_timeout

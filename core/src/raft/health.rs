@@ -18,6 +18,7 @@ pub(super) struct Health {
     /// Whether it has responded since [`Raft::begin_health_check`].
     passed_check: bool,
     pub(super) disk_full: bool,
+    /// Its announcements of a priority to lead, while it is ready to.
     pub(super) candidacy: Option<Candidacy>,
     /// Catching up is measured in rounds (thesis §4.2.1). A round ends when the peer has stored
     /// the entry that was last when the round began.

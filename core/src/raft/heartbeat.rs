@@ -62,12 +62,14 @@ impl Raft {
         Some((to, body))
     }
 
-    /// How far a peer should write its log while no quorum has space.
+    /// How far a peer should write its log despite its full disk, while no quorum has space. Zero
+    /// requests nothing.
     fn drain_target(&self, progress: &Progress) -> Index {
         if self.can_drain(progress) {
             return self.log.last().index;
         }
-        // Reads wait for the entries that followers were allowed to commit.
+        // The whole log is too much. But reads wait for the entries that followers were allowed to
+        // commit (see `follower_commit`), so request at least those.
         let (needed, bytes_max) = (
             self.committed_anywhere(),
             self.thresholds.leftover_bytes_max,
@@ -127,7 +129,11 @@ impl Raft {
         }
         following.heartbeat_reply_due = false;
         // A member that lost synced data may have forgotten a vote, so it cannot confirm a leader.
-        following.confirmed_round = self.held.map_or(following.round, |_| 0);
+        following.confirmed_round = if self.held.is_some() {
+            0
+        } else {
+            following.round
+        };
         let body = MessageBody::HeartbeatReply {
             round: following.confirmed_round,
             disk_full: self.disk_full,

@@ -22,7 +22,7 @@ pub(super) struct Log {
     entries: VecDeque<Entry>,
     offsets: Offsets,
     /// The most recent batch, cached because the WAL and the peers usually need the same one.
-    cut: Entries,
+    last_batch: Entries,
 }
 
 /// The running sum of the entries' weights, at `start` and after each entry.
@@ -53,7 +53,7 @@ impl Log {
             start_stamp,
             entries: VecDeque::with_capacity(entries.len()),
             offsets: Offsets(VecDeque::from([0])),
-            cut: Arc::new([]),
+            last_batch: Arc::new([]),
         };
         for entry in entries {
             log.append(entry);
@@ -92,7 +92,7 @@ impl Log {
         self.entries.truncate(self.start.offset(from));
         self.offsets.0.truncate(self.entries.len() + 1);
         // Invalidate the cache, because a faulty peer may send a different entry with the same ID.
-        self.cut = Arc::new([]);
+        self.last_batch = Arc::new([]);
     }
 
     /// Trims the first entry, which must exist.
@@ -101,8 +101,8 @@ impl Log {
         self.offsets.0.pop_front();
         self.start = entry.id;
         self.start_stamp = entry.stamp;
-        if !self.cut.is_empty() {
-            self.cut = Arc::new([]);
+        if !self.last_batch.is_empty() {
+            self.last_batch = Arc::new([]);
         }
     }
 
@@ -142,10 +142,11 @@ impl Log {
         let range = begin..begin + fitting;
         // An ID identifies an entry (Raft §5.3), so batches with equal ends are equal.
         let ends = |batch: &[Entry]| Some((batch.first()?.id, batch.last()?.id));
-        if ends(&self.cut) != Some((self.entries[begin].id, self.entries[range.end - 1].id)) {
-            self.cut = self.entries.range(range).cloned().collect();
+        if ends(&self.last_batch) != Some((self.entries[begin].id, self.entries[range.end - 1].id))
+        {
+            self.last_batch = self.entries.range(range).cloned().collect();
         }
-        self.cut.clone()
+        self.last_batch.clone()
     }
 
     /// The ID just before the first entry.

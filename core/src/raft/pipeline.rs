@@ -75,6 +75,7 @@ pub(crate) struct Pace {
 impl Pace {
     pub(crate) fn on_sent(&mut self, now: Instant, window: Window) {
         if window.depth > 1 {
+            // Idle time earns tokens for at most one burst.
             let saved = u64::try_from((window.gap * (BURST - 1)).as_nanos()).unwrap_or(u64::MAX);
             let earliest = Instant(now.0.saturating_sub(saved));
             self.next = self.next.clamp(earliest, now) + window.gap;
@@ -108,6 +109,7 @@ impl Raft {
     pub(crate) fn read_window(&self) -> Window {
         let round_trip = match self.leader() {
             Some(leader) if leader == self.id => {
+                // The shortest round trip within which a quorum responds.
                 let round_trip = |node| Reverse(self.round_trips.to(node));
                 quorum::reached(self.configurations.in_force(), round_trip).0
             }

@@ -217,8 +217,8 @@ impl Progress {
         self.heartbeat_due = true;
     }
 
-    /// Whether to send a `Heartbeat`: an append might wait behind a batch, disk space is short, or
-    /// the log was trimmed.
+    /// Whether to send a `Heartbeat` message, which can overtake appends. It is needed if an append
+    /// would wait behind a batch, or to exchange news of full disks or of a trimmed log.
     pub(super) fn is_heartbeat_due(&self, round: u64, quorum_full: bool, trimmed: Index) -> bool {
         let is_busy = match self.state {
             State::Probe { sent } => sent,
@@ -305,8 +305,9 @@ impl Progress {
         (self.in_flight.len() < window.depth && bytes() < window.bytes).then_some(self.pace.next)
     }
 
-    /// Whether the peer has responded `delay` after the last slot. If its batches are still in
-    /// flight, they probably wait for its disk. A full disk would never store further ones.
+    /// Whether the peer has responded at least `delay` after the last slot was used. Batches that
+    /// are still in flight then probably wait for its disk. Always `false` if that disk is full,
+    /// since it would never store further batches.
     pub(super) fn has_responded_after(&self, delay: Duration) -> bool {
         self.last_contact.since(self.slot_used) >= delay && !self.health.disk_full
     }

@@ -212,7 +212,7 @@ impl Raft {
     pub(super) fn on_outdated_propose(&mut self, now: Instant, requests: Vec<Forwarded>) {
         for Forwarded { command, .. } in requests {
             if command.is_renewal() {
-                // The sender repeats it.
+                // A refusal needs no reply, because the sender repeats the renewal.
                 drop(self.propose(now, Payload::Command(command)));
             }
         }
@@ -239,6 +239,8 @@ impl Raft {
                 true => self.round_trips.window_to(to, &self.thresholds),
                 false => Window::SINGLE,
             };
+            // A peer with a full window gets a larger one if only its disk is stalled; see
+            // `pipeline`.
             let slot = progress.slot(last, self.committed, window).or_else(|| {
                 let delay = self.config.heartbeat_interval / 2;
                 let is_stalled = responds && uses_heartbeats && progress.has_responded_after(delay);
@@ -246,7 +248,7 @@ impl Raft {
                 is_stalled.then(|| progress.slot(last, self.committed, window))?
             });
             let has_slot = slot.is_some_and(|at| at <= now);
-            if let Some(at) = slot.filter(|_| !has_slot) {
+            if !has_slot && let Some(at) = slot {
                 self.timers.set_no_later(Timer::Pipeline, at);
             }
             let Some(due) = progress.due(last, round, has_slot) else {
@@ -313,7 +315,8 @@ impl Raft {
 
     /// Appends an entry that this leader created.
     pub(super) fn append_as_leader(&mut self, now: Instant, entry: Entry) {
-        // In both cases the successor must have the whole log, and could never catch up.
+        // A leader that transfers leadership or removes itself needs a successor with the whole
+        // log. That peer could never catch up if the log kept growing.
         assert!(
             !self.is_handing_over(),
             "appends while it transfers leadership"

@@ -5,7 +5,8 @@ use crate::raft::Raft;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 
-/// A snapshot of a smaller store costs too little to keep more log in its place.
+/// Only from this store size on is extra log kept for a connected peer. Below it, sending a
+/// snapshot is cheap enough.
 const LARGE_STORE_BYTES: usize = 16 << 20;
 
 /// The state of incremental log trimming.
@@ -115,8 +116,9 @@ impl Raft {
         self.configurations.trim(self.log.start().index);
     }
 
-    /// The first entry that the WAL must keep. A log beyond the usual limit stays in memory only,
-    /// because it can grow as large as the store, which also needs the disk for its snapshot.
+    /// The first entry that the WAL must keep. Log that is kept for peers beyond the usual limit
+    /// stays in memory only: it can grow as large as the store, and the snapshot needs the disk
+    /// too.
     pub(crate) fn first_stored(&self) -> Index {
         match self.log.bytes() <= self.config.log_bytes_max {
             true => self.log.first(),

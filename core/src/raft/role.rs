@@ -1,4 +1,8 @@
 //! Raft roles and their state, which is dropped when the role changes.
+//!
+//! A *read round* is a numbered exchange with a quorum that confirms the leader for ReadIndex; see
+//! `read`. A leader *announces* how far it has synced, so that followers can commit without waiting
+//! for it; see `follower_commit`.
 
 use alloc::collections::BTreeMap;
 
@@ -31,13 +35,13 @@ pub(super) struct Following {
     pub(super) last_contact: Instant,
     /// The highest commit index that the leader has reported.
     pub(super) committed: Index,
-    /// The leader has synced its log through this index.
+    /// The leader has announced that it has synced its log through this index.
     pub(super) announced: Index,
     /// The log is known to match the leader's through this index, so it is never truncated below
     /// that in this term.
     pub(super) matched: Index,
-    /// The last durable index that needs no unprompted acknowledgement, because it was already
-    /// acknowledged or was durable before this leader was known.
+    /// The entries through this index need no new acknowledgement: they were acknowledged, or were
+    /// durable before this leader was known. Syncing beyond it triggers a reply.
     pub(super) acknowledged: Index,
     /// The latest read round received.
     pub(super) round: u64,
@@ -46,6 +50,7 @@ pub(super) struct Following {
     pub(super) confirmed_round: u64,
     /// The pending reply to the last append.
     pub(super) answer: Option<PendingReply>,
+    /// Whether to send a `HeartbeatReply`, to answer a heartbeat or to report disk space.
     pub(super) heartbeat_reply_due: bool,
     /// Until when to trust the leader's report that too many voters' disks are full.
     pub(super) quorum_full_until: Option<Instant>,
@@ -53,7 +58,8 @@ pub(super) struct Following {
     pub(super) drain: Index,
     /// The leader has trimmed its log through here.
     pub(super) trimmed: Index,
-    /// On a full disk: the commit index at which this member lags, and since when.
+    /// Set while this member's disk is full and it is behind the leader: its own commit index, and
+    /// since when that has not moved.
     pub(super) lag: Option<(Index, Instant)>,
 }
 
@@ -71,7 +77,7 @@ pub(super) enum PendingReply {
     },
 }
 
-/// The replies received in a pre-vote or an election.
+/// The replies received in a pre-vote or an election: whether each voter granted its vote.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally(BTreeMap<NodeId, bool>);
 
@@ -82,12 +88,14 @@ pub(super) struct Leadership {
     pub(super) progress: BTreeMap<NodeId, Progress>,
     /// The reads that wait for a read round.
     pub(super) reads: Reads,
-    /// Followers may commit through this index by themselves.
+    /// The last announced index. A follower that has synced it may commit it without the leader.
     pub(super) announced: Index,
     /// The transfer under way (thesis §3.10).
     pub(super) transfer: Option<Transfer>,
     /// The target of the last transfer; initially this member.
     pub(super) last_transfer_target: NodeId,
+    /// While this leader is throttled, its test of whether the peers could do better; see
+    /// `throttle`.
     pub(super) throttle_test: Option<ThrottleTest>,
     /// Whether full disks leave no quorum that could store a client's write.
     pub(super) quorum_full: bool,

@@ -10,10 +10,11 @@
 //! cause a false alarm.
 //!
 //! A leader can commit entries before its own disk has them, so its followers cannot conclude from
-//! a commit that it once had the entry. It tells them how far it has synced, once per heartbeat.
-//! For the entries since then, and before cluster format 5, there is no proof of a rollback, and a
-//! needless repair would cost a vote that the cluster may need. The member then only refuses to
-//! help elect a candidate that lacks the peer's last committed entry. No rightful leader lacks it.
+//! a commit that it once had the entry. It therefore tells them how far it has synced, once per
+//! heartbeat. Lacking a later entry, or any before cluster format 5, does not prove a rollback, and
+//! a needless repair would cost a vote that the cluster may need. In that case the member only
+//! refuses to vote for a candidate that lacks the peer's last committed entry, which every rightful
+//! leader has.
 
 use alloc::vec::Vec;
 
@@ -140,7 +141,8 @@ impl Raft {
             vote,
             ..self.hard_state
         };
-        // It may have acknowledged more to other leaders than to the witness.
+        // This member may have acknowledged more to other leaders than to the witness, so the
+        // repair covers all that the witness has committed.
         if !self.holds(committed) {
             self.held = self.held.max(Some(committed.index));
             self.missing = self.missing.max(committed);

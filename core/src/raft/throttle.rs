@@ -60,10 +60,11 @@ impl Raft {
     /// Transfers leadership once the other voters have shown, for an election timeout in which this
     /// leader was throttled throughout, that they can commit without it.
     ///
-    /// A peer in the same trouble may well have the whole log, so the leader appends empty entries
-    /// as tests: a throttled follower does not acknowledge them. One healthy peer is not enough,
-    /// because this member will acknowledge nothing as a follower either. Leadership therefore
-    /// stays where it is if all members are throttled, even if the others recover a little sooner.
+    /// A peer that is throttled too may still have the whole log, so the leader appends empty
+    /// entries as tests: a throttled follower does not acknowledge them. One healthy peer is not
+    /// enough, because this member will acknowledge nothing as a follower either. Leadership
+    /// therefore stays where it is if all members are throttled, even if the others recover a
+    /// little sooner.
     pub(super) fn maybe_hand_over_throttled(&mut self, now: Instant) {
         let (RoleState::Leader(leadership), Some(since)) = (&self.role, self.throttled_since)
         else {

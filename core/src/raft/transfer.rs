@@ -148,8 +148,8 @@ impl Raft {
         if self.stopping && was_tried {
             self.become_follower(now, self.hard_state.term);
         } else if self.disk_full && was_tried && self.is_blocked_by_client_writes() {
-            // After a term change these entries belong to an earlier term, so full disks write
-            // them.
+            // Stepping down forces a new term. The blocking writes then belong to an earlier one,
+            // and members write those even to a full disk.
             self.become_follower(now, self.hard_state.term);
         } else if self.disk_full && was_tried {
             // Pause so that clients get `DiskFull` instead of `Busy`: all disks may be full.

@@ -17,8 +17,8 @@ use crate::work::Meter;
 
 /// Writes below this cost, such as those of a lock, are not counted.
 const COUNTED_COST_MIN: u64 = 1024;
-/// A write that costs at most this fraction of the limit may take the sum to twice the limit, so
-/// that one client's costly transactions do not fail ordinary ones.
+/// A write that costs at most this fraction of the limit is admitted until the writes in flight
+/// cost twice the limit, so that one client's costly transactions do not fail ordinary ones.
 const CHEAP_WRITE_DIVISOR: u64 = 256;
 
 #[derive(Clone, Debug, Default)]
@@ -112,7 +112,11 @@ impl Replica {
         }
         if cost >= COUNTED_COST_MIN {
             let is_cheap = cost <= limit / CHEAP_WRITE_DIVISOR;
-            let sum_max = limit.saturating_mul(1 + u64::from(is_cheap));
+            let sum_max = if is_cheap {
+                limit.saturating_mul(2)
+            } else {
+                limit
+            };
             if self.budget.cost_in_flight + cost > sum_max {
                 self.reply(request, Err(RequestError::Busy));
                 return true;

@@ -15,8 +15,9 @@ const PRESSURE_DIVISOR: u64 = 4;
 /// bytes were applied since the last one began, or the oldest unsaved change is too old.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
-    /// The configured threshold in bytes, and the one for the store's current size.
+    /// The configured number of applied bytes that makes a checkpoint due.
     base_bytes: usize,
+    /// The same threshold, scaled to the store's current size.
     bytes_max: usize,
     interval: Duration,
     in_flight: Option<InFlight>,
@@ -79,6 +80,7 @@ impl Schedule {
     /// again, to a file, when it closes. Right now the open slice is empty, so nothing is written
     /// twice.
     pub(super) const fn on_slice_closed(&mut self) {
+        // "Nearly" is three quarters of the threshold.
         self.is_expedited |= self.bytes >= self.bytes_max - self.bytes_max / 4;
     }
 

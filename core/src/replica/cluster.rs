@@ -91,7 +91,8 @@ impl Replica {
         disk: DiskId,
         format_max: ClusterFormat,
     ) {
-        // The claim of a learner in a follower's log may be uncommitted and since overwritten.
+        // Accept the peer's disk ID unless its member ID is known to be bound to one. A learner's
+        // binding in a follower's log does not count: it may be uncommitted and since overwritten.
         let is_bound = self.membership().identity(peer).is_some()
             || self.raft.disk_of(peer).is_some()
                 && (self.raft.is_leader() || self.raft.configuration().is_voter(peer));

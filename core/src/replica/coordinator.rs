@@ -14,6 +14,7 @@ use crate::membership::{
 use crate::raft::MessageBody;
 use crate::time::Instant;
 
+/// The number of refused requests that a leader remembers.
 const REFUSALS_MAX: usize = 256;
 /// A queued request is dropped if its sender stops retrying for this many election timeouts.
 const ABANDONED_TIMEOUTS: u32 = 3;
@@ -49,6 +50,7 @@ impl Coordinator {
         }
     }
 
+    /// Queues a request, or notes that its sender still retries it. A full queue drops it.
     fn push(
         &mut self,
         now: Instant,

@@ -34,6 +34,7 @@ impl Replica {
             path,
             scope: Scope::Tree,
         });
+        // Account for the entries that are in the log but not yet applied.
         let unapplied = self.store.applied().index.0 + 1..=self.raft.last().index.0;
         for entry in unapplied.filter_map(|index| self.raft.entry(Index(index))) {
             if let Payload::Command(command) = &entry.payload {
@@ -57,7 +58,10 @@ impl Replica {
             self.raft.propose(now, Payload::Command(command)).is_ok()
         };
         // A refused proposal is retried on the next call.
-        if exists || is_new && propose(create) {
+        if is_new && !exists {
+            exists = propose(create);
+        }
+        if exists {
             propose(delete);
         }
     }

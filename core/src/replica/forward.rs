@@ -158,6 +158,7 @@ impl Forwards {
                 command: open.command.clone(),
             });
             let doublings = open.attempts.min(DOUBLINGS_MAX);
+            // The more bytes are in flight, the longer a slow link needs to deliver them.
             let transit = u32::try_from(self.bytes / self.bytes_per_timeout).unwrap_or(u32::MAX);
             let timeouts = transit.saturating_add(1 << doublings);
             self.schedule(request, now + self.timeout.saturating_mul(timeouts));
@@ -241,8 +242,11 @@ impl Forwards {
         let mut requests = awaited.cloned().unwrap_or_default();
         requests.retain(|request| {
             let admitted = self.open[request].command.admitted;
-            admitted.is_some_and(|at| at != current) && self.cancel(*request).is_some()
+            admitted.is_some_and(|at| at != current)
         });
+        for &request in &requests {
+            self.cancel(request);
+        }
         requests
     }
 

@@ -96,7 +96,8 @@ pub(super) struct Fitness {
     current: Option<Impairment>,
     /// Since when this member has not kept up, whatever the causes were.
     impaired_since: Option<Instant>,
-    /// The last class of clients that is sent away. The earlier ones are too.
+    /// The last [`Failover`] class whose clients are *sent away*: their requests are refused, and
+    /// their watches ended. So are those of the earlier classes.
     sent_away: Option<Failover>,
     /// When the next class is sent away.
     escalation: Option<Instant>,
@@ -132,7 +133,8 @@ impl Fitness {
         self.failovers.remove(&request);
     }
 
-    /// Decides which clients are sent away. A corrupt member has nothing to offer to any.
+    /// Decides which clients are sent away, by how long the impairment has lasted. A corrupt member
+    /// sends all away at once.
     fn escalate(&mut self, now: Instant, unit: Duration) {
         if self.current.is_none_or(Impairment::keeps_up) {
             (self.impaired_since, self.sent_away) = (None, None);
@@ -256,11 +258,13 @@ impl Replica {
         let writes = self.forwards.requests().into_iter();
         let writes = writes.filter(|&request| !self.v3.keepalives.is_batch(request));
         for request in reads.chain(writes).collect::<Vec<_>>() {
-            if let Some(error) = self.refusal(request)
-                && (self.rounds.cancel(request)
-                    || self.requests.cancel_read(request)
-                    || self.forwards.cancel_if_not_done(request))
-            {
+            let Some(error) = self.refusal(request) else {
+                continue;
+            };
+            let is_canceled = self.rounds.cancel(request)
+                || self.requests.cancel_read(request)
+                || self.forwards.cancel_if_not_done(request);
+            if is_canceled {
                 self.reply(request, Err(error));
             }
         }
@@ -298,9 +302,11 @@ impl Replica {
     /// unless so many peers are known to be down or leaderless that the rest cannot form a quorum.
     fn assess_without_leader(&mut self, now: Instant, unit: Duration) -> Option<Impairment> {
         let (raft, fitness) = (&self.raft, &mut self.fitness);
-        let units = raft.age(now).map_or(STARTUP_UNITS, |_| 1);
-        if now < *fitness.leader_expected.get_or_insert(now + unit * units) {
-            // An ordinary election changes nothing.
+        let has_had_leader = raft.age(now).is_some();
+        let units = if has_had_leader { 1 } else { STARTUP_UNITS };
+        let expected = *fitness.leader_expected.get_or_insert(now + unit * units);
+        if now < expected {
+            // This may be an ordinary election, so keep the current state until the wait ends.
             fitness.awaits_leader = true;
             return fitness.current;
         }

@@ -125,11 +125,16 @@ impl Replica {
     }
 
     pub(super) fn queue_keepalive(&mut self, request: RequestId, leases: Leases, caller: Caller) {
+        // A member that merely lags can still renew leases through the leader.
         let is_futile = matches!(
             self.impairment(),
             Some(Impairment::Isolated | Impairment::Corrupt)
         );
-        let refusal = self.refusal(request).filter(|_| is_futile);
+        let refusal = if is_futile {
+            self.refusal(request)
+        } else {
+            None
+        };
         let keepalives = &mut self.v3.keepalives;
         if self.stopping {
             self.reply(request, Err(RequestError::Stopping));
@@ -191,8 +196,9 @@ impl Replica {
         true
     }
 
-    /// Renews the leases of overdue keepalives again, if this member is the cause of the delay. It
-    /// then refuses those whose clients it sends away, so that they get a response elsewhere.
+    /// Renews the leases of overdue keepalives again, if this member is the cause of the delay. If
+    /// it is stepping aside (see `impairment`), it then refuses them, so that their clients get a
+    /// response from another member.
     pub(super) fn check_keepalives(&mut self, now: Instant) {
         if self.v3.keepalives.next_check().is_none_or(|at| at > now) {
             return;
@@ -215,8 +221,11 @@ impl Replica {
             }
         }
         let is_behind = self.raft.leader_committed() > Some(self.raft.committed());
-        if (is_behind || self.raft.leader_to_ask().is_none()) && self.renew_again(by_caller) {
-            overdue.iter().for_each(|&it| self.forwards.mark_sent(it));
+        if is_behind || self.raft.leader_to_ask().is_none() {
+            let was_sent = self.renew_again(by_caller);
+            if was_sent {
+                overdue.iter().for_each(|&it| self.forwards.mark_sent(it));
+            }
         }
         for request in overdue {
             if let Some(error) = self.refusal(request)
@@ -227,7 +236,8 @@ impl Replica {
         }
     }
 
-    /// A third of the shortest TTL.
+    /// How often to look for overdue keepalives: a third of the shortest lease TTL, which is one
+    /// and a half election timeouts.
     fn keepalive_check_interval(&self) -> Duration {
         self.config.election_timeout / 2
     }

@@ -15,9 +15,10 @@ impl Replica {
         if self.stopping {
             return self.reply(request, Err(RequestError::Stopping));
         }
-        // A lease must not expire because of this member's trouble.
+        // Keepalives are forwarded even by a member that refuses other requests, so that no lease
+        // expires because this member cannot keep up.
         let must_forward = self.policy.steps_aside && self.v3.keepalives.is_batch(request);
-        if let Some(error) = self.refusal(request).filter(|_| !must_forward) {
+        if !must_forward && let Some(error) = self.refusal(request) {
             return self.reply(request, Err(error));
         }
         if self.writes() >= self.config.proposals_max {
@@ -47,6 +48,7 @@ impl Replica {
             return self.forward(request, command);
         }
         let is_new_data = payload.is_refused_when_full();
+        // While a peer catches up from a snapshot, the write may have to wait in the queue.
         if is_new_data && let Some(due) = self.raft.delay_write(now, &command) {
             self.forward(request, command);
             return self.forwards.refused(request, due);
@@ -54,7 +56,8 @@ impl Replica {
         match self.raft.propose(now, payload) {
             Ok(at) => self.requests.proposed(at, request, command),
             Err(RequestError::NotLeader { .. }) => self.forward(request, command),
-            // Waiting slows down a client that waits for its responses, without failing it.
+            // The leader is throttled. Queue the write, which slows its client down without failing
+            // it.
             Err(RequestError::Busy) if is_new_data && self.raft.throttle != Throttle::Off => {
                 self.forward(request, command);
                 self.forwards.mark_throttled(request);

@@ -19,6 +19,7 @@ pub(super) struct MemberRequests {
 
 #[derive(Clone, Debug)]
 struct Open {
+    /// A random number that identifies the request across retries, and in the resulting entry.
     token: u64,
     /// The membership version before the first attempt.
     since: u64,

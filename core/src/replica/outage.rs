@@ -37,8 +37,8 @@ pub(super) struct Outages {
 /// When this member last applied an entry of the current term.
 #[derive(Clone, Copy, Debug)]
 enum LastApplied {
-    /// No later than this time, at which the process started or first learned of TTLs from earlier
-    /// terms.
+    /// No later than this time, which is when the process started or first learned of TTLs from
+    /// earlier terms.
     Before(Instant),
     /// Nothing has a TTL, so an idle log is no outage.
     Irrelevant,
@@ -113,6 +113,7 @@ impl Outages {
     /// The end of the grace period of a key that is due at `deadline`, `ttl` after its renewal.
     pub(super) fn grace_end(&self, deadline: ClusterTime, ttl: Duration) -> ClusterTime {
         match self.grace {
+            // Only a key that was last renewed before the outage ended gets a grace period.
             Some(Grace { start, length }) if deadline < start + ttl => {
                 let overdue_max = ttl.min(self.grace_max()).max(self.clock_lead_max());
                 (start + length.min(ttl)).min(deadline + overdue_max) + self.election_timeout

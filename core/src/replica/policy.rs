@@ -121,7 +121,8 @@ impl Policy {
     #[must_use]
     pub fn step_work_bound(&self, config: &Config) -> Option<u64> {
         let (rows, limits) = (self.removal_step?.get() as u64, &self.thresholds);
-        // Six activities have a budget, and each can begin one more operation within it.
+        // Six activities have a budget: applying, two kinds of reads, delivery for each API, and
+        // scanning history. Each can begin one more operation just before its budget ends.
         let entry = rows * (2 * work::ROW + limits.comparisons_per_unit as u64 * work::VISIT)
             + u64::from(config.expiry_batch_max) * 2 * work::ROW;
         let history = (rows + limits.inline_history_units as u64) * work::ROW;
@@ -178,6 +179,7 @@ impl Replica {
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
         let unsaved = excess(self.schedule.backlog(), self.policy.checkpoint_backlog_max);
         let unapplied = excess(self.raft.unapplied_bytes(), self.policy.apply_backlog_max);
+        // Any excess stops new data. One beyond a further `apply_backlog_max` stops all writes.
         let throttle = match unsaved.max(unapplied) {
             0 if !self.schedule.awaits_space() => Throttle::Off,
             bytes if excess(bytes, self.policy.apply_backlog_max) == 0 => Throttle::NewData,

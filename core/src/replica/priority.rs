@@ -10,13 +10,14 @@ use crate::time::Instant;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Announced {
     next_at: Instant,
-    /// The commit index then. A member that has not applied it by the next one is too slow to lead.
+    /// The commit index at that time. A member that has not applied it by the next announcement is
+    /// too slow to lead.
     committed: Index,
 }
 
 impl Replica {
     /// Announces the priority if that is due, or zero while this member should not lead. It needs
-    /// no timer, because it follows each message, and a leader sends heartbeats.
+    /// no timer, because it runs after each message from a peer, and the leader sends heartbeats.
     pub(super) fn announce_priority(&mut self, now: Instant) {
         if self.policy.leader_priority == 0 || now < self.announced.next_at {
             return;

@@ -42,8 +42,8 @@ pub(super) struct Purger {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Emits `PurgeLog` once a checkpoint covers the entry `awaits`. It also does so at `retry_at`,
-    /// because that entry can be overwritten.
+    /// Waits until a checkpoint covers the entry `awaits`, the last in the old WAL segments, and
+    /// then emits `PurgeLog`. It also does so at `retry_at`, because that entry can be overwritten.
     Log {
         awaits: Option<Index>,
         retry_at: Instant,
@@ -78,7 +78,10 @@ impl Replica {
     }
 
     pub(super) fn advance_purge(&mut self, now: Instant) {
-        let Some(index) = self.unfinished_purge().filter(|_| self.may_purge()) else {
+        if !self.may_purge() {
+            return;
+        }
+        let Some(index) = self.unfinished_purge() else {
             return;
         };
         let step = match self.purger.task {
@@ -157,7 +160,9 @@ impl Replica {
 
     pub(super) fn on_purged(&mut self, index: Index) {
         self.purger.finished = index;
-        self.purger.task.take_if(|(begun, _)| *begun == index);
+        if self.purger.task.is_some_and(|(begun, _)| begun == index) {
+            self.purger.task = None;
+        }
     }
 
     pub(super) fn purge_deadline(&self) -> Option<Instant> {

@@ -55,7 +55,7 @@ impl Replica {
         }
         let is_local = matches!(read.consistency(),
             Consistency::Local { at_least } if at_least <= self.store.revision());
-        if let Some(error) = self.refusal(request).filter(|_| !is_local) {
+        if !is_local && let Some(error) = self.refusal(request) {
             return self.reply(request, Err(error));
         }
         match read.consistency() {
@@ -80,8 +80,12 @@ impl Replica {
             return false;
         }
         let (applied, revision) = (self.store.applied().index, self.store.revision());
-        let parked = (!self.store.has_backlog()).then(|| self.requests.unpark());
-        let next = parked.flatten();
+        // Reads of past revisions that waited for history to be recorded go first.
+        let next = if self.store.has_backlog() {
+            None
+        } else {
+            self.requests.unpark()
+        };
         let Some((request, read)) =
             next.or_else(|| self.requests.pop_ready_read(applied, revision))
         else {

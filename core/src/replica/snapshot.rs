@@ -17,7 +17,8 @@ impl Replica {
         self.raft.snapshot_started(to, last);
     }
 
-    /// The size that the log for lagging peers grows with: that of a snapshot's rows.
+    /// The size of a snapshot's rows. The more a snapshot costs, the more log Raft keeps for
+    /// lagging peers.
     pub(super) fn retention_base_bytes(&self) -> usize {
         usize::try_from(self.store.row_bytes()).unwrap_or(usize::MAX)
     }
@@ -25,7 +26,7 @@ impl Replica {
     /// Keeps a snapshot until it can be installed, replacing any that is already waiting.
     pub(super) fn on_snapshot(&mut self, store: Box<Store>) {
         self.drop_received_snapshot();
-        self.arrived = Some(store);
+        self.received_snapshot = Some(store);
         if self.stopping {
             self.drop_received_snapshot();
         }
@@ -33,7 +34,7 @@ impl Replica {
 
     /// Discards the waiting snapshot, if any.
     pub(super) fn drop_received_snapshot(&mut self) {
-        if let Some(store) = self.arrived.take() {
+        if let Some(store) = self.received_snapshot.take() {
             let last = store.applied();
             self.outbox.push_back(Output::DropSnapshot { last });
         }
@@ -45,7 +46,7 @@ impl Replica {
         if self.schedule.in_flight() || self.raft.is_installing() {
             return false;
         }
-        let Some(store) = self.arrived.take() else {
+        let Some(store) = self.received_snapshot.take() else {
             return false;
         };
         let last = store.applied();

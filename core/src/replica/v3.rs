@@ -50,9 +50,12 @@ impl Replica {
         admitted: Option<Index>,
     ) {
         if let Request::Grant { id, ttl } = &mut call.request {
+            // The client leaves the ID to the member, which picks a random positive one.
             while *id == 0 {
                 *id = (self.v3.lease_ids.next_u64() >> 1).cast_signed();
             }
+            // As in etcd, a lease lasts at least one and a half election timeouts, in whole
+            // seconds.
             let shortest = (self.config.election_timeout.as_millis() * 3).div_ceil(2000);
             *ttl = (*ttl).max(i64::try_from(shortest).unwrap_or(i64::MAX));
         }

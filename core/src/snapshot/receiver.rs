@@ -85,6 +85,7 @@ impl Receiver {
         if self.installed.is_some_and(|last| last >= header.last) {
             return respond(SnapshotReply::Received);
         }
+        // Claim success, so that the sender stops. This member has applied more than it holds.
         if header.last.index < self.purged {
             return respond(SnapshotReply::Received);
         }
@@ -120,7 +121,8 @@ impl Receiver {
             slice.bytes.filter(|_| !is_reused)
         });
         let sizes = missing.clone().map(|bytes| bytes.unwrap_or(0));
-        // The other half is left for the tables, whose size is not known in advance.
+        // History may take half of the free space. The other half is left for the tables, whose
+        // size is not known in advance.
         let space = available.map_or(u64::MAX, |bytes| bytes / 2);
         let budget = space.min(self.history_bytes_max);
         let declined = slices_to_evict(sizes.clone(), budget, sizes.fold(0, u64::saturating_add));

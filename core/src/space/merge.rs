@@ -1,4 +1,5 @@
-//! Trades disk space for fewer writes, by merging the tables rarely and all at once.
+//! Trades disk space for fewer writes, by merging the tables rarely and all at once. The tables are
+//! an LSM tree, to which each checkpoint adds files. A *dead* row is an overwritten or deleted one.
 //!
 //! The tables are only ever scanned, so dead rows and unmerged checkpoints cost space but slow down
 //! no request. Continuous compaction rewrites each changed row about three times. Waiting until
@@ -45,7 +46,8 @@ pub struct MergePolicy {
     has_failed: bool,
     /// The size of the tables when they last had few unmerged checkpoints.
     merged_bytes: u64,
-    /// Whether continuous compaction is running to absorb many small checkpoints.
+    /// Whether continuous compaction is on for now, because many small checkpoints have accumulated
+    /// that are not worth a merge.
     is_absorbing: bool,
 }
 
@@ -73,7 +75,8 @@ impl MergePolicy {
     /// Chooses the mode for `live_bytes` of current rows. The limits for starting to defer are
     /// stricter than those for continuing, because each change reopens the tables.
     pub fn update(&mut self, usage: Usage, live_bytes: u64) {
-        let with_margin = |it: u64| it.saturating_add(it / 4 * u64::from(!self.is_deferring));
+        let margin = |it: u64| if self.is_deferring { 0 } else { it / 4 };
+        let with_margin = |it: u64| it.saturating_add(margin(it));
         let checkpoints = |count| self.checkpoint_bytes.saturating_mul(count);
         let needed = (usage.table_bytes.saturating_mul(2)).saturating_add(checkpoints(SPARE));
         let checkpoint_bytes = match self.scales_checkpoints {

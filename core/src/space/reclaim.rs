@@ -12,7 +12,8 @@ use super::SpaceLimits;
 use crate::ids::V2Index;
 use crate::store::{Changes, Row, SliceId, SliceInfo, slices_to_evict};
 
-/// History takes hardly any space of its own if that is less than its size divided by this.
+/// Slices share their large values with the live keys. If evicting all history would free less than
+/// this fraction of its size, it "takes hardly any space of its own".
 const FREED_DIVISOR: u64 = 8;
 
 /// A measurement of the disk.
@@ -68,6 +69,7 @@ pub struct Reclaimer {
     can_compact: bool,
     is_short: bool,
     shortage_bytes: u64,
+    /// The space that the checkpoint of the last `make_room` needs.
     pending_bytes: u64,
     /// Space has been short since a rewrite was last considered.
     was_short: bool,
@@ -145,6 +147,7 @@ impl Reclaimer {
         };
         let headroom = limits.headroom_bytes.min(usage.total_bytes / 4);
         let pending = new_bytes + checkpoint.map_or(0, |changes| self.row_bytes(changes));
+        // Below `needed`, the disk is under pressure. `wanted` also leaves space for a compaction.
         let needed = reserve.saturating_add(headroom + pending);
         let wanted = needed.saturating_add(usage.table_bytes.min(limits.compaction_bytes_max));
         let sizes = candidates.clone().map(|slice| freed_by(slice));
@@ -230,7 +233,11 @@ impl Reclaimer {
         live_bytes: u64,
         measure: impl FnOnce() -> Option<Usage>,
     ) -> bool {
-        if self.is_rewritten || !(mem::take(&mut self.was_short) || self.is_under_pressure) {
+        if self.is_rewritten {
+            return false;
+        }
+        let was_short = mem::take(&mut self.was_short);
+        if !was_short && !self.is_under_pressure {
             return false;
         }
         let tolerated = match self.is_under_pressure {

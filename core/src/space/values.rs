@@ -49,10 +49,10 @@ impl ValueUsage {
 
     /// The space that a collection is about to free.
     ///
-    /// A [thorough](Collection::Thorough) one leaves up to a fifth of each file, and an
-    /// [urgent](Collection::Urgent) one frees the rest if necessary. That can mean copying much to
-    /// free little, so it is relied on only for as much as is still free. If writes outrun it,
-    /// history is evicted, which makes collections cheaper.
+    /// A [thorough](Collection::Thorough) collection is cheap, but leaves up to a fifth of each
+    /// file. An [urgent](Collection::Urgent) one frees the rest too, but may copy much to free
+    /// little. That garbage therefore counts only up to the space that is still free. If writes
+    /// outrun the collection, history is evicted, which makes collections cheaper.
     #[must_use]
     pub const fn collectable_bytes(&self) -> u64 {
         let cheap = self
@@ -74,7 +74,7 @@ impl ValueUsage {
     }
 
     /// Whether outgoing snapshots must be aborted, because the disk is short of space even without
-    /// history, and they keep a significant part of it from being collected.
+    /// history, and the values that only they need exceed the free space.
     #[must_use]
     pub const fn needs_pinned_space(&self, is_under_pressure: bool) -> bool {
         is_under_pressure && self.pinned_bytes > self.available_bytes
@@ -130,9 +130,9 @@ pub enum Collection {
         /// The size of all values afterwards.
         target_bytes: u64,
     },
-    /// That of each file with at least a fifth of garbage.
+    /// The garbage of each file that is more than a fifth garbage.
     Thorough,
-    /// All of it, for a purge.
+    /// All garbage, for a purge.
     Complete,
     /// As `Thorough`, and more if the files are still larger than `target_bytes`.
     Urgent {

@@ -44,6 +44,7 @@ impl List {
             .segments
             .windows(2)
             .all(|pair| pair[0].generation < pair[1].generation);
+        // The log always continues after a cut, so the last segment must exist and have none.
         let last_is_cut = list.segments.last().is_none_or(|last| last.cut.is_some());
         if ascending && !last_is_cut {
             Ok(list)

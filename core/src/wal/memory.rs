@@ -14,6 +14,7 @@ const SECTOR_BYTES: usize = 512;
 /// In-memory [`Files`]. It tracks written and durable state separately to simulate crashes.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
+    /// File contents by number, like inodes. The two name maps refer to these numbers.
     contents: BTreeMap<u64, Content>,
     next_content: u64,
     names: BTreeMap<String, u64>,
@@ -175,7 +176,8 @@ impl MemoryFiles {
         Ok(&self.contents[content])
     }
 
-    fn name(&mut self, change: NameChange) {
+    /// Applies a directory change, which stays unsynced until `sync_dir`.
+    fn change_name(&mut self, change: NameChange) {
         apply(&mut self.names, &change);
         self.renames.push(change);
     }
@@ -214,7 +216,7 @@ impl Files for MemoryFiles {
             ..Content::default()
         };
         self.contents.insert(self.next_content, content);
-        self.name(NameChange {
+        self.change_name(NameChange {
             name: name.into(),
             content: Some(self.next_content),
             from: None,
@@ -279,7 +281,7 @@ impl Files for MemoryFiles {
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), FileError> {
         self.content(from)?;
-        self.name(NameChange {
+        self.change_name(NameChange {
             name: to.into(),
             content: Some(self.names[from]),
             from: Some(from.into()),
@@ -289,7 +291,7 @@ impl Files for MemoryFiles {
 
     fn remove(&mut self, name: &str) -> Result<(), FileError> {
         self.content(name)?;
-        self.name(NameChange {
+        self.change_name(NameChange {
             name: name.into(),
             content: None,
             from: None,

@@ -273,6 +273,7 @@ impl<F: Files> Wal<F> {
             }
             let mut after = self.position;
             while let Some(write) = rest.peek() {
+                // A snapshot resets the log, so its write must begin a record.
                 if write.install.is_some() && after.seq != self.position.seq {
                     break;
                 }
@@ -285,8 +286,12 @@ impl<F: Files> Wal<F> {
                     break;
                 }
                 let first = write.entries.first().map(|entry| entry.id.index);
-                self.rotation
-                    .take_if(|it| first.is_some_and(|first| first <= it.last));
+                if let (Some(first), Some(rotation)) = (first, self.rotation)
+                    && first <= rotation.last
+                {
+                    // This write replaces the old segments' last entry, so a purge starts over.
+                    self.rotation = None;
+                }
                 highest = highest.max(advance(&mut after, write));
                 count += u32::try_from(write.entries.len()).expect("a batch is bounded");
                 rest.next();

@@ -37,6 +37,7 @@ fn flatten<'a>(txn: &'a Txn, items: &mut Vec<Item<'a>>) {
     }
 }
 
+/// Takes the next operation from `items`. `None` if they end early, or nest beyond `levels`.
 fn rebuild(items: &mut IntoIter<Item<'_>>, levels: usize) -> Option<Op> {
     Some(match items.next()? {
         Item::Range(range) => Op::Range(range.into_owned()),
@@ -49,6 +50,7 @@ fn rebuild(items: &mut IntoIter<Item<'_>>, levels: usize) -> Option<Op> {
         } => {
             let levels = levels.checked_sub(1)?;
             let mut branch = |len: usize| {
+                // `len` is untrusted input, so it must not size the allocation.
                 let mut ops = Vec::with_capacity(len.min(1));
                 for _ in 0..len {
                     ops.push(rebuild(items, levels)?);

@@ -145,12 +145,13 @@ pub enum Error {
 }
 
 impl Error {
-    /// The gRPC status code.
+    /// The gRPC status code, such as 3 for `INVALID_ARGUMENT`.
     #[must_use]
     pub const fn code(self) -> i32 {
         self.status().0
     }
 
+    /// The gRPC status code and the message.
     const fn status(self) -> (i32, &'static str) {
         match self {
             Self::EmptyKey => (3, "key is not provided"),
