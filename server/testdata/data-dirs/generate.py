@@ -6,7 +6,8 @@ usage: generate.py PROGRAM RELEASE [--purge]
 Creates RELEASE-stopped.tar.gz (after SIGTERM) and RELEASE-killed.tar.gz (after SIGKILL) next to
 this script. Each holds `data/`, and `responses.json` with requests and that release's responses.
 server/tests/it/released_data.rs replays them against the current server. With --purge, the
-cluster starts with a purge, which activates cluster format 4.
+cluster starts with a purge, which activates cluster format 4. For an earlier format, set
+QUORATE_CLUSTER_FORMAT, and add the format to RELEASE.
 """
 
 import contextlib
