@@ -1,18 +1,20 @@
-//! Starts, signals and observes the member processes. Members are numbered from 0.
+//! Adds relays, disks and crash detection to the members of a cluster. Members are numbered from 0.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{self, Child, Command};
+use std::process::{self, Command};
 use std::time::Duration;
+
+use quorate_harness::Signal;
 
 use crate::Result;
 use crate::disk::Disk;
 use crate::http::{get, wait_for};
 use crate::network::Network;
 
-const INITIAL_MEMBERS: u16 = 3;
+const INITIAL_MEMBERS: usize = 3;
 
 const FLAGS: [&str; 3] = [
     "--heartbeat-interval=50",
@@ -43,48 +45,56 @@ pub(crate) struct Setup {
 pub(crate) struct Cluster {
     pub(crate) network: Network,
     setup: Setup,
-    disks: BTreeMap<u16, Disk>,
+    disks: BTreeMap<usize, Disk>,
     directory: PathBuf,
-    /// `None` for a member that is not running.
-    processes: BTreeMap<u16, Option<Child>>,
-    allocated: u16,
+    processes: quorate_harness::Cluster,
+    allocated: usize,
 }
 
 /// Each run has its own loopback address, so that concurrent runs do not compete for ports.
-fn address(port: u16) -> SocketAddr {
+fn address(member: usize, offset: usize) -> SocketAddr {
+    let port = u16::try_from(10_000 + 3 * member + offset).expect("a port");
     let [_, high, middle, low] = process::id().to_be_bytes();
     SocketAddr::from(([127, high + 1, middle, low], port))
 }
 
-pub(crate) fn client_address(member: u16) -> SocketAddr {
-    address(10_000 + 3 * member)
+fn client_address(member: usize) -> SocketAddr {
+    address(member, 0)
 }
 
-fn relay_address(member: u16) -> SocketAddr {
-    address(10_001 + 3 * member)
+fn relay_address(member: usize) -> SocketAddr {
+    address(member, 1)
 }
 
-fn listen_address(member: u16) -> SocketAddr {
-    address(10_002 + 3 * member)
+fn listen_address(member: usize) -> SocketAddr {
+    address(member, 2)
 }
 
-pub(crate) fn peer_url(member: u16) -> String {
+pub(crate) fn peer_url(member: usize) -> String {
     format!("http://{}", relay_address(member))
 }
 
 impl Cluster {
     pub(crate) fn bootstrap(setup: Setup, directory: &Path) -> Result<Self> {
+        let mut processes = quorate_harness::Cluster::new(&setup.server, directory, &FLAGS);
+        // An old member must be able to join even after the last one has been removed.
+        if let Some(old_server) = &setup.old_server {
+            let version = Command::new(old_server).arg("--version").output()?.stdout;
+            if version.starts_with(b"quorate 0.1.") {
+                processes.flags.push("--cluster-format=3".to_owned());
+            }
+        }
         let mut cluster = Self {
             network: Network::new(setup.delay),
             setup,
             disks: BTreeMap::new(),
             directory: directory.to_owned(),
-            processes: BTreeMap::new(),
+            processes,
             allocated: 0,
         };
         for _ in 0..INITIAL_MEMBERS {
             let member = cluster.allocate()?;
-            cluster.processes.insert(member, None);
+            cluster.add(member)?;
         }
         cluster.heal()?;
         cluster.wait_until_healthy()?;
@@ -96,7 +106,7 @@ impl Cluster {
     }
 
     /// Reserves a number, a relay and a disk for a new member.
-    pub(crate) fn allocate(&mut self) -> Result<u16> {
+    pub(crate) fn allocate(&mut self) -> Result<usize> {
         let member = self.allocated;
         self.allocated += 1;
         self.network
@@ -107,112 +117,86 @@ impl Cluster {
         Ok(member)
     }
 
-    pub(crate) fn members(&self) -> Vec<u16> {
-        self.processes.keys().copied().collect()
+    pub(crate) fn members(&self) -> Vec<usize> {
+        self.processes.members.keys().copied().collect()
     }
 
     pub(crate) fn endpoints(&self) -> Vec<SocketAddr> {
-        self.processes.keys().copied().map(client_address).collect()
+        self.processes.addresses()
     }
 
-    /// Starts `member` unless it has a process.
-    pub(crate) fn start(&mut self, member: u16) -> Result<()> {
-        if self.processes.entry(member).or_default().is_some() {
+    /// Makes an allocated member part of the cluster if it is not yet, without starting it.
+    pub(crate) fn add(&mut self, number: usize) -> Result<()> {
+        if self.processes.members.contains_key(&number) {
             return Ok(());
         }
-        let entry = |&member: &u16| format!("m{member}={}", peer_url(member));
-        let members: Vec<_> = self.processes.keys().map(entry).collect();
-        let state = if member < INITIAL_MEMBERS {
-            "new"
-        } else {
-            "existing"
-        };
-        let home = self.home(member);
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(home.with_extension("log"))?;
-        let old_server = self.setup.old_server.as_ref();
-        let server = old_server.filter(|_| member % 2 == 1);
-        let server = server.unwrap_or(&self.setup.server);
-        let mut command = Command::new(server);
-        command.env_clear().args(FLAGS);
-        // An old member must be able to join even after the last one has been removed.
-        if let Some(old_server) = old_server
-            && (Command::new(old_server).arg("--version").output()?.stdout)
-                .starts_with(b"quorate 0.1.")
+        let data_dir = self.home(number).join("data");
+        let member = self.processes.add(number)?;
+        member.data_dir = data_dir;
+        member.clients = client_address(number);
+        member.peers = listen_address(number);
+        member.advertised_peers = Some(relay_address(number));
+        if let Some(old_server) = &self.setup.old_server
+            && number % 2 == 1
         {
-            command.arg("--cluster-format=3");
+            member.program.clone_from(old_server);
+        }
+        if number >= INITIAL_MEMBERS {
+            member.flags.push("--initial-cluster-state=existing".into());
         }
         match &self.setup.sync_skipper {
             // A member would refuse to start with a checkpoint that is newer than its log.
-            Some(library) => command.env("LD_PRELOAD", library),
-            None => command.args(SHORT_LOG),
-        };
-        let child = command
-            .arg(format!("--name=m{member}"))
-            .arg(format!(
-                "--listen-client-urls=http://{}",
-                client_address(member)
-            ))
-            .arg(format!(
-                "--listen-peer-urls=http://{}",
-                listen_address(member)
-            ))
-            .args(["--initial-advertise-peer-urls", &peer_url(member)])
-            .args(["--initial-cluster", &members.join(",")])
-            .args(["--initial-cluster-state", state, "--data-dir"])
-            .arg(home.join("data"))
-            .stderr(log)
-            .spawn()
-            .map_err(|error| format!("cannot run {}: {error}", server.display()))?;
-        self.network.register(member, child.id());
-        self.processes.insert(member, Some(child));
+            Some(library) => member.variables.push(("LD_PRELOAD".into(), library.into())),
+            None => member.flags.extend(SHORT_LOG.map(str::to_owned)),
+        }
+        Ok(())
+    }
+
+    /// Starts `member` unless it has a process.
+    pub(crate) fn start(&mut self, member: usize) -> Result<()> {
+        if self.processes[member].process.is_none() {
+            self.processes.start(member)?;
+        }
+        let process = self.processes[member].process.as_ref();
+        self.network
+            .register(member, process.expect("started").id());
         Ok(())
     }
 
     /// Sends `signal` to `member` if it is running. Fails if it has crashed.
-    pub(crate) fn signal(&mut self, member: u16, signal: &str) -> Result<()> {
-        let Some(Some(child)) = self.processes.get_mut(&member) else {
+    pub(crate) fn signal(&mut self, member: usize, signal: Signal) -> Result<()> {
+        let Some(process) = &mut self.processes[member].process else {
             return Ok(());
         };
-        if let Some(status) = child.try_wait()? {
+        match process.try_wait()? {
+            None => Ok(process.signal(signal)?),
             // A removed member exits with status 0.
-            if !status.success() {
-                return Err(format!("member {member} failed: {status}").into());
-            }
-        } else if !Command::new("kill")
-            .args([signal, &child.id().to_string()])
-            .status()?
-            .success()
-        {
-            return Err(format!("cannot send {signal} to member {member}").into());
+            Some(status) if status.success() => Ok(()),
+            Some(status) => Err(format!("member {member} failed: {status}").into()),
         }
-        Ok(())
     }
 
     /// Waits for `member` to exit with status 0 or by a signal from this test.
-    pub(crate) fn reap(&mut self, member: u16) -> Result<()> {
+    pub(crate) fn reap(&mut self, member: usize) -> Result<()> {
         use std::os::unix::process::ExitStatusExt as _;
         const SIGKILL: i32 = 9;
         const SIGTERM: i32 = 15;
 
-        if let Some(Some(child)) = self.processes.get_mut(&member) {
+        if let Some(mut process) = self.processes[member].process.take() {
             let status = wait_for(&format!("member {member} to exit"), || {
-                child.try_wait().ok()?
+                process.try_wait().ok()?
             })?;
             if !status.success() && !matches!(status.signal(), Some(SIGKILL | SIGTERM)) {
                 return Err(format!("member {member} failed: {status}").into());
             }
-            self.processes.insert(member, None);
         }
         Ok(())
     }
 
     /// Waits for a removed member to exit on its own, and deletes its data.
-    pub(crate) fn retire(&mut self, member: u16) -> Result<()> {
+    pub(crate) fn retire(&mut self, member: usize) -> Result<()> {
         self.reap(member)?;
-        self.processes.remove(&member);
+        self.processes.members.remove(&member);
         match self.disks.remove(&member) {
             Some(disk) => disk.remove(),
             None => Ok(fs::remove_dir_all(self.home(member))?),
@@ -220,10 +204,10 @@ impl Cluster {
     }
 
     /// Kills `members`, and makes their disks lose everything that was not synced.
-    pub(crate) fn cut_power(&mut self, members: &[u16]) -> Result<()> {
+    pub(crate) fn cut_power(&mut self, members: &[usize]) -> Result<()> {
         // Killing comes first, so that no member acts on a sync that the shutdown interrupts.
         for &member in members {
-            self.signal(member, "-KILL")?;
+            self.signal(member, Signal::KILL)?;
         }
         for member in members {
             self.disks[member].cut_power()?;
@@ -236,7 +220,7 @@ impl Cluster {
     }
 
     /// The parent of a member's data directory, and the mount point of its disk.
-    fn home(&self, member: u16) -> PathBuf {
+    fn home(&self, member: usize) -> PathBuf {
         self.directory.join(format!("m{member}"))
     }
 
@@ -244,7 +228,7 @@ impl Cluster {
     pub(crate) fn heal(&mut self) -> Result<()> {
         self.network.heal();
         for member in self.members() {
-            self.signal(member, "-CONT")?;
+            self.signal(member, Signal::CONT)?;
             self.start(member)?;
         }
         Ok(())
@@ -252,35 +236,33 @@ impl Cluster {
 
     /// Waits until each member serves linearizable reads and lists exactly the expected voters.
     pub(crate) fn wait_until_healthy(&self) -> Result<()> {
-        for member in self.members() {
+        let members = self.members();
+        for &member in &members {
             wait_for(&format!("member {member} to be healthy"), || {
                 get(client_address(member), "/health")?;
                 let list = get(client_address(member), "/v2/members")?;
                 let list = list["members"].as_array()?;
-                let is_voter = |expected: &u16| {
+                let is_voter = |expected: &usize| {
                     let name = format!("m{expected}");
                     list.iter()
                         .any(|m| m["name"] == name && m["isLearner"] != true)
                 };
-                (list.len() == self.processes.len() && self.processes.keys().all(is_voter))
-                    .then_some(())
+                (list.len() == members.len() && members.iter().all(is_voter)).then_some(())
             })?;
         }
         Ok(())
     }
 
-    pub(crate) fn leader(&self) -> Result<u16> {
-        let leads = |&member: &u16| get(client_address(member), "/v2/stats/leader").is_some();
+    pub(crate) fn leader(&self) -> Result<usize> {
+        let leads = |&member: &usize| get(client_address(member), "/v2/stats/leader").is_some();
         wait_for("a leader", || self.members().into_iter().find(leads))
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for child in self.processes.values_mut().flatten() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        // This kills them.
+        self.processes.members.clear();
         // Unmounted, the images can be deleted or examined.
         for disk in self.disks.values() {
             let _ = disk.unmount();

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use quorate_harness::Signal;
 use rand::RngExt as _;
 use rand::rngs::ChaCha12Rng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
@@ -11,7 +12,7 @@ use serde_json::json;
 
 use crate::Result;
 use crate::cluster::{Cluster, peer_url};
-use crate::http::{Outcome, get, send, wait_for};
+use crate::http::{get, send, wait_for};
 
 /// A fault aimed at one target member. It lasts until [`Cluster::heal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +56,7 @@ impl Fault {
     pub(crate) fn inject(
         self,
         cluster: &mut Cluster,
-        target: u16,
+        target: usize,
         rng: &mut ChaCha12Rng,
     ) -> Result<()> {
         let members = cluster.members();
@@ -63,10 +64,10 @@ impl Fault {
         peers.retain(|&member| member != target);
         peers.shuffle(rng);
         match self {
-            Self::Kill => stop(cluster, &[target], "-KILL")?,
-            Self::KillAll => stop(cluster, &members, "-KILL")?,
-            Self::Terminate => stop(cluster, &[target], "-TERM")?,
-            Self::Pause => cluster.signal(target, "-STOP")?,
+            Self::Kill => stop(cluster, &[target], Signal::KILL)?,
+            Self::KillAll => stop(cluster, &members, Signal::KILL)?,
+            Self::Terminate => stop(cluster, &[target], Signal::TERM)?,
+            Self::Pause => cluster.signal(target, Signal::STOP)?,
             Self::Isolate => partition(cluster, &[target], &peers),
             Self::OneWay => peers
                 .iter()
@@ -80,14 +81,14 @@ impl Fault {
     }
 }
 
-fn stop(cluster: &mut Cluster, members: &[u16], signal: &str) -> Result<()> {
+fn stop(cluster: &mut Cluster, members: &[usize], signal: Signal) -> Result<()> {
     members
         .iter()
         .try_for_each(|&member| cluster.signal(member, signal))?;
     members.iter().try_for_each(|&member| cluster.reap(member))
 }
 
-fn partition(cluster: &Cluster, left: &[u16], right: &[u16]) {
+fn partition(cluster: &Cluster, left: &[usize], right: &[usize]) {
     for &a in left {
         for &b in right {
             cluster.network.block(a, b);
@@ -98,8 +99,8 @@ fn partition(cluster: &Cluster, left: &[u16], right: &[u16]) {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Change {
-    Add(u16),
-    Remove(u16),
+    Add(usize),
+    Remove(usize),
 }
 
 impl Change {
@@ -130,7 +131,7 @@ impl Change {
         let mut endpoints = cluster.endpoints().into_iter().cycle();
         wait_for(&format!("{self:?}"), || self.attempt(endpoints.next()?))?;
         match self {
-            Self::Add(member) => cluster.start(member),
+            Self::Add(member) => cluster.add(member).and_then(|()| cluster.start(member)),
             Self::Remove(member) => cluster.retire(member),
         }
     }
@@ -150,20 +151,16 @@ impl Change {
             (Self::Add(_), Some(_)) | (Self::Remove(_), None) => return Some(()),
             (Self::Add(_), None) => {
                 let body = json!({ "peerURLs": [url] }).to_string();
-                send(
-                    endpoint,
-                    "POST /v2/members",
-                    "Content-Type: application/json\r\n",
-                    &body,
-                )
+                let json = [("Content-Type", "application/json")];
+                send(endpoint, "POST /v2/members", &json, &body)
             }
             (Self::Remove(_), Some(listed)) => send(
                 endpoint,
                 &format!("DELETE /v2/members/{}", listed["id"].as_str()?),
-                "",
+                &[],
                 "",
             ),
         };
-        matches!(outcome, Outcome::Response((201 | 204, _))).then_some(())
+        matches!(outcome, Ok((201 | 204, _))).then_some(())
     }
 }

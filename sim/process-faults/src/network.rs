@@ -36,14 +36,14 @@ struct Delayed {
 #[derive(Default)]
 struct State {
     /// Process IDs by member.
-    processes: BTreeMap<u16, u32>,
+    processes: BTreeMap<usize, u32>,
     /// Datagrams from the first member to the second are dropped.
-    blocked: BTreeSet<(u16, u16)>,
+    blocked: BTreeSet<(usize, usize)>,
 }
 
 /// The traffic between one dialing socket and a relay's member.
 struct Flow {
-    dialer: u16,
+    dialer: usize,
     upstream: Arc<UdpSocket>,
 }
 
@@ -65,11 +65,11 @@ impl Network {
         }
     }
 
-    pub(crate) fn register(&self, member: u16, process: u32) {
+    pub(crate) fn register(&self, member: usize, process: u32) {
         self.state().processes.insert(member, process);
     }
 
-    pub(crate) fn block(&self, from: u16, to: u16) {
+    pub(crate) fn block(&self, from: usize, to: usize) {
         self.state().blocked.insert((from, to));
     }
 
@@ -80,7 +80,7 @@ impl Network {
     /// Relays datagrams from `public` to `member` at `private` until the test exits.
     pub(crate) fn relay(
         &self,
-        member: u16,
+        member: usize,
         public: SocketAddr,
         private: SocketAddr,
     ) -> io::Result<()> {
@@ -111,7 +111,7 @@ impl Network {
     /// Starts the thread that carries `member`'s replies to `source`. That thread owns the flow.
     fn open_flow(
         &self,
-        member: u16,
+        member: usize,
         public: &Arc<UdpSocket>,
         source: SocketAddr,
     ) -> Option<Weak<Flow>> {
@@ -137,7 +137,7 @@ impl Network {
     }
 
     /// The member whose process has a UDP socket on `port`.
-    fn owner_of(&self, port: u16) -> Option<u16> {
+    fn owner_of(&self, port: u16) -> Option<usize> {
         let suffix = format!(":{port:04X}");
         let socket = fs::read_to_string("/proc/net/udp")
             .ok()?
@@ -172,7 +172,7 @@ impl Network {
         }
     }
 
-    fn allows(&self, from: u16, to: u16) -> bool {
+    fn allows(&self, from: usize, to: usize) -> bool {
         !self.state().blocked.contains(&(from, to))
     }
 

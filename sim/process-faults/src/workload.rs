@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_core::store::{Body, Settings};
+use quorate_harness::blocking::NoResponse;
 use quorate_sim::check::Violation;
 use quorate_sim::check::blackbox::{self, Clocks, History, Tally};
 use quorate_sim::env::clock::Time;
@@ -21,7 +22,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::Value as Json;
 
 use crate::Result;
-use crate::http::{Outcome, send, wait_for};
+use crate::http::{send, wait_for};
 use crate::v2::{Request, parse_response};
 
 const CLIENTS: usize = 10;
@@ -175,18 +176,16 @@ impl Workload {
         if self.stale_reads && matches!(call.request, Request::Get) {
             request.push_str("&quorum=false");
         }
-        let header = call
-            .is_idempotent
-            .then(|| format!("Idempotency-Key: {value}\r\n"));
+        let header = call.is_idempotent.then_some(("Idempotency-Key", &*value));
         let invocation = call
             .request
             .to_checker(&call.key, &value, call.is_idempotent);
         self.history().on_invoke(self.now(), call.id, &invocation);
-        let outcome = send(endpoint, &request, &header.unwrap_or_default(), "");
-        if !matches!(outcome, Outcome::NotSent) {
+        let outcome = send(endpoint, &request, header.as_slice(), "");
+        if !matches!(outcome, Err(NoResponse::NotSent)) {
             self.history().on_submit(call.id);
         }
-        let Outcome::Response((..500, json)) = outcome else {
+        let Ok((..500, json)) = outcome else {
             return Ok(None);
         };
         let unexpected = || format!("unexpected response to {request}: {json}");

@@ -15,6 +15,14 @@ pub const TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub struct Client(http::Client);
 
+/// The lines of a response's body, such as the events of a v2 watch.
+#[derive(Debug)]
+pub struct Lines {
+    client: Client,
+    has_head: bool,
+    unread: Vec<u8>,
+}
+
 /// Why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoResponse {
@@ -102,6 +110,44 @@ impl Client {
     /// The connection closes, or times out with `WouldBlock`. The call can then be repeated.
     pub fn chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         complete(self.0.try_chunk())
+    }
+}
+
+impl Lines {
+    /// Sends a GET without waiting for its response. `timeout` limits each later read.
+    ///
+    /// # Errors
+    /// The connection fails.
+    pub fn get(address: SocketAddr, target: &str, timeout: Duration) -> io::Result<Self> {
+        let mut client = Client::connect(address, timeout)?;
+        let request = request("GET", target, &[("Connection", "close")], "");
+        complete(client.0.try_send(&request))?;
+        Ok(Self {
+            client,
+            has_head: false,
+            unread: Vec::new(),
+        })
+    }
+
+    /// The next line, whatever the response's status.
+    ///
+    /// # Errors
+    /// The body ends, or a read times out with `WouldBlock`. The call can then be repeated.
+    pub fn read(&mut self) -> io::Result<Vec<u8>> {
+        if !self.has_head {
+            let head = complete(self.client.0.try_head())?;
+            self.has_head = true;
+            if head.header("Transfer-Encoding").is_none() {
+                self.client.body(&head, |bytes| self.unread.extend(bytes))?;
+            }
+        }
+        loop {
+            if let Some(end) = self.unread.iter().position(|&byte| byte == b'\n') {
+                return Ok(self.unread.drain(..=end).collect());
+            }
+            let chunk = self.client.chunk()?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            self.unread.extend(chunk);
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! | Need | Helper |
 //! |---|---|
-//! | A quorate or etcd process in a cluster | [`Member`] |
+//! | A cluster of quorate or etcd processes | [`Cluster`], or a single [`Member`] |
 //! | Any other process, killed on drop | [`Process`] |
 //! | A port for a process | [`free_address`] |
 //! | Waiting for a condition | [`Wait`] |
@@ -14,12 +14,14 @@
 #![forbid(unsafe_code)]
 
 pub mod blocking;
+mod cluster;
 pub mod http;
 mod member;
 mod ports;
 mod process;
 mod wait;
 
+pub use cluster::Cluster;
 pub use member::Member;
 pub use ports::free_address;
 pub use process::{Process, Signal, memory};

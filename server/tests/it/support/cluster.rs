@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use quorate_harness::{Member, Process, Signal, TimedOut, Wait};
+use quorate_harness::{Process, Signal, TimedOut, Wait};
 
 use crate::support::client::{Client, Response};
 use crate::support::harness::Scratch;
@@ -24,24 +24,20 @@ const FLAGS: [&str; 4] = [
 
 /// Processes that form a cluster, addressed by index. They are killed when it is dropped.
 pub(crate) struct Cluster {
-    members: Vec<Member>,
-    flags: Vec<String>,
+    processes: quorate_harness::Cluster,
     /// The scheme of the peer URLs.
     scheme: &'static str,
-    /// The discovery flag, or `None` to use `--initial-cluster`.
-    bootstrap_flag: Option<String>,
     scratch: Scratch,
 }
 
 impl Cluster {
     /// Prepares `size` members with the additional `flags`, without starting them.
     pub(crate) fn new(size: usize, flags: &[&str]) -> Self {
+        let (scratch, flags) = (Scratch::new(), [&FLAGS, flags].concat());
         let mut cluster = Self {
-            members: Vec::new(),
-            flags: FLAGS.iter().chain(flags).map(|&it| it.to_owned()).collect(),
+            processes: quorate_harness::Cluster::new(Path::new(PROGRAM), &scratch.join(""), &flags),
             scheme: "http",
-            bootstrap_flag: None,
-            scratch: Scratch::new(),
+            scratch,
         };
         for _ in 0..size {
             cluster.allocate();
@@ -51,40 +47,38 @@ impl Cluster {
 
     /// Reserves a name, ports and a directory for one more member, and returns its index.
     pub(crate) fn allocate(&mut self) -> usize {
-        let name = format!("m{}", self.members.len());
-        let member = Member::new(Path::new(PROGRAM), &name, &self.path(""));
-        let mut member = member.expect("free ports");
+        let index = self.addresses().len();
+        let member = self.processes.add(index).expect("free ports");
         member.peer_scheme = self.scheme;
         File::create(&member.log).expect("a log");
-        self.members.push(member);
-        self.members.len() - 1
+        index
     }
 
     /// Makes a member join the running cluster at its next start.
     pub(crate) fn set_joining(&mut self, index: usize) {
-        self.members[index]
+        self.processes[index]
             .flags
             .push("--initial-cluster-state=existing".to_owned());
     }
 
     /// Selects the binary for a member's next start. `None` is the one under test.
     pub(crate) fn set_program(&mut self, index: usize, program: Option<PathBuf>) {
-        self.members[index].program = program.unwrap_or_else(|| PROGRAM.into());
+        self.processes[index].program = program.unwrap_or_else(|| PROGRAM.into());
     }
 
     /// Gives a member another peer port for its next start.
     pub(crate) fn change_peer_port(&mut self, index: usize) {
-        self.members[index].peers = free_port();
+        self.processes[index].peers = free_port();
     }
 
     pub(crate) fn peer_url(&self, index: usize) -> String {
-        self.members[index].peer_url()
+        self.processes[index].peer_url()
     }
 
     /// Uses `https` peer URLs. The members' flags must supply the TLS settings.
     pub(crate) fn with_https_peers(mut self) -> Self {
         self.scheme = "https";
-        for member in &mut self.members {
+        for member in self.processes.members.values_mut() {
             member.peer_scheme = self.scheme;
         }
         self
@@ -92,13 +86,13 @@ impl Cluster {
 
     /// Bootstraps with the discovery flag `flag` instead of `--initial-cluster`.
     pub(crate) fn with_bootstrap_flag(mut self, flag: String) -> Self {
-        self.bootstrap_flag = Some(flag);
+        self.processes.bootstrap_flag = Some(flag);
         self
     }
 
     /// Sets one member's own flags, for its next start.
     pub(crate) fn set_flags(&mut self, index: usize, flags: Vec<String>) {
-        self.members[index].flags = flags;
+        self.processes[index].flags = flags;
     }
 
     /// A path in this cluster's scratch directory.
@@ -107,12 +101,12 @@ impl Cluster {
     }
 
     pub(crate) fn data_dir(&self, index: usize) -> &Path {
-        &self.members[index].data_dir
+        &self.processes[index].data_dir
     }
 
     /// A member's peer address.
     pub(crate) fn peer_address(&self, index: usize) -> SocketAddr {
-        self.members[index].peers
+        self.processes[index].peers
     }
 
     /// Like [`Cluster::new`], but starts the members and waits for a leader.
@@ -128,7 +122,7 @@ impl Cluster {
     /// Sets an environment variable for a member's next start.
     pub(crate) fn set_variable(&mut self, index: usize, name: &str, value: PathBuf) {
         let variable = (name.into(), value.into());
-        self.members[index].variables.push(variable);
+        self.processes[index].variables.push(variable);
     }
 
     /// Loads `shim.c` into a member at its next start.
@@ -142,17 +136,14 @@ impl Cluster {
 
     /// Starts a stopped member, without waiting for it to serve.
     pub(crate) fn run(&mut self, index: usize) {
-        let bootstrap_flag = self.bootstrap_flag.clone();
-        let bootstrap_flag =
-            bootstrap_flag.unwrap_or_else(|| Member::initial_cluster(&self.members));
-        let flags = [&[bootstrap_flag][..], &self.flags].concat();
-        let started = self.members[index].start(&flags);
-        started.expect("a stopped member starts");
+        self.processes
+            .start(index)
+            .expect("a stopped member starts");
     }
 
     /// Kills a member with SIGKILL, and waits until it is dead.
     pub(crate) fn kill(&mut self, index: usize) {
-        let process = self.members[index].process.take();
+        let process = self.processes[index].process.take();
         drop(process.expect("the process runs"));
     }
 
@@ -164,7 +155,7 @@ impl Cluster {
 
     /// Waits for a member to exit and returns its status.
     pub(crate) async fn wait_for_exit(&mut self, index: usize) -> Option<i32> {
-        let process = self.members[index].process.take();
+        let process = self.processes[index].process.take();
         let mut process = process.expect("the process runs");
         let exits = || std::future::ready(process.try_wait().expect("a child"));
         self.until("a member exits", exits).await.code()
@@ -172,7 +163,7 @@ impl Cluster {
 
     /// Waits until a member logs `text` after the offset `since`, or exits. Returns if it runs.
     pub(crate) async fn logs_or_exits(&mut self, index: usize, since: usize, text: &str) -> bool {
-        let mut process = self.members[index]
+        let mut process = self.processes[index]
             .process
             .take()
             .expect("the process runs");
@@ -182,7 +173,7 @@ impl Cluster {
             std::future::ready((has_exited || has_logged).then_some(!has_exited))
         };
         let is_running = self.until(text, outcome).await;
-        self.members[index].process = is_running.then_some(process);
+        self.processes[index].process = is_running.then_some(process);
         is_running
     }
 
@@ -199,7 +190,7 @@ impl Cluster {
     }
 
     fn signal(&self, index: usize, signal: Signal) -> &Process {
-        let process = self.members[index].process.as_ref();
+        let process = self.processes[index].process.as_ref();
         let process = process.expect("the process runs");
         process.signal(signal).expect("the signal is sent");
         process
@@ -207,12 +198,12 @@ impl Cluster {
 
     /// The members' client addresses.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        self.members.iter().map(|member| member.clients).collect()
+        self.processes.addresses()
     }
 
     /// Waits until a member serves a local read.
     pub(crate) async fn wait_until_serving(&self, index: usize) {
-        let address = self.members[index].clients;
+        let address = self.processes[index].clients;
         let probe = || async move {
             let mut client = Client::try_connect(address).await?;
             client.try_ask("GET", "/v2/keys/?quorum=false").await
@@ -224,7 +215,7 @@ impl Cluster {
     pub(crate) async fn wait_for_agreement(&self) -> (u64, u64) {
         let probe = || async {
             let mut states = BTreeSet::new();
-            for index in 0..self.members.len() {
+            for index in 0..self.addresses().len() {
                 let metrics = self.ask(index, "GET", "/metrics", "").await;
                 let number = |name| metrics.metric(name)?.parse::<u64>().ok();
                 // A member that is still starting does not export these metrics yet.
@@ -240,7 +231,7 @@ impl Cluster {
 
     /// What a member has logged so far.
     pub(crate) fn log(&self, index: usize) -> String {
-        fs::read_to_string(&self.members[index].log).expect("a log")
+        fs::read_to_string(&self.processes[index].log).expect("a log")
     }
 
     /// Waits until a member's log contains `expected_text`.
@@ -250,7 +241,7 @@ impl Cluster {
 
     /// Connects to a member, retrying until it listens.
     pub(crate) async fn client(&self, index: usize) -> Client {
-        let address = self.members[index].clients;
+        let address = self.processes[index].clients;
         self.until("a connection", || Client::try_connect(address))
             .await
     }
@@ -307,7 +298,7 @@ impl Cluster {
         F: Future<Output = Option<T>>,
     {
         let fail = |error: TimedOut| {
-            let logs = (0..self.members.len()).map(|index| self.log(index));
+            let logs = (0..self.addresses().len()).map(|index| self.log(index));
             panic!("{error}\n{}", logs.collect::<String>())
         };
         let result = Wait::up_to(TIMEOUT).until(description, probe).await;
@@ -316,7 +307,7 @@ impl Cluster {
 
     async fn known_leader(&self) -> Option<usize> {
         let (mut reported_leaders, mut leader_index) = (BTreeSet::new(), None);
-        for (index, member) in self.members.iter().enumerate() {
+        for (&index, member) in &self.processes.members {
             if member.process.is_none() {
                 continue;
             }

@@ -17,6 +17,7 @@ use hyper_util::rt::TokioExecutor;
 use prost::Message;
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Error, Op, Reply, Request};
+use quorate_harness::blocking::NoResponse;
 use quorate_proto as pb;
 use quorate_sim::check::blackbox::v3::{Call, Response};
 use tokio::runtime::{Builder, Runtime};
@@ -52,24 +53,24 @@ impl Client {
     /// Sends a v3 call. Fails on a status that no fault explains.
     pub(crate) fn send(&self, address: SocketAddr, call: &Call) -> Result<Outcome<Response>> {
         let status = match self.within(REQUEST_TIMEOUT, self.exchange(address, call)) {
-            None => return Ok(Outcome::Unknown),
-            Some(Ok(response)) => return Ok(Outcome::Response(response)),
+            None => return Ok(Err(NoResponse::Cut)),
+            Some(Ok(response)) => return Ok(Ok(response)),
             Some(Err(status)) => status,
         };
         let mut causes = iter::successors(status.source(), |&error| error.source());
         if causes.any(|it| it.downcast_ref().is_some_and(legacy::Error::is_connect)) {
-            return Ok(Outcome::NotSent);
+            return Ok(Err(NoResponse::NotSent));
         }
         let mut rejections = [Error::LeaseNotFound, Error::FutureRevision].into_iter();
         if let Some(error) = rejections.find(|error| status.message() == error.to_string()) {
-            return Ok(Outcome::Response(Response::Rejected(error)));
+            return Ok(Ok(Response::Rejected(error)));
         }
         let is_transient = status.source().is_some()
             || matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
             || matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded)
             || status.message() == "mutex: session is expired";
         if is_transient {
-            return Ok(Outcome::Unknown);
+            return Ok(Err(NoResponse::Cut));
         }
         Err(format!("unexpected response from {address} to {call:?}: {status:?}").into())
     }

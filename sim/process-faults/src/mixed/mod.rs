@@ -15,6 +15,7 @@ use std::{fmt, thread};
 
 use quorate_core::store::Value;
 use quorate_core::store::v3::{KeyRange, KeyValue, Op, OpResult, Range, Reply, Request};
+use quorate_harness::blocking::NoResponse;
 use quorate_sim::check::Violation;
 use quorate_sim::check::blackbox::v3::{self, Call, History, Response};
 use quorate_sim::env::clock::Time;
@@ -84,14 +85,12 @@ impl<'a> Mixed<'a> {
         let keys = below(&directory);
         let base = wait_for("the current revision and index", || {
             let get = format!("GET /v2/keys{directory}");
-            let Outcome::Response((404, missing)) = http::send(endpoints[0], &get, "", "") else {
+            let Ok((404, missing)) = http::send(endpoints[0], &get, &[], "") else {
                 return None;
             };
             let index = missing["index"].as_u64()?;
             match grpc.send(endpoints[0], &read(keys.clone())) {
-                Ok(Outcome::Response(Response::V3(revision, _))) => {
-                    Some(Ok(Position { revision, index }))
-                }
+                Ok(Ok(Response::V3(revision, _))) => Some(Ok(Position { revision, index })),
                 other => other.err().map(Err),
             }
         })??;
@@ -256,17 +255,15 @@ impl<'a> Mixed<'a> {
             _ => unreachable!("{call:?} is not a v2 call"),
         };
         let invoked = self.now();
-        let (outcome, body) = match (http::send(endpoint, &request, "", ""), &call) {
-            (Outcome::NotSent, _) => (Outcome::NotSent, None),
-            (Outcome::Unknown | Outcome::Response((500.., _)), _) => (Outcome::Unknown, None),
-            (Outcome::Response((200 | 201, body)), Call::V2Set { .. }) => {
-                (Outcome::Response(Response::V2Done), Some(body))
-            }
-            (Outcome::Response((200 | 404, body)), Call::V2Get(_)) => {
+        let (outcome, body) = match (http::send(endpoint, &request, &[], ""), &call) {
+            (Err(NoResponse::NotSent), _) => (Err(NoResponse::NotSent), None),
+            (Err(NoResponse::Cut) | Ok((500.., _)), _) => (Err(NoResponse::Cut), None),
+            (Ok((200 | 201, body)), Call::V2Set { .. }) => (Ok(Response::V2Done), Some(body)),
+            (Ok((200 | 404, body)), Call::V2Get(_)) => {
                 let value = body["node"]["value"].as_str().map(Value::from);
-                (Outcome::Response(Response::V2Found(value)), Some(body))
+                (Ok(Response::V2Found(value)), Some(body))
             }
-            (Outcome::Response((_, body)), _) => {
+            (Ok((_, body)), _) => {
                 return Err(format!("unexpected response to {request}: {body}").into());
             }
         };
@@ -276,13 +273,13 @@ impl<'a> Mixed<'a> {
 
     fn record(&self, invoked: Time, call: Call, outcome: Outcome<Response>) -> Option<Response> {
         match outcome {
-            Outcome::Response(response) => {
+            Ok(response) => {
                 let returned = (self.now(), response.clone());
                 self.history().call(invoked, call, Some(returned));
                 return Some(response);
             }
-            Outcome::Unknown => self.history().call(invoked, call, None),
-            Outcome::NotSent => {}
+            Err(NoResponse::Cut) => self.history().call(invoked, call, None),
+            Err(NoResponse::NotSent) => {}
         }
         thread::sleep(Duration::from_millis(100));
         None

@@ -1,5 +1,6 @@
 //! Watchers of both APIs. When its stream ends, a watcher resumes on its own member or another.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use quorate_core::store::Value;
 use quorate_core::store::v3::Watch;
+use quorate_harness::blocking::Lines;
 use rand::RngExt as _;
 use rand::rngs::ChaCha12Rng;
 use rand::seq::IndexedRandom as _;
@@ -15,7 +17,7 @@ use rand::seq::IndexedRandom as _;
 use super::{Mixed, below};
 use crate::Result;
 use crate::grpc::Update;
-use crate::http::{Lines, RECOVERY_TIMEOUT};
+use crate::http::RECOVERY_TIMEOUT;
 use crate::self_test::SelfTest;
 
 /// How long a watcher waits for data, or before it reconnects.
@@ -157,33 +159,35 @@ impl Mixed<'_> {
         let (mut member, mut next) = (home, self.base.index + 1);
         let open = |member, next| {
             let query = format!("wait=true&recursive=true&stream=true&waitIndex={next}");
-            Lines::get(member, &format!("/v2/keys{}?{query}", self.directory), POLL)
+            Lines::get(member, &format!("/v2/keys{}?{query}", self.directory), POLL).ok()
         };
         let mut stream = open(member, next);
         let mut events = Vec::new();
         while goal.should_continue(member, |goal| goal.index >= next)? {
-            let Some(lines) = stream.as_mut().and_then(Lines::read) else {
-                member = self.next_member(home, &mut rng);
-                stream = open(member, next);
+            let line = match stream.as_mut().map(Lines::read) {
+                Some(Ok(line)) => line,
+                Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => continue,
+                Some(Err(_)) | None => {
+                    member = self.next_member(home, &mut rng);
+                    stream = open(member, next);
+                    continue;
+                }
+            };
+            let json: serde_json::Value = serde_json::from_slice(&line).unwrap_or_default();
+            if json["errorCode"] == 401 {
+                return Err(format!("a v2 watch from index {next} failed: {json}").into());
+            }
+            let node = &json["node"];
+            let Some((key, index)) = node["key"].as_str().zip(node["modifiedIndex"].as_u64())
+            else {
                 continue;
             };
-            for json in lines.iter().flat_map(|it| serde_json::from_slice(it)) {
-                let json: serde_json::Value = json;
-                if json["errorCode"] == 401 {
-                    return Err(format!("a v2 watch from index {next} failed: {json}").into());
-                }
-                let node = &json["node"];
-                let Some((key, index)) = node["key"].as_str().zip(node["modifiedIndex"].as_u64())
-                else {
-                    continue;
-                };
-                next = index + 1;
-                // v3 does not see directories.
-                if node["dir"] != true {
-                    let is_removal = json["action"] == "delete" || json["action"] == "expire";
-                    let value = Value::from(node["value"].as_str().unwrap_or_default());
-                    events.push((key.into(), (!is_removal).then_some(value)));
-                }
+            next = index + 1;
+            // v3 does not see directories.
+            if node["dir"] != true {
+                let is_removal = json["action"] == "delete" || json["action"] == "expire";
+                let value = Value::from(node["value"].as_str().unwrap_or_default());
+                events.push((key.into(), (!is_removal).then_some(value)));
             }
         }
         self.events.fetch_add(events.len(), Ordering::Relaxed);
