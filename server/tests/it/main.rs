@@ -7,7 +7,6 @@ mod capacity;
 mod certificates;
 mod client_tls;
 mod cluster;
-mod crash;
 mod cross_site;
 mod ctl;
 mod dist;

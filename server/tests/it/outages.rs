@@ -1,9 +1,6 @@
 //! Tests of the responses that clients get while members are down.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use quorate::calendar::unix_nanos;
@@ -11,6 +8,7 @@ use quorate_util::dates::parse_time;
 
 use crate::support::blocking::ask;
 use crate::support::cluster::{Cluster, write_via_member};
+use crate::support::workload::{Kind, PAUSE, Workload};
 
 /// How long a member waits for a quorum before it fails a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(5600);
@@ -186,13 +184,9 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
     // Long enough to tell a leadership transfer from an election on a busy machine.
     const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
     let mut cluster = Cluster::start(3, &["--election-timeout=3000"]).await;
-    let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> = (0..6)
-        .map(|writer_index| {
-            let (stop, address) = (Arc::clone(&stop), cluster.addresses()[writer_index % 3]);
-            thread::spawn(move || write_until(&stop, address, writer_index))
-        })
-        .collect();
+    let addresses = cluster.addresses();
+    let writers = (0..6).map(|writer| (Kind::Put, vec![addresses[writer % 3]]));
+    let load = Workload::start(PAUSE, writers);
     let mut stopped = Vec::new();
     // Stop the current leader, then a follower, then the leader again.
     for round in 0..3 {
@@ -212,28 +206,21 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
         cluster.run(member);
         cluster.wait_until_serving(member).await;
     }
-    stop.store(true, Ordering::SeqCst);
-    let addresses = cluster.addresses();
-    let join = |writer: thread::JoinHandle<Vec<Write>>| writer.join().expect("no panic");
-    let writes = run_blocking(move || writers.into_iter().map(join).collect::<Vec<_>>()).await;
+
     let mut times = Vec::new();
-    for (writer_index, writes) in writes.iter().enumerate() {
-        for write in writes {
-            let own_member_stopped = stopped.iter().any(|&(member, from, to)| {
-                member == writer_index % 3 && write.ended >= from && write.began <= to + SLACK
-            });
-            match &write.failed {
-                None => times.push(write.ended),
-                // Its own member was stopped. A graceful stop finishes accepted requests, so this
-                // write must not have been applied.
-                Some(_) if own_member_stopped => {
-                    let (address, target) = (addresses[writer_index % 3], write.target.clone());
-                    let found = run_blocking(move || ask(address, "GET", &target, "")).await;
-                    assert_eq!(found.expect("an answer").status, 404, "{write:?}");
-                }
-                Some(_) => panic!("through {}: {write:?}", writer_index % 3),
-            }
+    for write in load.stop() {
+        if write.acknowledgement().is_some_and(|it| it.status == 201) {
+            times.push(write.ended);
+            continue;
         }
+        let own = write.writer % 3;
+        let own_member_stopped = stopped.iter().any(|&(member, from, to)| {
+            member == own && write.ended >= from && write.began <= to + SLACK
+        });
+        assert!(own_member_stopped, "through {own}: {write:?}");
+        // A graceful stop finishes accepted requests, so this write must not have been applied.
+        let found = cluster.ask(own, "GET", &write.target, "").await;
+        assert_eq!(found.status, 404, "{write:?}");
     }
     times.sort();
     let pauses = times.windows(2).map(|two| two[1] - two[0]);
@@ -244,37 +231,4 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
         "nothing was written for {longest:?}: leadership was not transferred"
     );
     cluster.wait_for_agreement().await;
-}
-
-/// The outcome of one write.
-#[derive(Debug)]
-struct Write {
-    target: String,
-    began: Instant,
-    ended: Instant,
-    failed: Option<String>,
-}
-
-fn write_until(stop: &AtomicBool, address: SocketAddr, writer_index: usize) -> Vec<Write> {
-    let mut writes = Vec::new();
-    for number in 0_u64.. {
-        if stop.load(Ordering::SeqCst) {
-            break;
-        }
-        let began = Instant::now();
-        let target = format!("/v2/keys/{writer_index}/{number}");
-        let result = ask(address, "PUT", &target, "value=1");
-        let failed = match &result {
-            Ok(response) if response.status == 201 => None,
-            other => Some(format!("{other:?}")),
-        };
-        writes.push(Write {
-            target,
-            began,
-            ended: Instant::now(),
-            failed,
-        });
-        thread::park_timeout(Duration::from_millis(5));
-    }
-    writes
 }

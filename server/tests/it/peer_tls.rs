@@ -1,13 +1,13 @@
 //! Tests of peer certificates, with members in separate processes.
 
 use std::fs;
+use std::time::Duration;
 
 use rcgen::{CertificateParams, date_time_ymd};
-use tokio::sync::watch;
 
 use crate::support::authority::{self, Authority, Pair};
-use crate::support::client::Client;
 use crate::support::cluster::{Cluster, wait_for_value, write};
+use crate::support::workload::{Kind, Workload};
 
 /// Installs a certificate and its key for member `position`.
 fn install_certificate(cluster: &Cluster, member: usize, (cert, key): Pair) {
@@ -58,24 +58,13 @@ async fn restart(cluster: &mut Cluster, member: usize, value: &str) {
     wait_for_value(cluster, member, value).await;
 }
 
-/// Writes until `end` is set. Returns the numbers of writes and of failures.
-async fn write_until(mut client: Client, mut end: watch::Receiver<bool>) -> (u32, u32) {
-    let (mut all, mut failed) = (0, 0);
-    while !*end.borrow_and_update() {
-        let response = client.ask("PUT", "/v2/keys/load", "value=x").await;
-        all += 1;
-        failed += u32::from(!matches!(response.status, 200 | 201));
-    }
-    (all, failed)
-}
-
 #[tokio::test]
 async fn certificates_and_authorities_are_rolled_without_a_failed_write() {
     let (mut cluster, old) = start_with_peer_tls().await;
     write(&cluster, "k").await;
     let leader = cluster.leader().await;
-    let (end, ended) = watch::channel(false);
-    let writing = tokio::spawn(write_until(cluster.client(leader).await, ended));
+    let writer = (Kind::Overwrite(1), vec![cluster.addresses()[leader]]);
+    let load = Workload::start(Duration::ZERO, [writer]);
     let new = Authority::new("two");
     let both = format!("{}{}", old.pem(), new.pem());
     let follower = (leader + 1) % 3;
@@ -94,10 +83,7 @@ async fn certificates_and_authorities_are_rolled_without_a_failed_write() {
         }
         restart(&mut cluster, follower, "k").await;
     }
-    end.send_replace(true);
-    let (all, failed) = writing.await.expect("no panic");
-    assert!(all > 0);
-    assert_eq!(failed, 0, "of {all}");
+    load.verify(&cluster, &[0, 1, 2]).await;
     assert_eq!(cluster.leader().await, leader);
 }
 

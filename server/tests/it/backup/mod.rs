@@ -24,8 +24,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value as Json;
 
-use crate::support::blocking::{self, Response};
-use crate::support::client::Client;
+use crate::support::blocking;
+use crate::support::client::{Client, Response};
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
 

@@ -7,9 +7,9 @@ use quorate_runtime::{RestoreOptions, restore};
 use serde_json::{Value, json};
 
 use super::SHORT_LOG;
-use super::load::{Load, Target};
 use crate::support::cluster::{Cluster, wait_for_value, write};
 use crate::support::exposition::Exposition;
+use crate::support::workload::Workload;
 use crate::v3::{b64, post};
 
 pub(super) const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";
@@ -192,7 +192,7 @@ async fn a_mismatch_between_two_members_blames_neither() {
 #[ignore = "a soak; the gate stress runs it"]
 async fn writes_outages_snapshots_and_new_members_raise_no_alarm() {
     let mut cluster = Cluster::start(3, &[SHORT_LOG, &[PERIODIC]].concat()).await;
-    let load = Load::start(&Target::Members(cluster.addresses()));
+    let load = Workload::with_retries(&cluster.addresses());
     cluster.expect_equal_hashes(&[0, 1, 2]).await;
     cluster.kill(2);
     for _ in 0..10 {

@@ -2,7 +2,6 @@
 
 mod api;
 mod divergence;
-mod load;
 mod operator;
 mod recovery;
 mod resize;

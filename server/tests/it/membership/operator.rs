@@ -1,7 +1,5 @@
 //! The steps of the runbooks in docs/membership.md. `via` is the member that gets the request.
 
-use std::collections::BTreeSet;
-
 use serde_json::{Value, json};
 
 use crate::support::client::Response;
@@ -129,31 +127,5 @@ impl Cluster {
     pub(super) async fn wait_for_format_2(&self, via: usize) {
         let is_active = || async { (self.active_format(via).await >= 2).then_some(()) };
         self.until("format 2 or later is active", is_active).await;
-    }
-
-    /// Waits until `member` serves linearizable reads.
-    pub(super) async fn wait_for_health(&self, member: usize) {
-        let is_healthy =
-            || async { (self.ask(member, "GET", "/health", "").await.status == 200).then_some(()) };
-        self.until("the member is healthy", is_healthy).await;
-    }
-
-    pub(super) async fn metric_value(&self, member: usize, name: &str) -> String {
-        let metrics = self.ask(member, "GET", "/metrics", "").await;
-        metrics
-            .metric(name)
-            .unwrap_or_else(|| panic!("no metric {name}"))
-            .to_owned()
-    }
-
-    pub(super) async fn wait_for_equal_state(&self, members: &[usize]) {
-        let agree = || async {
-            let mut hashes = BTreeSet::new();
-            for &member in members {
-                hashes.insert(self.metric_value(member, "quorate_state_hash").await);
-            }
-            (hashes.len() == 1).then_some(())
-        };
-        self.until("equal state hashes", agree).await;
     }
 }

@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use super::load::{Load, Target};
 use crate::support::cluster::Cluster;
+use crate::support::workload::Workload;
 
 #[tokio::test]
 async fn a_wiped_member_is_replaced_under_its_old_name_and_url() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let load = Load::start(&Target::Members(cluster.addresses()[..2].to_vec()));
+    let load = Workload::with_retries(&cluster.addresses()[..2]);
     let old_id = cluster.member_id(0, 2).await;
     cluster.kill(2);
     fs::remove_dir_all(cluster.data_dir(2)).unwrap();
@@ -33,7 +33,7 @@ async fn a_wiped_member_is_replaced_under_its_old_name_and_url() {
 #[tokio::test]
 async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let load = Load::start(&Target::Members(cluster.addresses()[..1].to_vec()));
+    let load = Workload::with_retries(&cluster.addresses()[..1]);
     load.wait_for_progress(&cluster).await;
     assert_eq!(
         cluster.ask(0, "PUT", "/v2/keys/a", "value=1").await.status,

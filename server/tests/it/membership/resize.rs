@@ -3,11 +3,12 @@
 use serde_json::Value;
 
 use super::SHORT_LOG;
-use super::load::{Load, QUEUE, Target, key_and_value};
 use crate::gateway;
+use crate::support::checker::Node;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::process::Process;
+use crate::support::workload::{DIRECTORY, Kind, PAUSE, Workload};
 
 #[tokio::test]
 #[ignore = "a soak; the gate stress runs it"]
@@ -17,9 +18,10 @@ async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
     let proxy = Process::start(&cluster.path("proxy"), &["--proxy=on", &seed]);
     let gateway = gateway::run(&cluster.addresses(), &["--follow-members"]).await;
     let mut watch = Client::connect(proxy.address).await;
-    let target = format!("{QUEUE}?wait=true&recursive=true&stream=true");
+    let target = format!("{DIRECTORY}?wait=true&recursive=true&stream=true");
     assert_eq!(watch.open(&target).await.status, 200);
-    let load = Load::start(&Target::Proxy(proxy.address));
+    // Each write must succeed at the first attempt.
+    let load = Workload::start(2 * PAUSE, vec![(Kind::Append, vec![proxy.address]); 2]);
 
     for via in 0..4 {
         load.wait_for_progress(&cluster).await;
@@ -34,16 +36,15 @@ async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
         cluster.expect_exit_after_removal(member).await;
     }
 
-    let written = load.verify(&cluster, &[2, 3, 4]).await;
+    let writes = load.verify(&cluster, &[2, 3, 4]).await;
+    let mut written = Vec::from_iter(writes.iter().filter_map(Node::acknowledged));
+    written.sort();
     let mut events = String::new();
     while events.matches('\n').count() < written.len() {
         events += &watch.piece().await.expect("the watch stays open");
     }
-    let node = |line| key_and_value(&serde_json::from_str::<Value>(line).unwrap()["node"]);
-    assert_eq!(
-        Vec::from_iter(events.lines().map(node)),
-        Vec::from_iter(written)
-    );
+    let node = |line| Node::parse(&serde_json::from_str::<Value>(line).unwrap()["node"]);
+    assert_eq!(Vec::from_iter(events.lines().map(node)), written);
 
     let mut client = Client::connect(gateway.address).await;
     let machines = client.ask("GET", "/v2/machines", "").await.body;
@@ -69,7 +70,7 @@ async fn a_member_rejoins_after_all_its_peers_were_replaced() {
     cluster.wait_for_format_2(2).await;
     cluster.kill(2);
     let new = [cluster.allocate(), cluster.allocate()];
-    let load = Load::start(&Target::Members(cluster.addresses()));
+    let load = Workload::with_retries(&cluster.addresses());
     for (old, new) in new.into_iter().enumerate() {
         cluster.add_and_start(old, new, false).await;
         cluster.wait_for_voter(old, new).await;
@@ -88,7 +89,7 @@ async fn a_member_rejoins_after_all_its_peers_were_replaced() {
 async fn shrinks_to_a_single_member_that_restarts_alone() {
     let mut cluster = Cluster::start(1, &[]).await;
     let second = cluster.grow(0).await;
-    let load = Load::start(&Target::Members(cluster.addresses()));
+    let load = Workload::with_retries(&cluster.addresses());
     load.wait_for_progress(&cluster).await;
     cluster.remove(second, 0).await;
     cluster.expect_exit_after_removal(0).await;

@@ -15,9 +15,9 @@ use quorate_core::membership::ClusterFormat;
 
 use super::SHORT_LOG;
 use super::divergence::PERIODIC;
-use super::load::{Load, Target};
 use crate::ctl::purge::purge_now;
 use crate::support::cluster::Cluster;
+use crate::support::workload::Workload;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Version {
@@ -61,14 +61,14 @@ async fn wait_for_format(cluster: &Cluster, member: usize, format: u8) {
     cluster.until("the format is active", is_active).await;
 }
 
-async fn restart(cluster: &mut Cluster, load: &Load, member: usize, version: Version) {
+async fn restart(cluster: &mut Cluster, load: &Workload, member: usize, version: Version) {
     assert_eq!(cluster.stop(member).await, Some(0));
     start(cluster, member, version);
     cluster.wait_for_health(member).await;
     load.wait_for_progress(cluster).await;
 }
 
-async fn old_cluster_under_load() -> (Cluster, Load) {
+async fn old_cluster_under_load() -> (Cluster, Workload) {
     let mut cluster = Cluster::new(3, SHORT_LOG);
     for member in 0..3 {
         start(&mut cluster, member, Version::Old);
@@ -77,7 +77,7 @@ async fn old_cluster_under_load() -> (Cluster, Load) {
     if old_format() > 1 {
         wait_for_format(&cluster, leader, old_format()).await;
     }
-    let load = Load::start(&Target::Members(cluster.addresses()));
+    let load = Workload::with_retries(&cluster.addresses());
     load.wait_for_progress(&cluster).await;
     (cluster, load)
 }

@@ -147,6 +147,13 @@ impl Cluster {
         drop(process.expect("the process runs"));
     }
 
+    /// Kills a member, starts it again and waits until it serves.
+    pub(crate) async fn crash(&mut self, index: usize) {
+        self.kill(index);
+        self.run(index);
+        self.wait_until_serving(index).await;
+    }
+
     /// Sends SIGTERM to a member, waits for it to exit and returns its status.
     pub(crate) async fn stop(&mut self, index: usize) -> Option<i32> {
         self.signal(index, Signal::TERM);
@@ -229,6 +236,33 @@ impl Cluster {
         self.until("all agree", probe).await
     }
 
+    /// Waits until `member` serves linearizable reads.
+    pub(crate) async fn wait_for_health(&self, member: usize) {
+        let is_healthy =
+            || async { (self.ask(member, "GET", "/health", "").await.status == 200).then_some(()) };
+        self.until("the member is healthy", is_healthy).await;
+    }
+
+    pub(crate) async fn metric_value(&self, member: usize, name: &str) -> String {
+        let metrics = self.ask(member, "GET", "/metrics", "").await;
+        metrics
+            .metric(name)
+            .unwrap_or_else(|| panic!("no metric {name}"))
+            .to_owned()
+    }
+
+    /// Waits until `members` have the same state hash.
+    pub(crate) async fn wait_for_equal_state(&self, members: &[usize]) {
+        let agree = || async {
+            let mut hashes = BTreeSet::new();
+            for &member in members {
+                hashes.insert(self.metric_value(member, "quorate_state_hash").await);
+            }
+            (hashes.len() == 1).then_some(())
+        };
+        self.until("equal state hashes", agree).await;
+    }
+
     /// What a member has logged so far.
     pub(crate) fn log(&self, index: usize) -> String {
         fs::read_to_string(&self.processes[index].log).expect("a log")
@@ -303,6 +337,12 @@ impl Cluster {
         };
         let result = Wait::up_to(TIMEOUT).until(description, probe).await;
         result.unwrap_or_else(fail)
+    }
+
+    /// Like [`Cluster::until`], for a condition.
+    pub(crate) async fn eventually(&self, description: &str, condition: impl AsyncFn() -> bool) {
+        let probe = || async { condition().await.then_some(()) };
+        self.until(description, probe).await;
     }
 
     async fn known_leader(&self) -> Option<usize> {

@@ -3,12 +3,13 @@
 
 pub(crate) mod authority;
 pub(crate) mod backup;
-pub(crate) mod blocking;
 pub(crate) mod caller;
+pub(crate) mod checker;
 pub(crate) mod cluster;
 pub(crate) mod exposition;
 pub(crate) mod harness;
 pub(crate) mod process;
 pub(crate) mod wait;
+pub(crate) mod workload;
 
-pub(crate) use quorate_harness::http as client;
+pub(crate) use quorate_harness::{blocking, http as client};

@@ -3,10 +3,6 @@
 //! revision. `QUORATE_SEED` selects another seed.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::time::Duration;
 
 use quorate_core::rng::Rng;
 use serde_json::{Value as Json, json};
@@ -14,10 +10,10 @@ use serde_json::{Value as Json, json};
 use super::stores::{Directory, Seaweed, Store};
 use super::{SHORT_LOG, call, extract, fails, put, send, succeeds, timelines};
 use crate::support::backup::Runner;
-use crate::support::blocking;
 use crate::support::cluster::Cluster;
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
+use crate::support::workload::{Kind, PAUSE, Workload};
 use crate::v3::b64;
 
 const RESTORES: usize = 20;
@@ -79,7 +75,8 @@ async fn run(store: &mut impl Store) {
     let flags = format!("--to {url} --full-interval=3s --endpoints={endpoints}");
     let mut runner = Runner::start(&cluster, &flags);
     runner.catch_up();
-    let background = Background::start(members.clone(), rng.next_u64());
+    // Keeps writes in flight during every fault.
+    let background = Workload::start(2 * PAUSE, [(Kind::Overwrite(10), members.clone())]);
 
     let mut faults = vec![
         Fault::Leader,
@@ -132,7 +129,7 @@ async fn run(store: &mut impl Store) {
         assert!(!runner.log().contains("gap"), "{fault:?}: {}", runner.log());
         cluster.leader().await;
     }
-    drop(background);
+    background.stop();
     assert_eq!(runner.stop(), Some(0));
 
     let report = &timelines(&cluster, &format!("verify --from {url}"))[0];
@@ -260,31 +257,4 @@ fn round_ttls(node: &mut Json) {
     }
     let children = fields.get_mut("nodes").and_then(Json::as_array_mut);
     children.into_iter().flatten().for_each(round_ttls);
-}
-
-/// Keeps writes in flight during every fault, until it is dropped.
-struct Background(Arc<AtomicBool>, Option<thread::JoinHandle<()>>);
-
-impl Background {
-    fn start(members: Vec<SocketAddr>, seed: u64) -> Self {
-        let (stop, mut rng) = (Arc::new(AtomicBool::new(false)), Rng::new(seed));
-        let is_stopped = Arc::clone(&stop);
-        let write = move || {
-            let turns = members.iter().cycle().take(100_000);
-            for &member in turns.take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
-                let (key, value) = (rng.below(10), rng.next_u64());
-                let target = format!("/v2/keys/background/{key}?value={value:0300}");
-                let _ = blocking::ask(member, "PUT", &target, "");
-                thread::sleep(Duration::from_millis(10));
-            }
-        };
-        Self(stop, Some(thread::spawn(write)))
-    }
-}
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-        let _ = self.1.take().map(thread::JoinHandle::join);
-    }
 }

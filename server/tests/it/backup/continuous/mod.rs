@@ -25,7 +25,8 @@ use quorate_harness::Wait;
 use serde_json::{Value as Json, json};
 
 use crate::support::backup::CREDENTIALS;
-use crate::support::blocking::{self, Response};
+use crate::support::blocking;
+use crate::support::client::Response;
 use crate::support::cluster::{Cluster, TIMEOUT};
 use crate::support::wait::unless_unavailable;
 use crate::v3::b64;

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::support::backup::CREDENTIALS;
 use crate::support::blocking;
+use crate::support::client::Response;
 use crate::support::cluster::free_port;
 
 pub(super) trait Store {
@@ -71,7 +72,7 @@ impl Seaweed {
         store.restart();
         // A bucket is a directory of the filer.
         let create = || blocking::ask(store.ports[2][0], "PUT", "/buckets/backups/created", "");
-        let is_created = || create().ok().filter(blocking::Response::is_done);
+        let is_created = || create().ok().filter(Response::is_done);
         let wait = Wait::up_to(Duration::from_secs(120)).every(Duration::from_millis(100));
         if let Err(error) = wait.blocking("SeaweedFS starts", is_created) {
             let log = fs::read_to_string(store.directory.join("log"));
