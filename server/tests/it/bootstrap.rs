@@ -1,18 +1,17 @@
 //! Tests of bootstrap through a discovery service.
 
-use std::fs;
 use std::net::SocketAddr;
 
-use quorate::proto as pb;
 use quorate_harness::Signal;
-use serde_json::json;
 
 use crate::support::authority::Authority;
-use crate::support::client::Client;
 use crate::support::cluster::{Cluster, free_port, wait_for_value, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::{Process, check_refused, command};
-use crate::v3::{b64, bytes, connect, post};
+use crate::support::tls_files::{BOTH, TlsFiles};
+use crate::v3::{connect, delete, enable_auth, get, put, range_request};
+
+const WAITING: &str = "waiting for other members to register";
 
 /// Creates a token on `service` for `size` members.
 async fn token(service: &TestServer, size: usize) -> String {
@@ -30,13 +29,9 @@ async fn members_find_each_other_by_a_discovery_service() {
     let mut cluster = Cluster::new(3, &[]).with_bootstrap_flag(flag.clone());
     // Kill one member while it waits for the others, then restart it.
     cluster.run(0);
-    cluster
-        .wait_for_log(0, "waiting for other members to register")
-        .await;
+    cluster.wait_for_log(0, WAITING).await;
     cluster.kill(0);
-    for member in 0..3 {
-        cluster.run(member);
-    }
+    cluster.run_all();
     cluster.leader().await;
     write(&cluster, "together").await;
     for member in 0..3 {
@@ -54,16 +49,14 @@ async fn members_find_each_other_by_a_discovery_service() {
     // With the default fallback, a member that finds the cluster full becomes a proxy.
     let data = scratch.join("proxy");
     let proxy = Process::start(&data, &[&flag, "--name=later"]);
-    let mut client = Client::connect(proxy.address).await;
-    let read = client.ask("GET", "/v2/keys/k", "").await;
+    let read = proxy.ask("GET", "/v2/keys/k", "").await;
     assert!(read.body.contains("\"together\""), "{}", read.body);
     drop(proxy);
 
     // Neither an initialized member nor a proxy needs the service to restart.
     service.stop().await;
     let proxy = Process::start(&data, &[&flag, "--name=later"]);
-    let mut client = Client::connect(proxy.address).await;
-    assert_eq!(client.ask("GET", "/v2/keys/k", "").await.status, 200);
+    assert_eq!(proxy.ask("GET", "/v2/keys/k", "").await.status, 200);
     cluster.kill(1);
     cluster.run(1);
     wait_for_value(&cluster, 1, "together").await;
@@ -107,14 +100,10 @@ async fn a_member_that_waits_can_be_started_again_with_another_url() {
     let token = token(&service, 2).await;
     let mut cluster = Cluster::new(2, &[]).with_bootstrap_flag(format!("--discovery={token}"));
     let wrong = "--initial-advertise-peer-urls=http://127.0.0.1:1";
-    cluster.set_flags(0, vec![wrong.to_owned()]);
-    cluster.run(0);
-    cluster
-        .wait_for_log(0, "waiting for other members to register")
-        .await;
+    cluster.run_with(0, &[wrong]);
+    cluster.wait_for_log(0, WAITING).await;
     cluster.kill(0);
-    cluster.set_flags(0, Vec::new());
-    cluster.run(0);
+    cluster.run_with(0, &[]);
     cluster.wait_for_log(0, "discovery registration").await;
     cluster.run(1);
     cluster.leader().await;
@@ -127,9 +116,7 @@ async fn a_second_member_with_the_same_name_is_refused() {
     let token = token(&service, 3).await;
     let mut cluster = Cluster::new(1, &[]).with_bootstrap_flag(format!("--discovery={token}"));
     cluster.run(0);
-    cluster
-        .wait_for_log(0, "waiting for other members to register")
-        .await;
+    cluster.wait_for_log(0, WAITING).await;
     let scratch = Scratch::new();
     let duplicate = [&*format!("--discovery={token}"), "--name=m0"];
     check_refused(
@@ -145,10 +132,7 @@ async fn a_member_waits_for_an_unreachable_discovery_service() {
     let data = scratch.join("service");
     let service = Process::start(&data, &[]);
     let address = service.address;
-    let created = Client::connect(address)
-        .await
-        .ask("GET", "/new?size=1", "")
-        .await;
+    let created = service.ask("GET", "/new?size=1", "").await;
     let path = created.body.strip_prefix("http://test").expect("a URL");
     let token = format!("http://{address}{path}");
     service.signal_and_wait(Signal::TERM);
@@ -180,16 +164,11 @@ fn only_one_bootstrap_method_is_accepted() {
 }
 
 const V3_TOKEN: &str = "--discovery-token=t";
-const WAITING: &str = "waiting for other members to register";
 
 /// Writes the key `/_etcd/registry/t{suffix}` through v3.
 async fn put_v3(service: SocketAddr, suffix: &str, value: &str) {
-    let request = pb::PutRequest {
-        key: bytes(&format!("/_etcd/registry/t{suffix}")),
-        value: bytes(value),
-        ..Default::default()
-    };
-    connect(service).put(request).await.expect("a write");
+    let key = format!("/_etcd/registry/t{suffix}");
+    put(&connect(service), &key, value).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,9 +195,7 @@ async fn members_find_each_other_by_v3_discovery() {
     check_refused(&scratch.join("twin"), &twin, &expected);
 
     cluster.kill(0);
-    for member in 0..3 {
-        cluster.run(member);
-    }
+    cluster.run_all();
     write(&cluster, "together").await;
     for member in 0..3 {
         wait_for_value(&cluster, member, "together").await;
@@ -228,8 +205,7 @@ async fn members_find_each_other_by_v3_discovery() {
     check_refused(&scratch.join("late"), &late, &["/_etcd/registry/t", "full"]);
     let fallback = [V3_TOKEN, &*endpoints, "--discovery-fallback=proxy"];
     let proxy = Process::start(&scratch.join("proxy"), &fallback);
-    let mut client = Client::connect(proxy.address).await;
-    let read = client.ask("GET", "/v2/keys/k", "").await;
+    let read = proxy.ask("GET", "/v2/keys/k", "").await;
     assert!(read.body.contains("\"together\""), "{}", read.body);
 
     service.stop().await;
@@ -238,33 +214,24 @@ async fn members_find_each_other_by_v3_discovery() {
     wait_for_value(&cluster, 1, "together").await;
 }
 
-/// A v3 service, and a cluster of two whose first member is waiting. Also returns its registration.
-async fn with_waiting_member() -> (TestServer, Cluster, pb::KeyValue) {
+/// A v3 service, and a cluster of two whose first member is waiting. Also returns its key.
+async fn with_waiting_member() -> (TestServer, Cluster, String) {
     let service = TestServer::start(&[]).await;
     put_v3(service.address, "/_config/size", "2").await;
     let endpoints = format!("--discovery-endpoints={}", service.address);
     let mut cluster = Cluster::new(2, &[V3_TOKEN]).with_bootstrap_flag(endpoints);
     cluster.run(0);
     cluster.wait_for_log(0, WAITING).await;
-    let request = pb::RangeRequest {
-        key: bytes("/_etcd/registry/t/members/"),
-        range_end: bytes("/_etcd/registry/t/members0"),
-        ..Default::default()
-    };
+    let request = range_request("/_etcd/registry/t/members/", "/_etcd/registry/t/members0");
     let found = connect(service.address).range(request).await;
-    let registration = found.expect("a read").kvs.remove(0);
-    (service, cluster, registration)
+    let key = found.expect("a read").kvs[0].key.escape_ascii().to_string();
+    (service, cluster, key)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_whose_registration_is_deleted_registers_again() {
-    let (service, mut cluster, registration) = with_waiting_member().await;
-    let request = pb::DeleteRangeRequest {
-        key: registration.key,
-        ..Default::default()
-    };
-    let deleted = connect(service.address).delete_range(request).await;
-    assert_eq!(deleted.unwrap().deleted, 1);
+    let (service, mut cluster, key) = with_waiting_member().await;
+    assert_eq!(delete(&connect(service.address), &key, "").await, 1);
     cluster.run(1);
     cluster.leader().await;
 }
@@ -272,15 +239,12 @@ async fn a_member_whose_registration_is_deleted_registers_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_wiped_while_it_waits_resumes_its_registration() {
     let (_service, mut cluster, _) = with_waiting_member().await;
-    let wipe = |cluster: &mut Cluster| {
-        cluster.kill(0);
-        fs::remove_dir_all(cluster.data_dir(0)).unwrap();
-    };
-    wipe(&mut cluster);
+
+    cluster.wipe(0);
     cluster.run(0);
     cluster.wait_for_log(0, "resuming the discovery").await;
     // The last member may also register while this one is down.
-    wipe(&mut cluster);
+    cluster.wipe(0);
     cluster.run(1);
     cluster.wait_for_log(1, "needs all initial members").await;
     cluster.run(0);
@@ -289,22 +253,13 @@ async fn a_member_that_is_wiped_while_it_waits_resumes_its_registration() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_whose_registration_is_taken_over_exits_and_leaves_it() {
-    let (service, mut cluster, registration) = with_waiting_member().await;
-    let (client, key) = (connect(service.address), registration.key);
-    let request = pb::PutRequest {
-        key: key.clone(),
-        value: bytes("copy=http://127.0.0.1:1"),
-        ..Default::default()
-    };
-    client.put(request).await.unwrap();
+    let (service, mut cluster, key) = with_waiting_member().await;
+    let client = connect(service.address);
+    put(&client, &key, "copy=http://127.0.0.1:1").await;
     assert_ne!(cluster.wait_for_exit(0).await, Some(0));
     let log = cluster.log(0);
     assert!(log.contains("a copy of the same data directory"), "{log}");
-    let request = pb::RangeRequest {
-        key,
-        ..Default::default()
-    };
-    assert_eq!(client.range(request).await.unwrap().count, 1);
+    assert!(get(&client, &key).await.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -312,8 +267,7 @@ async fn a_wiped_member_of_a_discovered_cluster_is_told_how_to_rejoin() {
     let (_service, mut cluster, _) = with_waiting_member().await;
     cluster.run(1);
     cluster.leader().await;
-    cluster.kill(0);
-    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.wipe(0);
     cluster.run(0);
     assert_ne!(cluster.wait_for_exit(0).await, Some(0));
     let log = cluster.log(0);
@@ -363,36 +317,13 @@ async fn members_wait_for_a_v3_service_that_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn v3_discovery_uses_tls_and_a_login() {
-    let (scratch, authority) = (Scratch::new(), Authority::new("CA"));
-    let save = |name: &str, pem: String| {
-        fs::write(scratch.join(name), pem).expect("a file");
-        scratch.join(name).display().to_string()
-    };
-    let (cert, key) = authority.sign("service", |_| {});
-    let (cert, key) = (save("cert", cert), save("key", key));
-    let ca = save("ca", authority.pem());
-    let service = TestServer::start(&[
-        "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
-        &format!("--trusted-ca-file={ca}"),
-        &format!("--cert-file={cert}"),
-        &format!("--key-file={key}"),
-    ])
-    .await;
+    let files = TlsFiles::new();
+    let service = files
+        .serve(&[BOTH, &files.flag("trusted-ca-file", "ca")])
+        .await;
     put_v3(service.address, "/_config/size", "2").await;
-    let (start, end) = (b64("/_etcd/registry/t/"), b64("/_etcd/registry/t0"));
-    let range = json!({"permType": "READWRITE", "key": start, "range_end": end});
-    for (path, request) in [
-        ("user/add", json!({"name": "root", "password": "secret"})),
-        ("user/grant", json!({"user": "root", "role": "root"})),
-        ("role/add", json!({"name": "t"})),
-        ("role/grant", json!({"name": "t", "perm": range})),
-        ("user/add", json!({"name": "u", "password": "secret"})),
-        ("user/grant", json!({"user": "u", "role": "t"})),
-        ("enable", json!({})),
-    ] {
-        let response = post(service.address, &format!("auth/{path}"), &[], request).await;
-        assert_eq!(response.0, 200, "{path}: {response:?}");
-    }
+    let range = ["READWRITE", "/_etcd/registry/t/", "/_etcd/registry/t0"];
+    enable_auth(service.address, "u", range).await;
     let plain = format!("--discovery-endpoints={}", service.address);
     for (token, user, expected) in [
         (V3_TOKEN, "--discovery-user=", "user name is empty"),
@@ -403,14 +334,11 @@ async fn v3_discovery_uses_tls_and_a_login() {
             "permission denied",
         ),
     ] {
-        check_refused(&scratch.join("data"), &[&plain, token, user], &[expected]);
+        check_refused(&files.path("data"), &[&plain, token, user], &[expected]);
     }
 
     let tls = service.addresses.last().expect("an address");
-    let (cert, key) = (
-        format!("--discovery-cert={cert}"),
-        format!("--discovery-key={key}"),
-    );
+    let [cert, key] = ["cert", "key"].map(|it| files.flag(&format!("discovery-{it}"), it));
     let flags = [
         V3_TOKEN,
         &*cert,
@@ -420,17 +348,14 @@ async fn v3_discovery_uses_tls_and_a_login() {
     ];
     let endpoints = format!("--discovery-endpoints={tls}");
     let mut cluster = Cluster::new(2, &flags).with_bootstrap_flag(endpoints);
-    let other_ca = save("other-ca", Authority::new("other").pem());
-    cluster.set_flags(0, vec![format!("--discovery-cacert={other_ca}")]);
-    cluster.run(0);
+    files.replace("other-ca", &Authority::new("other").pem());
+    cluster.run_with(0, &[&files.flag("discovery-cacert", "other-ca")]);
     cluster.wait_for_log(0, "certificate").await;
     assert!(!cluster.log(0).contains(WAITING));
     cluster.kill(0);
-    cluster.set_flags(0, vec![format!("--discovery-cacert={ca}")]);
-    cluster.run(0);
+    cluster.run_with(0, &[&files.flag("discovery-cacert", "ca")]);
     cluster.wait_for_log(0, WAITING).await;
-    cluster.set_flags(1, vec!["--discovery-insecure-skip-tls-verify".to_owned()]);
-    cluster.run(1);
+    cluster.run_with(1, &["--discovery-insecure-skip-tls-verify"]);
     cluster.leader().await;
     let variables = cluster.ask(0, "GET", "/debug/vars", "").await.body;
     assert!(

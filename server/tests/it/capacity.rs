@@ -1,14 +1,16 @@
 //! Tests of large v2 listings, of the storage quota, and of a new cluster's first index.
 
 use quorate_harness::Signal;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
-use crate::backup::testdata;
+use crate::limits::send_and_half_close;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
+use crate::support::exposition::metric;
+use crate::support::files::unpack;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
+
+const QUOTA: &str = "etcd_server_quota_backend_bytes";
 
 fn value(bytes: usize) -> String {
     format!("value={}", "x".repeat(bytes))
@@ -63,19 +65,7 @@ async fn streaming_works_with_head_and_half_closed_connections() {
     assert_eq!(client.ask("HEAD", "/v2/keys/a", "").await.status, 200);
     let expected = client.ask("GET", "/v2/keys/a", "").await.body;
 
-    let mut stream = TcpStream::connect(server.address)
-        .await
-        .expect("a connection");
-    stream
-        .write_all(b"GET /v2/keys/a HTTP/1.0\r\n\r\n")
-        .await
-        .expect("sent");
-    stream.shutdown().await.expect("closed");
-    let mut response = String::new();
-    stream
-        .read_to_string(&mut response)
-        .await
-        .expect("a response");
+    let response = send_and_half_close(&server, "GET /v2/keys/a HTTP/1.0\r\n\r\n").await;
     assert!(expected.len() > 500_000 && response.ends_with(&expected));
 }
 
@@ -146,10 +136,7 @@ async fn a_restart_without_the_flag_keeps_the_history_limit() {
 async fn the_default_quota_follows_the_memory_that_clients_leave() {
     let quota = async |flags: &[&str]| -> u64 {
         let server = TestServer::start(flags).await;
-        let metrics = server.ask("GET", "/metrics", "").await.body;
-        let mut lines = metrics.lines();
-        let value = lines.find_map(|it| it.strip_prefix("etcd_server_quota_backend_bytes "));
-        value.unwrap().parse().unwrap()
+        metric(server.address, QUOTA).await
     };
     let default = quota(&[]).await;
     assert!((1..=8 << 30).contains(&default));
@@ -168,17 +155,11 @@ async fn a_directory_keeps_the_default_quota_that_it_began_with() {
     // The quota, and whether the member warned about it.
     let start = async |name: &str, flags: &[&str]| -> (u64, bool) {
         let (server, log) = Process::start_capturing_log(&scratch.join(name), flags);
-        let mut client = Client::connect(server.address).await;
         // This waits for the start, and for the newest cluster format.
-        client.ask("GET", "/v2/keys/", "").await;
-        let metrics = client.ask("GET", "/metrics", "").await.body;
-        let mut lines = metrics.lines();
-        let value = lines.find_map(|it| it.strip_prefix("etcd_server_quota_backend_bytes "));
+        server.ask("GET", "/v2/keys/", "").await;
+        let quota = metric(server.address, QUOTA).await;
         let log = log + &server.signal_and_wait(Signal::TERM).1;
-        (
-            value.unwrap().parse().unwrap(),
-            log.contains("does not fit in memory"),
-        )
+        (quota, log.contains("does not fit in memory"))
     };
     // As a lower memory limit would, this lowers the default on a machine below 64 GiB.
     let less_memory = ["--client-memory-bytes=65536GiB"];
@@ -191,15 +172,7 @@ async fn a_directory_keeps_the_default_quota_that_it_began_with() {
     );
     assert_eq!(start("small", &[]).await.0, default);
 
-    let mut tar = std::process::Command::new("tar");
-    tar.arg("-xzf")
-        .arg(testdata("data-dirs/b0e18c17-stopped.tar.gz"));
-    assert!(
-        tar.current_dir(scratch.join(""))
-            .status()
-            .unwrap()
-            .success()
-    );
+    unpack("b0e18c17-stopped.tar.gz", &scratch.join(""));
     let given = start("data", &["--quota-backend-bytes=1GiB"]).await;
     assert_eq!(given, (1 << 30, false));
     assert_eq!(start("data", &less_memory).await.0, 8 << 30);

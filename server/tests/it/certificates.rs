@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use quorate_runtime::tls::{PemFile, Verifier, explain, provider, verify_host};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CustomExtension, DnType,
-    DnValue, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyIdMethod, KeyPair,
-    KeyUsagePurpose, NameConstraints, RevokedCertParams, SigningKey, date_time_ymd,
+    BasicConstraints, CertificateParams, CustomExtension, DnType, DnValue, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SigningKey,
+    date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;
@@ -19,13 +19,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::auth::{as_root, create_users_and_roles};
-use crate::support::authority::Authority;
+use crate::support::authority::{Authority, revocation_list};
 use crate::support::caller::{HttpConnection, TlsClient};
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
-
-const BOTH: &str = "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0";
+use crate::support::tls_files::{BOTH, borrowed};
 
 /// A file made by testdata/tls/generate.
 fn path(name: &str) -> String {
@@ -51,10 +50,6 @@ fn flags(prefix: &str, name: &str, trusted: &str, more: &[&str]) -> Vec<String> 
     flags.push(format!("--{prefix}trusted-ca-file={}", path(trusted)));
     flags.extend(more.iter().map(|&flag| flag.to_owned()));
     flags
-}
-
-fn borrowed(flags: &[String]) -> Vec<&str> {
-    flags.iter().map(String::as_str).collect()
 }
 
 /// The status of a GET with the certificate `cert` and the key of `key`; `None` if TLS fails.
@@ -245,25 +240,6 @@ fn a_crl_applies_to_its_signer_and_to_every_issuer_of_its_name() {
         let result = result.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
         assert!(explain(&result).contains(expected), "{expected}: {result}");
     }
-}
-
-/// A CRL in PEM that revokes one serial number.
-fn revocation_list(serial: u64, issuer: &Issuer<'_, impl SigningKey>) -> String {
-    let list = CertificateRevocationListParams {
-        this_update: date_time_ymd(2001, 1, 1),
-        next_update: date_time_ymd(2002, 1, 1),
-        crl_number: 1.into(),
-        issuing_distribution_point: None,
-        revoked_certs: vec![RevokedCertParams {
-            serial_number: serial.into(),
-            revocation_time: date_time_ymd(2001, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        }],
-        key_identifier_method: KeyIdMethod::Sha256,
-    };
-    let list = list.signed_by(issuer).expect("a list");
-    list.pem().expect("PEM")
 }
 
 #[tokio::test]
@@ -575,7 +551,7 @@ async fn refused_peers_are_logged_with_the_cause() {
         ("self-signed", "", "not itself trusted"),
     ] {
         let cluster = two_members(&flags("peer-", cert, "ca", &[flag]));
-        cluster.wait_for_log_since(0, 0, cause).await;
+        cluster.wait_for_log(0, cause).await;
         let log = cluster.log(0);
         assert_eq!(log.contains("common name"), cert == "two-names", "{log}");
         assert!(!log.contains("serving clients"), "{log}");

@@ -1,15 +1,11 @@
 //! Tests of client TLS: verification, protocol negotiation and certificate rotation.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_harness::Signal;
-use rcgen::{
-    CertificateParams, CertificateRevocationListParams, KeyIdMethod, RevokedCertParams,
-    SerialNumber, date_time_ymd,
-};
+use rcgen::{CertificateParams, SerialNumber, date_time_ymd};
 use rustls::AlertDescription;
 use rustls::version::{TLS12, TLS13};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -17,80 +13,20 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::auth::{as_root, create_users_and_roles};
-use crate::support::authority::{Authority, Pair, replace};
+use crate::support::authority::{Authority, expired, revocation_list};
 use crate::support::caller::{HttpConnection, TlsClient, certificates, server_certificate};
-use crate::support::client::Client;
-use crate::support::harness::{Scratch, TestServer};
+use crate::support::harness::Scratch;
 use crate::support::process::{Process, check_refused};
-
-const HTTPS: &str = "--listen-client-urls=https://127.0.0.1:0";
-const BOTH: &str = "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0";
-
-/// A server's TLS files, issued by one CA.
-struct Files {
-    authority: Authority,
-    scratch: Scratch,
-}
-
-impl Files {
-    fn new() -> Self {
-        let files = Self {
-            authority: Authority::new("one"),
-            scratch: Scratch::new(),
-        };
-        files.replace("ca", &files.authority.pem());
-        files.install(&files.authority.sign("server", |_| {}));
-        files
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.scratch.join(name)
-    }
-
-    fn replace(&self, name: &str, text: &str) {
-        replace(&self.path(name), text);
-    }
-
-    fn install(&self, (cert, key): &Pair) {
-        self.replace("key", key);
-        self.replace("cert", cert);
-    }
-
-    fn flag(&self, flag: &str, name: &str) -> String {
-        format!("--{flag}={}", self.path(name).display())
-    }
-
-    /// The certificate flags, followed by `more`.
-    fn flags(&self, more: &[&str]) -> Vec<String> {
-        let pair = [self.flag("cert-file", "cert"), self.flag("key-file", "key")];
-        let more = more.iter().map(|&flag| flag.to_owned());
-        pair.into_iter().chain(more).collect()
-    }
-
-    async fn serve(&self, more: &[&str]) -> TestServer {
-        let flags = self.flags(more);
-        let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-        TestServer::start(&flags).await
-    }
-
-    fn tls_client(&self) -> TlsClient {
-        TlsClient::new(&self.authority.pem())
-    }
-}
+use crate::support::tls_files::{BOTH, HTTPS, TlsFiles, borrowed};
 
 #[tokio::test]
 async fn http_and_https_share_a_port() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let server = files.serve(&[BOTH]).await;
     assert_eq!(server.addresses.len(), 1, "one URL in two schemes");
     let plain = server.ask("PUT", "/v2/keys/a", "value=plain").await;
     assert_eq!(plain.status, 201);
-    let stream = files
-        .tls_client()
-        .connect(server.address)
-        .await
-        .expect("TLS");
-    let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+    let mut connection = files.tls_client().http(server.address).await;
     let (status, body) = connection.ask("GET", "").await.expect("an answer");
     assert_eq!(status, 200);
     assert!(body.contains("\"value\":\"plain\""), "{body}");
@@ -99,7 +35,7 @@ async fn http_and_https_share_a_port() {
 
 #[tokio::test]
 async fn a_port_serves_only_the_scheme_of_its_urls() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let secure = files.serve(&[HTTPS]).await;
     for method in ["GET", "PUT"] {
         let mut client = secure.client().await;
@@ -108,12 +44,7 @@ async fn a_port_serves_only_the_scheme_of_its_urls() {
         assert!(response.body.contains("https://"), "{}", response.body);
         assert!(client.is_closed().await);
     }
-    let stream = files
-        .tls_client()
-        .connect(secure.address)
-        .await
-        .expect("TLS");
-    let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+    let mut connection = files.tls_client().http(secure.address).await;
     let (status, _) = connection.ask("GET", "").await.expect("an answer");
     assert_eq!(status, 404, "nothing was written without TLS");
 
@@ -125,7 +56,7 @@ async fn a_port_serves_only_the_scheme_of_its_urls() {
 
 #[tokio::test]
 async fn every_http_version_works_over_every_tls_version() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let server = files.serve(&[HTTPS]).await;
     for version in [&TLS12, &TLS13] {
         for protocols in [&[][..], &["http/1.1"], &["http/1.1", "h2"]] {
@@ -152,27 +83,12 @@ async fn every_http_version_works_over_every_tls_version() {
 
 #[tokio::test]
 async fn a_required_client_certificate_must_be_valid() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let (ca, list) = (
         files.flag("trusted-ca-file", "ca"),
         files.flag("client-crl-file", "list"),
     );
-    let revoked_serial = 7;
-    let revoked = CertificateRevocationListParams {
-        this_update: date_time_ymd(2001, 1, 1),
-        next_update: date_time_ymd(2002, 1, 1),
-        crl_number: SerialNumber::from(1),
-        issuing_distribution_point: None,
-        revoked_certs: vec![RevokedCertParams {
-            serial_number: SerialNumber::from(revoked_serial),
-            revocation_time: date_time_ymd(2001, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        }],
-        key_identifier_method: KeyIdMethod::Sha256,
-    };
-    let revoked = revoked.signed_by(&files.authority.0).expect("signed");
-    files.replace("list", &revoked.pem().expect("PEM"));
+    files.replace("list", &revocation_list(7, &files.authority.0));
     let host = "--client-cert-allowed-hostname=localhost";
     let server = files
         .serve(&[HTTPS, "--client-cert-auth", &ca, &list, host])
@@ -180,10 +96,7 @@ async fn a_required_client_certificate_must_be_valid() {
 
     let sign = |change: fn(&mut CertificateParams)| files.authority.sign("client", change);
     let untrusted_ca = Authority::new("strangers");
-    let expired: fn(&mut CertificateParams) = |params| {
-        params.not_before = date_time_ymd(2001, 1, 1);
-        params.not_after = date_time_ymd(2002, 1, 1);
-    };
+
     let not_yet_valid: fn(&mut CertificateParams) =
         |params| params.not_before = date_time_ymd(3000, 1, 1);
     let stolen: fn(&mut CertificateParams) = |params| {
@@ -212,8 +125,7 @@ async fn a_required_client_certificate_must_be_valid() {
         }
         let mut tls_client = files.tls_client().with_certificate(sign(|_| {}));
         tls_client.version = version;
-        let stream = tls_client.connect(server.address).await.expect("TLS");
-        let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+        let mut connection = tls_client.http(server.address).await;
         let (status, _) = connection.ask("GET", "").await.expect("an answer");
         assert_eq!(status, 404);
     }
@@ -221,7 +133,7 @@ async fn a_required_client_certificate_must_be_valid() {
 
 #[tokio::test]
 async fn the_common_name_is_the_user_without_other_credentials() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let ca = files.flag("trusted-ca-file", "ca");
     let server = files.serve(&[BOTH, "--client-cert-auth", &ca]).await;
     let mut root = server.client().await;
@@ -234,8 +146,7 @@ async fn the_common_name_is_the_user_without_other_credentials() {
         let tls_client = files
             .tls_client()
             .with_certificate(files.authority.sign(name, |_| {}));
-        let stream = tls_client.connect(server.address).await.expect("TLS");
-        let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+        let mut connection = tls_client.http(server.address).await;
         let (status, body) = connection.ask("PUT", "value=x").await.expect("an answer");
         assert_eq!(status, expected, "{name}: {body}");
         // With `Via`, the certificate is a proxy's and does not identify the user.
@@ -302,7 +213,7 @@ impl Load {
 
 #[tokio::test]
 async fn certificates_are_replaced_without_a_failed_request() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let server = files.serve(&[HTTPS]).await;
     let address = server.address;
     let load = Arc::new(Load::default());
@@ -342,15 +253,14 @@ async fn certificates_are_replaced_without_a_failed_request() {
 
 #[tokio::test]
 async fn https_on_localhost_listens_on_every_loopback_address() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let server = files
         .serve(&["--listen-client-urls=https://localhost:0"])
         .await;
     assert!(server.addresses.iter().any(SocketAddr::is_ipv4));
     for &address in &server.addresses {
         assert!(address.ip().is_loopback());
-        let stream = files.tls_client().connect(address).await.expect("TLS");
-        let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+        let mut connection = files.tls_client().http(address).await;
         let (status, _) = connection.ask("GET", "").await.expect("an answer");
         assert_eq!(status, 404);
     }
@@ -359,7 +269,7 @@ async fn https_on_localhost_listens_on_every_loopback_address() {
 /// Tokio's paused clock skips idle time, so the timeouts cost no real time.
 #[tokio::test(start_paused = true)]
 async fn an_unfinished_handshake_times_out() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let server = files.serve(&[BOTH]).await;
     for sent in [
         &[22][..],
@@ -384,10 +294,8 @@ async fn an_unfinished_handshake_times_out() {
 
 #[tokio::test]
 async fn a_failed_reload_keeps_the_old_certificate_and_is_logged_once() {
-    let files = Files::new();
-    let flags = files.flags(&[HTTPS]);
-    let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-    let mut server = Process::start(&files.path("data"), &flags);
+    let files = TlsFiles::new();
+    let mut server = files.start(&[HTTPS]);
     let address = server.address;
     let served_certificate = async || {
         let stream = files.tls_client().connect(address).await.expect("TLS");
@@ -420,18 +328,15 @@ async fn a_failed_reload_keeps_the_old_certificate_and_is_logged_once() {
         served_certificate().await,
         certificates(&pair.0)[0].to_vec()
     );
-    let (status, rest) = server.signal_and_wait(Signal::TERM);
-    assert_eq!(status, Some(0));
+    let rest = server.shut_down();
     assert!(!rest.contains("are not usable"), "{rest}");
 }
 
 #[tokio::test]
 async fn a_refused_client_is_logged_once_with_the_reason() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let ca = files.flag("trusted-ca-file", "ca");
-    let flags = files.flags(&[HTTPS, "--client-cert-auth", &ca]);
-    let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-    let mut server = Process::start(&files.path("data"), &flags);
+    let mut server = files.start(&[HTTPS, "--client-cert-auth", &ca]);
     for _ in 0..3 {
         files.tls_client().expect_alert(server.address).await;
     }
@@ -466,16 +371,16 @@ async fn the_auto_tls_certificate_survives_a_restart() {
             *first_certificate.get_or_insert_with(|| server_certificate(&stream)),
             server_certificate(&stream)
         );
-        assert_eq!(server.signal_and_wait(Signal::TERM).0, Some(0));
+        server.shut_down();
     }
 }
 
 #[tokio::test]
 async fn unusable_tls_files_are_reported_at_startup() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let data = files.path("data");
     let flags = files.flags(&[HTTPS]);
-    let flags: Vec<_> = flags.iter().map(String::as_str).collect();
+    let flags = borrowed(&flags);
     let check = |name: &str, text: &str, why: &str| {
         files.install(&files.authority.sign("server", |_| {}));
         files.replace(name, text);
@@ -499,10 +404,7 @@ async fn unusable_tls_files_are_reported_at_startup() {
     assert!(!data.exists(), "no data directory was created");
 
     // Some clients accept these certificates, so they are served with a warning.
-    let expired = |params: &mut CertificateParams| {
-        params.not_before = date_time_ymd(2001, 1, 1);
-        params.not_after = date_time_ymd(2002, 1, 1);
-    };
+
     let no_host = |params: &mut CertificateParams| params.subject_alt_names.clear();
     let wrong_host = |params: &mut CertificateParams| params.subject_alt_names.truncate(1);
     for (pair, expected_text) in [
@@ -521,7 +423,6 @@ async fn unusable_tls_files_are_reported_at_startup() {
         let flags = [&flags[..], &[advertise]].concat();
         let (server, logged) = Process::start_capturing_log(&data, &flags);
         assert!(logged.contains(expected_text), "{logged}");
-        let mut client = Client::connect(server.address).await;
-        assert_eq!(client.ask("GET", "/v2/keys/a", "").await.status, 400);
+        assert_eq!(server.ask("GET", "/v2/keys/a", "").await.status, 400);
     }
 }

@@ -12,8 +12,10 @@ async fn three_processes_are_one_cluster() {
     for member in 0..3 {
         let age = wait_for_value(&cluster, member, "one").await;
         assert!(u128::from(age) < TIMEOUT.as_millis());
-        let response = cluster.ask(member, "GET", "/v2/members", "").await;
-        let found: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
+        let found = cluster
+            .ask(member, "GET", "/v2/members", "")
+            .await
+            .document();
         let found = found["members"].as_array().expect("members");
         let urls: BTreeSet<_> = found.iter().map(|m| m["peerURLs"][0].as_str()).collect();
         let peers = (0..3).map(|member| format!("http://{}", cluster.peer_address(member)));
@@ -21,8 +23,10 @@ async fn three_processes_are_one_cluster() {
         assert_eq!(urls, peers.iter().map(|url| Some(url.as_str())).collect());
     }
     let leader = cluster.leader().await;
-    let response = cluster.ask(leader, "GET", "/v2/stats/leader", "").await;
-    let stats: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
+    let stats = cluster
+        .ask(leader, "GET", "/v2/stats/leader", "")
+        .await
+        .document();
     assert_eq!(stats["followers"].as_object().expect("followers").len(), 2);
     for (member, rate) in [(leader, "sendPkgRate"), ((leader + 1) % 3, "recvPkgRate")] {
         let probe = || async {
@@ -44,12 +48,7 @@ async fn three_processes_are_one_cluster() {
     cluster.run(leader);
     wait_for_value(&cluster, leader, "three").await;
     for member in 0..3 {
-        assert_eq!(
-            cluster.stop(member).await,
-            Some(0),
-            "{}",
-            cluster.log(member)
-        );
+        cluster.shut_down(member).await;
     }
 }
 
@@ -59,7 +58,7 @@ async fn a_bootstrapping_member_names_missing_peers_and_can_be_stopped() {
     cluster.run(1);
     cluster.wait_for_log(1, "waiting for m0, m2").await;
     let sent_at = Instant::now();
-    assert_eq!(cluster.stop(1).await, Some(0), "{}", cluster.log(1));
+    cluster.shut_down(1).await;
     assert!(
         sent_at.elapsed() < Duration::from_secs(2),
         "the member stops promptly"
@@ -70,10 +69,9 @@ async fn a_bootstrapping_member_names_missing_peers_and_can_be_stopped() {
 async fn leadership_moves_to_the_member_with_the_highest_priority() {
     let mut cluster = Cluster::start(3, &[]).await;
     let preferred = (cluster.leader().await + 1) % 3;
-    assert_eq!(cluster.stop(preferred).await, Some(0));
+    cluster.shut_down(preferred).await;
     write(&cluster, "one").await;
-    cluster.set_flags(preferred, vec!["--leader-priority=1".to_owned()]);
-    cluster.run(preferred);
+    cluster.run_with(preferred, &["--leader-priority=1"]);
     wait_for_value(&cluster, preferred, "one").await;
     let leads = || async { (cluster.leader().await == preferred).then_some(()) };
     cluster.until("the transfer", leads).await;

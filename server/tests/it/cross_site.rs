@@ -25,7 +25,7 @@ async fn unlisted_sites_reach_no_route_of_a_member_or_a_proxy() {
     let cors = "--cors=http://a.example";
     let member = TestServer::start(&[cors]).await;
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = crate::proxy::start(&cluster, 1, &[cors]).await;
+    let proxy = crate::proxy::start(&cluster, &[cors]).await;
     let foreign: [Headers; 8] = [
         &[FOREIGN],
         &[("Origin", "null")],

@@ -16,10 +16,9 @@ use hyper_util::rt::TokioIo;
 use quorate_harness::Signal;
 use tokio::net::TcpListener;
 
-use crate::backup::etcd::copy;
-use crate::backup::testdata;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
+use crate::support::files::{copy, testdata, unpack};
 use crate::support::harness::{SMALL, Scratch, TestServer};
 use crate::support::process::{Process, check_refused, spawn};
 
@@ -127,11 +126,7 @@ fn an_image_finds_the_data_in_the_working_directory_of_etcd() {
 #[test]
 fn an_image_with_its_own_data_refuses_to_ignore_a_restore_in_the_volume() {
     let scratch = Scratch::new();
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf")
-        .arg(testdata("data-dirs/b0e18c17-etcd.tar.gz"));
-    let status = tar.current_dir(scratch.join(".")).status();
-    assert!(status.expect("tar runs").success());
+    unpack("b0e18c17-etcd.tar.gz", &scratch.join(""));
     let image = [
         ("QUORATE_DEFAULT_DATA_DIR", "data"),
         ("QUORATE_DEFAULT_ETCD_WORKING_DIR", "volume"),

@@ -10,21 +10,17 @@ use h3::client::{RequestStream, SendRequest};
 use h3::error::StreamError;
 use http::{Request, request};
 use quinn::crypto::rustls::QuicClientConfig;
-use quorate_harness::Signal;
-use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, date_time_ymd};
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
 use crate::auth::{as_root, create_users_and_roles};
-use crate::support::authority::{Authority, replace};
-use crate::support::caller::{HttpConnection, TlsClient, certificates};
+use crate::support::authority::revocation_list;
+use crate::support::caller::TlsClient;
 use crate::support::client::Client;
 use crate::support::cluster::free_port;
 use crate::support::harness::Scratch;
-use crate::support::process::{Process, check_refused};
+use crate::support::process::{Process, check_refused, quoratectl};
+use crate::support::tls_files::{TlsFiles, borrowed};
 use crate::support::wait::eventually_within;
 
 type Stream = RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
@@ -35,47 +31,31 @@ async fn until(description: &str, condition: impl AsyncFn() -> bool) {
 
 /// A CA and its certificate files, with methods that start servers and clients. In flags, `@`
 /// stands for the directory of the files.
-struct TlsFixture {
-    authority: Authority,
-    scratch: Scratch,
-}
+struct TlsFixture(TlsFiles);
 
 impl TlsFixture {
     fn new() -> Self {
-        let fixture = Self {
-            authority: Authority::new("ca"),
-            scratch: Scratch::new(),
-        };
-        replace(&fixture.scratch.join("ca"), &fixture.authority.pem());
-        for (name, serial) in [("server", 1), ("alice", 2)] {
-            let (cert, key) = fixture
-                .authority
-                .sign(name, |p| p.serial_number = Some(serial.into()));
-            replace(&fixture.scratch.join(name), &(cert + &key));
-        }
-        fixture
+        let files = TlsFiles::new();
+        let alice = files
+            .authority
+            .sign("alice", |it| it.serial_number = Some(2.into()));
+        files.save("alice", alice);
+        Self(files)
+    }
+
+    fn tls_client(&self, protocols: &[&str]) -> TlsClient {
+        let mut client = self.0.tls_client();
+        client.protocols = protocols.iter().map(|&it| it.into()).collect();
+        client.with_certificate(self.0.authority.sign("client", |_| {}))
     }
 
     fn revoke(&self, serial: u64) {
-        let list = CertificateRevocationListParams {
-            this_update: date_time_ymd(2001, 1, 1),
-            next_update: date_time_ymd(2101, 1, 1),
-            crl_number: serial.into(),
-            issuing_distribution_point: None,
-            revoked_certs: vec![RevokedCertParams {
-                serial_number: serial.into(),
-                revocation_time: date_time_ymd(2001, 1, 1),
-                reason_code: None,
-                invalidity_date: None,
-            }],
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        let list = list.signed_by(&self.authority.0).expect("signed");
-        replace(&self.scratch.join("crl"), &list.pem().expect("PEM"));
+        self.0
+            .replace("crl", &revocation_list(serial, &self.0.authority.0));
     }
 
     fn expand(&self, flags: &str) -> Vec<String> {
-        let directory = self.scratch.join("").display().to_string();
+        let directory = self.0.path("").display().to_string();
         flags
             .split_whitespace()
             .map(|flag| flag.replace('@', &directory))
@@ -86,28 +66,23 @@ impl TlsFixture {
     fn start(&self, flags: &str) -> Process {
         let (address, peer) = (free_port(), free_port());
         let flags = self.expand(&format!(
-            "--listen-client-urls=https://{address},http://{address} --cert-file=@server \
-             --key-file=@server --advertise-client-urls=https://{address} \
+            "--listen-client-urls=https://{address},http://{address} --cert-file=@cert \
+             --key-file=@key --advertise-client-urls=https://{address} \
              --listen-peer-urls=http://{peer} --initial-advertise-peer-urls=http://{peer} {flags}"
         ));
-        let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-        Process::start(&self.scratch.join(&address.port().to_string()), &flags)
+
+        Process::start(&self.0.path(&address.port().to_string()), &borrowed(&flags))
     }
 
     /// Runs quoratectl with alice's certificate, and returns its output or its error.
     async fn ctl(&self, server: &Process, arguments: &str) -> Result<String, String> {
         let arguments = self.expand(&format!(
             "--endpoints=https://{} --no-sync --ca-file=@ca --timeout=20s --total-timeout=30s \
-             --cert-file=@alice --key-file=@alice {arguments}",
+             --cert-file=@alice-cert --key-file=@alice-key {arguments}",
             server.address
         ));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
-        let output = command
-            .env_clear()
-            .args(arguments)
-            .output()
-            .await
-            .expect("the process runs");
+        let mut command = Command::from(quoratectl(&self.0.path("")));
+        let output = command.args(arguments).output().await.expect("it runs");
         let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
         if output.status.success() {
             Ok(text(output.stdout))
@@ -117,9 +92,7 @@ impl TlsFixture {
     }
 
     async fn alt_svc(&self, server: &Process) -> Vec<String> {
-        let mut tls_client = TlsClient::new(&self.authority.pem())
-            .with_certificate(self.authority.sign("client", |_| {}));
-        tls_client.protocols.clear();
+        let tls_client = self.tls_client(&[]);
         let mut stream = tls_client.connect(server.address).await.expect("TLS");
         let request = b"GET /v2/keys HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
         stream.write_all(request).await.expect("sent");
@@ -137,17 +110,7 @@ impl TlsFixture {
     }
 
     async fn connect(&self, server: &Process) -> Result<Http3, quinn::ConnectionError> {
-        let (cert, key) = self.authority.sign("client", |_| {});
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates(&self.authority.pem()));
-        let mut tls = ClientConfig::builder_with_provider(quorate_runtime::tls::provider())
-            .with_safe_default_protocol_versions()
-            .expect("versions")
-            .with_root_certificates(roots)
-            .with_client_auth_cert(certificates(&cert), key)
-            .expect("a matching key");
-        tls.alpn_protocols = vec![b"h3".to_vec()];
+        let tls = self.tls_client(&["h3"]).config();
         let tls = Arc::new(QuicClientConfig::try_from(tls).expect("TLS 1.3"));
         let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("a port");
         let quic =
@@ -295,8 +258,7 @@ async fn watches_end_with_their_request_their_connection_or_the_server() {
     assert!(read(kept).await.expect("an event").contains("news"));
 
     let _open = client.watch().await;
-    let (status, log) = server.signal_and_wait(Signal::TERM);
-    assert_eq!(status, Some(0), "{log}");
+    let log = server.shut_down();
     assert!(!log.contains("grace period expired"), "{log}");
     let reason = client.quic.closed().await;
     assert!(
@@ -315,8 +277,7 @@ async fn quoratectl_closes_its_connection_before_it_exits() {
             .await
             .expect("a write");
     }
-    let (status, log) = server.signal_and_wait(Signal::TERM);
-    assert_eq!(status, Some(0), "{log}");
+    let log = server.shut_down();
     assert!(!log.contains("grace period expired"), "{log}");
 }
 
@@ -335,11 +296,7 @@ async fn cross_site_requests_cannot_use_the_client_certificate() {
         let head = request("POST", "/v2/keys/a").header(header.0, header.1);
         http3.call(head, &["value=1"], status).await;
         for protocol in ["http/1.1", "h2"] {
-            let pair = fixture.authority.sign("client", |_| {});
-            let mut tls_client = TlsClient::new(&fixture.authority.pem()).with_certificate(pair);
-            tls_client.protocols = vec![protocol.into()];
-            let stream = tls_client.connect(server.address).await.expect("TLS");
-            let mut connection = HttpConnection::handshake(stream).await.expect("HTTP");
+            let mut connection = fixture.tls_client(&[protocol]).http(server.address).await;
             let response = connection.ask_with(header, "POST", "value=1").await;
             assert_eq!(response.expect("a response").0, status, "{protocol}");
         }
@@ -428,7 +385,7 @@ async fn members_and_proxies_advertise_only_their_own_port() {
 
     let client = fixture.connect(&proxy).await.expect("QUIC");
     let _open = client.watch().await;
-    assert_eq!(proxy.signal_and_wait(Signal::TERM).0, Some(0));
+    proxy.shut_down();
     let reason = client.quic.closed().await;
     assert!(
         matches!(reason, quinn::ConnectionError::ApplicationClosed(_)),

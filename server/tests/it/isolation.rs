@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout};
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, TIMEOUT, free_port};
 use crate::support::harness::TestServer;
+use crate::support::http2::{END_HEADERS, END_STREAM, HEADERS, RST_STREAM, frame, opening};
 
 const LIVENESS: [&str; 2] = ["/livez", "/health?exclude=NOSPACE&serializable=true"];
 
@@ -188,29 +189,14 @@ async fn a_probe_evicts_idle_connections_to_the_metrics_port() {
 /// Sends HTTP/2 requests for `/metrics` with no window for their responses, whatever the server's
 /// settings say. Returns how many are answered with 200, each of which the server must hold.
 async fn unread_scrapes(stream: &mut TcpStream, requests: u32) -> u32 {
-    const HEADERS: u8 = 1;
-    const RESET: u8 = 3;
-    const SETTINGS: u8 = 4;
-    const END_STREAM_AND_HEADERS: u8 = 5;
     const STATUS_200: u8 = 0x88;
 
-    let mut out = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    let mut frame = |kind: u8, flags: u8, id: u32, payload: &[u8]| {
-        out.extend([
-            0,
-            0,
-            u8::try_from(payload.len()).expect("short"),
-            kind,
-            flags,
-        ]);
-        out.extend(id.to_be_bytes());
-        out.extend(payload);
-    };
     // SETTINGS_INITIAL_WINDOW_SIZE is 0.
-    frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
+    let mut out = opening(&[0, 4, 0, 0, 0, 0]);
     for number in 0..requests {
         let get = b"\x82\x86\x04\x08/metrics\x01\x01a";
-        frame(HEADERS, END_STREAM_AND_HEADERS, 2 * number + 1, get);
+        let flags = END_STREAM | END_HEADERS;
+        out.extend(frame(HEADERS, flags, 2 * number + 1, get));
     }
     stream.write_all(&out).await.expect("the server reads");
 
@@ -223,7 +209,7 @@ async fn unread_scrapes(stream: &mut TcpStream, requests: u32) -> u32 {
             .read_exact(&mut payload)
             .await
             .expect("a whole frame");
-        if matches!(kind, HEADERS | RESET) && answered.insert(id) {
+        if matches!(kind, HEADERS | RST_STREAM) && answered.insert(id) {
             held += u32::from(kind == HEADERS && payload[0] == STATUS_200);
         }
     }

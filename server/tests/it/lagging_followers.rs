@@ -59,19 +59,6 @@ fn all_logs(cluster: &Cluster) -> String {
     (0..3).map(|member| cluster.log(member)).collect()
 }
 
-/// Waits until all members have the same applied index and state hash.
-async fn wait_for_equal_state(cluster: &Cluster) {
-    let state = |member| async move {
-        let applied = cluster.raft_field(member, "applied").await;
-        (applied, cluster.raft_field(member, "stateHash").await)
-    };
-    let same = || async {
-        let first = state(0).await;
-        (first == state(1).await && first == state(2).await).then_some(())
-    };
-    cluster.until("one state", same).await;
-}
-
 fn tables(cluster: &Cluster, member: usize) -> Vec<String> {
     let entries = fs::read_dir(cluster.data_dir(member)).expect("a directory");
     let names = entries.map(|entry| entry.expect("an entry").file_name());
@@ -85,7 +72,7 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
     cluster.run(lagging_follower);
     write(&cluster, "new").await;
     wait_for_value(&cluster, lagging_follower, "new").await;
-    wait_for_equal_state(&cluster).await;
+    cluster.wait_for_agreement().await;
     assert!(cluster.log(lagging_follower).contains("receiving snapshot"));
     assert!(raft_index(&cluster, lagging_follower, "checkpointed").await > 0);
 
@@ -100,16 +87,11 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
         .await;
 
     for _ in 0..2 {
-        assert_eq!(
-            cluster.stop(lagging_follower).await,
-            Some(0),
-            "{}",
-            cluster.log(lagging_follower)
-        );
+        cluster.shut_down(lagging_follower).await;
         let since = cluster.log(lagging_follower).len();
         cluster.run(lagging_follower);
         wait_for_value(&cluster, lagging_follower, "new").await;
-        wait_for_equal_state(&cluster).await;
+        cluster.wait_for_agreement().await;
         assert!(
             !cluster.log(lagging_follower)[since..].contains("snapshot"),
             "an up-to-date member needs no snapshot"
@@ -131,7 +113,7 @@ async fn the_largest_values_reach_a_lagging_follower() {
     cluster.run(lagging_follower);
     write(&cluster, "new").await;
     wait_for_value(&cluster, lagging_follower, "new").await;
-    wait_for_equal_state(&cluster).await;
+    cluster.wait_for_agreement().await;
     assert!(cluster.log(lagging_follower).contains("receiving snapshot"));
 }
 
@@ -149,7 +131,7 @@ async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
     cluster.run(lagging_follower);
     write(&cluster, "new").await;
     wait_for_value(&cluster, lagging_follower, "new").await;
-    wait_for_equal_state(&cluster).await;
+    cluster.wait_for_agreement().await;
 }
 
 #[tokio::test]
@@ -158,13 +140,13 @@ async fn a_sender_that_is_killed_while_it_sends_is_replaced() {
     let leader = cluster.leader().await;
     cluster.run(lagging_follower);
     cluster
-        .wait_for_log_since(lagging_follower, 0, "receiving snapshot")
+        .wait_for_log(lagging_follower, "receiving snapshot")
         .await;
     cluster.kill(leader);
     cluster.run(leader);
     write(&cluster, "new").await;
     wait_for_value(&cluster, lagging_follower, "new").await;
-    wait_for_equal_state(&cluster).await;
+    cluster.wait_for_agreement().await;
 }
 
 #[tokio::test]
@@ -172,8 +154,7 @@ async fn a_wiped_member_is_refused_under_its_old_name() {
     let mut cluster = Cluster::start(3, &["--log-format=json"]).await;
     write(&cluster, "one").await;
     let wiped = (cluster.leader().await + 1) % 3;
-    cluster.kill(wiped);
-    fs::remove_dir_all(cluster.data_dir(wiped)).expect("removed");
+    cluster.wipe(wiped);
     for _ in 0..2 {
         let since = cluster.log(wiped).len();
         cluster.run(wiped);

@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::support::client::Client;
 use crate::support::harness::TestServer;
+use crate::support::http2;
 
 #[tokio::test]
 async fn large_values_and_bodies_are_refused_with_a_message() {
@@ -248,7 +248,7 @@ async fn a_half_closed_connection_gets_all_of_a_long_response() {
 }
 
 /// Sends `sent`, half-closes the connection and returns everything received.
-async fn send_and_half_close(server: &TestServer, sent: &str) -> String {
+pub(crate) async fn send_and_half_close(server: &TestServer, sent: &str) -> String {
     let mut stream = TcpStream::connect(server.address).await.expect("a server");
     stream
         .write_all(sent.as_bytes())
@@ -299,12 +299,7 @@ async fn pipelined_requests_are_served() {
 #[tokio::test]
 async fn http2_with_prior_knowledge_is_served() {
     let server = TestServer::start(&[]).await;
-    let stream = TcpStream::connect(server.address).await.expect("a server");
-    let (mut sender, connection) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
-            .await
-            .expect("HTTP/2");
-    tokio::spawn(connection);
+    let mut sender = http2::connect(server.address).await;
     let url = |target: &str| format!("http://{}{target}", server.address);
     let watch = Request::get(url("/v2/keys/a?wait=true&stream=true"));
     let watch = watch.body(Full::new(Bytes::new())).expect("a request");

@@ -12,15 +12,14 @@ use serde_json::{Map, Value};
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::Scratch;
-use crate::support::process::{Process, command, spawn};
+use crate::support::process::{Process, command, run, spawn};
 use crate::v3::{connect, put, range_request};
 
 type Line = Map<String, Value>;
 
 /// Stops a server and returns the JSON lines that it logged since it began to serve.
 fn stop_and_read_log(server: Process) -> Vec<Line> {
-    let (status, log) = server.signal_and_wait(Signal::TERM);
-    assert_eq!(status, Some(0), "{log}");
+    let log = server.shut_down();
     let lines = log.lines().map(|line| {
         let fields: Line = serde_json::from_str(line).expect(line);
         for name in ["timestamp", "level", "message"] {
@@ -207,13 +206,7 @@ async fn an_unwritable_log_file_is_replaced_by_stderr() {
 async fn a_full_or_blocked_output_stalls_neither_the_member_nor_the_others() {
     let mut cluster = Cluster::new(1, &[]);
     let pipe = cluster.path("pipe");
-    assert!(
-        Command::new("mkfifo")
-            .arg(&pipe)
-            .status()
-            .expect("mkfifo runs")
-            .success()
-    );
+    run(Command::new("mkfifo").arg(&pipe));
     let mut options = fs::File::options();
     let mut unread = options.read(true).write(true).open(&pipe).expect("a pipe");
     rustix::fs::fcntl_setfl(&unread, rustix::fs::OFlags::NONBLOCK).expect("a flag");
@@ -225,9 +218,9 @@ async fn a_full_or_blocked_output_stalls_neither_the_member_nor_the_others() {
     write(&cluster, "served").await;
     assert!(
         cluster
-            .metric_is_nonzero(0, "quorate_log_lines_dropped_total ")
+            .metric_is_nonzero(0, "quorate_log_lines_dropped_total")
             .await
     );
-    assert_eq!(cluster.stop(0).await, Some(0));
+    cluster.shut_down(0).await;
     cluster.wait_for_log(0, "stopping").await;
 }

@@ -2,9 +2,6 @@
 //! it has acknowledged. It must warn, and must not vote until its log is repaired, that is, until
 //! it has received those entries again.
 
-use std::fs;
-use std::process::Command;
-
 use crate::support::cluster::{Cluster, wait_for_value, write};
 
 const WARNING: &str = "the data directory is an older copy";
@@ -14,15 +11,7 @@ async fn copy(cluster: &mut Cluster, member: usize) {
     write(cluster, "old").await;
     wait_for_value(cluster, member, "old").await;
     cluster.kill(member);
-    let mut command = Command::new("cp");
-    command.arg("-a").arg(cluster.data_dir(member));
-    assert!(
-        command
-            .arg(cluster.path("copy"))
-            .status()
-            .expect("cp")
-            .success()
-    );
+    cluster.save_data(member);
     cluster.run(member);
     cluster.leader().await;
 }
@@ -39,9 +28,7 @@ async fn restore(cluster: &mut Cluster, member: usize) {
     // The leader has had time to receive the acknowledgement once another write is everywhere.
     write(cluster, "newer").await;
     cluster.wait_for_agreement().await;
-    cluster.kill(member);
-    fs::remove_dir_all(cluster.data_dir(member)).expect("a data directory");
-    fs::rename(cluster.path("copy"), cluster.data_dir(member)).expect("a copy");
+    cluster.revert_data(member);
 }
 
 async fn assert_warns_and_is_repaired(cluster: &mut Cluster, member: usize) {
@@ -86,17 +73,9 @@ async fn the_member_does_not_vote_until_it_is_repaired() {
     let survivor = cluster.leader().await;
     let third = 3 - member - survivor;
     cluster.kill(third);
-    let readiness = |member| {
-        let cluster = &cluster;
-        async move { cluster.ask(member, "GET", "/readyz", "").await.body }
-    };
-    let deposed = || async {
-        readiness(survivor)
-            .await
-            .contains("[-]leader")
-            .then_some(())
-    };
-    cluster.until("the leader steps down", deposed).await;
+    let readiness = async || cluster.ask(survivor, "GET", "/readyz", "").await.body;
+    let deposed = async || readiness().await.contains("[-]leader");
+    cluster.eventually("the leader steps down", deposed).await;
 
     cluster.run(member);
     cluster.wait_for_log(member, WARNING).await;

@@ -196,12 +196,7 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
             _ => (cluster.leader().await + 1) % 3,
         };
         let from = Instant::now();
-        assert_eq!(
-            cluster.stop(member).await,
-            Some(0),
-            "{}",
-            cluster.log(member)
-        );
+        cluster.shut_down(member).await;
         stopped.push((member, from, Instant::now()));
         cluster.run(member);
         cluster.wait_until_serving(member).await;

@@ -1,11 +1,8 @@
 //! Tests of peer certificates, with members in separate processes.
 
-use std::fs;
 use std::time::Duration;
 
-use rcgen::{CertificateParams, date_time_ymd};
-
-use crate::support::authority::{self, Authority, Pair};
+use crate::support::authority::{self, Authority, Pair, expired};
 use crate::support::cluster::{Cluster, wait_for_value, write};
 use crate::support::workload::{Kind, Workload};
 
@@ -48,12 +45,7 @@ async fn start_with_peer_tls() -> (Cluster, Authority) {
 
 /// Restarts a member and waits until it has caught up.
 async fn restart(cluster: &mut Cluster, member: usize, value: &str) {
-    assert_eq!(
-        cluster.stop(member).await,
-        Some(0),
-        "{}",
-        cluster.log(member)
-    );
+    cluster.shut_down(member).await;
     cluster.run(member);
     wait_for_value(cluster, member, value).await;
 }
@@ -93,11 +85,8 @@ async fn an_unverified_peer_is_refused_and_logged() {
     write(&cluster, "k").await;
     let suspect = (cluster.leader().await + 1) % 3;
     let other = (suspect + 1) % 3;
-    assert_eq!(cluster.stop(suspect).await, Some(0));
-    let expired = |params: &mut CertificateParams| {
-        params.not_before = date_time_ymd(2001, 1, 1);
-        params.not_after = date_time_ymd(2002, 1, 1);
-    };
+    cluster.shut_down(suspect).await;
+
     let auto = vec!["--peer-auto-tls".to_owned()];
     let files = flags(&cluster, suspect);
     let untrusted_ca = Authority::new("strangers");
@@ -129,7 +118,7 @@ async fn an_unverified_peer_is_refused_and_logged() {
         // Both sides log the reason: one operator can fix the certificate, the other sees the
         // attempt.
         let expected_text = format!("\"reason\":\"{reason}\"");
-        cluster.wait_for_log_since(other, 0, &expected_text).await;
+        cluster.wait_for_log(other, &expected_text).await;
         cluster
             .wait_for_log_since(suspect, since, &expected_text)
             .await;
@@ -147,8 +136,7 @@ async fn an_unverified_peer_is_refused_and_logged() {
     wait_for_value(&cluster, suspect, "mended").await;
 
     // A valid certificate does not make a wiped directory a member.
-    cluster.kill(suspect);
-    fs::remove_dir_all(cluster.data_dir(suspect)).expect("removed");
+    cluster.wipe(suspect);
     cluster.run(suspect);
     assert_eq!(cluster.wait_for_exit(suspect).await, Some(1));
     write(&cluster, "on").await;
@@ -157,9 +145,7 @@ async fn an_unverified_peer_is_refused_and_logged() {
 #[tokio::test]
 async fn members_generate_certificates_without_peer_verification() {
     let mut cluster = Cluster::new(3, &["--peer-auto-tls"]).with_https_peers();
-    for member in 0..3 {
-        cluster.run(member);
-    }
+    cluster.run_all();
     cluster.leader().await;
     write(&cluster, "k").await;
     for member in 0..3 {

@@ -264,8 +264,7 @@ async fn a_member_without_peers_is_live_but_not_ready() {
 #[tokio::test]
 async fn debug_vars_are_json() {
     let server = TestServer::start(&[]).await;
-    let response = server.ask("GET", "/debug/vars", "").await;
-    let variables: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
+    let variables = server.ask("GET", "/debug/vars", "").await.document();
     assert_eq!(variables["quorate"]["raft"]["revision"], 2);
     assert!(variables["cmdline"].is_array());
 }

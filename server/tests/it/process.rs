@@ -33,8 +33,7 @@ async fn writes_survive_a_shutdown_and_a_kill() {
             .await;
         assert_eq!(written.index(), round + 2);
         if round % 2 == 1 {
-            let (status, log) = server.signal_and_wait(Signal::TERM);
-            assert_eq!(status, Some(0), "{log}");
+            server.shut_down();
         } else {
             let (status, _) = server.signal_and_wait(Signal::KILL);
             assert_eq!(status, None);
@@ -155,14 +154,14 @@ fn only_a_new_cluster_formats_a_directory() {
     );
     fs::create_dir_all(&data).expect("an empty directory is fine");
     let server = Process::start(&data, &[]);
-    assert_eq!(server.signal_and_wait(Signal::TERM).0, Some(0));
+    server.shut_down();
     // The bootstrap flags are ignored once the member is initialized.
     let flags = [
         "--initial-cluster-state=existing",
         "--initial-cluster=x=http://h:1",
     ];
     let server = Process::start(&data, &flags);
-    assert_eq!(server.signal_and_wait(Signal::TERM).0, Some(0));
+    server.shut_down();
 }
 
 #[test]

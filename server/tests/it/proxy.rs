@@ -7,8 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::{BodyExt as _, Empty};
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use quorate_harness::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -18,18 +16,11 @@ use tokio::task::JoinSet;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, free_port, write};
 use crate::support::harness::{Scratch, TestServer};
+use crate::support::http2;
 use crate::support::process::Process;
 
-/// The `--initial-cluster` flag with the members' peer URLs.
-fn initial_cluster_flag(cluster: &Cluster, size: usize) -> String {
-    let members =
-        (0..size).map(|member| format!("m{member}=http://{}", cluster.peer_address(member)));
-    let members: Vec<_> = members.collect();
-    format!("--initial-cluster={}", members.join(","))
-}
-
-pub(crate) async fn start(cluster: &Cluster, size: usize, more: &[&str]) -> TestServer {
-    let initial_cluster = initial_cluster_flag(cluster, size);
+pub(crate) async fn start(cluster: &Cluster, more: &[&str]) -> TestServer {
+    let initial_cluster = cluster.initial_cluster_flag();
     let flags = [
         &["--proxy=on", "--proxy-failure-wait=100", &*initial_cluster],
         more,
@@ -42,7 +33,7 @@ pub(crate) async fn start(cluster: &Cluster, size: usize, more: &[&str]) -> Test
 async fn endpoints(proxy: &TestServer) -> BTreeSet<String> {
     let response = proxy.ask("GET", "/v2/config/local/proxy", "").await;
     assert_eq!(response.status, 200);
-    let document: Value = serde_json::from_str(&response.body).expect("JSON");
+    let document = response.document();
     let endpoints = document["endpoints"].as_array().expect("a list");
     let urls = endpoints.iter().filter_map(Value::as_str);
     urls.map(str::to_owned).collect()
@@ -56,7 +47,7 @@ fn urls(cluster: &Cluster) -> BTreeSet<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_proxy_forwards_requests_and_responses() {
     let cluster = Cluster::start(3, &[]).await;
-    let proxy = start(&cluster, 3, &[]).await;
+    let proxy = start(&cluster, &[]).await;
     assert_eq!(endpoints(&proxy).await, urls(&cluster));
     let mut client = proxy.client().await;
     let written = client
@@ -90,7 +81,7 @@ async fn the_proxy_forwards_requests_and_responses() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_readonly_proxy_accepts_only_get() {
     let cluster = Cluster::start(1, &[]).await;
-    let flags = ["--proxy=readonly", &initial_cluster_flag(&cluster, 1)];
+    let flags = ["--proxy=readonly", &cluster.initial_cluster_flag()];
     let proxy = TestServer::start(&flags).await;
     write(&cluster, "one").await;
     let read = proxy.ask("GET", "/v2/keys/k", "").await;
@@ -108,8 +99,8 @@ async fn a_readonly_proxy_accepts_only_get() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_proxy_fails_over_and_recovers_from_an_outage() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let proxy = start(&cluster, 3, &["--proxy-refresh-interval=100"]).await;
-    let reader = start(&cluster, 3, &["--proxy=readonly"]).await;
+    let proxy = start(&cluster, &["--proxy-refresh-interval=100"]).await;
+    let reader = start(&cluster, &["--proxy=readonly"]).await;
     let leader = cluster.leader().await;
     cluster.kill(leader);
     // The client never retries. The proxy fails over in the middle of a request.
@@ -140,9 +131,7 @@ async fn the_proxy_fails_over_and_recovers_from_an_outage() {
     let events = [("Accept", "text/event-stream")];
     let deferred = browser.open_with("/v2/keys/q?wait=true", &events).await;
     assert_eq!(deferred.status, 200);
-    for member in 0..3 {
-        cluster.run(member);
-    }
+    cluster.run_all();
     for proxy in [&proxy, &reader] {
         let served = || async {
             let response = proxy.ask("GET", "/v2/keys/q", "").await;
@@ -211,8 +200,8 @@ async fn saved_members_are_used_when_the_flags_name_none() {
     write(&cluster, "one").await;
     let scratch = Scratch::new();
     let data = scratch.join("data");
-    let first = Process::start(&data, &["--proxy=on", &initial_cluster_flag(&cluster, 1)]);
-    assert_eq!(first.signal_and_wait(Signal::TERM).0, Some(0));
+    let first = Process::start(&data, &["--proxy=on", &cluster.initial_cluster_flag()]);
+    first.shut_down();
     let saved = std::fs::read_to_string(data.join("proxy/cluster")).expect("the saved member list");
     let peers = format!("{{\"PeerURLs\":[\"http://{}\"]", cluster.peer_address(0));
     assert!(saved.starts_with(&peers), "etcd's form: {saved}");
@@ -220,15 +209,16 @@ async fn saved_members_are_used_when_the_flags_name_none() {
         &data,
         &["--proxy=on", "--initial-cluster=a=http://127.0.0.1:1"],
     );
-    let mut client = Client::connect(second.address).await;
-    let read = client.ask("GET", "/v2/keys/k", "").await;
+    let read = second.ask("GET", "/v2/keys/k", "").await;
     assert!(read.body.contains("\"one\""), "{}", read.body);
 }
 
 /// The number of watches on the only member.
 async fn watchers(cluster: &Cluster) -> u64 {
-    let stats = cluster.ask(0, "GET", "/v2/stats/store", "").await;
-    let stats: Value = serde_json::from_str(&stats.body).expect("JSON");
+    let stats = cluster
+        .ask(0, "GET", "/v2/stats/store", "")
+        .await
+        .document();
     stats["watchers"].as_u64().expect("a number")
 }
 
@@ -237,7 +227,7 @@ async fn watches_of_one_key_share_one_upstream_watch() {
     const WATCHERS: usize = 500;
     let _ = quorate::server::raise_files();
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, 1, &[]).await;
+    let proxy = start(&cluster, &[]).await;
     let (mut polls, mut streams) = (Vec::new(), Vec::new());
     for _ in 0..WATCHERS {
         let mut poll = proxy.client().await;
@@ -282,7 +272,7 @@ async fn watches_of_one_key_share_one_upstream_watch() {
 #[tokio::test(flavor = "multi_thread")]
 async fn event_streams_share_the_upstream_watch_too() {
     let cluster = Cluster::start(1, &["--history-events=5"]).await;
-    let proxy = start(&cluster, 1, &[]).await;
+    let proxy = start(&cluster, &[]).await;
     let target = "/v2/keys/k?wait=true";
     let events = ("Accept", "text/event-stream");
     let mut plain = proxy.client().await;
@@ -333,13 +323,8 @@ async fn event_streams_share_the_upstream_watch_too() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_proxy_serves_http2() {
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, 1, &[]).await;
-    let stream = TcpStream::connect(proxy.address).await.expect("a proxy");
-    let stream = TokioIo::new(stream);
-    let handshake = http2::handshake(TokioExecutor::new(), stream).await;
-    let (mut sender, connection) = handshake.expect("HTTP/2");
-    let mut connections = JoinSet::new();
-    connections.spawn(connection);
+    let proxy = start(&cluster, &[]).await;
+    let mut sender = http2::connect(proxy.address).await;
     for (method, status) in [("PUT", 201), ("GET", 200)] {
         let url = format!("http://{}/v2/keys/k?value=two", proxy.address);
         let request = Request::builder().method(method).uri(url);
@@ -355,7 +340,7 @@ async fn the_proxy_serves_http2() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_watch_without_subscribers_ends() {
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, 1, &[]).await;
+    let proxy = start(&cluster, &[]).await;
     let mut stream = proxy.client().await;
     stream.open("/v2/keys/k?wait=true&stream=true").await;
     assert_eq!(watchers(&cluster).await, 1);
@@ -370,7 +355,7 @@ async fn a_busy_watch_without_subscribers_ends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_shared_watch_starts_at_its_own_index() {
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, 1, &[]).await;
+    let proxy = start(&cluster, &[]).await;
     let (mut far, mut next) = (proxy.client().await, proxy.client().await);
     far.open("/v2/keys/k?wait=true&stream=true&waitIndex=5")
         .await;
@@ -397,7 +382,7 @@ async fn each_shared_watch_starts_at_its_own_index() {
 async fn a_slow_reader_misses_nothing_and_delays_no_other() {
     const EVENTS: usize = 400;
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, 1, &[]).await;
+    let proxy = start(&cluster, &[]).await;
     let mut slow = Client::connect_narrow(proxy.address).await;
     let mut quick = proxy.client().await;
     for client in [&mut slow, &mut quick] {
@@ -430,7 +415,7 @@ async fn a_slow_reader_misses_nothing_and_delays_no_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overlong_watch_key_is_refused_by_the_member() {
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, 1, &[]).await;
+    let proxy = start(&cluster, &[]).await;
     for length in [32_770, 60_000] {
         let target = format!("/v2/keys/{}?wait=true", "a".repeat(length));
         let refused = proxy.ask("GET", &target, "").await;
@@ -441,8 +426,8 @@ async fn an_overlong_watch_key_is_refused_by_the_member() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_survives_its_member() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let proxy = start(&cluster, 3, &[]).await;
-    let reader = start(&cluster, 3, &["--proxy=readonly"]).await;
+    let proxy = start(&cluster, &[]).await;
+    let reader = start(&cluster, &["--proxy=readonly"]).await;
     let (mut stream, mut other) = (proxy.client().await, reader.client().await);
     stream.open("/v2/keys/k?wait=true&stream=true").await;
     other.open("/v2/keys/k?wait=true&stream=true").await;
@@ -463,7 +448,7 @@ async fn a_watch_survives_its_member() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
     let mut cluster = Cluster::start(3, &["--history-events=5"]).await;
-    let proxy = start(&cluster, 3, &[]).await;
+    let proxy = start(&cluster, &[]).await;
     let mut stream = proxy.client().await;
     stream.open("/v2/keys/quiet?wait=true&stream=true").await;
     for round in 0..20 {
@@ -484,9 +469,7 @@ async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
         watched.extend((!stats.body.contains("\"watchers\":0")).then_some(member));
     }
     for member in watched {
-        cluster.kill(member);
-        cluster.run(member);
-        cluster.wait_until_serving(member).await;
+        cluster.crash(member).await;
     }
     let written = proxy.ask("PUT", "/v2/keys/quiet", "value=1").await;
     assert_eq!(written.status, 201, "{written:?}");
@@ -497,7 +480,7 @@ async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_member_is_demoted_before_its_request_times_out() {
     let cluster = Cluster::start(3, &[]).await;
-    let proxy = start(&cluster, 3, &["--proxy-failure-wait=60000"]).await;
+    let proxy = start(&cluster, &["--proxy-failure-wait=60000"]).await;
     let first = || async {
         let response = proxy.ask("GET", "/v2/config/local/proxy", "").await.body;
         let addresses = cluster.addresses().into_iter().enumerate();
@@ -526,7 +509,7 @@ async fn a_hanging_member_is_demoted_before_its_request_times_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn starting_a_watch_takes_only_one_in_flight_slot() {
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, 1, &["--max-connections=1"]).await;
+    let proxy = start(&cluster, &["--max-connections=1"]).await;
     let mut stream = proxy.client().await;
     let opened = stream.open("/v2/keys/k?wait=true&stream=true").await;
     assert_eq!(opened.status, 200, "{opened:?}");
@@ -538,7 +521,7 @@ async fn starting_a_watch_takes_only_one_in_flight_slot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_count_against_the_budget_of_a_proxy() {
     let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, 1, &["--client-memory-bytes=16MiB"]).await;
+    let proxy = start(&cluster, &["--client-memory-bytes=16MiB"]).await;
     let head = "PUT /v2/keys/a HTTP/1.1\r\nHost: x\r\nContent-Length: 200000\r\n\r\n";
     let (request, mut stalled) = (head.to_owned() + &"x".repeat(100_000), Vec::new());
     for _ in 0..100 {
@@ -568,8 +551,7 @@ async fn the_proxy_never_forwards_to_itself() {
         &scratch.join("proxy"),
         &["--proxy=on", &listen, &initial_cluster],
     );
-    let mut client = Client::connect(proxy.address).await;
-    let refused = client.ask("GET", "/v2/keys/", "").await;
+    let refused = proxy.ask("GET", "/v2/keys/", "").await;
     assert_eq!(refused.status, 503, "{}", refused.body);
     let expected = "{\"message\":\"httpproxy: zero endpoints currently available\"}";
     assert_eq!(refused.body, expected);
@@ -581,7 +563,7 @@ async fn the_proxy_stops_promptly_despite_open_watches() {
     let scratch = Scratch::new();
     let proxy = Process::start(
         &scratch.join("data"),
-        &["--proxy=on", &initial_cluster_flag(&cluster, 1)],
+        &["--proxy=on", &cluster.initial_cluster_flag()],
     );
     let mut poll = Client::connect(proxy.address).await;
     poll.open("/v2/keys/k?wait=true").await;

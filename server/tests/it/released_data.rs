@@ -4,13 +4,14 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::process::Command;
+use std::panic::AssertUnwindSafe;
 
+use futures_util::FutureExt as _;
 use quorate_harness::Signal;
 use serde_json::Value;
 
 use crate::support::client::Client;
+use crate::support::files::unpack;
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
 use crate::support::wait::eventually;
@@ -19,44 +20,21 @@ use crate::v3;
 /// `root:secret`.
 const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
 
+/// Those of b0e18c17 have been through a purge.
 #[tokio::test]
-async fn opens_a_cleanly_stopped_db3e498_directory() {
-    check("db3e498-stopped.tar.gz").await;
-}
-
-#[tokio::test]
-async fn opens_a_killed_db3e498_directory() {
-    check("db3e498-killed.tar.gz").await;
-}
-
-#[tokio::test]
-async fn opens_a_cleanly_stopped_b0e18c17_directory_after_a_purge() {
-    check("b0e18c17-stopped.tar.gz").await;
-}
-
-#[tokio::test]
-async fn opens_a_killed_b0e18c17_directory_after_a_purge() {
-    check("b0e18c17-killed.tar.gz").await;
-}
-
-#[tokio::test]
-async fn opens_a_cleanly_stopped_31e47ec0_directory() {
-    check("31e47ec0-stopped.tar.gz").await;
-}
-
-#[tokio::test]
-async fn opens_a_killed_31e47ec0_directory() {
-    check("31e47ec0-killed.tar.gz").await;
+async fn opens_the_cleanly_stopped_and_killed_directories_of_every_release() {
+    for release in ["db3e498", "b0e18c17", "31e47ec0"] {
+        for ending in ["stopped", "killed"] {
+            let archive = format!("{release}-{ending}.tar.gz");
+            let checked = AssertUnwindSafe(check(&archive)).catch_unwind();
+            checked.await.expect(&archive);
+        }
+    }
 }
 
 async fn check(archive: &str) {
     let scratch = Scratch::new();
-    let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/data-dirs");
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf")
-        .arg(archives.join(archive))
-        .current_dir(scratch.join(""));
-    assert!(tar.status().expect("tar runs").success());
+    unpack(archive, &scratch.join(""));
     let recorded = fs::read(scratch.join("responses.json")).expect("recorded responses");
     let recorded: Vec<Value> = serde_json::from_slice(&recorded).expect("JSON");
     assert!(!recorded.is_empty());
@@ -87,11 +65,7 @@ async fn check(archive: &str) {
 
 /// v3 shows the same keys and values, and enforces the stored roles.
 async fn check_v3(address: SocketAddr, v2: &mut Client, was_written_without_v3: bool) {
-    let mut client = v3::connect(address);
-    client
-        .authenticate("root", "secret")
-        .await
-        .expect("a login");
+    let client = v3::connect_as_user(address, "root").await;
     for directory in ["/first", "/second"] {
         let range = v3::range_request(&format!("{directory}/"), &format!("{directory}0"));
         let kvs = client.range(range).await.expect("a range").kvs;
@@ -107,10 +81,7 @@ async fn check_v3(address: SocketAddr, v2: &mut Client, was_written_without_v3: 
             assert_eq!(kv.lease, 0);
         }
     }
-    client
-        .authenticate("first", "secret")
-        .await
-        .expect("a login");
+    let client = v3::connect_as_user(address, "first").await;
     assert!(v3::get(&client, "/first/swapped").await.is_some());
     let denied = client.range(v3::range_request("/second/swapped", "")).await;
     v3::assert_fails(denied, 7, "permission denied");

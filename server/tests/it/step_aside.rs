@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::support::cluster::{Cluster, write_via_member};
 use crate::v3::{Watches, connect, get, post, put, put_request, range_request, watch_request};
 
-const STEPPED_ASIDE_GAUGE: &str = "quorate_stepped_aside ";
+const STEPPED_ASIDE_GAUGE: &str = "quorate_stepped_aside";
 const MOVES_AT_ONCE: [(&str, &str); 1] = [("X-Quorate-Failover", "immediate")];
 const V2_STREAM: &str = "/v2/keys/k?wait=true&stream=true";
 

@@ -1,9 +1,8 @@
 //! Tests of v2 watches from the client's side.
 
-use std::time::{Duration, Instant};
-
 use crate::support::client::Client;
 use crate::support::harness::TestServer;
+use crate::support::wait::eventually;
 
 #[tokio::test]
 async fn headers_come_before_the_first_event() {
@@ -98,13 +97,6 @@ async fn shutdown_gives_streams_a_resume_index_and_closes_polls() {
 
 async fn wait_for_watcher_count(server: &TestServer, count: usize) {
     let expected = format!("\"watchers\":{count}}}");
-    let end = Instant::now() + Duration::from_secs(20);
-    loop {
-        let stats = server.ask("GET", "/v2/stats/store", "").await.body;
-        if stats.ends_with(&expected) {
-            return;
-        }
-        assert!(Instant::now() < end, "{expected} not in {stats}");
-        tokio::task::yield_now().await;
-    }
+    let stats = async || server.ask("GET", "/v2/stats/store", "").await.body;
+    eventually(&expected, async || stats().await.ends_with(&expected)).await;
 }

@@ -7,29 +7,18 @@ use std::process::Stdio;
 use quorate_harness::Wait;
 use serde_json::json;
 
-use super::{Ctl, keys, on, put, status_as, testdata};
-use crate::support::process::Process;
+use super::{Ctl, keys, on, put, status_as};
+use crate::support::files::testdata;
 use crate::support::process::spawn;
+use crate::support::process::{Process, run};
 use crate::support::wait::TIMEOUT;
-use crate::v3::{self, b64, connect, post};
+use crate::v3::{self, connect, post};
 
 const ROOT: &str = "--username=root:secret";
 
 /// Enables authentication through v3. `user` may read the keys below `/app/`.
 async fn enable_auth(server: &Process, user: &str) {
-    let range = json!({"permType": "READ", "key": b64("/app/"), "range_end": b64("/app0")});
-    for (path, request) in [
-        ("user/add", json!({"name": "root", "password": "secret"})),
-        ("user/grant", json!({"user": "root", "role": "root"})),
-        ("role/add", json!({"name": "app"})),
-        ("role/grant", json!({"name": "app", "perm": range})),
-        ("user/add", json!({"name": user, "password": "secret"})),
-        ("user/grant", json!({"user": user, "role": "app"})),
-        ("enable", json!({})),
-    ] {
-        let response = post(server.address, &format!("auth/{path}"), &[], request).await;
-        assert_eq!(response.0, 200, "{path}: {response:?}");
-    }
+    v3::enable_auth(server.address, user, ["READ", "/app/", "/app0"]).await;
 }
 
 /// Enables authentication through v2. Guests may read and write only below `/public/`.
@@ -53,8 +42,7 @@ async fn v3_keys_are_not_exposed_to_the_guests_and_roles_of_an_imported_v2_store
     }
     enable_auth(&source, "alice").await;
     let mut convert = ctl.command("import --from-data-dir");
-    let converted = convert.arg(testdata("etcd/stopped")).output().unwrap();
-    assert!(converted.status.success(), "{converted:?}");
+    run(convert.arg(testdata("etcd/stopped")));
     ctl.run("snapshot restore etcd.backup --data-dir=target");
     let target = ctl.serve("target");
     let from = format!("--from-v3={} --from-username=root:secret", source.address);

@@ -13,20 +13,14 @@ use serde_json::Value as Json;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::{Ctl, files, keys, status_as, testdata};
+use super::{Ctl, keys, status_as};
+use crate::support::files::{copy, files, testdata};
+use crate::support::process::run;
 
 const WAL: &str = "member/wal/0000000000000000-0000000000000000.wal";
 
 fn copy_fixture(name: &str, to: PathBuf) -> PathBuf {
     copy(&testdata("etcd").join(name), to)
-}
-
-pub(crate) fn copy(from: &Path, to: PathBuf) -> PathBuf {
-    for (path, bytes) in files(from) {
-        fs::create_dir_all(to.join(&path).parent().expect("a parent")).expect("created");
-        fs::write(to.join(path), bytes).expect("written");
-    }
-    to
 }
 
 fn read(directory: &Path) -> Result<Contents, String> {
@@ -212,14 +206,8 @@ fn the_commands_in_the_servers_refusal_work() {
         .filter(|part| part.starts_with("quoratectl "))
     {
         let mut shell = Command::new("/bin/sh");
-        shell
-            .args(["-c", line])
-            .env("PATH", &programs)
-            .current_dir(ctl.path(""));
-        assert!(
-            shell.output().expect("the process runs").status.success(),
-            "{line}"
-        );
+        shell.args(["-c", line]).env("PATH", &programs);
+        run(shell.current_dir(ctl.path("")));
     }
     let server = ctl.serve("it's $old.quorate");
     assert_eq!(

@@ -16,12 +16,12 @@ use quorate_core::store::backup::Record;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value as Json, json};
 
-use super::etcd::copy;
 use super::format::{decode, encode, sample};
 use super::outage::snapshot;
-use super::{Ctl, files, on, put, testdata};
+use super::{Ctl, on, put};
+use crate::support::files::{copy, files, testdata};
 use crate::support::process::{Process, check_refused};
-use crate::v3::{self, Watches, b64, connect, post, watch_request};
+use crate::v3::{self, Watches, b64, connect, connect_as_user, post, watch_request};
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const SWAP: &str = "--import-etcd-data";
@@ -146,11 +146,7 @@ async fn a_swap_starts_over_after_an_interruption_and_leaves_etcd_alone() {
     let server = Process::start(&directory, &[SWAP, "--initial-cluster-state=existing"]);
     let revision = served["revision"].as_i64().expect("a number");
     assert_eq!(assert_serves(&server, &served).await, revision + 1);
-    let mut client = connect(server.address);
-    client
-        .authenticate("root", "secret")
-        .await
-        .expect("a token");
+    let client = connect_as_user(server.address, "root").await;
     let mut behind = Watches::open(&client, watch_request("new", "", revision)).await;
     assert_eq!(
         behind.next().await.expect("a response").compact_revision,
@@ -163,11 +159,7 @@ async fn a_swap_starts_over_after_an_interruption_and_leaves_etcd_alone() {
 
     for flags in [&[SWAP][..], &[]] {
         let server = Process::start(&directory, flags);
-        let mut client = connect(server.address);
-        client
-            .authenticate("root", "secret")
-            .await
-            .expect("a token");
+        let client = connect_as_user(server.address, "root").await;
         assert!(v3::get(&client, "new").await.is_some());
     }
     let saved = ctl.json("snapshot save --data-dir=etcd saved");

@@ -2,19 +2,16 @@
 //! tests/interop/etcd/migration.py uses etcd.
 
 use std::io::{BufRead as _, BufReader, Lines};
-use std::path::Path;
-use std::process::{ChildStderr, Command, Stdio};
+use std::process::{ChildStderr, Stdio};
 
-use quorate::client::GrpcClient;
 use quorate::proto as pb;
 use quorate_harness::Signal;
-use serde_json::json;
 
-use super::import_v3::{contents, grant};
+use super::import_v3::contents;
 use super::{Ctl, on};
 use crate::support::cluster::Cluster;
 use crate::support::process::{Process, spawn};
-use crate::v3::{b64, bytes, connect, get, post, put, put_request};
+use crate::v3::{connect, delete, enable_auth, get, grant, put, put_leased, put_request};
 
 /// A running `import --follow`, and its standard error.
 struct Importer(quorate_harness::Process, Lines<BufReader<ChildStderr>>);
@@ -54,14 +51,6 @@ impl Importer {
     }
 }
 
-async fn delete(client: &GrpcClient, key: &str) {
-    let request = pb::DeleteRangeRequest {
-        key: bytes(key),
-        ..Default::default()
-    };
-    client.delete_range(request).await.expect("a delete");
-}
-
 #[tokio::test]
 async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
     let ctl = Ctl::new();
@@ -81,18 +70,14 @@ async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
 
     put(&to, "b", "intruder").await;
     put(&to, "extra", "intruder").await;
-    delete(&to, "c").await;
+    delete(&to, "c", "").await;
     grant(&to, 3, 600).await;
-    delete(&from, "d").await;
+    delete(&from, "d", "").await;
     from.lease_revoke(pb::LeaseRevokeRequest { id: 1 })
         .await
         .expect("revoked");
     grant(&from, 2, 700).await;
-    let leased = pb::PutRequest {
-        lease: 2,
-        ..put_request("e", "leased")
-    };
-    from.put(leased).await.expect("a put");
+    put_leased(&from, b"e", b"leased", 2).await;
     importer.cut_over();
     let (expected, found) = (contents(&from).await, contents(&to).await);
     assert_eq!(found.1, expected.1);
@@ -102,20 +87,16 @@ async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
 }
 
 /// Copies the data directory of a lone member, which is stopped meanwhile.
-async fn copy_data(cluster: &mut Cluster, copy: &Path) {
-    assert_eq!(cluster.stop(0).await, Some(0));
-    let paths = [cluster.data_dir(0), copy];
-    let copied = Command::new("cp").arg("-a").args(paths).status();
-    assert!(copied.expect("cp runs").success());
+async fn copy_data(cluster: &mut Cluster) {
+    cluster.shut_down(0).await;
+    cluster.save_data(0);
     cluster.run(0);
     cluster.leader().await;
 }
 
-/// Kills a lone member, and starts it again from the `copy` of its data directory.
-async fn replace_data(cluster: &mut Cluster, copy: &Path) {
-    cluster.kill(0);
-    std::fs::remove_dir_all(cluster.data_dir(0)).expect("removed");
-    std::fs::rename(copy, cluster.data_dir(0)).expect("renamed");
+/// Kills a lone member, and starts it again from the copy of its data directory.
+async fn replace_data(cluster: &mut Cluster) {
+    cluster.revert_data(0);
     cluster.run(0);
     cluster.leader().await;
 }
@@ -125,8 +106,7 @@ async fn a_source_that_went_back_to_an_older_copy_is_compared_again() {
     let (ctl, mut source) = (Ctl::new(), Cluster::start(1, &[]).await);
     let (target, address) = (ctl.serve("target"), source.addresses()[0]);
     put(&connect(address), "a", "first").await;
-    let older = ctl.path("older");
-    copy_data(&mut source, &older).await;
+    copy_data(&mut source).await;
     let line = on(&target, &format!("import --from-v3={address} --follow"));
     let mut importer = Importer::start(&ctl, &line);
     let revision = put(&connect(address), "a", "lost").await;
@@ -134,7 +114,7 @@ async fn a_source_that_went_back_to_an_older_copy_is_compared_again() {
 
     let signal = |signal| importer.0.signal(signal).expect("a signal");
     signal(Signal::STOP);
-    replace_data(&mut source, &older).await;
+    replace_data(&mut source).await;
     assert_eq!(put(&connect(address), "a", "new").await, revision);
     signal(Signal::CONT);
     importer.cut_over();
@@ -159,12 +139,11 @@ async fn an_import_refuses_endpoints_of_two_clusters() {
 async fn a_v2_source_that_went_back_to_an_empty_copy_does_not_empty_the_target() {
     let (ctl, mut source) = (Ctl::new(), Cluster::start(1, &[]).await);
     let (target, address) = (ctl.serve("target"), source.addresses()[0]);
-    let older = ctl.path("older");
-    copy_data(&mut source, &older).await;
+    copy_data(&mut source).await;
     put(&connect(address), "/a", "only copy").await;
     let line = on(&target, &format!("import --from={address} --follow"));
     let mut importer = Importer::start(&ctl, &line);
-    replace_data(&mut source, &older).await;
+    replace_data(&mut source).await;
     importer.0.signal(Signal::INT).expect("a signal");
     importer.wait_for_log("emptied or restored");
     assert!(!importer.0.wait().expect("it ends").success());
@@ -200,11 +179,7 @@ async fn a_lease_with_keys_outside_the_prefix_is_neither_adopted_nor_replaced() 
         let (inside, outside) = (format!("{prefix}key"), format!("own{lease}"));
         for (client, key, ttl) in [(&from, &inside, 600), (&to, &outside, ttl)] {
             grant(client, lease, ttl).await;
-            let request = pb::PutRequest {
-                lease,
-                ..put_request(key, "leased")
-            };
-            client.put(request).await.expect("a put");
+            put_leased(client, key.as_bytes(), b"leased", lease).await;
         }
         let flags = format!("--prefix={prefix}");
         ctl.fails(&import_line(&source, &target, &flags), "outside the prefix");
@@ -219,34 +194,22 @@ async fn users_are_copied_before_keys_and_a_restricted_reader_cannot_expose_them
     let (source, target) = (ctl.serve("source"), ctl.serve("target"));
     let mut from = connect(source.address);
     put(&from, "key", "secret").await;
-    let everything = json!({"key": b64("\0"), "range_end": b64("\0")});
-    for (path, request) in [
-        ("user/add", json!({"name": "root", "password": "pw"})),
-        ("user/grant", json!({"user": "root", "role": "root"})),
-        ("user/add", json!({"name": "app", "password": "old"})),
-        ("role/add", json!({"name": "reader"})),
-        ("role/grant", json!({"name": "reader", "perm": everything})),
-        ("user/grant", json!({"user": "app", "role": "reader"})),
-        ("enable", json!({})),
-    ] {
-        let response = post(source.address, &format!("auth/{path}"), &[], request).await;
-        assert_eq!(response.0, 200, "{response:?}");
-    }
+    enable_auth(source.address, "app", ["READ", "\0", "\0"]).await;
     ctl.fails(
-        &import_line(&source, &target, "--from-username=app:old"),
+        &import_line(&source, &target, "--from-username=app:secret"),
         "--skip-users",
     );
-    let flags = "--from-username=app:old --skip-users";
+    let flags = "--from-username=app:secret --skip-users";
     ctl.fails(&import_line(&source, &target, flags), "would widen access");
     let mut to = connect(target.address);
     assert_eq!(get(&to, "key").await, None);
 
     let importer = Importer::start(
         &ctl,
-        &import_line(&source, &target, "--from-username=root:pw"),
+        &import_line(&source, &target, "--from-username=root:secret"),
     );
     assert!(to.put(put_request("anonymous", "")).await.is_err());
-    from.authenticate("root", "pw").await.expect("a token");
+    from.authenticate("root", "secret").await.expect("a token");
     let change = pb::AuthUserChangePasswordRequest {
         name: "app".into(),
         password: "new".into(),
@@ -257,7 +220,7 @@ async fn users_are_copied_before_keys_and_a_restricted_reader_cannot_expose_them
         .await;
     let _: pb::AuthUserChangePasswordResponse = changed.expect("a new password");
     importer.cut_over();
-    assert!(to.authenticate("app", "old").await.is_err());
+    assert!(to.authenticate("app", "secret").await.is_err());
     to.authenticate("app", "new").await.expect("a token");
     assert_eq!(get(&to, "key").await, get(&from, "key").await);
     assert!(to.put(put_request("key", "")).await.is_err());

@@ -8,7 +8,7 @@ use quorate_core::store::backup::{self, Node, Record};
 use quorate_core::store::{Path, Role, User, Value};
 use ring::digest::{SHA256, digest};
 
-use super::testdata;
+use crate::support::files::testdata;
 
 const HEADER: Header = Header {
     cluster_id: 0xabc,

@@ -8,7 +8,9 @@ use tonic::Code;
 
 use super::{Ctl, keys, on};
 use crate::support::process::Process;
-use crate::v3::{connect, get, post, put, put_request, range_request};
+use crate::v3::{
+    connect, enable_auth, get, grant, op, put, put_request, range_request, txn_request,
+};
 
 fn import(source: &Process, target: &Process, flags: &str) -> String {
     on(
@@ -24,13 +26,6 @@ pub(super) async fn contents(client: &GrpcClient) -> (i64, Vec<pb::KeyValue>) {
         .await
         .expect("a range");
     (response.header.expect("a header").revision, response.kvs)
-}
-
-pub(super) async fn grant(client: &GrpcClient, id: i64, ttl: i64) {
-    client
-        .lease_grant(pb::LeaseGrantRequest { id, ttl })
-        .await
-        .expect("a lease");
 }
 
 #[tokio::test]
@@ -49,16 +44,9 @@ async fn keys_keep_their_revisions_and_leases() {
         let puts = (0..100).map(|n| {
             let put = put_request(&format!("/many/{n}/{group}"), &"x".repeat(300));
             let put = pb::PutRequest { lease: -7, ..put };
-            pb::RequestOp {
-                request: Some(pb::request_op::Request::RequestPut(put)),
-            }
+            op(pb::request_op::Request::RequestPut(put))
         });
-        from.txn(pb::TxnRequest {
-            success: puts.collect(),
-            ..Default::default()
-        })
-        .await
-        .unwrap();
+        from.txn(txn_request(puts)).await.unwrap();
     }
     let (revision, kvs) = contents(&from).await;
     assert_eq!(
@@ -155,31 +143,7 @@ async fn only_root_may_import() {
     let ctl = Ctl::new();
     let (source, target) = (ctl.serve("source"), ctl.serve("target"));
     put(&connect(source.address), "key", "value").await;
-    let everything = json!({"permType": "READWRITE", "key": "AA==", "range_end": "AA=="});
-    for (path, request) in [
-        (
-            "auth/user/add",
-            json!({"name": "root", "password": "secret"}),
-        ),
-        ("auth/user/grant", json!({"user": "root", "role": "root"})),
-        ("auth/role/add", json!({"name": "all"})),
-        (
-            "auth/role/grant",
-            json!({"name": "all", "perm": everything}),
-        ),
-        (
-            "auth/user/add",
-            json!({"name": "app", "password": "secret"}),
-        ),
-        ("auth/user/grant", json!({"user": "app", "role": "all"})),
-        ("auth/enable", json!({})),
-    ] {
-        assert_eq!(
-            post(target.address, path, &[], request).await.0,
-            200,
-            "{path}"
-        );
-    }
+    enable_auth(target.address, "app", ["READWRITE", "\0", "\0"]).await;
     let line = |flags| import(&source, &target, flags);
     ctl.fails(&line(""), "user name is empty");
     ctl.fails(&line("--username=app:secret"), "permission denied");

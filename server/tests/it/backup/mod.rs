@@ -2,7 +2,7 @@
 
 mod access;
 mod continuous;
-pub(crate) mod etcd;
+mod etcd;
 mod etcd_v3;
 mod follow;
 mod format;
@@ -14,10 +14,8 @@ mod restore;
 mod revision_jump;
 mod swap;
 
-use std::collections::BTreeMap;
-use std::fs;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use base64::Engine as _;
@@ -27,7 +25,7 @@ use serde_json::Value as Json;
 use crate::support::blocking;
 use crate::support::client::{Client, Response};
 use crate::support::harness::Scratch;
-use crate::support::process::Process;
+use crate::support::process::{Process, quoratectl};
 
 /// Runs `quoratectl` in a scratch directory.
 struct Ctl(Scratch);
@@ -46,8 +44,7 @@ impl Ctl {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
-        command.env_clear().current_dir(self.path(""));
+        let mut command = quoratectl(&self.path(""));
         command
             .args(["--no-sync", "--total-timeout=60s"])
             .args(line.split(' '));
@@ -105,24 +102,4 @@ async fn status_as(server: &Process, credentials: &str, target: &str) -> u16 {
         .ask_with("GET", target, &[("Authorization", &basic)], "")
         .await
         .status
-}
-
-pub(crate) fn testdata(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("testdata")
-        .join(name)
-}
-
-/// The contents of all files below a directory, by relative path.
-fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let (mut found, mut pending) = (BTreeMap::new(), vec![root.to_owned()]);
-    while let Some(path) = pending.pop() {
-        if let Ok(entries) = fs::read_dir(&path) {
-            pending.extend(entries.map(|entry| entry.expect("an entry").path()));
-        } else {
-            let name = path.strip_prefix(root).expect("below the root").to_owned();
-            found.insert(name, fs::read(&path).expect("a file"));
-        }
-    }
-    found
 }

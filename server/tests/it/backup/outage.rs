@@ -11,8 +11,10 @@ use tonic::{Code, Status};
 
 use super::etcd_v3::records_of;
 use super::format::{encode, sample};
-use super::{Ctl, files, keys, on, put};
+use super::restore::restore_member;
+use super::{Ctl, keys, on, put};
 use crate::support::cluster::{Cluster, TIMEOUT};
+use crate::support::files::files;
 use crate::support::process::Process;
 use crate::support::wait::ok_unless_unavailable;
 use crate::v3::{self, Watches, connect, watch_request};
@@ -70,9 +72,7 @@ async fn a_member_without_a_quorum_serves_its_whole_log_to_root_only() {
     // After the restart, all of the above is in the log, and none of it is applied.
     for restarts in [false, true] {
         if restarts {
-            cluster.kill(0);
-            cluster.run(0);
-            cluster.wait_until_serving(0).await;
+            cluster.crash(0).await;
         }
         let (anonymous, app, root) = tokio::join!(
             snapshot(connect(address), None),
@@ -141,8 +141,7 @@ async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
     let lost_index = keys(addresses[1], "GET", "/lost").number("modifiedIndex");
     cluster.kill(1);
     cluster.kill(2);
-    cluster.set_flags(0, vec!["--force-new-cluster".to_owned()]);
-    cluster.run(0);
+    cluster.run_with(0, &["--force-new-cluster"]);
     cluster.wait_until_serving(0).await;
 
     let survivor = connect(addresses[0]);
@@ -157,9 +156,7 @@ async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
     assert_eq!(response.document()["errorCode"], 401);
 
     // The flag is still set, but a restart does not raise the revision again.
-    cluster.kill(0);
-    cluster.run(0);
-    cluster.wait_until_serving(0).await;
+    cluster.crash(0).await;
     let survivor = connect(addresses[0]);
     assert_eq!(v3::put(&survivor, "/new", "2").await, revision + 1);
 }
@@ -186,23 +183,19 @@ async fn a_restored_member_can_be_forced_to_start_alone() {
     let ctl = Ctl::new();
     fs::write(ctl.path("backup"), encode(sample()[..4].to_vec())).unwrap();
     let mut cluster = Cluster::new(3, &[]);
-    let listed = (0..3).map(|member| format!("m{member}={}", cluster.peer_url(member)));
-    let listed = listed.collect::<Vec<_>>().join(",");
+    let listed = cluster.initial_cluster_flag();
     // The members are listed once by the server's flags, and once by the restore.
     for (member, flags) in [
         (0, "--name=m0".to_owned()),
-        (1, format!("--name=m1 --initial-cluster={listed}")),
+        (1, format!("--name=m1 {listed}")),
     ] {
-        let mut restore = ctl.command(&format!("snapshot restore backup {flags} --data-dir"));
-        let output = restore.arg(cluster.data_dir(member)).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        restore_member(&ctl, &cluster, member, &format!("backup {flags}"));
         if member == 1 {
             cluster.run(member);
             cluster.wait_for_log(member, "waiting for").await;
             cluster.kill(member);
         }
-        cluster.set_flags(member, vec!["--force-new-cluster".to_owned()]);
-        cluster.run(member);
+        cluster.run_with(member, &["--force-new-cluster"]);
         cluster.wait_until_serving(member).await;
         let written = cluster.ask(member, "PUT", "/v2/keys/c", "value=new").await;
         assert_eq!(written.status, 200);

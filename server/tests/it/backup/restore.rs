@@ -5,25 +5,22 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::process::Command;
 use std::sync::Barrier;
 use std::{fs, thread};
 
 use serde_json::Value as Json;
 
 use super::format::{decode, encode, sample};
-use super::{Ctl, files, keys, on, put, status_as};
+use super::{Ctl, keys, on, put, status_as};
 use crate::support::cluster::Cluster;
+use crate::support::files::files;
+use crate::support::process::{quoratectl, run};
 use crate::support::wait::unless_unavailable;
 
 /// Restores `file` for one member, leaving the list of members to the server's flags.
-fn restore_member(ctl: &Ctl, cluster: &Cluster, member: usize, file: &str) {
+pub(super) fn restore_member(ctl: &Ctl, cluster: &Cluster, member: usize, file: &str) {
     let mut command = ctl.command(&format!("snapshot restore {file} --data-dir"));
-    let output = command
-        .arg(cluster.data_dir(member))
-        .output()
-        .expect("the process runs");
-    assert!(output.status.success(), "{output:?}");
+    run(command.arg(cluster.data_dir(member)));
 }
 
 #[tokio::test]
@@ -274,9 +271,10 @@ fn only_etcdutl_restores_into_etcds_default_directory() {
     let ctl = Ctl::new();
     fs::write(ctl.path("backup"), encode(sample())).expect("written");
     let restore = |program| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
-        command.arg0(program).env_clear().current_dir(ctl.path(""));
-        command.args(["snapshot", "restore", "backup", "--name=m1"]);
+        let mut command = quoratectl(&ctl.path(""));
+        command
+            .arg0(program)
+            .args(["snapshot", "restore", "backup", "--name=m1"]);
         command.output().expect("the program runs")
     };
     assert!(restore("etcdutl").status.success());
@@ -321,11 +319,7 @@ async fn only_members_restored_from_one_file_form_a_cluster() {
     // As with etcd, the list of members is given to the restore and not to the server.
     let mut cluster =
         Cluster::new(2, &[]).with_bootstrap_flag("--initial-cluster-token=ignored".into());
-    let members = format!(
-        "--initial-cluster=m0=http://{},m1=http://{}",
-        cluster.peer_address(0),
-        cluster.peer_address(1)
-    );
+    let members = cluster.initial_cluster_flag();
     let flags =
         |file, member| format!("{file} --name=m{member} {members} --initial-cluster-token=t");
     restore_member(&ctl, &cluster, 0, &flags("one", 0));

@@ -14,24 +14,22 @@
 use std::fs;
 use std::process::Command;
 
-use super::etcd::copy;
-use super::{Ctl, files, keys, on, put, testdata};
-use crate::support::process::{Process, check_refused};
+use super::{Ctl, keys, on, put};
+use crate::support::exposition::metric;
+use crate::support::files::{copy, files, testdata, unpack};
+use crate::support::process::{Process, check_refused, run};
 use crate::v3::{self, connect};
 
 const SWAP: &str = "--import-etcd-data";
 
 fn fixtures() -> Ctl {
     let ctl = Ctl::new();
-    let archive = testdata("data-dirs/b0e18c17-etcd.tar.gz");
-    run(&ctl, "tar", &["-xzf", archive.to_str().expect("UTF-8")]);
+    unpack("b0e18c17-etcd.tar.gz", &ctl.path(""));
     ctl
 }
 
-fn run(ctl: &Ctl, program: &str, arguments: &[&str]) {
-    let mut command = Command::new(program);
-    let status = command.args(arguments).current_dir(ctl.path("")).status();
-    assert!(status.expect("it runs").success());
+fn cp(ctl: &Ctl, arguments: [&str; 3]) {
+    run(Command::new("cp").args(arguments).current_dir(ctl.path("")));
 }
 
 /// Replaces the `member` directory with one that etcdutl restored, as most runbooks do.
@@ -76,7 +74,7 @@ async fn another_restore_or_the_same_one_again_is_noticed_but_a_copy_starts() {
         &["/a?value=new"],
     );
     for (flag, name) in [("-a", "archived"), ("-r", "copied")] {
-        run(&ctl, "cp", &[flag, "data", name]);
+        cp(&ctl, [flag, "data", name]);
         assert_serves(&ctl, name, &[SWAP], "new").await;
     }
     for (data_dir, restored) in [
@@ -97,12 +95,12 @@ async fn directories_of_b0e18c17_open_and_notice_a_later_restore() {
     // `member` is copied last, so that it looks newer.
     for name in ["swapped", "swapped-restore"] {
         let copied = format!("{name}-copy");
-        run(&ctl, "cp", &["-r", name, &copied]);
+        cp(&ctl, ["-r", name, &copied]);
         replace_member(&ctl, &copied, name);
         assert_serves(&ctl, &copied, &[SWAP], name).await;
     }
     for name in ["beside", "swapped", "swapped-restore"] {
-        run(&ctl, "cp", &["-a", name, "never-upgraded"]);
+        cp(&ctl, ["-a", name, "never-upgraded"]);
         for _ in 0..2 {
             let log = assert_serves(&ctl, name, &[], name).await;
             assert_eq!(log.contains("ignoring etcd's data"), name == "beside");
@@ -148,16 +146,12 @@ async fn data_that_has_served_is_not_converted_again_or_preferred_to_a_backup() 
     assert_serves(&ctl, "swapped", &[SWAP], "etcd").await;
 }
 
-#[test]
-fn a_swap_beyond_the_quota_is_refused_with_the_size_that_quorate_counts() {
+#[tokio::test]
+async fn a_swap_beyond_the_quota_is_refused_with_the_size_that_quorate_counts() {
     let ctl = Ctl::new();
     let source = testdata("etcd-v3/3.5");
     let measured = Process::start(&copy(&source, ctl.path("measured")), &[SWAP]);
-    let metrics = crate::support::blocking::ask(measured.address, "GET", "/metrics", "");
-    let metrics = metrics.expect("a response").body;
-    let mut lines = metrics.lines();
-    let bytes = lines.find_map(|it| it.strip_prefix("quorate_live_bytes "));
-    let bytes = bytes.expect("the metric");
+    let bytes = metric(measured.address, "quorate_live_bytes").await;
 
     let directory = copy(&source, ctl.path("etcd"));
     let before = files(&directory);

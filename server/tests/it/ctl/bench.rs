@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use quorate::client::GrpcClient;
-use quorate::config::Trust;
 use quorate::proto::{LeaseLeasesRequest, RangeRequest};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -12,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::{Ctl, TIMEOUT};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
+use crate::v3::connect;
 
 #[tokio::test]
 async fn check_gives_a_verdict_and_deletes_only_its_own_keys() {
@@ -100,8 +99,7 @@ async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request
         assert_eq!(report["succeeded"], 300, "{report}");
         assert!(report["watchDelayMs"].is_object() && report["listPageMs"].is_object());
         assert_eq!(ctl.ok("ls /").await, "/mine\n");
-        let url = format!("http://{}", server.address);
-        let client = GrpcClient::new(&url, &Trust::default()).expect("a valid URL");
+        let client = connect(server.address);
         let old = RangeRequest {
             key: "/mine".into(),
             revision: first.cast_signed(),

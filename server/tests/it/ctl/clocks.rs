@@ -19,13 +19,13 @@ async fn start(size: usize, seconds: i64) -> Cluster {
     let mut cluster = Cluster::new(size, &["--election-timeout=2000"]);
     for member in 0..size {
         let offset = cluster.path(&format!("offset{member}"));
-        cluster.preload(member);
+        cluster.preload(member, "shim");
         cluster.set_variable(member, "CLOCK_OFFSET", offset);
         set_clock(&cluster, member, seconds);
         cluster.run(member);
     }
     while cluster.leader().await == 0 && size > 1 {
-        assert_eq!(cluster.stop(0).await, Some(0));
+        cluster.shut_down(0).await;
         cluster.run(0);
     }
     cluster
@@ -66,7 +66,7 @@ async fn a_boot_with_every_clock_a_month_ahead_expires_no_backup() {
     let archive = cluster.path("archive").display().to_string();
     ctl.ok(&format!("backup full --to {archive}")).await;
 
-    assert_eq!(cluster.stop(0).await, Some(0));
+    cluster.shut_down(0).await;
     set_clock(&cluster, 0, 30 * 24 * 3600);
     cluster.run(0);
     let mut ahead = Command::new("/usr/bin/env");

@@ -1,6 +1,5 @@
 //! Tests that `quoratectl status` and `doctor` report each problem with its fix.
 
-use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,9 +7,9 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running, TIMEOUT};
-use crate::support::authority::Authority;
 use crate::support::cluster::Cluster;
 use crate::support::harness::Scratch;
+use crate::support::tls_files::TlsFiles;
 
 /// Independent of the free space on the test machine.
 const DOCTOR: &str = "doctor --min-free-disk=0";
@@ -42,8 +41,7 @@ pub(super) fn start_behind_firewall(cluster: &mut Cluster) -> [(TcpListener, Udp
             TcpListener::bind(port).expect("TCP"),
             UdpSocket::bind(port).expect("UDP"),
         );
-        cluster.set_flags(member, vec!["--listen-peer-urls=http://127.0.0.1:0".into()]);
-        cluster.run(member);
+        cluster.run_with(member, &["--listen-peer-urls=http://127.0.0.1:0"]);
         sockets
     })
 }
@@ -192,21 +190,18 @@ async fn guest_access_is_reported_to_root_only() {
 #[tokio::test]
 async fn an_expiring_certificate_is_reported_over_mutual_tls() {
     let mut cluster = Cluster::new(1, &[]);
-    let authority = Authority::new("CA");
+    let files = TlsFiles::new();
     let expiry = SystemTime::now() + Duration::from_secs(84 * 3600);
-    let (cert, key) = authority.sign("m0", |params| params.not_after = expiry.into());
-    let [ca, cert, key] =
-        [("ca", authority.pem()), ("cert", cert), ("key", key)].map(|(name, pem)| {
-            fs::write(cluster.path(name), pem).expect("a file");
-            format!("--{name}-file={}", cluster.path(name).display())
-        });
+    files.install(
+        &files
+            .authority
+            .sign("m0", |params| params.not_after = expiry.into()),
+    );
+    let ctl = Ctl(files.run_member(&mut cluster));
+    files.save("client", files.authority.sign("client", |_| {}));
+    let [ca, cert, key] = [("ca", "ca"), ("cert", "client-cert"), ("key", "client-key")]
+        .map(|(flag, name)| files.flag(&format!("{flag}-file"), name));
     let doctor = format!("{ca} {cert} {key} {DOCTOR}");
-    let url = format!("https://{}", cluster.addresses()[0]);
-    let [listen, advertise] =
-        ["listen", "advertise"].map(|verb| format!("--{verb}-client-urls={url}"));
-    cluster.set_flags(0, vec![ca, cert, key, listen, advertise]);
-    cluster.run(0);
-    let ctl = Ctl(url);
     wait_for_diagnosis(
         &ctl,
         &doctor,
@@ -218,14 +213,6 @@ async fn an_expiring_certificate_is_reported_over_mutual_tls() {
     wait_for_diagnosis(&ctl, DOCTOR, 5, "cannot reach", "--ca-file").await;
 
     // The member keeps its loaded certificate, which a restart would lose.
-    fs::write(cluster.path("key"), authority.sign("m0", |_| {}).1).expect("a file");
-    let doctor = format!("--ca-file={} {DOCTOR}", cluster.path("ca").display());
-    let (cert, key) = authority.sign("client", |_| {});
-    let [cert, key] = [("cert", cert), ("key", key)].map(|(name, pem)| {
-        let path = cluster.path(&format!("client-{name}"));
-        fs::write(&path, pem).expect("a file");
-        format!("--{name}-file={}", path.display())
-    });
-    let doctor = format!("{cert} {key} {doctor}");
+    files.replace("key", &files.authority.sign("m0", |_| {}).1);
     wait_for_diagnosis(&ctl, &doctor, 5, "--cert-file of m0 is unusable", "repair").await;
 }

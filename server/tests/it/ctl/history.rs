@@ -1,7 +1,7 @@
 //! Tests of `history`, and of the routes `/admin/history` and `/admin/revision` behind it.
 
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use quorate::proto as pb;
 use serde_json::{Value, json};
@@ -10,8 +10,9 @@ use tokio::time::sleep;
 use super::Ctl;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
+use crate::support::exposition::metric;
 use crate::support::harness::TestServer;
-use crate::v3::{b64, connect, put, put_op, txn_request};
+use crate::v3::{b64, connect, put, put_leased, put_op, txn_request};
 
 /// All keys.
 const ALL: &str = "history?key=AA%3D%3D&range_end=AA%3D%3D";
@@ -20,11 +21,7 @@ const ALL: &str = "history?key=AA%3D%3D&range_end=AA%3D%3D";
 const TOLERANCE_MS: i64 = 150;
 
 fn now_ms() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.expect("a set clock")
-        .as_millis()
-        .try_into()
-        .expect("a date")
+    quorate::backup::archive::now_ms().cast_signed()
 }
 
 async fn admin_as(address: SocketAddr, target: &str, authorization: &str) -> (u16, Value) {
@@ -61,12 +58,7 @@ async fn changes_of_both_apis_are_listed_with_their_times() {
     put(&client, "/app/a", "1").await;
     sleep(Duration::from_millis(5)).await;
     ctl.ok("set /app/a 2 --ttl 1000").await;
-    let binary = pb::PutRequest {
-        key: b"/app/\xff\x1b"[..].into(),
-        value: b"\xfe\0"[..].into(),
-        ..Default::default()
-    };
-    client.put(binary).await.expect("a put");
+    put_leased(&client, b"/app/\xff\x1b", b"\xfe\0", 0).await;
     put(&client, "/other", "x").await;
     ctl.ok("rm --recursive /app").await;
 
@@ -142,10 +134,7 @@ async fn only_a_revision_that_exceeds_a_page_is_divided() {
     };
     assert_eq!(keys(&paged), keys(&without_values[..1]));
     assert!(without_values[0][0]["kv"]["value"].is_null());
-    let metrics = server.ask("GET", "/metrics", "").await.body;
-    let mut lines = metrics.lines();
-    let used = lines.find_map(|it| it.strip_prefix("quorate_client_memory_used_bytes "));
-    assert!(used.and_then(|it| it.parse::<usize>().ok()) > Some(3_000_000));
+    assert!(metric(server.address, "quorate_client_memory_used_bytes").await > 3_000_000);
 }
 
 #[tokio::test]
@@ -269,7 +258,7 @@ async fn times_survive_an_outage_and_reach_a_member_that_takes_a_snapshot() {
     for member in 0..2 {
         check_times(&cluster, member, &expected).await;
     }
-    assert_eq!(cluster.stop(1).await, Some(0));
+    cluster.shut_down(1).await;
     let alone = Ctl::new(&cluster.addresses()[..1]);
     let history = "history / --no-sync --total-timeout 1s";
     let finished = alone.spawn(history).exits(4).await;
@@ -309,7 +298,7 @@ async fn history_on_disk_is_read_in_bounded_steps_and_lost_times_are_unknown() {
     for n in 0..5 {
         put(&client, &format!("/{n}"), &"x".repeat(140_000)).await;
     }
-    assert_eq!(cluster.stop(0).await, Some(0));
+    cluster.shut_down(0).await;
     std::fs::write(cluster.data_dir(0).join("times"), "corrupt").expect("written");
     cluster.run(0);
     cluster.leader().await;

@@ -13,8 +13,8 @@ use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 use crate::support::wait::eventually;
 use crate::v3::{
-    assert_fails, b64, bytes, connect, get, post, put, put_op, put_request, range_request,
-    txn_request,
+    assert_fails, b64, bytes, connect, delete, get, grant, op, post, put, put_op, put_request,
+    range_request, txn_request,
 };
 
 const NO_SPACE: &str = "mvcc: database space exceeded";
@@ -65,9 +65,7 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
     }
     let rule = "prefix /q/";
     assert_refused(client.put(put_request("/q/new", "")).await, NO_SPACE, rule);
-    let op = |request| pb::RequestOp {
-        request: Some(request),
-    };
+
     for (compared, is_refused) in [("/q/0", true), ("/missing", false)] {
         let read = op(pb::request_op::Request::RequestRange(range_request(
             "/q/0", "",
@@ -86,8 +84,7 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
             }
         }
     }
-    let ttl = pb::LeaseGrantRequest { ttl: 600, id: 7 };
-    client.lease_grant(ttl).await.expect("a lease");
+    grant(&client, 7, 600).await;
     let name = b64("/q/name");
     for (path, request) in [
         ("kv/put", json!({"key": name})),
@@ -165,12 +162,7 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
     let labels = [("rule", rule), ("unit", "keys")];
     assert_eq!(metrics.values("quorate_rule_used", &labels), [10.0]);
 
-    let everything = pb::DeleteRangeRequest {
-        key: bytes("\0"),
-        range_end: bytes("\0"),
-        prev_kv: false,
-    };
-    client.delete_range(everything).await.expect("a delete");
+    delete(&client, "\0", "\0").await;
     put(&client, "/q/new", "value").await;
     assert_eq!(first_rule(&ctl).await["usedKeys"], 1);
 }

@@ -25,8 +25,7 @@ async fn a_wiped_member_is_replaced_and_can_lead() {
     wait_for_voters(&cluster, &ctl, 3).await;
     ctl.set("/key").await;
     ctl.fails("member replace m2", 1, "is healthy").await;
-    cluster.kill(2);
-    std::fs::remove_dir_all(cluster.data_dir(2)).expect("removed");
+    cluster.wipe(2);
     ctl.set("/key").await;
     ctl.fails("member replace m2 no-url", 1, "invalid peer URL")
         .await;
@@ -35,14 +34,13 @@ async fn a_wiped_member_is_replaced_and_can_lead() {
 
     let added = ctl.json("member replace m2").await;
     let peers = added["initialCluster"].as_str().expect("a list");
-    cluster.set_flags(
+    cluster.run_with(
         2,
-        vec![
-            format!("--initial-cluster={peers}"),
-            "--initial-cluster-state=existing".into(),
+        &[
+            &format!("--initial-cluster={peers}"),
+            "--initial-cluster-state=existing",
         ],
     );
-    cluster.run(2);
     wait_for_voters(&cluster, &ctl, 3).await;
     ctl.ok("move-leader m2").await;
     assert_eq!(ctl.json("status").await["leader"], added["added"]["id"]);

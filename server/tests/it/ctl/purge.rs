@@ -223,9 +223,7 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
         let members = status["members"].as_array()?.iter();
         (members.filter(|it| it["finished"] == true).count() == 2).then_some(())
     };
-    cluster
-        .wait_for_log_since(leader, 0, "finished the purge")
-        .await;
+    cluster.wait_for_log(leader, "finished the purge").await;
     cluster.until("two members finish", is_done).await;
     assert_erased(&cluster, [leader, crashing]);
     assert!(!locations_of_secret(&cluster, down).is_empty());
@@ -264,7 +262,7 @@ async fn a_purge_fails_while_a_stalled_member_breaks_the_quorum_and_can_be_repea
 async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
     let mut cluster = Cluster::new(3, &[]);
     cluster.set_flags(2, vec!["--cluster-format=3".to_owned()]);
-    (0..3).for_each(|member| cluster.run(member));
+    cluster.run_all();
     set(&cluster, 0, "password", SECRET).await;
     let ctl = Ctl::new(&cluster.addresses()[..1]);
     ctl.fails("purge now --yes", 4, "not offered by m2.").await;

@@ -5,13 +5,13 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::symlink;
 
-use quorate_client::{GrpcClient, Trust};
 use quorate_proto as pb;
 use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running};
 use crate::support::cluster::Cluster;
 use crate::support::harness::{Scratch, TestServer};
+use crate::v3::connect;
 
 #[tokio::test]
 async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
@@ -81,8 +81,7 @@ async fn the_flags_that_etcdctl_gained_after_3_5_work() {
 
     ctl.ok("user add root:pw").await;
     ctl.ok("--api v3 auth enable").await;
-    let url = format!("http://{}", server.address);
-    let client = GrpcClient::new(&url, &Trust::default()).expect("a URL");
+    let client = connect(server.address);
     let login = pb::AuthenticateRequest {
         name: "root".to_owned(),
         password: "pw".to_owned(),
@@ -301,8 +300,7 @@ async fn help_and_completion_cover_both_apis() {
 async fn a_lock_has_one_holder_while_only_some_members_serve_v2() {
     let mut cluster = Cluster::start(2, &[]).await;
     cluster.stop(1).await;
-    cluster.set_flags(1, vec!["--enable-v2=false".to_owned()]);
-    cluster.run(1);
+    cluster.run_with(1, &["--enable-v2=false"]);
     cluster.wait_until_serving(1).await;
     let [with_v2, without_v2] = [0, 1].map(|it| Ctl::new(&[cluster.addresses()[it]]));
     let mut holder = without_v2.spawn("lock job");

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::backup::archive::{now_ms, time_text};
 use quorate::client::GrpcClient;
-use quorate::proto as pb;
 use serde_json::json;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::time::sleep;
@@ -18,7 +17,7 @@ use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::wait::{eventually, ok_unless_unavailable};
-use crate::v3::{connect, get, put, put_op, range_request, txn_request};
+use crate::v3::{connect, delete, get, grant, put, put_leased, put_op, range_request, txn_request};
 
 type Contents = BTreeMap<Bytes, (Bytes, i64)>;
 
@@ -32,21 +31,6 @@ pub(super) async fn contents(client: &GrpcClient) -> (i64, Contents) {
 
 async fn value(client: &GrpcClient, key: &str) -> Option<Bytes> {
     get(client, key).await.map(|kv| kv.value)
-}
-
-async fn put_bytes(client: &GrpcClient, key: &'static [u8], value: &'static [u8], lease: i64) {
-    let request = pb::PutRequest {
-        key: key.into(),
-        value: value.into(),
-        lease,
-        ..Default::default()
-    };
-    client.put(request).await.expect("a put");
-}
-
-pub(super) async fn grant(client: &GrpcClient, id: i64) {
-    let lease = pb::LeaseGrantRequest { id, ttl: 600 };
-    client.lease_grant(lease).await.expect("a lease");
 }
 
 /// Starts an undo, and waits until it has shown its plan.
@@ -96,9 +80,9 @@ async fn an_undo_never_moves_to_another_cluster() {
 async fn a_prefix_returns_to_a_compacted_revision_or_time_without_v2() {
     let server = TestServer::start(&["--enable-v2=false"]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
-    grant(&client, 7).await;
-    put_bytes(&client, b"app/\xff", b"\0\xfe", 0).await;
-    put_bytes(&client, b"app/leased", b"", 7).await;
+    grant(&client, 7, 600).await;
+    put_leased(&client, b"app/\xff", b"\0\xfe", 0).await;
+    put_leased(&client, b"app/leased", b"", 7).await;
     put(&client, "app/changed", "old").await;
     put(&client, "app/same", "1").await;
     let (revision, mut expected) = contents(&client).await;
@@ -175,10 +159,10 @@ async fn keys_that_change_meanwhile_are_reported_and_kept() {
 async fn expired_keys_are_made_permanent_only_on_request() {
     let server = TestServer::start(&[]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
-    grant(&client, 7).await;
-    grant(&client, 8).await;
-    put_bytes(&client, b"/d/revoked", b"1", 7).await;
-    put_bytes(&client, b"/d/late", b"1", 8).await;
+    grant(&client, 7, 600).await;
+    grant(&client, 8, 600).await;
+    put_leased(&client, b"/d/revoked", b"1", 7).await;
+    put_leased(&client, b"/d/late", b"1", 8).await;
     ctl.ok("set /d/plain 1").await;
     ctl.ok("set /d/long 1 --ttl 1000").await;
     ctl.set("/d/sub/_hidden").await;
@@ -320,9 +304,9 @@ async fn lock_keys_are_restored_only_on_request() {
     let server = TestServer::start(&[]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
     for id in [26, 27] {
-        grant(&client, id).await;
+        grant(&client, id, 600).await;
     }
-    put_bytes(&client, b"/lock/1a", b"", 26).await;
+    put_leased(&client, b"/lock/1a", b"", 26).await;
     let v2 = ctl.json("mk --in-order /_locks/v2 x --ttl 1000").await;
     ctl.ok("del /lock/1a").await;
     ctl.ok(&format!(
@@ -330,7 +314,7 @@ async fn lock_keys_are_restored_only_on_request() {
         v2["node"]["key"].as_str().expect("a key")
     ))
     .await;
-    put_bytes(&client, b"/lock/1b", b"", 27).await;
+    put_leased(&client, b"/lock/1b", b"", 27).await;
     let before = contents(&client).await;
     let undo = ctl.spawn("undo / --to 3 -y").exits(0).await;
     assert_eq!(contents(&client).await, before);
@@ -363,10 +347,8 @@ async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_
         for key in &keys[..3] {
             while get(&client, key).await.is_none() {}
         }
-        let request = pb::DeleteRangeRequest::default;
-        for key in keys[..2].iter().map(|it| it.clone().into()) {
-            let request = pb::DeleteRangeRequest { key, ..request() };
-            client.delete_range(request).await.expect("a delete");
+        for key in &keys[..2] {
+            delete(&client, key, "").await;
         }
         for (key, value) in keys[1..].iter().zip([object, being_deleted, "{}"]) {
             put(&client, key, value).await;
@@ -470,8 +452,8 @@ async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
     let file = scratch.join("saved").display().to_string();
     let server = TestServer::start(&["--history-events=1"]).await;
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
-    grant(&client, 7).await;
-    put_bytes(&client, b"/app/\xff", b"\0", 7).await;
+    grant(&client, 7, 600).await;
+    put_leased(&client, b"/app/\xff", b"\0", 7).await;
     ctl.ok("set /app/a 1").await;
     ctl.ok("set /app/ttl 1 --ttl 1000").await;
     for save in ["snapshot save", "--api v3 snapshot save"] {

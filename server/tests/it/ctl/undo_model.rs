@@ -11,10 +11,10 @@ use quorate::proto as pb;
 use tokio::time::sleep;
 
 use super::Ctl;
-use super::undo::{contents, grant, preview, respond};
+use super::undo::{contents, preview, respond};
 use crate::support::harness::TestServer;
 use crate::support::wait::eventually;
-use crate::v3::{bytes, connect, get, put, put_request};
+use crate::v3::{bytes, connect, get, grant, put, put_request};
 
 /// `/app/short` gets a TTL that expires during the test, and `/app/long` one that does not.
 const KEYS: [&str; 9] = [
@@ -124,7 +124,7 @@ impl World {
         let (client, mut random) = (connect(server.address), DefaultHasher::new());
         seed.hash(&mut random);
         for id in LEASES {
-            grant(&client, id).await;
+            grant(&client, id, 600).await;
         }
         Self {
             server,

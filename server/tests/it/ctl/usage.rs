@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::Ctl;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
-use crate::v3::{Watches, connect, put, put_request, range_request, watch_request};
+use crate::v3::{Watches, connect, op, put, put_request, range_request, watch_request};
 
 /// Tries to clear the screen, start a line and reverse the text.
 const HOSTILE: &str = "/\x1b[2J\n\u{202e}<b>/key";
@@ -65,8 +65,7 @@ async fn du_equals_a_full_listing() {
         let puts = BTreeMap::from_iter(writes).into_iter().map(|(key, size)| {
             let mut request = put_request("", &"v".repeat(size * size * 50));
             request.key = key.into();
-            let request = Some(pb::request_op::Request::RequestPut(request));
-            pb::RequestOp { request }
+            op(pb::request_op::Request::RequestPut(request))
         });
         let written = client.txn(crate::v3::txn_request(puts)).await;
         written.expect("a transaction");

@@ -4,12 +4,11 @@ use std::fs;
 
 use bytes::Bytes;
 use quorate::client::GrpcClient;
-use quorate::proto as pb;
 use serde_json::{Value, json};
 
 use super::Ctl;
 use crate::support::harness::{Scratch, TestServer};
-use crate::v3::{connect, range_request};
+use crate::v3::{connect, grant, put_leased, range_request};
 
 const KEYS: [(&[u8], &[u8]); 7] = [
     (b"/a", b"shadowed"),
@@ -24,16 +23,10 @@ const KEYS: [(&[u8], &[u8]); 7] = [
 async fn start_with_keys(flags: &[&str]) -> TestServer {
     let server = TestServer::start(flags).await;
     let client = connect(server.address);
-    let lease = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-    client.lease_grant(lease).await.expect("a lease");
+    grant(&client, 7, 600).await;
     for (key, value) in KEYS {
-        let request = pb::PutRequest {
-            key: key.into(),
-            value: value.into(),
-            lease: if key.ends_with(b"leased") { 7 } else { 0 },
-            ..Default::default()
-        };
-        client.put(request).await.expect("a put");
+        let lease = if key.ends_with(b"leased") { 7 } else { 0 };
+        put_leased(&client, key, value, lease).await;
     }
     server
 }

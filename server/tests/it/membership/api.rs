@@ -159,8 +159,7 @@ async fn the_cluster_format_flag_postpones_activation() {
     let body = json!({"peerURLs": [cluster.peer_url(second)]});
     assert_refused(&cluster.members_api(0, "POST", "", &body).await, "format");
     cluster.kill(0);
-    cluster.set_flags(0, vec!["--cluster-format=2".to_owned()]);
-    cluster.run(0);
+    cluster.run_with(0, &["--cluster-format=2"]);
     cluster.wait_for_format_2(0).await;
     assert_eq!(cluster.change(0, "POST", "", &body).await.status, 201);
     // The new member never starts, and the cluster keeps its quorum.

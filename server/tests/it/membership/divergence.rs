@@ -1,9 +1,6 @@
 //! Tests of the corruption check, which compares the members' state hashes. A member that is found
 //! to differ steps aside: it gives up leadership and rejects clients.
 
-use quorate_core::store::Path;
-use quorate_core::store::backup::{Node, Record};
-use quorate_runtime::{RestoreOptions, restore};
 use serde_json::{Value, json};
 
 use super::SHORT_LOG;
@@ -55,24 +52,10 @@ impl Cluster {
 }
 
 /// A running cluster in which member 2 has another value for the key `/k`, and that member's ID.
-///
-/// The members are restored from different data under one checksum, so bootstrap cannot notice.
 async fn start_diverged_cluster() -> (Cluster, String) {
     let mut cluster = Cluster::new(3, &[]);
     for (member, value) in ["right", "right", "wrong"].into_iter().enumerate() {
-        let key = Record::Key {
-            node: Node {
-                path: Path::new(b"/k").expect("a path"),
-                created: 1,
-                modified: 1,
-                ttl: None,
-            },
-            version: 1,
-            value: value.into(),
-        };
-        let mut options = RestoreOptions::default();
-        (options.index, options.new_index) = (1, 10);
-        restore(cluster.data_dir(member), options, [Ok(key)].into_iter()).expect("restored");
+        cluster.restore_key(member, "/k", value);
         cluster.run(member);
     }
     let member_id = || async {
@@ -87,8 +70,7 @@ async fn start_diverged_cluster() -> (Cluster, String) {
 
 fn restart_with(cluster: &mut Cluster, member: usize, flag: &str) {
     cluster.kill(member);
-    cluster.set_flags(member, vec![flag.to_owned()]);
-    cluster.run(member);
+    cluster.run_with(member, &[flag]);
 }
 
 #[tokio::test]
@@ -110,11 +92,11 @@ async fn a_corrupt_leader_is_named_and_steps_aside_until_it_is_removed() {
         cluster.wait_for_log(member, "alarm CORRUPT").await;
         assert!(
             cluster
-                .metric_is_nonzero(member, "quorate_corrupt_alarm ")
+                .metric_is_nonzero(member, "quorate_corrupt_alarm")
                 .await
         );
         assert_eq!(
-            cluster.metric_is_nonzero(member, "quorate_corrupt ").await,
+            cluster.metric_is_nonzero(member, "quorate_corrupt").await,
             member == 2
         );
         assert!(cluster.comparisons(member, "different").await > 0.0);
@@ -154,8 +136,7 @@ async fn the_initial_check_keeps_a_corrupt_member_from_serving() {
         "--feature-gates=InitialCorruptCheck=true",
         "--election-timeout=5000",
     ];
-    cluster.set_flags(2, flags.map(str::to_owned).into());
-    cluster.run(2);
+    cluster.run_with(2, &flags);
     assert_eq!(cluster.status_of(2, "/v2/keys/k?quorum=false").await, 503);
 
     let alarm = json!({"memberID": id, "alarm": "CORRUPT"});

@@ -58,8 +58,7 @@ impl Cluster {
     }
 
     pub(super) async fn member_list(&self, via: usize) -> Vec<Value> {
-        let response = self.ask(via, "GET", "/v2/members", "").await;
-        let list: Value = serde_json::from_str(&response.body).expect("JSON");
+        let list = self.ask(via, "GET", "/v2/members", "").await.document();
         list["members"].as_array().expect("members").clone()
     }
 

@@ -1,7 +1,5 @@
 //! Tests of recovery from a lost disk and from a lost majority.
 
-use std::fs;
-
 use crate::support::cluster::Cluster;
 use crate::support::workload::Workload;
 
@@ -10,8 +8,7 @@ async fn a_wiped_member_is_replaced_under_its_old_name_and_url() {
     let mut cluster = Cluster::start(3, &[]).await;
     let load = Workload::with_retries(&cluster.addresses()[..2]);
     let old_id = cluster.member_id(0, 2).await;
-    cluster.kill(2);
-    fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+    cluster.wipe(2);
     // The old ID cannot be claimed a second time.
     cluster.set_joining(2);
     cluster.run(2);
@@ -48,13 +45,11 @@ async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     };
     cluster.until("the survivor syncs its log", synced).await;
     cluster.kill(0);
-    cluster.set_flags(0, vec!["--force-new-cluster".to_owned()]);
-    cluster.run(0);
+    cluster.run_with(0, &["--force-new-cluster"]);
     load.wait_for_progress(&cluster).await;
     assert_eq!(cluster.member_list(0).await.len(), 1);
     cluster.kill(0);
-    cluster.set_flags(0, Vec::new());
-    cluster.run(0);
+    cluster.run_with(0, &[]);
     let joined = cluster.grow(0).await;
 
     // The old majority returns and writes, but only to its own cluster.

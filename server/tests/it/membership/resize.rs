@@ -14,7 +14,7 @@ use crate::support::workload::{DIRECTORY, Kind, PAUSE, Workload};
 #[ignore = "a soak; the gate stress runs it"]
 async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
     let mut cluster = Cluster::start(1, SHORT_LOG).await;
-    let seed = format!("--initial-cluster=m0={}", cluster.peer_url(0));
+    let seed = cluster.initial_cluster_flag();
     let proxy = Process::start(&cluster.path("proxy"), &["--proxy=on", &seed]);
     let gateway = gateway::run(&cluster.addresses(), &["--follow-members"]).await;
     let mut watch = Client::connect(proxy.address).await;
@@ -52,8 +52,8 @@ async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
     let followers = || async {
         let stats = cluster
             .ask(cluster.leader().await, "GET", "/v2/stats/leader", "")
-            .await;
-        let stats: Value = serde_json::from_str(&stats.body).unwrap();
+            .await
+            .document();
         (stats["followers"].as_object()?.len() == 2).then_some(())
     };
     cluster

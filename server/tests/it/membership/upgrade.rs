@@ -62,7 +62,7 @@ async fn wait_for_format(cluster: &Cluster, member: usize, format: u8) {
 }
 
 async fn restart(cluster: &mut Cluster, load: &Workload, member: usize, version: Version) {
-    assert_eq!(cluster.stop(member).await, Some(0));
+    cluster.shut_down(member).await;
     start(cluster, member, version);
     cluster.wait_for_health(member).await;
     load.wait_for_progress(cluster).await;
@@ -211,10 +211,9 @@ async fn repairs_an_old_cluster_that_has_lost_a_member() {
 async fn upgraded_members_compare_hashes_without_disturbing_an_old_one() {
     let (mut cluster, load) = old_cluster_under_load().await;
     for member in 0..2 {
-        assert_eq!(cluster.stop(member).await, Some(0));
+        cluster.shut_down(member).await;
         cluster.set_program(member, None);
-        cluster.set_flags(member, vec![PERIODIC.to_owned()]);
-        cluster.run(member);
+        cluster.run_with(member, &[PERIODIC]);
         cluster.wait_for_health(member).await;
     }
     cluster.expect_equal_hashes(&[0, 1]).await;

@@ -37,7 +37,7 @@ async fn on_three_members() {
 #[tokio::test(flavor = "multi_thread")]
 async fn through_the_proxy() {
     let cluster = Cluster::start(3, &[]).await;
-    let proxy = proxy::start(&cluster, 3, &[]).await;
+    let proxy = proxy::start(&cluster, &[]).await;
     run_scenarios(vec![proxy.address]).await;
     proxy.stop().await;
 }

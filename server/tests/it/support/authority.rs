@@ -3,7 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
+    IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SigningKey, date_time_ymd,
+};
 
 /// A certificate and its key, both in PEM.
 pub(crate) type Pair = (String, String);
@@ -34,6 +37,31 @@ impl Authority {
         let cert = params.signed_by(&key, &self.0).expect("signed");
         (cert.pem(), key.serialize_pem())
     }
+}
+
+/// A change for [`Authority::sign`].
+pub(crate) fn expired(params: &mut CertificateParams) {
+    params.not_before = date_time_ymd(2001, 1, 1);
+    params.not_after = date_time_ymd(2002, 1, 1);
+}
+
+/// A CRL in PEM that revokes one serial number.
+pub(crate) fn revocation_list(serial: u64, issuer: &Issuer<'_, impl SigningKey>) -> String {
+    let list = CertificateRevocationListParams {
+        this_update: date_time_ymd(2001, 1, 1),
+        next_update: date_time_ymd(2002, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![RevokedCertParams {
+            serial_number: serial.into(),
+            revocation_time: date_time_ymd(2001, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        }],
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    let list = list.signed_by(issuer).expect("a list");
+    list.pem().expect("PEM")
 }
 
 /// Replaces a file atomically, as a certificate rotation should.

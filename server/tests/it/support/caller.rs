@@ -50,7 +50,7 @@ impl TlsClient {
         self
     }
 
-    pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<TlsStream<TcpStream>> {
+    pub(crate) fn config(&self) -> ClientConfig {
         let builder = ClientConfig::builder_with_provider(provider());
         let builder = builder.with_protocol_versions(&[self.version]);
         let builder = builder.expect("a version");
@@ -64,11 +64,20 @@ impl TlsClient {
             }
         };
         config.alpn_protocols = self.protocols.clone();
+        config
+    }
+
+    pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(self.host).expect("a name");
         let stream = TcpStream::connect(address).await?;
-        TlsConnector::from(Arc::new(config))
+        TlsConnector::from(Arc::new(self.config()))
             .connect(name, stream)
             .await
+    }
+
+    pub(crate) async fn http(&self, address: SocketAddr) -> HttpConnection {
+        let stream = self.connect(address).await.expect("TLS");
+        HttpConnection::handshake(stream).await.expect("HTTP")
     }
 
     /// Connects, and returns the alert with which the server refuses this client.

@@ -4,11 +4,16 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use quorate_harness::{Process, Signal, TimedOut, Wait};
+use quorate_core::store;
+use quorate_core::store::backup::{Node, Record};
+use quorate_harness::{Member, Process, Signal, TimedOut, Wait};
+use quorate_runtime::{RestoreOptions, restore};
 
 use crate::support::client::{Client, Response};
 use crate::support::harness::Scratch;
+use crate::support::process::run;
 pub(crate) use crate::support::wait::TIMEOUT;
 use crate::support::wait::unless_unavailable;
 
@@ -75,6 +80,11 @@ impl Cluster {
         self.processes[index].peer_url()
     }
 
+    /// The `--initial-cluster` flag that lists all members.
+    pub(crate) fn initial_cluster_flag(&self) -> String {
+        Member::initial_cluster(self.processes.members.values())
+    }
+
     /// Uses `https` peer URLs. The members' flags must supply the TLS settings.
     pub(crate) fn with_https_peers(mut self) -> Self {
         self.scheme = "https";
@@ -112,9 +122,7 @@ impl Cluster {
     /// Like [`Cluster::new`], but starts the members and waits for a leader.
     pub(crate) async fn start(size: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::new(size, flags);
-        for index in 0..size {
-            cluster.run(index);
-        }
+        cluster.run_all();
         cluster.leader().await;
         cluster
     }
@@ -125,12 +133,15 @@ impl Cluster {
         self.processes[index].variables.push(variable);
     }
 
-    /// Loads `shim.c` into a member at its next start.
-    pub(crate) fn preload(&mut self, index: usize) {
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/support/shim.c");
-        let (library, mut cc) = (self.path("shim.so"), std::process::Command::new("cc"));
-        cc.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
-        assert!(library.exists() || cc.status().expect("cc runs").success());
+    /// Compiles `support/NAME.c` to `NAME.so`, which a member loads at its next start.
+    pub(crate) fn preload(&mut self, index: usize, name: &str) {
+        let source = format!("{}/tests/it/support/{name}.c", env!("CARGO_MANIFEST_DIR"));
+        let library = self.path(&format!("{name}.so"));
+        if !library.exists() {
+            run(Command::new("cc")
+                .args(["-shared", "-fPIC", &source, "-o"])
+                .arg(&library));
+        }
         self.set_variable(index, "LD_PRELOAD", library);
     }
 
@@ -139,6 +150,55 @@ impl Cluster {
         self.processes
             .start(index)
             .expect("a stopped member starts");
+    }
+
+    /// Starts a stopped member with these flags as its own.
+    pub(crate) fn run_with(&mut self, index: usize, flags: &[&str]) {
+        self.set_flags(index, flags.iter().map(|&flag| flag.to_owned()).collect());
+        self.run(index);
+    }
+
+    /// Starts all members, without waiting for them to serve.
+    pub(crate) fn run_all(&mut self) {
+        (0..self.addresses().len()).for_each(|index| self.run(index));
+    }
+
+    /// Kills a member, and deletes its data directory.
+    pub(crate) fn wipe(&mut self, index: usize) {
+        self.kill(index);
+        fs::remove_dir_all(self.data_dir(index)).expect("a data directory");
+    }
+
+    /// Copies the data directory of a stopped member, for [`Cluster::revert_data`].
+    pub(crate) fn save_data(&self, index: usize) {
+        let paths = [self.data_dir(index), &self.path("copy")];
+        run(Command::new("cp").arg("-a").args(paths));
+    }
+
+    /// Kills a member, and replaces its data directory with the saved copy.
+    pub(crate) fn revert_data(&mut self, index: usize) {
+        self.wipe(index);
+        fs::rename(self.path("copy"), self.data_dir(index)).expect("a copy");
+    }
+
+    /// Restores a key with this value into a member's data directory. The checksum does not depend
+    /// on the value, so bootstrap cannot notice that members have different ones.
+    pub(crate) fn restore_key(&self, index: usize, key: &str, value: &str) {
+        let node = Node {
+            path: store::Path::new(key.as_bytes()).expect("a path"),
+            created: 1,
+            modified: 1,
+            ttl: None,
+        };
+        let (version, value) = (1, value.into());
+        let record = Record::Key {
+            node,
+            version,
+            value,
+        };
+        let mut options = RestoreOptions::default();
+        (options.index, options.new_index) = (1, 10);
+        restore(self.data_dir(index), options, [Ok(record)].into_iter()).expect("restored");
     }
 
     /// Kills a member with SIGKILL, and waits until it is dead.
@@ -158,6 +218,11 @@ impl Cluster {
     pub(crate) async fn stop(&mut self, index: usize) -> Option<i32> {
         self.signal(index, Signal::TERM);
         self.wait_for_exit(index).await
+    }
+
+    /// Like [`Cluster::stop`], and expects status 0.
+    pub(crate) async fn shut_down(&mut self, index: usize) {
+        assert_eq!(self.stop(index).await, Some(0), "{}", self.log(index));
     }
 
     /// Waits for a member to exit and returns its status.
@@ -293,28 +358,20 @@ impl Cluster {
 
     /// A field of the Raft state in a member's `/debug/vars`.
     pub(crate) async fn raft_field(&self, index: usize, name: &str) -> serde_json::Value {
-        let response = self.ask(index, "GET", "/debug/vars", "").await;
-        let vars: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
+        let vars = self.ask(index, "GET", "/debug/vars", "").await.document();
         vars["quorate"]["raft"][name].clone()
     }
 
     /// Whether a member's series `name`, including its exact labels, is non-zero.
     pub(crate) async fn metric_is_nonzero(&self, index: usize, name: &str) -> bool {
-        let response = self.ask(index, "GET", "/metrics", "").await;
-        let value = response
-            .body
-            .lines()
-            .find_map(|line| line.strip_prefix(name));
-        value.is_some_and(|value| value.trim() != "0")
+        let metrics = self.ask(index, "GET", "/metrics", "").await;
+        metrics.metric(name).is_some_and(|value| value != "0")
     }
 
     /// Waits until a member's log contains `expected_text` after the byte offset `since`.
     pub(crate) async fn wait_for_log_since(&self, index: usize, since: usize, expected_text: &str) {
-        let is_logged = || {
-            let log = self.log(index);
-            async move { log[since..].contains(expected_text).then_some(()) }
-        };
-        self.until(expected_text, is_logged).await;
+        let is_logged = async || self.log(index)[since..].contains(expected_text);
+        self.eventually(expected_text, is_logged).await;
     }
 
     /// Waits until all running members agree on a running leader, and returns its index.
@@ -353,7 +410,7 @@ impl Cluster {
             }
             let mut client = self.client(index).await;
             let response = client.try_ask("GET", "/v2/stats/self").await?;
-            let stats: serde_json::Value = serde_json::from_str(&response.body).expect("JSON");
+            let stats = response.document();
             let leader = stats["leaderInfo"]["leader"].as_str().unwrap_or_default();
             reported_leaders.insert(leader.to_owned());
             if !leader.is_empty() && stats["id"] == *leader {

@@ -1,6 +1,16 @@
-//! A parser for Prometheus text format 0.0.4 that is stricter than Prometheus.
+//! Reads metrics, with a parser for Prometheus text format 0.0.4 that is stricter than Prometheus.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use crate::support::client::Client;
+
+/// The integer value of a server's series, including its exact labels.
+pub(crate) async fn metric(address: SocketAddr, series: &str) -> u64 {
+    let mut client = Client::connect(address).await;
+    let metrics = client.ask("GET", "/metrics", "").await;
+    metrics.metric(series).expect(series).parse().expect(series)
+}
 
 /// The output of `/metrics`, by metric family.
 #[derive(Debug, Default)]

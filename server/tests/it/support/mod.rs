@@ -7,8 +7,11 @@ pub(crate) mod caller;
 pub(crate) mod checker;
 pub(crate) mod cluster;
 pub(crate) mod exposition;
+pub(crate) mod files;
 pub(crate) mod harness;
+pub(crate) mod http2;
 pub(crate) mod process;
+pub(crate) mod tls_files;
 pub(crate) mod wait;
 pub(crate) mod workload;
 

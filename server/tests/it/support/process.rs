@@ -7,6 +7,7 @@ use std::process::{ChildStderr, Command, Stdio};
 
 use quorate_harness::Signal;
 
+use crate::support::client::{Client, Response};
 use crate::support::harness::SMALL;
 
 /// A server process, which is killed on drop.
@@ -46,6 +47,12 @@ impl Process {
         (this, stderr)
     }
 
+    /// Sends one request on a new connection.
+    pub(crate) async fn ask(&self, method: &str, target: &str, form: &str) -> Response {
+        let mut client = Client::connect(self.address).await;
+        client.ask(method, target, form).await
+    }
+
     pub(crate) fn signal(&self, signal: Signal) {
         self.child.signal(signal).expect("a running process");
     }
@@ -71,6 +78,14 @@ impl Process {
         }
     }
 
+    /// Sends SIGTERM, expects status 0, and returns the rest of the log.
+    #[track_caller]
+    pub(crate) fn shut_down(self) -> String {
+        let (status, log) = self.signal_and_wait(Signal::TERM);
+        assert_eq!(status, Some(0), "{log}");
+        log
+    }
+
     /// Sends a signal and waits for the exit. Returns the status and the rest of the log.
     pub(crate) fn signal_and_wait(mut self, signal: Signal) -> (Option<i32>, String) {
         self.signal(signal);
@@ -84,6 +99,20 @@ impl Process {
 /// Starts any program, which is killed on drop.
 pub(crate) fn spawn(command: &mut Command) -> quorate_harness::Process {
     quorate_harness::Process::spawn(command).expect("the program runs")
+}
+
+/// Runs any program to its end, and expects success.
+#[track_caller]
+pub(crate) fn run(command: &mut Command) {
+    let output = command.output().expect("the program runs");
+    assert!(output.status.success(), "{command:?}: {output:?}");
+}
+
+/// A command that runs quoratectl in `directory` with an empty environment.
+pub(crate) fn quoratectl(directory: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+    command.env_clear().current_dir(directory);
+    command
 }
 
 pub(crate) fn command(data_dir: &Path, flags: &[&str]) -> Command {

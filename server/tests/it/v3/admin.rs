@@ -1,17 +1,16 @@
 //! Tests of the Cluster and Maintenance services, including a comparison with etcd's responses.
 
 use std::collections::BTreeMap;
-use std::process::Command;
 
 use futures_util::stream;
 use quorate::proto as pb;
 use serde_json::json;
 
 use super::session::{Session, expand};
-use super::{b64, connect, put};
+use super::{b64, connect, connect_as_user, put};
 use crate::support::cluster::Cluster;
 use crate::support::harness::{Scratch, TestServer};
-use crate::support::process::Process;
+use crate::support::process::{Process, quoratectl, run};
 
 #[tokio::test]
 async fn responses_match_those_recorded_from_etcd() {
@@ -176,7 +175,7 @@ async fn the_quota_raises_nospace_until_it_is_disarmed_or_keys_are_deleted() {
 #[tokio::test]
 async fn a_snapshot_restores_keys_leases_and_grants() {
     let (server, scratch) = (TestServer::start(&[]).await, Scratch::new());
-    let mut client = connect(server.address);
+    let client = connect(server.address);
     for key in ["/a", "/a", "/a/b", "\0auth/no-guests"] {
         put(&client, key, &"x".repeat(100_000)).await;
     }
@@ -191,10 +190,7 @@ async fn a_snapshot_restores_keys_leases_and_grants() {
     root.ok("lease/grant", r#"{"ID":-7,"TTL":900}"#).await;
     root.ok("kv/put", r#"{"key":"<leased>","lease":-7}"#).await;
 
-    client
-        .authenticate("root", "secret")
-        .await
-        .expect("a token");
+    let client = connect_as_user(server.address, "root").await;
     let request = stream::iter([pb::SnapshotRequest {}]);
     let messages = client.streaming::<_, quorate_proto::SnapshotResponse>(
         "/etcdserverpb.Maintenance/Snapshot",
@@ -215,12 +211,8 @@ async fn a_snapshot_restores_keys_leases_and_grants() {
     }
     assert_eq!(file.len() % 512, 32);
     std::fs::write(scratch.join("file"), file).expect("a file");
-    let restore = Command::new(env!("CARGO_BIN_EXE_quoratectl"))
-        .args(["snapshot", "restore", "file", "--data-dir=data"])
-        .current_dir(scratch.join(""))
-        .output()
-        .expect("quoratectl runs");
-    assert!(restore.status.success(), "{restore:?}");
+    let restore = ["snapshot", "restore", "file", "--data-dir=data"];
+    run(quoratectl(&scratch.join("")).args(restore));
 
     let restored = Process::start(&scratch.join("data"), &[]);
     let guest = Session::anonymous(restored.address);

@@ -10,22 +10,24 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::raw_http2::{Connection, DATA, GOAWAY, HEADERS, RST_STREAM, begin_call, frame, message};
+use super::raw_http2::{Connection, begin_call, message};
 use super::*;
+use crate::support::exposition::metric;
 use crate::support::harness::TestServer;
+use crate::support::http2::{
+    DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM, WINDOW_UPDATE, frame,
+};
 use crate::support::wait::eventually;
 
 const SMALL_BUDGET: &str = "--client-memory-bytes=16MiB";
-const WINDOW_UPDATE: u8 = 8;
-
-async fn metric(server: &TestServer, name: &str) -> u64 {
-    let metrics = server.ask("GET", "/metrics", "").await;
-    metrics.metric(name).expect(name).parse().expect("a count")
-}
 
 async fn limited(server: &TestServer, limit: &str, action: &str) -> u64 {
     let labels = format!(r#"limit="{limit}",action="{action}""#);
-    metric(server, &format!("quorate_client_limited_total{{{labels}}}")).await
+    metric(
+        server.address,
+        &format!("quorate_client_limited_total{{{labels}}}"),
+    )
+    .await
 }
 
 #[tokio::test]
@@ -87,7 +89,7 @@ async fn more_large_puts_than_fit_the_budget_take_turns() {
         client.head().await.status
     });
     assert!(join_all(chunked).await.iter().all(|&it| it / 100 == 2));
-    assert!(metric(&server, "quorate_client_memory_waits_total").await > 0);
+    assert!(metric(server.address, "quorate_client_memory_waits_total").await > 0);
 }
 
 #[tokio::test]
@@ -99,7 +101,7 @@ async fn connections_behind_one_address_may_fill_most_of_the_budget() {
         get(client, "a").await;
     }
     assert_eq!(
-        metric(&server, "quorate_client_connections_displaced_total").await,
+        metric(server.address, "quorate_client_connections_displaced_total").await,
         0
     );
 }
@@ -137,7 +139,7 @@ async fn a_slow_range_stream_is_not_charged_for_the_overwrites_of_another_key() 
     // The member updates the charge every second.
     for _ in 0..48 {
         parts.message().await.unwrap().expect("one key");
-        assert!(metric(&server, "quorate_client_memory_used_bytes").await < 4 << 20);
+        assert!(metric(server.address, "quorate_client_memory_used_bytes").await < 4 << 20);
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -164,8 +166,6 @@ async fn any_frame_shows_that_a_client_is_alive() {
 
 #[tokio::test]
 async fn trailers_that_no_handler_reads_are_charged() {
-    const END_STREAM_AND_HEADERS: u8 = 5;
-
     let server = TestServer::start(&[]).await;
     let mut connection = Connection::open(server.address).await;
     // Each byte is `accept-encoding: gzip, deflate`, from HPACK's static table.
@@ -173,11 +173,11 @@ async fn trailers_that_no_handler_reads_are_charged() {
     for stream in (3..).step_by(2).take(30) {
         connection.send(&begin_call(stream, "Watch/Watch")).await;
         connection
-            .send(&frame(HEADERS, END_STREAM_AND_HEADERS, stream, &trailers))
+            .send(&frame(HEADERS, END_STREAM | END_HEADERS, stream, &trailers))
             .await;
     }
     connection.ping().await;
-    assert!(metric(&server, "quorate_client_memory_used_bytes").await > 30 * 900 * 100);
+    assert!(metric(server.address, "quorate_client_memory_used_bytes").await > 30 * 900 * 100);
 }
 
 #[tokio::test]
@@ -185,7 +185,9 @@ async fn a_stream_that_is_reset_as_malformed_is_counted() {
     let server = TestServer::start(&[]).await;
     let mut connection = Connection::open(server.address).await;
     // `:method` without a path.
-    connection.send(&frame(HEADERS, 4, 3, &[0x83])).await;
+    connection
+        .send(&frame(HEADERS, END_HEADERS, 3, &[0x83]))
+        .await;
     connection.wait_for(RST_STREAM, 3).await;
     assert_eq!(limited(&server, "protocol", "ended").await, 1);
     connection.send(&begin_call(5, "KV/Range")).await;

@@ -1,19 +1,17 @@
 //! Tests of v3 authentication: tokens, certificates, guests, and roles that both APIs edit.
 
-use std::fs;
 use std::time::Duration;
 
 use quorate::client::GrpcClient;
-use quorate::config::Trust;
 use serde_json::json;
 use tonic::Code;
 
 use super::session::{Session, expand};
 use super::{b64, range_request};
-use crate::support::authority::Authority;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
-use crate::support::harness::{Scratch, TestServer};
+use crate::support::harness::TestServer;
+use crate::support::tls_files::{BOTH, TlsFiles};
 
 const KEY: &str = r#"{"key":"</a>"}"#;
 
@@ -180,30 +178,11 @@ async fn editing_one_kind_of_permission_preserves_the_other() {
 
 #[tokio::test]
 async fn a_user_without_a_password_logs_in_only_by_certificate() {
-    let (scratch, authority) = (Scratch::new(), Authority::new("CA"));
-    let save = |name: &str, pem: String| {
-        fs::write(scratch.join(name), pem).expect("a file");
-        scratch.join(name)
-    };
-    let (cert, key) = authority.sign("app", |_| {});
-    let (ca, cert, key) = (
-        save("ca", authority.pem()),
-        save("cert", cert),
-        save("key", key),
-    );
-    let server = TestServer::start(&[
-        "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
-        "--client-cert-auth",
-        &format!("--trusted-ca-file={}", ca.display()),
-        &format!("--cert-file={}", cert.display()),
-        &format!("--key-file={}", key.display()),
-    ])
-    .await;
-    let trust = Trust {
-        pair: Some((cert, key)),
-        trusted_ca: Some(ca),
-    };
-    let client = GrpcClient::new(&format!("https://{}", server.address), &trust).expect("TLS");
+    let files = TlsFiles::new();
+    let ca = files.flag("trusted-ca-file", "ca");
+    let server = files.serve(&[BOTH, "--client-cert-auth", &ca]).await;
+    let pair = files.save("app", files.authority.sign("app", |_| {}));
+    let client = files.grpc_client(server.address, Some(pair));
     let error = async |client: &GrpcClient| {
         client
             .range(range_request("/a", ""))

@@ -7,14 +7,12 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use http::HeaderMap;
 use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
-use tokio::net::TcpStream;
 
 use super::session::Session;
 use super::*;
 use crate::support::harness::TestServer;
+use crate::support::http2;
 
 fn frame(flag: u8, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a small message");
@@ -34,10 +32,7 @@ async fn call(
     encoding: &str,
     body: Vec<u8>,
 ) -> (HeaderMap, Bytes) {
-    let socket = TokioIo::new(TcpStream::connect(server.address).await.expect("a server"));
-    let handshake = http2::handshake(TokioExecutor::new(), socket).await;
-    let (mut sender, connection) = handshake.expect("HTTP/2");
-    tokio::spawn(connection);
+    let mut sender = http2::connect(server.address).await;
     let request = http::Request::post(format!("http://test/etcdserverpb.{path}"))
         .header("content-type", "application/grpc")
         .header("grpc-encoding", encoding)

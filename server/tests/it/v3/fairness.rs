@@ -19,10 +19,12 @@ const VALUE_BYTES: usize = 1 << 20;
 /// Waits until a metric is at least `least`, and returns it.
 async fn metric_reaches(member: &Cluster, name: &str, least: usize) -> usize {
     let probe = || async {
-        let text = member.ask(0, "GET", "/metrics", "").await.body;
-        let mut lines = text.lines();
-        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
-        value.parse().ok().filter(|&value| value >= least)
+        let metrics = member.ask(0, "GET", "/metrics", "").await;
+        metrics
+            .metric(name)?
+            .parse()
+            .ok()
+            .filter(|&value| value >= least)
     };
     member.until(name, probe).await
 }
@@ -76,14 +78,7 @@ async fn a_stream_whose_unread_events_exceed_the_budget_is_closed() {
     let member = Cluster::start(1, &["--client-memory-bytes=16MiB"]).await;
     put_large(&member, keys(0..32)).await;
     let _unread = watch_all(&member, keys(0..32)).await;
-    let delete = pb::DeleteRangeRequest {
-        key: bytes("/k"),
-        range_end: bytes("/l"),
-        ..Default::default()
-    };
-    let client = connect(member.addresses()[0]);
-    let deleted = client.unary::<_, ()>("/etcdserverpb.KV/DeleteRange", delete);
-    deleted.await.expect("a delete");
+    delete(&connect(member.addresses()[0]), "/k", "/l").await;
     metric_reaches(&member, "quorate_client_memory_evictions_total", 1).await;
 }
 
@@ -136,10 +131,7 @@ async fn large_reads_do_not_wait_behind_another_users() {
         let client = connect(guest.address).with_metadata("token", &token);
         client.expect("a valid token")
     };
-    let repeat = |request| {
-        let request = Some(request);
-        txn_request(repeat_n(pb::RequestOp { request }, 30))
-    };
+    let repeat = |request| txn_request(repeat_n(op(request), 30));
     let sorted = Request::RequestRange(pb::RangeRequest {
         limit: 1,
         sort_target: pb::range_request::SortTarget::Create.into(),

@@ -1,15 +1,15 @@
 //! Tests of the server flags that affect v3.
 
 use super::*;
-use crate::support::authority::Authority;
 use crate::support::harness::{Scratch, TestServer};
+use crate::support::http2::opening;
 use crate::support::process::Process;
+use crate::support::tls_files::{TlsFiles, borrowed};
 use crate::support::wait::eventually;
 
 #[tokio::test]
 async fn kubeadms_flags_serve_grpc_over_mutual_tls() {
-    let (scratch, authority) = (Scratch::new(), Authority::new("etcd-ca"));
-    let (cert, key) = authority.sign("node", |_| {});
+    let files = TlsFiles::new();
     let mut flags =
         "--name=node --advertise-client-urls=https://127.0.0.1:1 --client-cert-auth=true
         --experimental-initial-corrupt-check=true --feature-gates=InitialCorruptCheck=true
@@ -20,27 +20,13 @@ async fn kubeadms_flags_serve_grpc_over_mutual_tls() {
             .split_whitespace()
             .map(str::to_owned)
             .collect::<Vec<_>>();
-    for (name, pem) in [
-        ("cert", cert),
-        ("key", key),
-        ("trusted-ca", authority.pem()),
-    ] {
-        let path = scratch.join(name);
-        std::fs::write(&path, pem).unwrap();
-        flags.extend(["", "peer-"].map(|side| format!("--{side}{name}-file={}", path.display())));
+    for (flag, name) in [("cert", "cert"), ("key", "key"), ("trusted-ca", "ca")] {
+        flags.extend(["", "peer-"].map(|side| files.flag(&format!("{side}{flag}-file"), name)));
     }
-    let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-    let server = Process::start(&scratch.join("data"), &flags);
-    let with = |pair| {
-        let trusted_ca = Some(scratch.join("trusted-ca"));
-        GrpcClient::new(
-            &format!("https://{}", server.address),
-            &Trust { pair, trusted_ca },
-        )
-        .unwrap()
-    };
+    let server = Process::start(&files.path("data"), &borrowed(&flags));
+    let with = |pair| files.grpc_client(server.address, pair);
     assert!(with(None).put(put_request("a", "")).await.is_err());
-    let client = with(Some((scratch.join("cert"), scratch.join("key"))));
+    let client = with(Some((files.path("cert"), files.path("key"))));
     assert_eq!(put(&client, "a", "").await, 2);
 }
 
@@ -76,13 +62,7 @@ async fn v3_and_the_reported_versions_follow_the_cluster_format() {
             continue;
         }
         assert!(written.is_ok(), "{written:?}");
-        let (_, status) = post(
-            server.address,
-            "maintenance/status",
-            &[],
-            serde_json::json!({}),
-        )
-        .await;
+        let (_, status) = post(server.address, "maintenance/status", &[], json!({})).await;
         assert_eq!(
             [&status["version"], &status["storageVersion"]],
             [version, cluster]
@@ -133,8 +113,7 @@ async fn the_stream_limit_is_announced_and_an_unanswered_ping_closes_the_connect
     let mut socket = tokio::net::TcpStream::connect(server.address)
         .await
         .unwrap();
-    let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    socket.write_all(preface_and_settings).await.unwrap();
+    socket.write_all(&opening(&[])).await.unwrap();
     let mut received = Vec::new();
     timeout(TIMEOUT, socket.read_to_end(&mut received))
         .await

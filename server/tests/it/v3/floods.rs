@@ -6,17 +6,16 @@ use std::net::Ipv4Addr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
+use super::raw_http2::call_headers;
 use super::session::Session;
 use super::*;
+use crate::support::exposition::metric;
 use crate::support::harness::Scratch;
+use crate::support::http2::{END_HEADERS, opening};
 use crate::support::process::Process;
 
 const BUDGET_BYTES: u64 = 16 << 20;
 const DISPLACED: &str = "quorate_client_connections_displaced_total";
-
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-const HEADERS: u8 = 1;
-const END_HEADERS: u8 = 4;
 
 const WEBSOCKET: &[u8] = b"GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\n\
     Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5\r\n\r\n";
@@ -32,13 +31,6 @@ fn start(scratch: &Scratch, flag: &str) -> Process {
         flag,
     ];
     Process::start(&scratch.join("data"), &flags)
-}
-
-async fn metric(address: SocketAddr, name: &str) -> u64 {
-    let mut client = Client::connect(address).await;
-    let text = client.ask("GET", "/metrics", "").await.body;
-    let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
-    text.lines().find_map(value).expect(name)
 }
 
 /// Connects from `127.0.0.host`, and sends as much of `bytes` as the server takes.
@@ -70,32 +62,8 @@ async fn status_line(stream: &mut TcpStream) -> String {
 
 /// HEADERS frames that open `count` calls of `path`, with uncompressed fields.
 fn grpc_calls(path: &str, count: u32, flags: u8) -> Vec<u8> {
-    let field = |name: &[u8], value: &str| {
-        [
-            name,
-            &[u8::try_from(value.len()).expect("short")],
-            value.as_bytes(),
-        ]
-        .concat()
-    };
-    let fields = [
-        field(b"\x83\x86\x04", path),
-        field(b"\x0f\x10", "application/grpc"),
-    ]
-    .concat();
-    let head = [
-        0,
-        0,
-        u8::try_from(fields.len()).expect("short"),
-        HEADERS,
-        flags,
-    ];
-    let frame = |number: u32| [&head[..], &(2 * number + 1).to_be_bytes(), &fields].concat();
-    PREFACE
-        .iter()
-        .copied()
-        .chain((0..count).flat_map(frame))
-        .collect()
+    let calls = (0..count).flat_map(|number| call_headers(2 * number + 1, path, flags));
+    opening(&[]).into_iter().chain(calls).collect()
 }
 
 /// The head of a WebSocket text frame with a mask of zeros, and the start of its payload.
@@ -145,59 +113,26 @@ async fn check_flood(count: usize, bytes: &[u8]) {
 
 #[tokio::test]
 #[ignore = "a flood; the gate stress runs it"]
-async fn silent_connections_are_evicted() {
-    check_flood(1000, b"").await;
-}
-
-#[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
-async fn unfinished_headers_are_evicted() {
-    check_flood(
-        200,
-        &[&b"GET / HTTP/1.1\r\nX: "[..], &[b'x'; 120_000]].concat(),
-    )
-    .await;
-}
-
-#[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
-async fn unfinished_http2_headers_are_evicted() {
-    check_flood(100, &grpc_calls("/", 1, 0)).await;
-}
-
-#[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
-async fn unfinished_tls_handshakes_are_evicted() {
+async fn connections_with_unfinished_requests_are_evicted_and_root_logs_in() {
+    let headers = [&b"GET / HTTP/1.1\r\nX: "[..], &[b'x'; 120_000]].concat();
     // Records of 15,000 bytes, and a ClientHello of 64,000.
     let mut record = b"\x16\x03\x01\x3a\x98\x01\x00\xfa\x00".to_vec();
     record.resize(5 + 15_000, 0);
-    check_flood(200, &record.repeat(4)).await;
-}
-
-#[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
-async fn websockets_with_an_unfinished_frame_are_evicted() {
-    check_flood(150, &websocket_frame(120_000, 119_000)).await;
-}
-
-#[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
-async fn websockets_with_an_unfinished_request_are_evicted() {
-    check_flood(150, &websocket_frame(120_000, 120_000)).await;
-}
-
-#[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
-async fn root_logs_in_despite_logins_without_a_body() {
-    let head = b"POST /v3/auth/authenticate HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n";
-    check_flood(1000, head).await;
-}
-
-#[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
-async fn root_logs_in_despite_grpc_logins_without_a_body() {
-    let calls = grpc_calls("/etcdserverpb.Auth/Authenticate", 40, END_HEADERS);
-    check_flood(100, &calls).await;
+    let login = b"POST /v3/auth/authenticate HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n";
+    let grpc_logins = grpc_calls("/etcdserverpb.Auth/Authenticate", 40, END_HEADERS);
+    for (case, count, bytes) in [
+        ("silence", 1000, Vec::new()),
+        ("headers", 200, headers),
+        ("HTTP/2 headers", 100, grpc_calls("/", 1, 0)),
+        ("TLS handshake", 200, record.repeat(4)),
+        ("WebSocket frame", 150, websocket_frame(120_000, 119_000)),
+        ("WebSocket request", 150, websocket_frame(120_000, 120_000)),
+        ("login without a body", 1000, login.to_vec()),
+        ("gRPC logins without a body", 100, grpc_logins),
+    ] {
+        let flood = tokio::spawn(async move { check_flood(count, &bytes).await });
+        flood.await.expect(case);
+    }
 }
 
 #[tokio::test]

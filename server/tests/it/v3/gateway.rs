@@ -1,7 +1,5 @@
 //! Tests of the JSON gateway, directly and through a proxy.
 
-use serde_json::json;
-
 use super::*;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
@@ -145,7 +143,7 @@ async fn foreign_pages_and_hosts_cannot_write() {
 async fn a_proxy_forwards_json_and_refuses_grpc() {
     let cluster = Cluster::start(1, &[]).await;
     for (mode, status) in [("--proxy=on", 200), ("--proxy=readonly", 501)] {
-        let proxy = crate::proxy::start(&cluster, 1, &[mode]).await;
+        let proxy = crate::proxy::start(&cluster, &[mode]).await;
         let call = |path| post(proxy.address, path, &[], json!({"key": b64("a")}));
         assert_eq!(call("kv/put").await.0, status);
         assert_eq!(call("kv/range").await.1["kvs"][0]["version"], "1");

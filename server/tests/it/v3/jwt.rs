@@ -5,7 +5,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
-use serde_json::json;
 
 use super::session::Session;
 use super::*;
@@ -347,15 +346,14 @@ async fn jwts_are_issued_only_once_every_member_can_read_them() {
     let mut cluster = Cluster::new(2, &[]);
     cluster.set_flags(0, vec![key]);
     cluster.set_flags(1, vec!["--cluster-format=3".to_owned()]);
-    (0..2).for_each(|index| cluster.run(index));
+    cluster.run_all();
     cluster.leader().await;
     let [first, second] = [0, 1].map(|index| Session::anonymous(cluster.addresses()[index]));
     let old = first.enable_auth().await;
     with_token(&second, &old.token).ok("kv/put", PUT).await;
 
     cluster.stop(1).await;
-    cluster.set_flags(1, vec![flag("ES256", "pub-key", "p256.pub")]);
-    cluster.run(1);
+    cluster.run_with(1, &[&flag("ES256", "pub-key", "p256.pub")]);
     cluster.leader().await;
     let is_jwt = async || first.login("root").await.token.starts_with("eyJ");
     eventually("logins return JWTs", is_jwt).await;

@@ -25,13 +25,7 @@ async fn pages_stay_at_their_revision_until_it_is_compacted() {
         (2, true, 6)
     );
     assert_eq!(old.kvs[0].value, "3");
-    client
-        .compact(pb::CompactionRequest {
-            revision: 5,
-            physical: true,
-        })
-        .await
-        .unwrap();
+    compact(&client, 5, true).await;
     assert_eq!(page(5).await.unwrap().kvs[0].version, 2);
     assert_fails(
         page(4).await,
@@ -70,11 +64,7 @@ async fn a_streamed_range_adds_up_to_the_range_at_its_start() {
         let expected = client.range(request.clone()).await.unwrap();
         let responses = open(request).await.unwrap();
         let revision = put(&client, "k9", &"y".repeat(200 << 10)).await;
-        let compaction = pb::CompactionRequest {
-            revision,
-            physical: true,
-        };
-        client.compact(compaction).await.unwrap();
+        compact(&client, revision, true).await;
 
         let responses: Vec<_> = responses.try_collect().await.unwrap();
         assert_eq!(responses.len(), messages);
@@ -128,9 +118,7 @@ async fn invalid_requests_get_etcds_errors_and_change_nothing() {
         assert_eq!(sized(size).await.unwrap_err().code() as i32, 8);
     }
     for depth in [40, 60] {
-        let nest = |op, _| pb::RequestOp {
-            request: Some(pb::request_op::Request::RequestTxn(txn_request([op]))),
-        };
+        let nest = |inner, _| op(pb::request_op::Request::RequestTxn(txn_request([inner])));
         let nested = txn_request([(0..depth).fold(put_op("a", ""), nest)]);
         assert_eq!(client.txn(nested).await.unwrap_err().code() as i32, 3);
     }
@@ -162,13 +150,7 @@ async fn a_lease_is_renewed_in_request_order_and_revoked_with_its_keys() {
     client.lease_grant(grant).await.unwrap();
     assert_fails(client.lease_grant(grant).await, 9, "lease already exists");
     for key in ["a", "b"] {
-        client
-            .put(pb::PutRequest {
-                lease: 7,
-                ..put_request(key, "")
-            })
-            .await
-            .unwrap();
+        put_leased(&client, key.as_bytes(), b"", 7).await;
     }
     // Out of order and with repetitions.
     let ids = (0..2000).map(|number| number * 37 % 101);

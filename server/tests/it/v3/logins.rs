@@ -1,18 +1,16 @@
 //! Tests of token lifetimes, and of what a client may see without being a user.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use futures_util::stream;
-use serde_json::json;
 use tokio::time::sleep;
 use tonic::Code;
 
 use super::session::Session;
 use super::*;
-use crate::support::authority::Authority;
 use crate::support::cluster::Cluster;
-use crate::support::harness::{Scratch, TestServer};
+use crate::support::harness::TestServer;
+use crate::support::tls_files::{BOTH, TlsFiles};
 
 const TTL: Duration = Duration::from_secs(4);
 
@@ -30,10 +28,7 @@ async fn keepalives(
 }
 
 async fn login(server: &TestServer) -> GrpcClient {
-    let mut client = connect(server.address);
-    let login = client.authenticate("root", "secret").await;
-    login.expect("a token");
-    client
+    connect_as_user(server.address, "root").await
 }
 
 #[tokio::test]
@@ -76,28 +71,16 @@ async fn use_extends_a_simple_token_and_an_expired_one_starts_nothing_on_open_st
 
 #[tokio::test]
 async fn a_trusted_certificate_without_a_user_may_only_observe_and_use_empty_leases() {
-    let (scratch, authority) = (Scratch::new(), Authority::new("CA"));
-    let save = |name: &str, pem: String| {
-        fs::write(scratch.join(name), pem).expect("a file");
-        scratch.join(name)
-    };
-    let ca = save("ca", authority.pem());
-    let (cert, key) = authority.sign("server", |_| {});
-    let named = (save("cert", cert), save("key", key));
-    let (cert, key) = authority.sign("", |params| {
+    let files = TlsFiles::new();
+    let named = (files.path("cert"), files.path("key"));
+    let unnamed = files.authority.sign("", |params| {
         params.distinguished_name = rcgen::DistinguishedName::new();
         let organization = rcgen::DnType::OrganizationName;
         params.distinguished_name.push(organization, "probes");
     });
-    let unnamed = (save("cert2", cert), save("key2", key));
-    let server = TestServer::start(&[
-        "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
-        "--client-cert-auth",
-        &format!("--trusted-ca-file={}", ca.display()),
-        &format!("--cert-file={}", named.0.display()),
-        &format!("--key-file={}", named.1.display()),
-    ])
-    .await;
+    let unnamed = files.save("unnamed", unnamed);
+    let ca = files.flag("trusted-ca-file", "ca");
+    let server = files.serve(&[BOTH, "--client-cert-auth", &ca]).await;
     Session::anonymous(server.address).enable_auth().await;
 
     let list = async |client: &GrpcClient, path| {
@@ -114,11 +97,7 @@ async fn a_trusted_certificate_without_a_user_may_only_observe_and_use_empty_lea
         "/etcdserverpb.Lease/LeaseLeases",
     ];
     for pair in [named, unnamed] {
-        let trust = Trust {
-            pair: Some(pair),
-            trusted_ca: Some(ca.clone()),
-        };
-        let client = GrpcClient::new(&format!("https://{}", server.address), &trust).unwrap();
+        let client = files.grpc_client(server.address, Some(pair));
         for path in served.into_iter().chain(["/etcdserverpb.Auth/AuthStatus"]) {
             assert_eq!(list(&client, path).await, None, "{path}");
         }
@@ -190,9 +169,7 @@ async fn start_and_write(cluster: &mut Cluster, members: &[usize], root: &Sessio
 /// Leaves member 0 alone, with everything since its last checkpoint unapplied.
 async fn crash_without_quorum(cluster: &mut Cluster) {
     cluster.kill(1);
-    cluster.kill(0);
-    cluster.run(0);
-    cluster.wait_until_serving(0).await;
+    cluster.crash(0).await;
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ use quorate::proto::request_op::Request;
 
 use super::session::Session;
 use super::*;
+use crate::support::exposition::metric;
 use crate::support::harness::TestServer;
 use crate::support::wait::eventually;
 
@@ -16,14 +17,8 @@ const SMALL_BUDGET: &str = "--client-memory-bytes=16MiB";
 const MIB: u64 = 1 << 20;
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
-async fn metric(server: &TestServer, name: &str) -> u64 {
-    let metrics = server.ask("GET", "/metrics", "").await;
-    let value = metrics.metric(name).expect(name);
-    value.parse().expect("an integer")
-}
-
 async fn used_bytes(server: &TestServer) -> u64 {
-    metric(server, "quorate_client_memory_used_bytes").await
+    metric(server.address, "quorate_client_memory_used_bytes").await
 }
 
 /// A new connection with the session's token.
@@ -73,12 +68,6 @@ async fn watch_until_rejected(client: &GrpcClient, key: &str) -> (Watches, usize
     unreachable!()
 }
 
-fn op(request: Request) -> pb::RequestOp {
-    pb::RequestOp {
-        request: Some(request),
-    }
-}
-
 /// Replaces the values of the first `count` keys `a0`, `a1`, … with small ones.
 fn overwrite(count: usize) -> pb::TxnRequest {
     txn_request((0..count).map(|number| put_op(&format!("a{number}"), "small")))
@@ -100,7 +89,7 @@ async fn one_users_watches_leave_memory_for_others_and_still_get_events() {
     );
     assert!(used_bytes(&server).await < 13 * MIB);
     assert_eq!(
-        metric(&server, "quorate_client_memory_refusals_total").await,
+        metric(server.address, "quorate_client_memory_refusals_total").await,
         2
     );
 
@@ -141,7 +130,7 @@ async fn idle_streams_without_a_login_leave_memory_for_logins_probes_and_keepali
         .await;
     let lease = other.ok("lease/grant", r#"{"TTL":60}"#).await;
     let renewed = other
-        .ok("lease/keepalive", serde_json::json!({"ID": lease["ID"]}))
+        .ok("lease/keepalive", json!({"ID": lease["ID"]}))
         .await;
     assert_eq!(renewed["result"]["TTL"], "60");
 }
@@ -194,7 +183,7 @@ async fn an_unread_stream_queues_little_and_then_gets_every_event() {
     }
     // The member counts its slow watches periodically.
     eventually("the events stay in history", async || {
-        metric(&server, "etcd_debugging_mvcc_slow_watcher_total").await == WATCHES as u64
+        metric(server.address, "etcd_debugging_mvcc_slow_watcher_total").await == WATCHES as u64
     })
     .await;
     let mut next = [first; WATCHES];
@@ -233,7 +222,7 @@ async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     assert!(kvs.len() == 24 && kvs.iter().all(|kv| kv.value == value));
 
     client.txn(overwrite(24)).await.unwrap();
-    let evictions = async || metric(&server, "quorate_client_memory_evictions_total").await;
+    let evictions = async || metric(server.address, "quorate_client_memory_evictions_total").await;
     eventually("the response is ended", async || evictions().await == 1).await;
     assert!(unread[1].message().await.is_err());
 }
@@ -266,7 +255,8 @@ async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
 
     let unread = open().await.unwrap();
     writer.txn(overwrite(48)).await.unwrap();
-    let is_evicted = async || metric(&server, "quorate_client_memory_evictions_total").await == 1;
+    let is_evicted =
+        async || metric(server.address, "quorate_client_memory_evictions_total").await == 1;
     eventually("the stream is ended", is_evicted).await;
     assert!(unread.try_collect::<Vec<_>>().await.is_err());
     eventually("memory is released", is_released).await;

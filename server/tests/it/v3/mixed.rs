@@ -33,13 +33,7 @@ async fn watchers_of_both_apis_see_the_writes_of_both() {
         .ask(2, "PUT", "/v2/keys/app/a", "value=from-v2")
         .await;
     expect("set", "from-v2").await;
-    client
-        .delete_range(pb::DeleteRangeRequest {
-            key: bytes("/app/a"),
-            ..Default::default()
-        })
-        .await
-        .unwrap();
+    delete(&client, "/app/a", "").await;
     expect("delete", "").await;
 }
 
@@ -69,7 +63,7 @@ async fn exactly_one_of_two_competing_swaps_wins() {
 async fn race(v3: &GrpcClient, v2: &mut Client, key: &str) -> Option<()> {
     let target = format!("/v2/keys{key}");
     let old = unless_unavailable(v2.ask("GET", &target, "").await)?;
-    let old: Value = serde_json::from_str(&old.body).expect("JSON");
+    let old = old.document();
     let form = match old["node"]["modifiedIndex"].as_u64() {
         Some(index) => format!("value=v2&prevIndex={index}"),
         None => "value=v2&prevExist=false".to_owned(),

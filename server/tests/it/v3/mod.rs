@@ -34,7 +34,7 @@ use quorate::client::GrpcClient;
 use quorate::config::Trust;
 use quorate::proto as pb;
 use quorate::proto::watch_request::RequestUnion;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
@@ -81,6 +81,66 @@ pub(crate) async fn get(client: &GrpcClient, key: &str) -> Option<pb::KeyValue> 
     response.expect("a range").kvs.pop()
 }
 
+/// Writes a key with this lease, or with none if that is 0.
+pub(crate) async fn put_leased(client: &GrpcClient, key: &[u8], value: &[u8], lease: i64) {
+    let request = pb::PutRequest {
+        key: key.to_vec().into(),
+        value: value.to_vec().into(),
+        lease,
+        ..Default::default()
+    };
+    client.put(request).await.expect("a put");
+}
+
+/// Deletes a range, and returns the number of its keys.
+pub(crate) async fn delete(client: &GrpcClient, key: &str, range_end: &str) -> i64 {
+    let request = pb::DeleteRangeRequest {
+        key: bytes(key),
+        range_end: bytes(range_end),
+        prev_kv: false,
+    };
+    client
+        .delete_range(request)
+        .await
+        .expect("a delete")
+        .deleted
+}
+
+pub(crate) async fn grant(client: &GrpcClient, id: i64, ttl: i64) {
+    let request = pb::LeaseGrantRequest { id, ttl };
+    client.lease_grant(request).await.expect("a lease");
+}
+
+pub(crate) async fn compact(client: &GrpcClient, revision: i64, physical: bool) {
+    let request = pb::CompactionRequest { revision, physical };
+    client.compact(request).await.expect("a compaction");
+}
+
+/// Connects as a user whose password is "secret".
+pub(crate) async fn connect_as_user(address: SocketAddr, user: &str) -> GrpcClient {
+    let mut client = connect(address);
+    client.authenticate(user, "secret").await.expect("a token");
+    client
+}
+
+/// Enables authentication with the users root and `user`, whose passwords are "secret". `user` has
+/// this permission: type, key and range end.
+pub(crate) async fn enable_auth(address: SocketAddr, user: &str, [kind, key, end]: [&str; 3]) {
+    let range = json!({"permType": kind, "key": b64(key), "range_end": b64(end)});
+    for (path, request) in [
+        ("user/add", json!({"name": "root", "password": "secret"})),
+        ("user/grant", json!({"user": "root", "role": "root"})),
+        ("role/add", json!({"name": "app"})),
+        ("role/grant", json!({"name": "app", "perm": range})),
+        ("user/add", json!({"name": user, "password": "secret"})),
+        ("user/grant", json!({"user": user, "role": "app"})),
+        ("enable", json!({})),
+    ] {
+        let response = post(address, &format!("auth/{path}"), &[], request).await;
+        assert_eq!(response.0, 200, "{path}: {response:?}");
+    }
+}
+
 /// Calls the JSON gateway, and returns the HTTP status and the document.
 pub(crate) async fn post(
     address: SocketAddr,
@@ -111,10 +171,13 @@ pub(crate) fn assert_fails<T>(result: Result<T, Status>, code: i32, message: &st
     );
 }
 
+pub(crate) fn op(request: pb::request_op::Request) -> pb::RequestOp {
+    let request = Some(request);
+    pb::RequestOp { request }
+}
+
 pub(crate) fn put_op(key: &str, value: &str) -> pb::RequestOp {
-    pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestPut(put_request(key, value))),
-    }
+    op(pb::request_op::Request::RequestPut(put_request(key, value)))
 }
 
 pub(crate) fn txn_request(success: impl IntoIterator<Item = pb::RequestOp>) -> pb::TxnRequest {

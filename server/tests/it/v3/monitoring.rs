@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use serde_json::json;
-
 use super::session::Session;
 use super::*;
 use crate::support::cluster::Cluster;
@@ -29,8 +27,7 @@ async fn liveness_probes_pass_without_a_majority_and_after_a_restart() {
         if restarts {
             cluster.kill(0);
             // The member waits four election timeouts before it serves clients.
-            cluster.set_flags(0, vec!["--election-timeout=40000".to_owned()]);
-            cluster.run(0);
+            cluster.run_with(0, &["--election-timeout=40000"]);
         }
         let is_leaderless = || async {
             let response = cluster.ask(0, "GET", "/readyz/leader", "").await;

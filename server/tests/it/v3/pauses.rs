@@ -1,10 +1,11 @@
 //! Tests that a connection survives a burst of HTTP/2 frames, such as accumulates in a socket while
 //! the member is paused.
 
-use super::raw_http2::{Connection, DATA, RST_STREAM, begin_call, frame, message};
+use super::raw_http2::{Connection, begin_call, message};
 use super::*;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
+use crate::support::http2::{DATA, RST_STREAM, frame};
 
 /// The server shares this thread, so it finds the whole burst in its socket.
 #[tokio::test]

@@ -1,10 +1,9 @@
 //! Tests that neither API bypasses permissions. Runs `testdata/v3/permissions.txt` as every user.
 
-use std::process::Command;
-
 use serde_json::json;
 
 use super::session::Session;
+use crate::support::files::unpack;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
 
@@ -19,15 +18,7 @@ async fn on_a_new_cluster() {
 #[tokio::test]
 async fn on_an_upgraded_directory_with_authentication_on() {
     let scratch = Scratch::new();
-    let archive = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/testdata/data-dirs/db3e498-killed.tar.gz"
-    );
-    let tar = Command::new("tar")
-        .args(["-xzf", archive])
-        .current_dir(scratch.join(""))
-        .status();
-    assert!(tar.expect("tar runs").success());
+    unpack("db3e498-killed.tar.gz", &scratch.join(""));
     let server = Process::start(&scratch.join("data"), &[]);
 
     let old_user = Session::anonymous(server.address).login("first").await;

@@ -5,25 +5,17 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
 use super::*;
-
-pub(super) const DATA: u8 = 0;
-pub(super) const HEADERS: u8 = 1;
-pub(super) const RST_STREAM: u8 = 3;
-pub(super) const SETTINGS: u8 = 4;
-pub(super) const PING: u8 = 6;
-pub(super) const GOAWAY: u8 = 7;
-
-pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = &(payload.len() as u64).to_be_bytes()[5..];
-    [length, &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
+use crate::support::http2::{DATA, END_HEADERS, GOAWAY, HEADERS, PING, SETTINGS, frame, opening};
 
 pub(super) fn begin_call(stream: u32, method: &str) -> Vec<u8> {
-    let path = format!("/etcdserverpb.{method}");
+    call_headers(stream, &format!("/etcdserverpb.{method}"), END_HEADERS)
+}
+
+pub(super) fn call_headers(stream: u32, path: &str, flags: u8) -> Vec<u8> {
     // POST and http from the static table, then literals for the path, authority and content type.
     let mut block = vec![0x83, 0x86];
     for (name, value) in [
-        (&[4][..], &*path),
+        (&[4][..], path),
         (&[1], "a"),
         (&[15, 16], "application/grpc"),
     ] {
@@ -31,7 +23,7 @@ pub(super) fn begin_call(stream: u32, method: &str) -> Vec<u8> {
         block.push(value.len().try_into().expect("a short value"));
         block.extend(value.bytes());
     }
-    frame(HEADERS, 4, stream, &block)
+    frame(HEADERS, flags, stream, &block)
 }
 
 pub(super) fn message(stream: u32, flags: u8, message: &impl Message) -> Vec<u8> {
@@ -55,8 +47,7 @@ impl Connection {
         let request = pb::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(watch_request("a", "", 0))),
         };
-        this.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
-        this.send(&frame(SETTINGS, 0, 0, &[])).await;
+        this.send(&opening(&[])).await;
         this.wait_for(SETTINGS, 0).await;
         this.send(&frame(SETTINGS, 1, 0, &[])).await;
         this.send(&begin_call(1, "Watch/Watch")).await;

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use quorate_harness::Signal;
-use serde_json::json;
 
 use super::session::Session;
 use super::*;
@@ -128,8 +127,7 @@ async fn security_and_administrative_events_of_all_apis_are_logged() {
 async fn a_flood_of_denials_neither_fills_the_log_nor_hides_changes_nor_forges_lines() {
     let scratch = Scratch::new();
     let path = scratch.join("audit");
-    let flag = format!("--audit-log-file={}", path.display());
-    let server = Process::start(&scratch.join("data"), &[&flag]);
+    let server = start_audited(&scratch, &path, &[]);
     let guest = Session::anonymous(server.address);
     let root = guest.enable_auth().await;
     let name = format!("x\n{{\"message\":\"forged\"}}{}", "x".repeat(50_000));
@@ -138,8 +136,7 @@ async fn a_flood_of_denials_neither_fills_the_log_nor_hides_changes_nor_forges_l
         guest.call("auth/disable", "{}").await;
     }
     root.ok("auth/disable", "{}").await;
-    let mut client = Client::connect(server.address).await;
-    let metrics = client.ask("GET", "/metrics", "").await.body;
+    let metrics = server.ask("GET", "/metrics", "").await.body;
     assert!(metrics.contains("\nquorate_denied_requests_total 100\n"));
     assert!(metrics.contains("\nquorate_failed_logins_total 1\n"));
 
@@ -235,8 +232,9 @@ fn unprintable_put(key_bytes: usize) -> pb::PutRequest {
 }
 
 fn put_operation(key_bytes: usize) -> pb::RequestOp {
-    let put = pb::request_op::Request::RequestPut(unprintable_put(key_bytes));
-    pb::RequestOp { request: Some(put) }
+    op(pb::request_op::Request::RequestPut(unprintable_put(
+        key_bytes,
+    )))
 }
 
 #[tokio::test]
@@ -311,11 +309,7 @@ async fn a_write_of_any_size_is_audited_with_all_its_keys() {
     let server = start_audited(&scratch, &path, &flags);
     let client = connect(server.address);
     let puts = (1101..=2900).map(put_operation);
-    let txn = pb::TxnRequest {
-        success: puts.collect(),
-        ..Default::default()
-    };
-    client.txn(txn).await.expect("a transaction");
+    client.txn(txn_request(puts)).await.expect("a transaction");
     put(&client, "/next", "").await;
     server.signal_and_wait(Signal::TERM);
     assert!(std::fs::metadata(&path).unwrap().len() > 16 << 20);

@@ -5,15 +5,13 @@ use std::convert::Infallible;
 use futures_util::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message as _;
-use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::*;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
+use crate::support::http2;
 
 #[tokio::test]
 async fn health_unknown_methods_and_metrics() {
@@ -70,7 +68,7 @@ async fn without_a_leader_only_streams_that_require_one_end() {
         Code::DeadlineExceeded
     );
 
-    assert_eq!(cluster.stop(0).await, Some(0));
+    cluster.shut_down(0).await;
     assert_fails(plain.next().await, 14, "server stopped");
 }
 
@@ -80,11 +78,7 @@ async fn raw_call(
     path: &str,
     messages: Vec<Vec<u8>>,
 ) -> hyper::body::Incoming {
-    let socket = TokioIo::new(TcpStream::connect(address).await.expect("a server"));
-    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), socket)
-        .await
-        .expect("HTTP/2");
-    tokio::spawn(connection);
+    let mut sender = http2::connect(address).await;
     let frames = messages.into_iter().map(|message| {
         let prefix = &(message.len() as u64).to_be_bytes()[3..];
         Ok::<_, Infallible>(Frame::data(Bytes::from([prefix, &message].concat())))
@@ -115,11 +109,7 @@ async fn streams_whose_incomplete_messages_exceed_the_budget_are_ended() {
     let server = TestServer::start(&["--client-memory-bytes=16MiB"]).await;
     let client = connect(server.address);
     put(&client, "a", "1").await;
-    let socket = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
-    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), socket)
-        .await
-        .unwrap();
-    let connection = tokio::spawn(connection);
+    let mut sender = http2::connect(server.address).await;
     // All streams are admitted before any of them sends data.
     let mut streams = Vec::new();
     for _ in 0..200 {
@@ -145,6 +135,6 @@ async fn streams_whose_incomplete_messages_exceed_the_budget_are_ended() {
         .unwrap();
     assert_eq!(trailers["grpc-status"], "14");
     assert_eq!(trailers["quorate-limit"], "client-memory");
-    assert!(!connection.is_finished());
+    assert!(!sender.is_closed());
     assert_eq!(get(&client, "a").await.unwrap().value, "1");
 }

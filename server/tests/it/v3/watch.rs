@@ -149,13 +149,7 @@ async fn a_compacted_watch_is_created_and_then_canceled() {
     let client = connect(server.address);
     put(&client, "a", "1").await;
     let revision = put(&client, "a", "2").await;
-    client
-        .compact(pb::CompactionRequest {
-            revision,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    compact(&client, revision, false).await;
     let mut watches = Watches::open(&client, watch_request("a", "", revision - 1)).await;
     let response = watches.next().await.unwrap();
     assert_eq!(

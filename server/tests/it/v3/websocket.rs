@@ -1,6 +1,5 @@
 //! Tests of the JSON gateway over WebSockets.
 
-use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 

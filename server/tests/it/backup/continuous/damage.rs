@@ -5,9 +5,9 @@ use std::fs;
 use std::path::Path;
 
 use super::{SHORT_LOG, extract, fails, objects, put, succeeds, timelines};
-use crate::backup::testdata;
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
+use crate::support::files::testdata;
 
 fn name(path: &Path) -> &str {
     path.file_name().and_then(|it| it.to_str()).expect("a name")

@@ -9,9 +9,9 @@ use serde_json::Value as Json;
 
 use super::stores::{Directory, Store as _};
 use super::{ctl, extract, fails, objects, put, send, succeeds, text, timelines};
-use crate::backup::testdata;
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
+use crate::support::files::testdata;
 use crate::support::process::Process;
 
 /// Creates a key file, and returns the public key.
@@ -192,8 +192,7 @@ async fn the_timeline_of_a_cluster_that_restarted_empty_comes_with_a_warning() {
     let mut cluster = Cluster::start(1, &[]).await;
     put(&cluster.addresses(), "key", "a");
     succeeds(&cluster, "backup full --to archive");
-    cluster.kill(0);
-    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.wipe(0);
     cluster.run(0);
     cluster.wait_until_serving(0).await;
     succeeds(&cluster, "backup full --to archive");

@@ -28,6 +28,7 @@ use crate::support::backup::CREDENTIALS;
 use crate::support::blocking;
 use crate::support::client::Response;
 use crate::support::cluster::{Cluster, TIMEOUT};
+use crate::support::process::quoratectl;
 use crate::support::wait::unless_unavailable;
 use crate::v3::b64;
 
@@ -41,11 +42,9 @@ fn ctl(cluster: &Cluster, line: &str) -> Output {
 }
 
 fn command(cluster: &Cluster, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+    let mut command = quoratectl(&cluster.path(""));
     command
-        .env_clear()
         .envs(CREDENTIALS)
-        .current_dir(cluster.path(""))
         .arg(format!("--endpoints={}", cluster.addresses()[0]))
         .arg("--total-timeout=60s")
         .args(line.split(' '));

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::io::Read as _;
-use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -14,11 +13,12 @@ use serde_json::json;
 
 use super::damage::field;
 use super::{SHORT_LOG, call, extract, fails, objects, put, send, succeeds, timelines};
-use crate::backup::files;
 use crate::support::authority::Authority;
 use crate::support::backup::Runner;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
+use crate::support::files::files;
+use crate::support::tls_files::TlsFiles;
 use crate::v3::b64;
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
@@ -40,7 +40,7 @@ async fn changes_that_are_fetched_late_keep_their_times() {
         sleep(Duration::from_millis(100));
         (value, time)
     });
-    assert_eq!(cluster.stop(0).await, Some(0));
+    cluster.shut_down(0).await;
     cluster.run(0);
     put(&members, "key", "d");
     Runner::start(&cluster, "--to archive").catch_up();
@@ -241,24 +241,18 @@ async fn two_processes_share_a_destination_while_old_objects_are_deleted() {
 #[tokio::test]
 async fn a_restored_or_rolled_back_cluster_gets_a_timeline_of_its_own() {
     let mut cluster = Cluster::start(1, &[]).await;
-    let (members, data_dir) = (cluster.addresses(), cluster.data_dir(0).to_owned());
+    let members = cluster.addresses();
     let runner = Runner::start(&cluster, "--to archive");
     runner.catch_up();
     put(&members, "key", "first");
     runner.catch_up();
     cluster.kill(0);
-    let copied = Command::new("cp")
-        .arg("-a")
-        .args([&data_dir, &cluster.path("copy")])
-        .status();
-    assert!(copied.unwrap().success());
+    cluster.save_data(0);
     cluster.run(0);
     put(&members, "key", "rolled back");
     runner.catch_up();
 
-    cluster.kill(0);
-    fs::remove_dir_all(&data_dir).unwrap();
-    fs::rename(cluster.path("copy"), &data_dir).unwrap();
+    cluster.revert_data(0);
     cluster.run(0);
     put(&members, "key", "second");
     runner.catch_up();
@@ -270,8 +264,7 @@ async fn a_restored_or_rolled_back_cluster_gets_a_timeline_of_its_own() {
         &["lacks writes of"],
     );
 
-    cluster.kill(0);
-    fs::remove_dir_all(&data_dir).unwrap();
+    cluster.wipe(0);
     let line = "snapshot restore --from archive --at latest --data-dir m0";
     fails(&cluster, line, &["several timelines", "--timeline"]);
     let name = |it: &serde_json::Value| it["timeline"].as_str().unwrap().to_owned();
@@ -350,29 +343,18 @@ async fn a_purge_erases_the_retained_log_without_leaving_a_gap() {
 
 #[test]
 fn a_running_backup_uses_a_renewed_certificate() {
-    let (mut cluster, authority) = (Cluster::new(1, &[]), Authority::new("CA"));
-    let (cert, key) = authority.sign("m0", |_| {});
-    let (unknown_cert, unknown_key) = Authority::new("other").sign("backup", |_| {});
-    let mut flags = Vec::new();
-    for (name, pem) in [("ca", authority.pem()), ("cert", cert), ("key", key)] {
-        fs::write(cluster.path(name), pem).expect("a file");
-        flags.push(format!("--{name}-file={}", cluster.path(name).display()));
-    }
-    let url = format!("https://{}", cluster.addresses()[0]);
-    flags.extend(["listen", "advertise"].map(|verb| format!("--{verb}-client-urls={url}")));
-    cluster.set_flags(0, flags);
-    cluster.run(0);
-    fs::write(cluster.path("own-cert"), unknown_cert).expect("a file");
-    fs::write(cluster.path("own-key"), unknown_key).expect("a file");
-    let tls = "--ca-file=ca --cert-file=own-cert --key-file=own-key";
+    let (mut cluster, files) = (Cluster::new(1, &[]), TlsFiles::new());
+    let url = files.run_member(&mut cluster);
+
+    let (cert, key) = files.save("own", Authority::new("other").sign("backup", |_| {}));
+    let (ca, cert, key) = (files.flag("ca-file", "ca"), cert.display(), key.display());
+    let tls = format!("{ca} --cert-file={cert} --key-file={key}");
     let runner = Runner::start(&cluster, &format!("--to=archive --endpoints={url} {tls}"));
     // It serves metrics once it has read the files.
     runner.scrape();
     assert!(objects(&cluster, "full").is_empty());
 
-    for name in ["cert", "key"] {
-        fs::copy(cluster.path(name), cluster.path(&format!("own-{name}"))).expect("copied");
-    }
+    files.save("own", files.authority.sign("backup", |_| {}));
     runner.catch_up();
     assert_eq!(objects(&cluster, "full").len(), 1);
 }

@@ -12,10 +12,10 @@ use quorate_core::rng::Rng;
 use quorate_harness::{Wait, memory};
 
 use super::{command, extract, objects, put, send, succeeds};
-use crate::backup::files;
 use crate::support::backup::Runner;
 use crate::support::blocking;
 use crate::support::cluster::{Cluster, free_port};
+use crate::support::files::files;
 use crate::support::harness::Scratch;
 use crate::support::process::spawn;
 

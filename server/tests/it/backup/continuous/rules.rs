@@ -3,7 +3,7 @@
 use super::{succeeds, text};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
-use crate::support::process::Process;
+use crate::support::process::{Process, quoratectl};
 
 #[tokio::test]
 async fn rules_survive_a_restart_and_both_kinds_of_restore() {
@@ -21,7 +21,7 @@ async fn rules_survive_a_restart_and_both_kinds_of_restore() {
         &cluster,
         "snapshot restore --from=archive --at=latest --data-dir=from-archive",
     );
-    assert_eq!(cluster.stop(0).await, Some(0));
+    cluster.shut_down(0).await;
     cluster.run(0);
     cluster.wait_until_serving(0).await;
     let restored = ["from-file", "from-archive"].map(|it| Process::start(&cluster.path(it), &[]));
@@ -32,8 +32,7 @@ async fn rules_survive_a_restart_and_both_kinds_of_restore() {
     ] {
         for prefix in ["/in-full-backup/", "/in-log/"] {
             let line = format!("--endpoints={address} --api v3 put {prefix}key value");
-            let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quoratectl"));
-            let output = command.env_clear().args(line.split(' ')).output();
+            let output = quoratectl(&cluster.path("")).args(line.split(' ')).output();
             let output = text(&output.expect("quoratectl runs"));
             assert!(output.contains(&format!("prefix {prefix}")), "{output}");
         }

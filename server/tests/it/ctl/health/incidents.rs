@@ -1,7 +1,6 @@
 //! Stages incidents of load, and checks that the manual's commands name each cause.
 
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -100,16 +99,9 @@ async fn start(size: usize) -> Cluster {
         "--log-slow-requests=150ms",
     ];
     let mut cluster = Cluster::new(size, &flags);
-    let source = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/tests/it/support/slow_disk_shim.c"
-    );
-    let (library, mut cc) = (cluster.path("slow_disk.so"), Command::new("cc"));
-    cc.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
-    assert!(cc.status().expect("cc runs").success());
-    cluster.set_variable(size - 1, "LD_PRELOAD", library);
+    cluster.preload(size - 1, "slow_disk_shim");
     cluster.set_variable(size - 1, "SLOW_DISK", cluster.path("slow"));
-    (0..size).for_each(|member| cluster.run(member));
+    cluster.run_all();
     cluster.leader().await;
     cluster
 }

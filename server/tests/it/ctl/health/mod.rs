@@ -108,9 +108,7 @@ impl Lab {
     }
 
     fn run(&mut self, member: usize, flags: &[&str]) {
-        let flags = flags.iter().map(|&it| it.to_owned()).collect();
-        self.cluster.set_flags(member, flags);
-        self.cluster.run(member);
+        self.cluster.run_with(member, flags);
         self.running.insert(member);
     }
 
@@ -120,13 +118,13 @@ impl Lab {
     }
 
     async fn stop(&mut self, member: usize) {
-        assert_eq!(self.cluster.stop(member).await, Some(0));
+        self.cluster.shut_down(member).await;
         self.running.remove(&member);
     }
 
     fn destroy(&mut self, member: usize) {
-        self.kill(member);
-        fs::remove_dir_all(self.cluster.data_dir(member)).expect("a data directory");
+        self.cluster.wipe(member);
+        self.running.remove(&member);
     }
 
     fn path(&self, name: &str) -> String {

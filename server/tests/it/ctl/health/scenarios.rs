@@ -3,13 +3,9 @@
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use quorate::admin::findings::Advice;
-use quorate_core::store::Path;
-use quorate_core::store::backup::{Node, Record};
-use quorate_runtime::{RestoreOptions, restore};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
@@ -38,17 +34,13 @@ fn flip_bits_in_full_backups(lab: &Lab) {
     }
 }
 
-/// Copies the data directory of the stopped member m0 to `copy`.
-fn copy_disk(lab: &Lab) {
-    let mut cp = Command::new("cp");
-    let copied = cp.args(["-a", &lab.path("m0"), &lab.path("copy")]).status();
-    assert!(copied.expect("cp runs").success());
-}
-
 async fn until_second_voter(lab: &Lab) {
     let votes = || async {
-        let status = lab.cluster.ask(0, "GET", "/admin/status", "").await;
-        let status: Value = serde_json::from_str(&status.body).expect("JSON");
+        let status = lab
+            .cluster
+            .ask(0, "GET", "/admin/status", "")
+            .await
+            .document();
         status["lastVoters"].get(1).map(drop)
     };
     lab.cluster.until("a second voter", votes).await;
@@ -278,7 +270,7 @@ async fn a_stopped_backup_falls_behind_and_loses_objects() {
 
     let has_reported = || async {
         let reply = lab.cluster.ask(0, "GET", "/admin/log", "").await;
-        let log: Value = serde_json::from_str(&reply.body).expect("JSON");
+        let log = reply.document();
         log["restorableAgeSeconds"].as_u64().filter(|&age| age < 5)
     };
     lab.cluster.until("a report", has_reported).await;
@@ -365,15 +357,14 @@ async fn an_older_disk_is_restored() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.ok("set /data outdated").await;
     lab.stop(0).await;
-    copy_disk(&lab);
+    lab.cluster.save_data(0);
     lab.run(0, &[]);
     for _ in 0..10 {
         lab.store_data().await;
     }
     lab.start_backup();
     lab.expect("the backup runs").await;
-    lab.destroy(0);
-    fs::rename(lab.path("copy"), lab.path("m0")).expect("a copy");
+    lab.cluster.revert_data(0);
     lab.run(0, &[]);
     let findings = lab.expect("restarted from an older disk").await;
     lab.restore(&findings).await;
@@ -388,13 +379,12 @@ async fn an_older_disk_passes_the_end_of_a_stopped_backup() {
     lab.ok("set /data outdated").await;
     lab.runner().catch_up();
     lab.stop(0).await;
-    copy_disk(&lab);
+    lab.cluster.save_data(0);
     lab.run(0, &[]);
     lab.store_data().await;
     lab.runner().catch_up();
     lab.runner = None;
-    lab.destroy(0);
-    fs::rename(lab.path("copy"), lab.path("m0")).expect("a copy");
+    lab.cluster.revert_data(0);
     lab.run(0, &[]);
     for _ in 0..20 {
         lab.eventually_ok("set /other value").await;
@@ -414,7 +404,7 @@ async fn all_disks_are_lost_and_the_clock_is_behind() {
     lab.destroy(0);
     let offset = lab.cluster.path("offset");
     fs::write(&offset, "-3600").expect("a file");
-    lab.cluster.preload(0);
+    lab.cluster.preload(0, "shim");
     lab.cluster.set_variable(0, "CLOCK_OFFSET", offset);
     lab.run(0, &[]);
     let findings = lab.expect("restarted empty, with the clock behind").await;
@@ -558,7 +548,7 @@ async fn fill_volume(flag: &str) -> (Lab, String) {
 async fn the_disk_is_slow() {
     let mut lab = Lab::new(Cluster::new(1, &[]), UNPROTECTED);
     let (slow, fast) = (lab.cluster.data_dir(0).to_owned(), lab.path("fast"));
-    lab.cluster.preload(0);
+    lab.cluster.preload(0, "shim");
     lab.cluster.set_variable(0, "SLOW_DIRECTORY", slow.clone());
     lab.run(0, &[]);
     for _ in 0..5 {
@@ -745,23 +735,8 @@ async fn a_member_trusts_another_ca() {
 #[ignore = "the gate `health` runs it"]
 async fn a_member_diverges() {
     let mut lab = Lab::new(Cluster::new(3, &[]), UNPROTECTED);
-    // Different data under one checksum, which bootstrap cannot notice.
     for (member, value) in [DATA, DATA, "wrong"].into_iter().enumerate() {
-        let node = Node {
-            path: Path::new(b"/data").expect("a path"),
-            created: 1,
-            modified: 1,
-            ttl: None,
-        };
-        let (version, value) = (1, value.into());
-        let key = Record::Key {
-            node,
-            version,
-            value,
-        };
-        let mut options = RestoreOptions::default();
-        (options.index, options.new_index) = (1, 10);
-        restore(lab.cluster.data_dir(member), options, [Ok(key)].into_iter()).expect("restored");
+        lab.cluster.restore_key(member, "/data", value);
         lab.run(member, &[]);
     }
     let findings = lab.expect("a member has diverged").await;
