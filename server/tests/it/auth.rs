@@ -387,6 +387,6 @@ async fn enabling_auth_ends_only_the_watches_that_it_forbids() {
         let role = format!(r#"{{"role":"{name}"}}"#);
         as_root(&mut root, "PUT", &format!("/v2/auth/roles/{name}"), &role).await;
         as_root(&mut root, "PUT", &format!("/v2/keys/hers?value={name}"), "").await;
-        assert!(alice.piece().await.expect("an event").contains(name));
+        alice.expect_piece(name).await;
     }
 }

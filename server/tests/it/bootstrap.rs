@@ -239,7 +239,6 @@ async fn a_member_whose_registration_is_deleted_registers_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_wiped_while_it_waits_resumes_its_registration() {
     let (_service, mut cluster, _) = with_waiting_member().await;
-
     cluster.wipe(0);
     cluster.run(0);
     cluster.wait_for_log(0, "resuming the discovery").await;

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use quorate_runtime::tls::{PemFile, Verifier, explain, provider, verify_host};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, DnValue, ExtendedKeyUsagePurpose,
-    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SigningKey,
-    date_time_ymd,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;
@@ -24,7 +23,7 @@ use crate::support::caller::{HttpConnection, TlsClient};
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
-use crate::support::tls_files::{BOTH, borrowed};
+use crate::support::tls_files::{BOTH, TlsFiles, borrowed};
 
 /// A file made by testdata/tls/generate.
 fn path(name: &str) -> String {
@@ -52,6 +51,20 @@ fn flags(prefix: &str, name: &str, trusted: &str, more: &[&str]) -> Vec<String> 
     flags
 }
 
+fn ca_params(name: impl Into<DnValue>) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, name);
+    params
+}
+
+fn add_critical_extension(params: &mut CertificateParams, id: &[u64]) {
+    let one_policy = vec![0x30, 7, 0x30, 5, 6, 3, 0x2a, 3, 4];
+    let mut extension = CustomExtension::from_oid_content(id, one_policy);
+    extension.set_criticality(true);
+    params.custom_extensions.push(extension);
+}
+
 /// The status of a GET with the certificate `cert` and the key of `key`; `None` if TLS fails.
 async fn get(
     address: SocketAddr,
@@ -71,18 +84,15 @@ async fn get(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier::new(&file("ca")).expect("a CA")))
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
+    status_of_get(config, address).await
+}
+
+async fn status_of_get(config: ClientConfig, address: SocketAddr) -> Option<u16> {
     let stream = TcpStream::connect(address).await.expect("a server");
     let name = ServerName::from(address.ip());
-    let stream = TlsConnector::from(Arc::new(config))
-        .connect(name, stream)
-        .await
-        .ok()?;
-    let (status, _) = HttpConnection::handshake(stream)
-        .await
-        .ok()?
-        .ask("GET", "")
-        .await
-        .ok()?;
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream);
+    let mut connection = HttpConnection::handshake(stream.await.ok()?).await.ok()?;
+    let (status, _) = connection.ask("GET", "").await.ok()?;
     Some(status.as_u16())
 }
 
@@ -160,9 +170,7 @@ fn chain_verdict(chain: &[CertificateDer<'_>], trusted: &str) -> String {
 #[test]
 fn a_ca_is_trusted_only_within_its_validity_period() {
     let [ca_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
-    let mut ca = CertificateParams::default();
-    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    ca.distinguished_name.push(DnType::CommonName, "root");
+    let mut ca = ca_params("root");
     let [expired, current, future] =
         [(2001, 2002), (2002, 3000), (3000, 3001)].map(|(from, to)| {
             ca.not_before = date_time_ymd(from, 1, 1);
@@ -202,19 +210,14 @@ fn any_crl_can_revoke_a_pinned_self_signed_certificate() {
 #[test]
 fn a_crl_applies_to_its_signer_and_to_every_issuer_of_its_name() {
     let [own_key, other_key, key] = [(); 3].map(|()| KeyPair::generate().expect("a key"));
-    let ca = |name: DnValue| {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, name);
-        params
-    };
-    let printable = || ca(DnValue::PrintableString("root".try_into().expect("ASCII")));
+
+    let printable = || ca_params(DnValue::PrintableString("root".try_into().expect("ASCII")));
     let [own, same_name] =
-        [&own_key, &other_key].map(|key| ca("root".into()).self_signed(key).expect("a CA").pem());
+        [&own_key, &other_key].map(|key| ca_params("root").self_signed(key).expect("a CA").pem());
     let both = format!("{own}{same_name}");
     let mut leaf = CertificateParams::new(["localhost".to_owned()]).expect("a name");
     leaf.serial_number = Some(7.into());
-    let leaf = leaf.signed_by(&key, &Issuer::new(ca("root".into()), &own_key));
+    let leaf = leaf.signed_by(&key, &Issuer::new(ca_params("root"), &own_key));
     let leaf = leaf.expect("a certificate");
     let pinned = leaf.pem();
     let scratch = Scratch::new();
@@ -226,12 +229,12 @@ fn a_crl_applies_to_its_signer_and_to_every_issuer_of_its_name() {
         (printable(), &own_key, 7, &own, "revoked"),
         (printable(), &own_key, 8, &own, "accepted"),
         (printable(), &own_key, 7, &pinned, "revoked"),
-        (ca("renamed".into()), &own_key, 7, &own, "revoked"),
+        (ca_params("renamed"), &own_key, 7, &own, "revoked"),
         (printable(), &other_key, 8, &own, "replace the CRL"),
         (printable(), &other_key, 7, &both, "revoked"),
         (printable(), &other_key, 8, &both, "accepted"),
-        (ca("other".into()), &other_key, 7, &both, "accepted"),
-        (ca("other".into()), &other_key, 7, &own, "accepted"),
+        (ca_params("other"), &other_key, 7, &both, "accepted"),
+        (ca_params("other"), &other_key, 7, &own, "accepted"),
     ] {
         let list = stored(&revocation_list(serial, &Issuer::new(issuer, signer)));
         let verifier = Verifier::new(&stored(trusted)).expect("a CA");
@@ -249,39 +252,21 @@ async fn certificates_stay_revoked_after_their_cas_key_is_replaced() {
         ca.sign("alice", |params| params.serial_number = Some(serial.into()))
     };
     // The new key may also cross-sign the old one, which is then an intermediate CA.
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, "root");
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let params = ca_params("root");
     let cross_signed = params.signed_by(old.0.key(), &new.0).expect("a CA").pem();
     for (trusted, intermediates) in [(old.pem() + &new.pem(), ""), (new.pem(), &*cross_signed)] {
-        let scratch = Scratch::new();
-        let (cert, key) = new.sign("server", |_| {});
-        let files = [
-            ("cert-file", cert),
-            ("key-file", key),
-            ("trusted-ca-file", trusted),
-            ("client-crl-file", revocation_list(7, &new.0)),
-        ];
-        let mut flags = vec![BOTH.to_owned()];
-        for (flag, text) in files {
-            std::fs::write(scratch.join(flag), text).expect("a writable directory");
-            flags.push(format!("--{flag}={}", scratch.join(flag).display()));
-        }
-        let server = Process::start(&scratch.join("data"), &borrowed(&flags));
+        let files = TlsFiles::new();
+        files.install(&new.sign("server", |_| {}));
+        files.replace("ca", &trusted);
+        files.replace("crl", &revocation_list(7, &new.0));
+        let ca = files.flag("trusted-ca-file", "ca");
+        let server = files.start(&[BOTH, &ca, &files.flag("client-crl-file", "crl")]);
         for (ca, serial, is_admitted) in [(&old, 7, false), (&new, 7, false), (&old, 8, true)] {
             let (cert, key) = with_serial(ca, serial);
             let tls_client =
                 TlsClient::new(&new.pem()).with_certificate((cert + intermediates, key));
-            let request = async {
-                let stream = tls_client.connect(server.address).await.ok()?;
-                HttpConnection::handshake(stream)
-                    .await
-                    .ok()?
-                    .ask("GET", "")
-                    .await
-                    .ok()
-            };
-            assert_eq!(request.await.is_some(), is_admitted, "serial {serial}");
+            let status = status_of_get(tls_client.config(), server.address).await;
+            assert_eq!(status.is_some(), is_admitted, "serial {serial}");
         }
     }
 }
@@ -307,12 +292,7 @@ fn restrictions_on_trusted_and_intermediate_cas_are_enforced_and_named() {
             excluded_subtrees: Vec::new(),
         });
     }
-    fn critical(params: &mut CertificateParams, id: &[u64]) {
-        let one_policy = vec![0x30, 7, 0x30, 5, 6, 3, 0x2a, 3, 4];
-        let mut extension = CustomExtension::from_oid_content(id, one_policy);
-        extension.set_criticality(true);
-        params.custom_extensions.push(extension);
-    }
+
     let cases: [(Change, &str); 7] = [
         (
             |ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
@@ -326,10 +306,13 @@ fn restrictions_on_trusted_and_intermediate_cas_are_enforced_and_named() {
             |ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign],
             "without keyCertSign",
         ),
-        (|ca| critical(ca, &[1, 2, 3, 4]), "critical extension"),
+        (
+            |ca| add_critical_extension(ca, &[1, 2, 3, 4]),
+            "critical extension",
+        ),
         (|ca| permit(ca, "other.test"), "do not allow DNSName"),
         (|ca| permit(ca, "etcd.test"), "accepted"),
-        (|ca| critical(ca, &[2, 5, 29, 32]), "accepted"),
+        (|ca| add_critical_extension(ca, &[2, 5, 29, 32]), "accepted"),
     ];
     for ((change, expected), restricted) in cases.iter().flat_map(|it| [(it, 0), (it, 1)]) {
         let mut chain = Vec::new();
@@ -395,9 +378,7 @@ fn extensions_that_etcd_accepts_waive_no_other_check() {
     const UNKNOWN: &[u64] = &[1, 2, 3, 4];
 
     let [ca_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
-    let mut ca = CertificateParams::default();
-    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    ca.distinguished_name.push(DnType::CommonName, "root");
+    let ca = ca_params("root");
     // Editors on Windows add a byte order mark.
     let trusted = format!("\u{feff}{}", ca.self_signed(&ca_key).expect("a CA").pem());
     let issuer = Issuer::new(ca, ca_key);
@@ -414,10 +395,7 @@ fn extensions_that_etcd_accepts_waive_no_other_check() {
         }
         params.extended_key_usages.push(purpose);
         if let Some(id) = critical {
-            let one_policy = vec![0x30, 7, 0x30, 5, 6, 3, 0x2a, 3, 4];
-            let mut extension = CustomExtension::from_oid_content(id, one_policy);
-            extension.set_criticality(true);
-            params.custom_extensions.push(extension);
+            add_critical_extension(&mut params, id);
         }
         let cert = params.signed_by(&key, &issuer).expect("a certificate");
         let result = verdict(cert.der(), &trusted);

@@ -96,7 +96,6 @@ async fn a_required_client_certificate_must_be_valid() {
 
     let sign = |change: fn(&mut CertificateParams)| files.authority.sign("client", change);
     let untrusted_ca = Authority::new("strangers");
-
     let not_yet_valid: fn(&mut CertificateParams) =
         |params| params.not_before = date_time_ymd(3000, 1, 1);
     let stolen: fn(&mut CertificateParams) = |params| {
@@ -404,7 +403,6 @@ async fn unusable_tls_files_are_reported_at_startup() {
     assert!(!data.exists(), "no data directory was created");
 
     // Some clients accept these certificates, so they are served with a warning.
-
     let no_host = |params: &mut CertificateParams| params.subject_alt_names.clear();
     let wrong_host = |params: &mut CertificateParams| params.subject_alt_names.truncate(1);
     for (pair, expected_text) in [

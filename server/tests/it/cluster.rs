@@ -29,11 +29,11 @@ async fn three_processes_are_one_cluster() {
         .document();
     assert_eq!(stats["followers"].as_object().expect("followers").len(), 2);
     for (member, rate) in [(leader, "sendPkgRate"), ((leader + 1) % 3, "recvPkgRate")] {
-        let probe = || async {
+        let probe = async || {
             let response = cluster.ask(member, "GET", "/v2/stats/self", "").await;
-            response.body.contains(rate).then_some(())
+            response.body.contains(rate)
         };
-        cluster.until(rate, probe).await;
+        cluster.eventually(rate, probe).await;
     }
 
     // Kill and restart a follower, then the leader.
@@ -73,6 +73,6 @@ async fn leadership_moves_to_the_member_with_the_highest_priority() {
     write(&cluster, "one").await;
     cluster.run_with(preferred, &["--leader-priority=1"]);
     wait_for_value(&cluster, preferred, "one").await;
-    let leads = || async { (cluster.leader().await == preferred).then_some(()) };
-    cluster.until("the transfer", leads).await;
+    let leads = async || cluster.leader().await == preferred;
+    cluster.eventually("the transfer", leads).await;
 }

@@ -159,8 +159,7 @@ async fn watches_work_through_the_gateway() {
     for value in ["2", "3"] {
         let form = format!("value={value}");
         member.ask("PUT", "/v2/keys/a", &form).await;
-        let event = stream.piece().await.expect("an event");
-        assert!(event.contains(&format!("\"value\":\"{value}\"")), "{event}");
+        stream.expect_piece(&format!("\"value\":\"{value}\"")).await;
     }
     member.stop().await;
 }

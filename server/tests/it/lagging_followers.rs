@@ -80,10 +80,9 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
     let past = "/v2/keys/k?wait=true&waitIndex=1";
     let event = cluster.ask(lagging_follower, "GET", past, "").await;
     assert!(event.body.contains("\"value\":\"old\""), "{}", event.body);
-    let has_only_new_tables =
-        || async { (tables(&cluster, lagging_follower) == ["tables.2"]).then_some(()) };
+    let has_only_new_tables = async || tables(&cluster, lagging_follower) == ["tables.2"];
     cluster
-        .until("the old tables go", has_only_new_tables)
+        .eventually("the old tables go", has_only_new_tables)
         .await;
 
     for _ in 0..2 {

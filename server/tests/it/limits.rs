@@ -185,8 +185,7 @@ async fn requests_in_flight_complete_during_shutdown() {
 #[tokio::test]
 async fn a_connection_beyond_the_limit_evicts_the_oldest_idle_one() {
     let server = TestServer::start(&["--max-connections=3"]).await;
-    let mut watcher = server.client().await;
-    assert_eq!(watcher.open("/v2/keys/a?wait=true").await.status, 200);
+    let mut watcher = server.watch("/v2/keys/a?wait=true").await;
     let (mut active, mut idle) = (server.client().await, server.client().await);
     assert_eq!(idle.ask("GET", "/v2/keys/", "").await.status, 200);
     assert_eq!(active.ask("GET", "/v2/keys/", "").await.status, 200);
@@ -196,7 +195,7 @@ async fn a_connection_beyond_the_limit_evicts_the_oldest_idle_one() {
         active.ask("PUT", "/v2/keys/a", "value=seen").await.status,
         201
     );
-    assert!(watcher.piece().await.expect("an event").contains("seen"));
+    watcher.expect_piece("seen").await;
 }
 
 #[tokio::test]

@@ -123,8 +123,8 @@ async fn an_unverified_peer_is_refused_and_logged() {
             .wait_for_log_since(suspect, since, &expected_text)
             .await;
         let name = format!("quorate_peer_refused_total{{reason=\"{reason}\",by=\"this\"}}");
-        let counted = || async { cluster.metric_is_nonzero(other, &name).await.then_some(()) };
-        cluster.until(&name, counted).await;
+        let counted = async || cluster.metric_is_nonzero(other, &name).await;
+        cluster.eventually(&name, counted).await;
         cluster.kill(suspect);
         write(&cluster, "k").await;
     }

@@ -133,11 +133,11 @@ async fn the_proxy_fails_over_and_recovers_from_an_outage() {
     assert_eq!(deferred.status, 200);
     cluster.run_all();
     for proxy in [&proxy, &reader] {
-        let served = || async {
+        let served = async || {
             let response = proxy.ask("GET", "/v2/keys/q", "").await;
-            (response.status == 200).then_some(())
+            response.status == 200
         };
-        cluster.until("the proxy serves again", served).await;
+        cluster.eventually("the proxy serves again", served).await;
     }
 }
 
@@ -230,9 +230,7 @@ async fn watches_of_one_key_share_one_upstream_watch() {
     let proxy = start(&cluster, &[]).await;
     let (mut polls, mut streams) = (Vec::new(), Vec::new());
     for _ in 0..WATCHERS {
-        let mut poll = proxy.client().await;
-        assert_eq!(poll.open("/v2/keys/k?wait=true").await.status, 200);
-        polls.push(poll);
+        polls.push(proxy.watch("/v2/keys/k?wait=true").await);
         let mut stream = proxy.client().await;
         let opened = stream
             .open("/v2/keys/k?wait=true&stream=true&recursive=false")
@@ -246,8 +244,7 @@ async fn watches_of_one_key_share_one_upstream_watch() {
     }
     for stream in &mut streams {
         for value in ["one", "two", "three"] {
-            let event = stream.piece().await.expect("an event");
-            assert!(event.contains(&format!("\"value\":\"{value}\"")), "{event}");
+            stream.expect_piece(&format!("\"value\":\"{value}\"")).await;
         }
         assert!(stream.is_idle());
     }
@@ -275,8 +272,7 @@ async fn event_streams_share_the_upstream_watch_too() {
     let proxy = start(&cluster, &[]).await;
     let target = "/v2/keys/k?wait=true";
     let events = ("Accept", "text/event-stream");
-    let mut plain = proxy.client().await;
-    plain.open(&format!("{target}&heartbeat=1")).await;
+    let mut plain = proxy.watch(&format!("{target}&heartbeat=1")).await;
     let mut browsers = Vec::new();
     for _ in 0..20 {
         let mut browser = proxy.client().await;
@@ -341,8 +337,7 @@ async fn the_proxy_serves_http2() {
 async fn a_busy_watch_without_subscribers_ends() {
     let cluster = Cluster::start(1, &[]).await;
     let proxy = start(&cluster, &[]).await;
-    let mut stream = proxy.client().await;
-    stream.open("/v2/keys/k?wait=true&stream=true").await;
+    let stream = proxy.watch("/v2/keys/k?wait=true&stream=true").await;
     assert_eq!(watchers(&cluster).await, 1);
     drop(stream);
     let ends = || async {
@@ -365,17 +360,14 @@ async fn each_shared_watch_starts_at_its_own_index() {
         write(&cluster, value).await;
     }
     for value in ["one", "two", "three"] {
-        let event = next.piece().await.expect("an event");
-        assert!(event.contains(&format!("\"value\":\"{value}\"")), "{event}");
+        next.expect_piece(&format!("\"value\":\"{value}\"")).await;
     }
-    let event = far.piece().await.expect("an event");
-    assert!(event.contains("\"value\":\"three\""), "{event}");
+    far.expect_piece("\"value\":\"three\"").await;
     // A watch from a past index needs an extra upstream watch until it has caught up.
-    let mut past = proxy.client().await;
-    past.open("/v2/keys/k?wait=true&stream=true&waitIndex=4")
+    let mut past = proxy
+        .watch("/v2/keys/k?wait=true&stream=true&waitIndex=4")
         .await;
-    let event = past.piece().await.expect("an event");
-    assert!(event.contains("\"value\":\"two\""), "{event}");
+    past.expect_piece("\"value\":\"two\"").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -392,13 +384,7 @@ async fn a_slow_reader_misses_nothing_and_delays_no_other() {
     let value = |event: usize| format!("{event:0>50000}");
     for event in 0..EVENTS {
         write(&cluster, &value(event)).await;
-        assert!(
-            quick
-                .piece()
-                .await
-                .expect("an event")
-                .contains(&value(event))
-        );
+        quick.expect_piece(&value(event)).await;
     }
     let mut read = String::new();
     for event in 0..EVENTS {
@@ -437,8 +423,7 @@ async fn a_watch_survives_its_member() {
         let value = format!("round {round}");
         write(&cluster, &value).await;
         for stream in [&mut stream, &mut other] {
-            let event = stream.piece().await.expect("an event");
-            assert!(event.contains(&format!("\"value\":\"{value}\"")), "{event}");
+            stream.expect_piece(&format!("\"value\":\"{value}\"")).await;
         }
         cluster.run(member);
         cluster.wait_until_serving(member).await;
@@ -449,8 +434,7 @@ async fn a_watch_survives_its_member() {
 async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
     let mut cluster = Cluster::start(3, &["--history-events=5"]).await;
     let proxy = start(&cluster, &[]).await;
-    let mut stream = proxy.client().await;
-    stream.open("/v2/keys/quiet?wait=true&stream=true").await;
+    let mut stream = proxy.watch("/v2/keys/quiet?wait=true&stream=true").await;
     for round in 0..20 {
         write(&cluster, &format!("{round}")).await;
     }
@@ -473,8 +457,7 @@ async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
     }
     let written = proxy.ask("PUT", "/v2/keys/quiet", "value=1").await;
     assert_eq!(written.status, 201, "{written:?}");
-    let event = stream.piece().await.expect("an event");
-    assert!(event.contains("/quiet"), "{event}");
+    stream.expect_piece("/quiet").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -496,9 +479,9 @@ async fn a_hanging_member_is_demoted_before_its_request_times_out() {
     waiting
         .send(b"GET /v2/keys/ HTTP/1.1\r\nHost: proxy\r\n\r\n")
         .await;
-    let left = || async { (first().await != Some(paused)).then_some(()) };
+    let left = async || first().await != Some(paused);
     cluster
-        .until("another member is the first to be asked", left)
+        .eventually("another member is the first to be asked", left)
         .await;
     assert!(waiting.is_quiet().await, "its client still waits");
     assert_eq!(proxy.ask("GET", "/v2/keys/", "").await.status, 200);
@@ -514,8 +497,7 @@ async fn starting_a_watch_takes_only_one_in_flight_slot() {
     let opened = stream.open("/v2/keys/k?wait=true&stream=true").await;
     assert_eq!(opened.status, 200, "{opened:?}");
     write(&cluster, "one").await;
-    let event = stream.piece().await.expect("an event");
-    assert!(event.contains("\"one\""), "{event}");
+    stream.expect_piece("\"one\"").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -36,11 +36,7 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
         assert_eq!(status.code(), tonic::Code::Unavailable);
         assert!(status.message().contains("stepped aside"), "{status:?}");
     }
-    let last_chunk = v2_watch.piece().await.expect("a last document");
-    assert!(
-        last_chunk.contains("stepped aside: watch again"),
-        "{last_chunk}"
-    );
+    v2_watch.expect_piece("stepped aside: watch again").await;
     let new_watch = cluster
         .client(0)
         .await
@@ -100,8 +96,7 @@ async fn unknown_clients_wait_until_the_member_serves_again() {
     let response = v3_watch.next().await.expect("the watch is open");
     assert_eq!(response.events.len(), 1);
     for mut watch in [v2_watch, late_watch] {
-        let event = watch.piece().await.expect("an event");
-        assert!(event.contains(r#""value":"back""#), "{event}");
+        watch.expect_piece(r#""value":"back""#).await;
     }
 }
 
@@ -120,8 +115,7 @@ async fn python_etcd_is_sent_away_by_a_broken_connection() {
         .await;
     for mut client in [reader, writer] {
         assert_eq!(client.head().await.status, 500);
-        let document = client.piece().await.expect("the error");
-        assert!(document.contains("errorCode"), "{document}");
+        client.expect_piece("errorCode").await;
         assert!(client.is_closed().await, "the body has no last chunk");
     }
 }

@@ -35,8 +35,8 @@ async fn members_of_another_token_are_refused_and_counted() {
     );
     let unknown_peer = spawn(unknown_peer.stderr(std::process::Stdio::null()));
     let name = "quorate_peer_refused_total{reason=\"token\",by=\"this\"}";
-    let counted = || async { cluster.metric_is_nonzero(0, name).await.then_some(()) };
-    cluster.until(name, counted).await;
+    let counted = async || cluster.metric_is_nonzero(0, name).await;
+    cluster.eventually(name, counted).await;
     drop(unknown_peer);
     write(&cluster, "k").await;
 }
@@ -124,9 +124,9 @@ async fn raw_quic_clients_are_refused_and_counted() {
         let dialed = timeout(TIMEOUT, dial(cluster.peer_address(0), alpn, hello)).await;
         let error = dialed.expect("an unknown peer is refused");
         let name = format!("quorate_peer_refused_total{{reason=\"{reason}\",by=\"this\"}}");
-        let counted = || async { cluster.metric_is_nonzero(0, &name).await.then_some(()) };
+        let counted = async || cluster.metric_is_nonzero(0, &name).await;
         cluster
-            .until(&format!("{name} after {error}"), counted)
+            .eventually(&format!("{name} after {error}"), counted)
             .await;
     }
     write(&cluster, "k").await;

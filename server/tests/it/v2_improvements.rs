@@ -18,11 +18,12 @@ async fn a_stream_from_a_past_index_continues_with_live_events() {
     assert_eq!((head.status, head.index()), (200, 5));
     server.ask("PUT", "/v2/keys/a", "value=3").await;
     for index in 3..=6 {
-        let event = stream.piece().await.expect("an event");
-        assert!(event.contains(&format!(
-            "\"value\":\"{}\",\"modifiedIndex\":{index}",
-            index - 3
-        )));
+        stream
+            .expect_piece(&format!(
+                "\"value\":\"{}\",\"modifiedIndex\":{index}",
+                index - 3
+            ))
+            .await;
     }
 }
 
@@ -30,8 +31,7 @@ async fn a_stream_from_a_past_index_continues_with_live_events() {
 async fn the_removal_of_the_watched_node_arrives_once() {
     let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=0").await;
-    let mut stream = server.client().await;
-    stream.open("/v2/keys/a?wait=true&stream=true").await;
+    let mut stream = server.watch("/v2/keys/a?wait=true&stream=true").await;
     server.ask("DELETE", "/v2/keys/a", "").await;
     server.ask("PUT", "/v2/keys/a", "value=1").await;
     let first = stream.piece().await.expect("an event");
@@ -44,16 +44,14 @@ async fn the_removal_of_the_watched_node_arrives_once() {
 async fn recursive_watches_skip_hidden_keys() {
     let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/d/_h", "value=1").await;
-    let mut live = server.client().await;
-    live.open("/v2/keys/d?wait=true&recursive=true").await;
-    let mut past = server.client().await;
-    past.open("/v2/keys/d?wait=true&recursive=true&waitIndex=1")
+    let live = server.watch("/v2/keys/d?wait=true&recursive=true").await;
+    let past = server
+        .watch("/v2/keys/d?wait=true&recursive=true&waitIndex=1")
         .await;
     server.ask("PUT", "/v2/keys/d/_h", "value=2").await;
     server.ask("PUT", "/v2/keys/d/seen", "value=3").await;
     for mut watch in [live, past] {
-        let event = watch.piece().await.expect("an event");
-        assert!(event.contains("\"key\":\"/d/seen\""), "{event}");
+        watch.expect_piece("\"key\":\"/d/seen\"").await;
     }
 }
 
@@ -62,19 +60,16 @@ async fn deleting_a_directory_does_not_notify_keys_that_share_its_prefix() {
     let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/foo", "dir=true").await;
     server.ask("DELETE", "/v2/keys/foo?dir=true", "").await;
-    let mut watch = server.client().await;
-    watch.open("/v2/keys/foobar?wait=true&waitIndex=1").await;
+    let mut watch = server.watch("/v2/keys/foobar?wait=true&waitIndex=1").await;
     server.ask("PUT", "/v2/keys/foobar", "value=1").await;
-    let event = watch.piece().await.expect("an event");
-    assert!(event.contains("\"key\":\"/foobar\""), "{event}");
+    watch.expect_piece("\"key\":\"/foobar\"").await;
 }
 
 #[tokio::test]
 async fn a_watch_with_quorum_true_waits_for_an_event() {
     let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=1").await;
-    let mut watch = server.client().await;
-    watch.open("/v2/keys/a?wait=true&quorum=true").await;
+    let mut watch = server.watch("/v2/keys/a?wait=true&quorum=true").await;
     server.ask("PUT", "/v2/keys/a", "value=2").await;
     let event = watch.piece().await.expect("an event");
     assert!(event.starts_with("{\"action\":\"set\""), "{event}");
@@ -114,11 +109,9 @@ async fn history_is_far_longer_than_1000_events() {
         .await;
     assert_eq!(head.status, 200);
     for index in (3..).take(EVENTS) {
-        let event = stream.piece().await.expect("an event");
-        assert!(
-            event.contains(&format!("\"modifiedIndex\":{index},")),
-            "{event}"
-        );
+        stream
+            .expect_piece(&format!("\"modifiedIndex\":{index},"))
+            .await;
     }
 }
 

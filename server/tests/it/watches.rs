@@ -30,9 +30,7 @@ async fn all_watchers_of_a_key_get_every_event_once_and_in_order() {
     let server = TestServer::start(&[]).await;
     let mut streams = Vec::new();
     for _ in 0..WATCHERS {
-        let mut stream = server.client().await;
-        stream.open("/v2/keys/a?wait=true&stream=true").await;
-        streams.push(stream);
+        streams.push(server.watch("/v2/keys/a?wait=true&stream=true").await);
     }
     for value in 0..EVENTS {
         server
@@ -56,8 +54,7 @@ async fn a_client_that_does_not_read_delays_no_other() {
     let server = TestServer::start(&[]).await;
     let mut stalled = Client::connect_narrow(server.address).await;
     stalled.open("/v2/keys/a?wait=true&stream=true").await;
-    let mut reader = server.client().await;
-    reader.open("/v2/keys/a?wait=true&stream=true").await;
+    let mut reader = server.watch("/v2/keys/a?wait=true&stream=true").await;
     let form = format!("value={}", "x".repeat(10_000));
     for _ in 0..500 {
         assert!(server.ask("PUT", "/v2/keys/a", &form).await.status < 300);
@@ -65,11 +62,9 @@ async fn a_client_that_does_not_read_delays_no_other() {
     }
     // The stalled watcher can still read everything that it missed.
     for index in (3..).take(500) {
-        let event = stalled.piece().await.expect("an event");
-        assert!(
-            event.contains(&format!("\"modifiedIndex\":{index},")),
-            "event {index}"
-        );
+        stalled
+            .expect_piece(&format!("\"modifiedIndex\":{index},"))
+            .await;
     }
 }
 
@@ -77,10 +72,8 @@ async fn a_client_that_does_not_read_delays_no_other() {
 async fn shutdown_gives_streams_a_resume_index_and_closes_polls() {
     let server = TestServer::start(&[]).await;
     server.ask("PUT", "/v2/keys/a", "value=1").await;
-    let mut stream = server.client().await;
-    stream.open("/v2/keys/a?wait=true&stream=true").await;
-    let mut poll = server.client().await;
-    poll.open("/v2/keys/a?wait=true").await;
+    let mut stream = server.watch("/v2/keys/a?wait=true&stream=true").await;
+    let mut poll = server.watch("/v2/keys/a?wait=true").await;
     server.stop().await;
     let chunk = stream.piece().await.expect("a final chunk");
     assert!(chunk.starts_with("{\"errorCode\":400"), "{chunk}");

@@ -170,6 +170,12 @@ impl Client {
         Some(String::from_utf8(chunk).expect("UTF-8"))
     }
 
+    /// Reads the next chunk of a response, which must contain `text`.
+    pub async fn expect_piece(&mut self, text: &str) {
+        let chunk = self.piece().await.expect(text);
+        assert!(chunk.contains(text), "{text} is not in {chunk}");
+    }
+
     /// Whether the connection stays open and silent for a short time.
     pub async fn is_quiet(&self) -> bool {
         let Stream::Async(stream) = &self.stream else {

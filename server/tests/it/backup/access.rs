@@ -1,15 +1,12 @@
 //! Tests that an import gives no client more access than it had in the source, unless
 //! `--allow-wider-access` is set.
 
-use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
-
 use quorate_harness::Wait;
 use serde_json::json;
 
+use super::follow::Importer;
 use super::{Ctl, keys, on, put, status_as};
 use crate::support::files::testdata;
-use crate::support::process::spawn;
 use crate::support::process::{Process, run};
 use crate::support::wait::TIMEOUT;
 use crate::v3::{self, connect, post};
@@ -122,12 +119,8 @@ fn follow_stops_before_the_first_key_that_it_would_expose() {
     put(&source, &["/public/key?value=1"]);
     enable_v2_auth(&ctl, &source);
     let from = format!("--from={} --from-username=root:secret", source.address);
-    let mut command = ctl.command(&on(&target, &format!("import {from} --follow")));
-    let mut import = spawn(command.stderr(Stdio::piped()));
-    let mut log = BufReader::new(import.stderr.take().unwrap())
-        .lines()
-        .map_while(Result::ok);
-    assert!(log.any(|line| line.starts_with("Following")));
+    let mut importer = Importer::start(&ctl, &on(&target, &format!("import {from} --follow")));
+    let import = &mut importer.0;
     ctl.run(&on(&source, &format!("{ROOT} set /secret 1")));
     let is_copied = || keys(target.address, "GET", "/secret").status == 200;
     let is_decided = || (import.try_wait().unwrap().is_some() || is_copied()).then_some(());
@@ -135,7 +128,7 @@ fn follow_stops_before_the_first_key_that_it_would_expose() {
     decided.unwrap();
     import.kill().unwrap();
     assert_eq!(import.wait().unwrap().code(), Some(1));
-    assert!(log.any(|line| line.contains("could read /secret")));
+    importer.wait_for_log("could read /secret");
     assert!(!is_copied());
     assert_eq!(keys(target.address, "GET", "/public/key").status, 200);
 }

@@ -14,7 +14,10 @@ use crate::support::process::{Process, spawn};
 use crate::v3::{connect, delete, enable_auth, get, grant, put, put_leased, put_request};
 
 /// A running `import --follow`, and its standard error.
-struct Importer(quorate_harness::Process, Lines<BufReader<ChildStderr>>);
+pub(super) struct Importer(
+    pub(super) quorate_harness::Process,
+    Lines<BufReader<ChildStderr>>,
+);
 
 fn import_line(source: &Process, target: &Process, flags: &str) -> String {
     let line = format!("import --from-v3={} --follow {flags}", source.address);
@@ -22,7 +25,7 @@ fn import_line(source: &Process, target: &Process, flags: &str) -> String {
 }
 
 impl Importer {
-    fn start(ctl: &Ctl, line: &str) -> Self {
+    pub(super) fn start(ctl: &Ctl, line: &str) -> Self {
         let mut command = ctl.command(line);
         let mut child = spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
         let lines = BufReader::new(child.stderr.take().expect("its output")).lines();
@@ -31,7 +34,7 @@ impl Importer {
         importer
     }
 
-    fn wait_for_log(&mut self, text: &str) {
+    pub(super) fn wait_for_log(&mut self, text: &str) {
         let mut output = Vec::new();
         // It prints a line every few seconds, so this ends.
         for line in self.1.by_ref().map_while(Result::ok).take(100) {
@@ -44,7 +47,7 @@ impl Importer {
     }
 
     /// Sends SIGINT, on which the import copies the last changes and exits.
-    fn cut_over(mut self) {
+    pub(super) fn cut_over(mut self) {
         self.0.signal(Signal::INT).expect("a signal");
         let output: Vec<_> = self.1.by_ref().map_while(Result::ok).collect();
         assert!(self.0.wait().expect("it ends").success(), "{output:?}");

@@ -1,18 +1,16 @@
 //! Tests of `export`, and of `import` into a running cluster.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
 use std::time::Duration;
 
 use quorate::backup::tree;
 use quorate_harness::{Signal, Wait};
 use serde_json::json;
 
+use super::follow::Importer;
 use super::{Ctl, keys, on, put};
 use crate::support::blocking::ask;
 use crate::support::process::Process;
-use crate::support::process::spawn;
 
 fn value(server: &Process, key: &str) -> String {
     keys(server.address, "GET", key).field("value")
@@ -196,15 +194,10 @@ fn follow_copies_changes_until_it_is_interrupted() {
     ctl.fails(&on(&source, &line), "the same cluster");
     let prune = format!("import --from={} --prefix=/own --prune", source.address);
     ctl.fails(&on(&target, &prune), "no keys at /own");
-    let mut command = ctl.command(&on(&target, &line));
-    let mut import = spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
-    let mut log = BufReader::new(import.stderr.take().expect("piped"))
-        .lines()
-        .map_while(Result::ok);
-    let has_started = log.any(|line| line.starts_with("Following"));
+    let importer = Importer::start(&ctl, &on(&target, &line));
     let is_copied = |key: &str| {
         put(&source, &[&format!("{key}?value=1")]);
-        let copy = || Some(value(&target, key)).filter(|it| !has_started || !it.is_empty());
+        let copy = || Some(value(&target, key)).filter(|it| !it.is_empty());
         let copy = Wait::up_to(Duration::from_secs(60)).blocking("a copy", copy);
         copy.is_ok_and(|value| value == "1")
     };
@@ -224,12 +217,7 @@ fn follow_copies_changes_until_it_is_interrupted() {
     copied.push(is_copied("/after-gap"));
     // No watch reports a refresh.
     put(&source, &["/lock?ttl=9000&refresh=true"]);
-    import.signal(Signal::INT).expect("signalled");
-    assert!(
-        import.wait().expect("it ends").success(),
-        "{:?}",
-        log.collect::<Vec<_>>()
-    );
+    importer.cut_over();
 
     assert_eq!(copied, [true; 3]);
     for key in ["/gone", "/a/_h/old", "/a/_h/live", "/_unnamed"] {

@@ -7,15 +7,14 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use super::{Ctl, TIMEOUT};
-use crate::support::harness::{Scratch, TestServer};
+use super::{Ctl, TIMEOUT, with_server};
+use crate::support::harness::Scratch;
 use crate::support::process::Process;
 use crate::v3::connect;
 
 #[tokio::test]
 async fn check_gives_a_verdict_and_deletes_only_its_own_keys() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put app/mine 1").await;
     ctl.fails("check perf --prefix app/", 3, "has keys").await;
     ctl.fails("check perf --load huge", 4, "unknown load").await;
@@ -40,8 +39,7 @@ async fn check_gives_a_verdict_and_deletes_only_its_own_keys() {
 
 #[tokio::test]
 async fn keep_deletes_no_key_before_or_after_the_run() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put /app/mine 1").await;
     ctl.ok("bench put --api v3 --keep --prefix /app --keys 3 --requests 3")
         .await;
@@ -51,8 +49,7 @@ async fn keep_deletes_no_key_before_or_after_the_run() {
 }
 
 async fn check_workloads(api: &str) {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     let mut index = ctl.set("/app/mine").await;
     let flags = format!("--api={api} --prefix=/app --requests=60 --keys=10 --clients=4");
     for (workload, succeeded, writes) in [
@@ -88,8 +85,7 @@ async fn v3_workloads_remove_only_their_own_keys() {
 
 #[tokio::test]
 async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (server, ctl) = with_server(&[]).await;
     let first = ctl.set("/mine").await;
     // More clients than objects, so that updates conflict.
     let flags = "--keys=9 --clients=16 --limit=2 --requests=300 --rate=100";
@@ -139,8 +135,7 @@ async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
 
 #[tokio::test]
 async fn invalid_settings_and_refused_requests_are_reported() {
-    let server = TestServer::start(&["--max-request-bytes=4096"]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&["--max-request-bytes=4096"]).await;
     for (flag, code, message) in [
         ("--prefix=/a/..", 1, "the prefix must be"),
         ("--prefix=/a?b", 1, "the prefix must be"),

@@ -8,10 +8,9 @@ use std::time::Duration;
 use quorate::backup::archive::{now_ms, time_text};
 use tokio::time::sleep;
 
-use super::{Ctl, Finished};
+use super::{Ctl, Finished, with_server};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
-use crate::support::harness::TestServer;
 
 /// Starts members whose wall clocks are `seconds` ahead. Member 0 is a follower if there are
 /// several, and serves the backup.
@@ -212,8 +211,7 @@ async fn a_leader_whose_clock_is_behind_is_reported_and_durations_follow_it() {
 
 #[tokio::test]
 async fn a_unix_time_is_not_silently_a_revision() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put /a b").await;
     let advice = "write 2027-01-15T08:00:00.000Z";
     for flag in ["--since", "--until"] {

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Ctl, PROGRAM, Running};
+use super::{Ctl, PROGRAM, Running, with_cluster};
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
 
@@ -24,8 +24,7 @@ async fn options_can_come_from_scripts() {
 
 #[tokio::test]
 async fn backup_scripts_for_etcdctl_v3_work() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     ctl.ok("user add root:secret").await;
     ctl.ok("auth enable").await;
     let backup = cluster.path("backup");
@@ -78,8 +77,7 @@ async fn tls_mistakes_are_explained() {
 
 #[tokio::test]
 async fn tree_draws_directories_of_any_depth() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
     ctl.ok("set /app/db/host a\nb").await;
     ctl.ok("mkdir /app/empty").await;
     assert_eq!(
@@ -93,8 +91,7 @@ async fn tree_draws_directories_of_any_depth() {
 
 #[tokio::test]
 async fn exec_watch_passes_each_change_as_text() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
     let start = ctl.set("/key").await;
     let script = r#"echo "$ETCD_WATCH_ACTION $ETCD_WATCH_KEY $ETCD_WATCH_VALUE"; false"#;
     let mut watch = ctl.spawn_script(&format!("exec-watch --after-index {start} /key"), script);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Ctl, PROGRAM, Running, TIMEOUT};
+use super::{Ctl, PROGRAM, Running, TIMEOUT, with_cluster};
 use crate::support::cluster::Cluster;
 use crate::support::harness::Scratch;
 use crate::support::tls_files::TlsFiles;
@@ -48,8 +48,7 @@ pub(super) fn start_behind_firewall(cluster: &mut Cluster) -> [(TcpListener, Udp
 
 #[tokio::test]
 async fn a_dead_member_is_named() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (mut cluster, ctl) = with_cluster(3, &[]).await;
     wait_for_diagnosis(&ctl, DOCTOR, 0, "3 members have equal hashes", "").await;
     cluster.kill(0);
     let status = ctl.json("status").await;
@@ -82,8 +81,7 @@ async fn a_dead_member_is_named() {
 
 #[tokio::test]
 async fn blocked_udp_is_named() {
-    let mut cluster = Cluster::start(2, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (mut cluster, ctl) = with_cluster(2, &[]).await;
     wait_for_diagnosis(&ctl, DOCTOR, 0, "2 members have equal hashes", "").await;
     cluster.stop(0).await;
     cluster.stop(1).await;
@@ -102,8 +100,7 @@ async fn blocked_udp_is_suspected_when_a_new_cluster_cannot_form() {
 
 #[tokio::test]
 async fn a_disk_below_the_threshold_is_named() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
     let command = "doctor --min-free-disk=1000000000GiB";
     wait_for_diagnosis(
         &ctl,
@@ -165,8 +162,7 @@ async fn a_nearly_exhausted_quota_is_named() {
 
 #[tokio::test]
 async fn guest_access_is_reported_to_root_only() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
     for command in ["user add root:secret", "user add app:secret", "auth enable"] {
         ctl.ok(command).await;
     }

@@ -4,13 +4,12 @@ use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::Ctl;
+use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
 
 #[tokio::test]
 async fn watch_prints_each_event_once_while_members_are_killed_in_turn() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (mut cluster, ctl) = with_cluster(3, &[]).await;
     let start = ctl.set("/start").await;
     let mut watch = ctl.spawn(&format!("watch -f -r --after-index {start} /queue"));
     let mut printed = Vec::new();
@@ -43,8 +42,7 @@ async fn watch_prints_each_event_once_while_members_are_killed_in_turn() {
 
 #[tokio::test]
 async fn watch_leaves_a_frozen_member() {
-    let cluster = Cluster::start(3, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(3, &[]).await;
     let start = ctl.set("/key").await;
     let mut watch = ctl.spawn(&format!("watch -f --after-index {start} /key"));
     ctl.ok("set /key 1").await;
@@ -56,8 +54,7 @@ async fn watch_leaves_a_frozen_member() {
 
 #[tokio::test]
 async fn watch_fails_rather_than_skip_events() {
-    let cluster = Cluster::start(1, &["--history-events=2"]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (_cluster, ctl) = with_cluster(1, &["--history-events=2"]).await;
     let start = ctl.set("/key").await;
     for _ in 0..4 {
         ctl.set("/key").await;

@@ -3,7 +3,7 @@
 
 use rustix::process::Signal;
 
-use super::Ctl;
+use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
 
 const HOLD: &str = "sleep 100 & echo $QUORATE_LOCK_KEY; wait";
@@ -12,14 +12,13 @@ async fn next_renewal(cluster: &Cluster, ctl: &Ctl, key: &str) {
     let get = format!("get {key}");
     let index = || async { ctl.json(&get).await["node"]["modifiedIndex"].clone() };
     let before = index().await;
-    let renewed = || async { (index().await != before).then_some(()) };
-    cluster.until("a renewal", renewed).await;
+    let renewed = async || index().await != before;
+    cluster.eventually("a renewal", renewed).await;
 }
 
 #[tokio::test]
 async fn holders_take_turns_with_rising_tokens() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     let log = cluster.path("tokens");
     let record = format!("echo $QUORATE_FENCING_TOKEN >>'{}'", log.display());
     let script = format!("{record}; sleep 0.1; {record}; exit 42");
@@ -40,8 +39,7 @@ async fn holders_take_turns_with_rising_tokens() {
 
 #[tokio::test]
 async fn a_lock_survives_members_killed_in_turn_but_not_a_lost_quorum() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (mut cluster, ctl) = with_cluster(3, &[]).await;
     let mut holder = ctl.spawn_script("lock job", &format!("trap '' TERM; {HOLD}"));
     let key = holder.line().await;
     for victim in 0..3 {
@@ -64,8 +62,7 @@ async fn a_lock_survives_members_killed_in_turn_but_not_a_lost_quorum() {
 
 #[tokio::test]
 async fn deleting_the_key_stops_the_command() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
     let script = format!("trap 'echo stopping; exit' TERM; {HOLD}");
     let mut holder = ctl.spawn_script("lock --ttl 600 job", &script);
     let key = holder.line().await;
@@ -79,8 +76,7 @@ async fn deleting_the_key_stops_the_command() {
 
 #[tokio::test]
 async fn the_command_does_not_outlive_quoratectl() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     // timeout(1) starts a process group of its own.
     for (name, script) in [
         ("plain", HOLD),
@@ -98,8 +94,7 @@ async fn the_command_does_not_outlive_quoratectl() {
 
 #[tokio::test]
 async fn an_observer_sees_each_elected_leader() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
     let mut observer = ctl.spawn("elect --listen primary");
     let mut first = ctl.spawn("elect primary a");
     assert_eq!(observer.line().await, first.line().await);

@@ -3,25 +3,24 @@
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
-use super::Ctl;
+use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
 
 /// Waits until `count` members are started voters.
 async fn wait_for_voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
-    let all_vote = || async {
+    let all_vote = async || {
         let list = ctl.spawn("member list").finish().await.stdout;
         let voters = list
             .lines()
             .filter(|line| line.contains("name=") && !line.contains("isLearner"));
-        (voters.count() == count).then_some(())
+        voters.count() == count
     };
-    cluster.until("the members vote", all_vote).await;
+    cluster.eventually("the members vote", all_vote).await;
 }
 
 #[tokio::test]
 async fn a_wiped_member_is_replaced_and_can_lead() {
-    let mut cluster = Cluster::start(3, &["--election-timeout=1500"]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (mut cluster, ctl) = with_cluster(3, &["--election-timeout=1500"]).await;
     wait_for_voters(&cluster, &ctl, 3).await;
     ctl.set("/key").await;
     ctl.fails("member replace m2", 1, "is healthy").await;
@@ -77,17 +76,17 @@ async fn a_learner_is_added_promoted_and_removed() {
         .await;
     cluster.run(1);
     cluster.wait_until_serving(1).await;
-    let is_named = || async { ctl.ok("member list").await.contains("m1").then_some(()) };
-    cluster.until("the learner has a name", is_named).await;
-    let promote = || async {
+    let is_named = async || ctl.ok("member list").await.contains("m1");
+    cluster.eventually("the learner has a name", is_named).await;
+    let promote = async || {
         let finished = ctl.spawn("member promote m1").finish().await;
         // The leader refuses until the learner has caught up and responds.
         let is_early = ["caught up", "quorum"].map(|text| finished.stderr.contains(text));
         let is_promoted = finished.code == Some(0);
         assert!(is_promoted || is_early.contains(&true), "{finished:?}");
-        is_promoted.then_some(())
+        is_promoted
     };
-    cluster.until("the promotion", promote).await;
+    cluster.eventually("the promotion", promote).await;
     wait_for_voters(&cluster, &ctl, 2).await;
     assert_eq!(ctl.json("member remove m1").await["removed"], id);
     assert_eq!(cluster.wait_for_exit(1).await, Some(0));
@@ -95,8 +94,7 @@ async fn a_learner_is_added_promoted_and_removed() {
 
 #[tokio::test]
 async fn adding_a_name_that_is_in_use_warns() {
-    let mut cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (mut cluster, ctl) = with_cluster(1, &[]).await;
     let new = cluster.allocate();
     let add = format!("member add m0 {}", cluster.peer_url(new));
     let added = ctl.spawn(&add).exits(0).await;
@@ -137,8 +135,7 @@ async fn operator_commands_work_without_v2() {
 
 #[tokio::test]
 async fn a_replacement_is_told_its_peer_urls() {
-    let mut cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (mut cluster, ctl) = with_cluster(1, &[]).await;
     let [old, new] = [cluster.allocate(), cluster.allocate()].map(|it| cluster.peer_url(it));
     let added = ctl.json(&format!("member add --learner m1 {old}")).await;
     let id = added["added"]["id"].as_str().expect("an ID");

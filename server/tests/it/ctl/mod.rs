@@ -28,6 +28,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
+use crate::support::cluster::Cluster;
+use crate::support::harness::TestServer;
+
 const PROGRAM: &str = env!("CARGO_BIN_EXE_quoratectl");
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -45,6 +48,18 @@ struct Finished {
     code: Option<i32>,
     stdout: String,
     stderr: String,
+}
+
+async fn with_server(flags: &[&str]) -> (TestServer, Ctl) {
+    let server = TestServer::start(flags).await;
+    let ctl = Ctl::new(&[server.address]);
+    (server, ctl)
+}
+
+async fn with_cluster(size: usize, flags: &[&str]) -> (Cluster, Ctl) {
+    let cluster = Cluster::start(size, flags).await;
+    let ctl = Ctl::new(&cluster.addresses());
+    (cluster, ctl)
 }
 
 impl Ctl {

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
-use super::Ctl;
+use super::{Ctl, with_cluster};
 use crate::support::client::{Client, Response};
 use crate::support::cluster::Cluster;
 use crate::support::wait::unless_unavailable;
@@ -125,10 +125,9 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
 
     let expected = BTreeSet::from(["history", "tables", "wal"].map(String::from));
     for member in 0..3 {
-        let is_everywhere =
-            || async { (locations_of_secret(&cluster, member) == expected).then_some(()) };
+        let is_everywhere = async || locations_of_secret(&cluster, member) == expected;
         cluster
-            .until("the search finds the secret", is_everywhere)
+            .eventually("the search finds the secret", is_everywhere)
             .await;
     }
     let old_read = format!("--api v3 get token --rev={live_at}");
@@ -158,7 +157,7 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     assert_erased(&cluster, 0..3);
 
     set(&cluster, leader, "after", "2").await;
-    assert!(v2_watch.piece().await.unwrap().contains("/after"));
+    v2_watch.expect_piece("/after").await;
     for expected in ["PUT", "/after", "2"] {
         assert_eq!(v3_watch.line().await, expected);
     }
@@ -236,8 +235,8 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     );
 
     cluster.run(down);
-    let is_done = || async { (ctl.json("purge --status").await["finished"] == true).then_some(()) };
-    cluster.until("all members finish", is_done).await;
+    let is_done = async || ctl.json("purge --status").await["finished"] == true;
+    cluster.eventually("all members finish", is_done).await;
     assert_erased(&cluster, 0..3);
     cluster.wait_for_agreement().await;
 }
@@ -281,8 +280,7 @@ async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
 
 #[tokio::test]
 async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
-    let cluster = Cluster::start(1, &["--cluster-format=4"]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &["--cluster-format=4"]).await;
     set(&cluster, 0, "password", SECRET).await;
     set(&cluster, 0, "password", "new").await;
     ctl.fails("purge --status", 1, "no reachable member knows")
@@ -333,8 +331,7 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
 
 #[tokio::test]
 async fn a_stalled_watcher_neither_delays_a_large_purge_nor_gets_the_secret() {
-    let cluster = Cluster::start(1, &["--checkpoint-bytes=4MiB"]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &["--checkpoint-bytes=4MiB"]).await;
     let mut stalled = Client::connect_narrow(cluster.addresses()[0]).await;
     stalled
         .open("/v2/keys/?wait=true&recursive=true&stream=true")

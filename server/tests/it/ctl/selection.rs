@@ -8,15 +8,14 @@ use std::os::unix::fs::symlink;
 use quorate_proto as pb;
 use tokio::process::Command;
 
-use super::{Ctl, PROGRAM, Running};
+use super::{Ctl, PROGRAM, Running, with_cluster, with_server};
 use crate::support::cluster::Cluster;
 use crate::support::harness::{Scratch, TestServer};
 use crate::v3::connect;
 
 #[tokio::test]
 async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     assert_eq!(ctl.ok("put /a 1").await, "OK\n");
     assert_eq!(ctl.ok("get /a").await, "1\n");
     assert_eq!(ctl.ok("get --prefix /a").await, "/a\n1\n");
@@ -52,8 +51,7 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
 
 #[tokio::test]
 async fn the_flags_that_etcdctl_gained_after_3_5_work() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (server, ctl) = with_server(&[]).await;
     for key in ["k/a", "k/b", "k/a"] {
         ctl.ok(&format!("put {key} 1")).await;
     }
@@ -96,8 +94,7 @@ async fn the_flags_that_etcdctl_gained_after_3_5_work() {
 
 #[tokio::test]
 async fn etcdctl_beside_etcdutl_needs_no_variable() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put /a 1").await;
     let scratch = Scratch::new();
     for (link, target) in [
@@ -174,8 +171,7 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
 
 #[tokio::test]
 async fn shared_commands_use_v3_if_v2_is_off() {
-    let server = TestServer::start(&["--enable-v2=false"]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&["--enable-v2=false"]).await;
     ctl.ok("put a 1").await;
     assert_eq!(ctl.ok("get a").await, "a\n1\n");
     assert_eq!(ctl.ok("--no-sync get a").await, "a\n1\n");
@@ -227,8 +223,7 @@ async fn tls_flags_imply_https_as_in_etcdctl_v3() {
 
 #[tokio::test]
 async fn v2_commands_do_not_change_bytes_silently() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     let start = ctl.set("/start").await;
     for pair in [[&b"/value"[..], b"a\xff\xe2\x80b"], [b"/dir/\xfe", b"text"]] {
         let mut put = ctl.command("put");
@@ -255,8 +250,7 @@ async fn v2_commands_do_not_change_bytes_silently() {
 
 #[tokio::test]
 async fn a_v2_role_shows_its_v3_ranges() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     ctl.ok("role add app").await;
     ctl.ok("role grant app --read --path /v2/*").await;
     ctl.ok("role grant-permission app readwrite --prefix v3/")
@@ -368,8 +362,7 @@ async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
             false,
         ),
     ] {
-        let cluster = Cluster::start(1, &[]).await;
-        let ctl = Ctl::new(&cluster.addresses());
+        let (cluster, ctl) = with_cluster(1, &[]).await;
         let enable = format!("auth enable{selection}");
         for line in before.iter().chain(&["user add root:pw", &enable]) {
             let mut command = ctl.command(line);
@@ -385,8 +378,7 @@ async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
 
 #[tokio::test]
 async fn undo_does_not_guess_the_api_of_a_value_that_is_older_than_the_history() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     ctl.ok("put /v3 secret").await;
     // Raising the index clears the history.
     let raised = cluster
@@ -404,8 +396,7 @@ async fn undo_does_not_guess_the_api_of_a_value_that_is_older_than_the_history()
 
 #[tokio::test]
 async fn auth_enable_needs_an_explicit_api_if_its_flags_are_v2_only() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put /v3 secret").await;
     ctl.ok("user add root:pw").await;
     ctl.fails("--json auth enable", 1, "--api v3").await;

@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::time::sleep;
 
-use super::{Ctl, Finished, Running};
+use super::{Ctl, Finished, Running, with_server};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::harness::{Scratch, TestServer};
@@ -417,8 +417,7 @@ async fn a_restored_claim_fails_the_undo_if_its_volume_is_lost() {
 
 #[tokio::test]
 async fn a_restricted_user_restores_what_it_may_write() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     for change in [
         "put /app/mine/a 1",
         "put /app/theirs 1",

@@ -11,7 +11,7 @@ use proptest::test_runner::TestRunner;
 use quorate::proto as pb;
 use serde_json::{Value, json};
 
-use super::Ctl;
+use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
 use crate::v3::{Watches, connect, op, put, put_request, range_request, watch_request};
@@ -154,19 +154,20 @@ async fn top_and_the_charts_add_up_all_members() {
         assert!(column(&top["methods"], "method").contains(&method), "{top}");
     }
     assert!(top["clients"][0]["memoryBytes"].as_u64() > Some(0), "{top}");
-    let is_charted = || async {
+    let is_charted = async || {
         let traffic = cluster.ask(0, "GET", "/admin/traffic", "").await.document();
         let mut points = traffic["points"].as_array().expect("points").iter();
         let has_write = points.any(|point| point["v2"].as_f64() > Some(0.0));
-        (has_write && traffic["missing"] == json!([])).then_some(())
+        has_write && traffic["missing"] == json!([])
     };
-    cluster.until("m0 charts the write to m2", is_charted).await;
+    cluster
+        .eventually("m0 charts the write to m2", is_charted)
+        .await;
 }
 
 #[tokio::test]
 async fn a_user_sees_only_its_own_clients_and_readable_keys() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     for command in [
         "user add root:secret",
         "user add app:secret",
@@ -219,8 +220,7 @@ async fn a_user_sees_only_its_own_clients_and_readable_keys() {
 
 #[tokio::test]
 async fn names_stay_text_in_the_terminal() {
-    let cluster = Cluster::start(1, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     put(&connect(cluster.addresses()[0]), HOSTILE, "value").await;
     let (mut client, agent) = (
         cluster.client(0).await,

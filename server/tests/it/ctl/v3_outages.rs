@@ -2,9 +2,8 @@
 
 use rustix::process::Signal;
 
-use super::Ctl;
+use super::{Ctl, with_cluster, with_server};
 use crate::support::cluster::Cluster;
-use crate::support::harness::TestServer;
 use crate::support::wait::eventually;
 
 #[tokio::test]
@@ -41,8 +40,7 @@ async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
 
 #[tokio::test]
 async fn streams_continue_while_members_are_killed_in_turn() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let ctl = Ctl::new(&cluster.addresses());
+    let (mut cluster, ctl) = with_cluster(3, &[]).await;
     let lease = ctl.json("lease grant 9").await["ID"]
         .as_i64()
         .expect("an ID");
@@ -78,8 +76,7 @@ async fn streams_continue_while_members_are_killed_in_turn() {
 
 #[tokio::test]
 async fn an_expired_token_is_renewed() {
-    let server = TestServer::start(&["--enable-v2=false", "--auth-token-ttl=1"]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&["--enable-v2=false", "--auth-token-ttl=1"]).await;
     ctl.ok("user add root:secret").await;
     ctl.ok("auth enable").await;
     // The release comes long after the login, and nothing in between uses the token.
@@ -93,8 +90,7 @@ async fn an_expired_token_is_renewed() {
 
 #[tokio::test]
 async fn v3_holders_take_turns_and_stop_when_their_key_is_deleted() {
-    let server = TestServer::start(&["--enable-v2=false"]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&["--enable-v2=false"]).await;
     let script = "sleep 100 & echo $QUORATE_FENCING_TOKEN $ETCD_LOCK_KEY; wait";
     let mut first = ctl.spawn_script("lock --ttl 600 job", script);
     let line = first.line().await;
@@ -111,8 +107,7 @@ async fn v3_holders_take_turns_and_stop_when_their_key_is_deleted() {
 
 #[tokio::test]
 async fn a_lock_that_v2_uses_still_excludes_v2_holders() {
-    let server = TestServer::start(&[]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&[]).await;
     let mut holder = ctl.spawn("lock job");
     holder.line().await;
     // Without `--`, only v3 accepts the line.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate::client::GrpcClient;
 use serde_json::{Value, json};
 
-use super::Ctl;
+use super::{Ctl, with_server};
 use crate::support::harness::{Scratch, TestServer};
 use crate::v3::{connect, grant, put_leased, range_request};
 
@@ -133,8 +133,7 @@ async fn subtrees_are_read_in_pages_and_a_closed_pipe_ends_the_output() {
     let keys = (0..5000).map(|n| json!({ "key": format!("many/{n:04}"), "value": "v".repeat(50) }));
     let keys = Value::from_iter(keys);
     fs::write(&file, json!({ "keys": keys }).to_string()).expect("written");
-    let server = TestServer::start(&["--enable-v2=false"]).await;
-    let ctl = Ctl::new(&[server.address]);
+    let (_server, ctl) = with_server(&["--enable-v2=false"]).await;
     ctl.ok(&format!("import {}", file.display())).await;
     let exported: Value = serde_json::from_str(&ctl.ok("export many").await).expect("JSON");
     assert!(exported["keys"] == keys);

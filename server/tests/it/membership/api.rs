@@ -59,7 +59,7 @@ async fn a_permanent_learner_votes_only_after_promotion() {
         "0"
     );
 
-    let transfer = || async {
+    let transfer = async || {
         let response = cluster
             .members_api(cluster.leader().await, "PUT", "/leader", &target)
             .await;
@@ -68,9 +68,11 @@ async fn a_permanent_learner_votes_only_after_promotion() {
         let is_late = ["unreachable", "timed out", "quorum"].map(|text| reason.contains(text));
         let is_expected = matches!(response.status, 204 | 403) || is_late.contains(&true);
         assert!(is_expected, "{response:?}");
-        (response.status == 204 && cluster.leader().await == learner).then_some(())
+        response.status == 204 && cluster.leader().await == learner
     };
-    cluster.until("the promoted member leads", transfer).await;
+    cluster
+        .eventually("the promoted member leads", transfer)
+        .await;
 }
 
 #[tokio::test]

@@ -22,9 +22,8 @@ impl Cluster {
     pub(super) async fn expect_equal_hashes(&self, members: &[usize]) {
         for &member in members {
             let goal = self.comparisons(member, "equal").await + 5.0;
-            let reached =
-                || async { (self.comparisons(member, "equal").await >= goal).then_some(()) };
-            self.until("more comparisons", reached).await;
+            let reached = async || self.comparisons(member, "equal").await >= goal;
+            self.eventually("more comparisons", reached).await;
             assert!(
                 !self.log(member).contains("differs"),
                 "{}",
@@ -39,11 +38,12 @@ impl Cluster {
     }
 
     async fn wait_for_alarms(&self, member: usize, expected: &Value) {
-        let listed = || async {
+        let listed = async || {
             let (status, body) = self.call(member, "maintenance/alarm", json!({})).await;
-            (status == 200 && body["alarms"] == *expected).then_some(())
+            status == 200 && body["alarms"] == *expected
         };
-        self.until(&format!("the alarms {expected}"), listed).await;
+        self.eventually(&format!("the alarms {expected}"), listed)
+            .await;
     }
 
     async fn status_of(&self, member: usize, path: &str) -> u16 {
@@ -101,8 +101,8 @@ async fn a_corrupt_leader_is_named_and_steps_aside_until_it_is_removed() {
         );
         assert!(cluster.comparisons(member, "different").await > 0.0);
     }
-    let moved = || async { (cluster.leader().await != 2).then_some(()) };
-    cluster.until("another member leads", moved).await;
+    let moved = async || cluster.leader().await != 2;
+    cluster.eventually("another member leads", moved).await;
     let health = cluster.ask(2, "GET", "/health", "").await;
     assert_eq!(health.status, 503);
     assert!(health.body.contains("ALARM CORRUPT"), "{}", health.body);
@@ -142,12 +142,12 @@ async fn the_initial_check_keeps_a_corrupt_member_from_serving() {
     let alarm = json!({"memberID": id, "alarm": "CORRUPT"});
     cluster.wait_for_alarms(0, &json!([alarm])).await;
     cluster.kill(2);
-    let disarmed = || async {
+    let disarmed = async || {
         let request = json!({"action": "DEACTIVATE", "memberID": id, "alarm": "CORRUPT"});
         let (_, response) = cluster.call(0, "maintenance/alarm", request).await;
-        (response["alarms"] == json!([alarm])).then_some(())
+        response["alarms"] == json!([alarm])
     };
-    cluster.until("the alarm is disarmed", disarmed).await;
+    cluster.eventually("the alarm is disarmed", disarmed).await;
     cluster.wait_for_alarms(0, &Value::Null).await;
 }
 

@@ -94,11 +94,11 @@ impl Cluster {
     }
 
     pub(super) async fn wait_for_voter(&self, via: usize, member: usize) {
-        let votes = || async {
+        let votes = async || {
             let entry = self.member_entry(via, member).await;
-            (entry["name"] != "" && entry["isLearner"].is_null()).then_some(())
+            entry["name"] != "" && entry["isLearner"].is_null()
         };
-        self.until("the member is promoted", votes).await;
+        self.eventually("the member is promoted", votes).await;
     }
 
     pub(super) async fn remove(&self, via: usize, member: usize) {
@@ -124,7 +124,8 @@ impl Cluster {
     }
 
     pub(super) async fn wait_for_format_2(&self, via: usize) {
-        let is_active = || async { (self.active_format(via).await >= 2).then_some(()) };
-        self.until("format 2 or later is active", is_active).await;
+        let is_active = async || self.active_format(via).await >= 2;
+        self.eventually("format 2 or later is active", is_active)
+            .await;
     }
 }

@@ -57,8 +57,8 @@ fn start(cluster: &mut Cluster, member: usize, version: Version) {
 }
 
 async fn wait_for_format(cluster: &Cluster, member: usize, format: u8) {
-    let is_active = || async { (cluster.active_format(member).await == format).then_some(()) };
-    cluster.until("the format is active", is_active).await;
+    let is_active = async || cluster.active_format(member).await == format;
+    cluster.eventually("the format is active", is_active).await;
 }
 
 async fn restart(cluster: &mut Cluster, load: &Workload, member: usize, version: Version) {

@@ -252,8 +252,8 @@ impl Cluster {
     /// Pauses a member with SIGSTOP.
     pub(crate) async fn pause(&self, index: usize) {
         let process = self.signal(index, Signal::STOP);
-        let is_stopped = || async { process.is_stopped().expect("a process").then_some(()) };
-        self.until("a member is paused", is_stopped).await;
+        let is_stopped = async || process.is_stopped().expect("a process");
+        self.eventually("a member is paused", is_stopped).await;
     }
 
     /// Resumes a paused member.
@@ -303,9 +303,8 @@ impl Cluster {
 
     /// Waits until `member` serves linearizable reads.
     pub(crate) async fn wait_for_health(&self, member: usize) {
-        let is_healthy =
-            || async { (self.ask(member, "GET", "/health", "").await.status == 200).then_some(()) };
-        self.until("the member is healthy", is_healthy).await;
+        let is_healthy = async || self.ask(member, "GET", "/health", "").await.status == 200;
+        self.eventually("the member is healthy", is_healthy).await;
     }
 
     pub(crate) async fn metric_value(&self, member: usize, name: &str) -> String {

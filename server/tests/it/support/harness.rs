@@ -81,6 +81,13 @@ impl TestServer {
         self.client().await.ask(method, target, form).await
     }
 
+    /// Opens a v2 watch on a new connection.
+    pub(crate) async fn watch(&self, target: &str) -> Client {
+        let mut client = self.client().await;
+        assert_eq!(client.open(target).await.status, 200, "{target}");
+        client
+    }
+
     /// Shuts the server down gracefully and waits for it.
     pub(crate) async fn stop(self) {
         let _ = self.stop.send(());

@@ -1,15 +1,14 @@
 //! Tests that the limits on clients make an ordinary client wait at most, and name themselves.
 
-use std::iter::once;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use futures_util::stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tonic::Code;
 
+use super::memory::{fill, range_stream};
 use super::raw_http2::{Connection, begin_call, message};
 use super::*;
 use crate::support::exposition::metric;
@@ -126,13 +125,9 @@ async fn an_idle_connection_gets_goaway_at_the_connection_limit() {
 async fn a_slow_range_stream_is_not_charged_for_the_overwrites_of_another_key() {
     let server = TestServer::start(&[SMALL_BUDGET]).await;
     let (writer, value) = (connect(server.address), "x".repeat(1 << 19));
-    for number in 0..48 {
-        put(&writer, &format!("a{number}"), &value).await;
-    }
-    let (reader, request) = (connect(server.address), range_request("a", "b"));
-    let path = "/etcdserverpb.KV/RangeStream";
-    let parts = reader.streaming::<_, pb::RangeStreamResponse>(path, stream::iter(once(request)));
-    let mut parts = parts.await.unwrap();
+    fill(&writer, 48, &value).await;
+    let reader = connect(server.address);
+    let mut parts = range_stream(&reader).await;
     for _ in 0..48 {
         put(&writer, "b", &value).await;
     }

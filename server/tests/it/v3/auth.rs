@@ -90,33 +90,16 @@ async fn streams_outlive_their_token_but_not_their_permission() {
         .await;
     root.v2_ok("PUT", "keys/a/b", "value=second").await;
     for stream in &mut streams {
-        assert!(
-            stream
-                .piece()
-                .await
-                .expect("an event")
-                .contains(&b64("second"))
-        );
+        stream.expect_piece(&b64("second")).await;
     }
-    assert!(v2.piece().await.expect("an event").contains("second"));
+    v2.expect_piece("second").await;
 
     root.v2_ok("DELETE", "auth/roles/user", "").await;
     root.v2_ok("PUT", "keys/a/b", "value=third").await;
     for stream in &mut streams {
-        assert!(
-            stream
-                .piece()
-                .await
-                .expect("an error")
-                .contains("permission denied")
-        );
+        stream.expect_piece("permission denied").await;
     }
-    assert!(
-        v2.piece()
-            .await
-            .expect("an error")
-            .contains(r#""errorCode":110"#)
-    );
+    v2.expect_piece(r#""errorCode":110"#).await;
 }
 
 #[tokio::test]

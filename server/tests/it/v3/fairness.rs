@@ -68,9 +68,8 @@ async fn events_that_wait_for_a_v3_stream_count_until_they_are_read() {
     for _ in 0..32 {
         assert_eq!(watches.next().await.expect("an event").events.len(), 1);
     }
-    let is_released =
-        || async { (used_memory_reaches(&member, 0).await < VALUE_BYTES).then_some(()) };
-    member.until("memory is released", is_released).await;
+    let is_released = async || used_memory_reaches(&member, 0).await < VALUE_BYTES;
+    member.eventually("memory is released", is_released).await;
 }
 
 #[tokio::test]

@@ -158,7 +158,7 @@ async fn a_flood_evicts_neither_other_addresses_nor_watchers() {
         .v2_ok("PUT", "keys/a", "value=seen")
         .await;
     for mut watcher in watchers {
-        assert!(watcher.piece().await.unwrap().contains("seen"));
+        watcher.expect_piece("seen").await;
     }
 }
 

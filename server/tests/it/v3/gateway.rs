@@ -165,5 +165,5 @@ async fn a_watch_request_may_arrive_in_small_pieces() {
     let chunks = chunks.map(|it| [format!("{}\r\n", it.len()).as_bytes(), it, b"\r\n"].concat());
     client.send(&chunks.collect::<Vec<_>>().concat()).await;
     assert_eq!(client.head().await.status, 200);
-    assert!(client.piece().await.unwrap().contains(r#""created":true"#));
+    client.expect_piece(r#""created":true"#).await;
 }

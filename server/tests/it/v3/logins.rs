@@ -158,12 +158,12 @@ async fn start_and_write(cluster: &mut Cluster, members: &[usize], root: &Sessio
         cluster.run(member);
         cluster.wait_until_serving(member).await;
     }
-    let write = || async {
+    let write = async || {
         let put = r#"{"key":"</secret>","value":"<1>"}"#;
         let response = root.call("kv/put", put).await;
-        response["error"].is_null().then_some(())
+        response["error"].is_null()
     };
-    cluster.until("a write succeeds", write).await;
+    cluster.eventually("a write succeeds", write).await;
 }
 
 /// Leaves member 0 alone, with everything since its last checkpoint unapplied.

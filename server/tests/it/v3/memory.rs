@@ -68,6 +68,31 @@ async fn watch_until_rejected(client: &GrpcClient, key: &str) -> (Watches, usize
     unreachable!()
 }
 
+/// Writes `value` to the first `count` keys `a0`, `a1`, …
+pub(super) async fn fill(client: &GrpcClient, count: usize, value: &str) {
+    for number in 0..count {
+        put(client, &format!("a{number}"), value).await;
+    }
+}
+
+/// Starts to read those keys.
+pub(super) async fn range_stream(client: &GrpcClient) -> Streaming<pb::RangeStreamResponse> {
+    let request = range_request("a", "b");
+    let parts = client.streaming("/etcdserverpb.KV/RangeStream", stream::iter([request]));
+    parts.await.expect("a stream")
+}
+
+async fn add_roles(client: &GrpcClient, count: usize) {
+    let add = |number| {
+        let name = format!("role-{number}");
+        client.unary::<_, ()>(
+            "/etcdserverpb.Auth/RoleAdd",
+            pb::AuthRoleAddRequest { name },
+        )
+    };
+    try_join_all((0..count).map(add)).await.expect("new roles");
+}
+
 /// Replaces the values of the first `count` keys `a0`, `a1`, … with small ones.
 fn overwrite(count: usize) -> pb::TxnRequest {
     txn_request((0..count).map(|number| put_op(&format!("a{number}"), "small")))
@@ -140,9 +165,7 @@ async fn v2_watches_and_bodies_count_against_the_same_budget() {
     let server = TestServer::start(&[SMALL_BUDGET]).await;
     let mut watchers = Vec::new();
     for _ in 0..100 {
-        let mut client = server.client().await;
-        assert_eq!(client.open("/v2/keys/a?wait=true").await.status, 200);
-        watchers.push(client);
+        watchers.push(server.watch("/v2/keys/a?wait=true").await);
     }
     assert!(used_bytes(&server).await > 2 * MIB);
     let form = format!("value={}", "x".repeat(1 << 20));
@@ -201,9 +224,7 @@ async fn an_unread_stream_queues_little_and_then_gets_every_event() {
 async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
     let server = TestServer::start(&[SMALL_BUDGET]).await;
     let (client, value) = (connect(server.address), "x".repeat(1 << 20));
-    for number in 0..24 {
-        put(&client, &format!("a{number}"), &value).await;
-    }
+    fill(&client, 24, &value).await;
     let (reader, mut unread) = (connect(server.address), Vec::new());
     for _ in 0..2 {
         let request = stream::iter(once(range_request("a", "b")));
@@ -231,16 +252,11 @@ async fn unread_ranges_cost_little_until_their_values_are_overwritten() {
 async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
     let server = TestServer::start(&[SMALL_BUDGET]).await;
     let (writer, value) = (connect(server.address), "x".repeat(1 << 19));
-    for number in 0..48 {
-        put(&writer, &format!("a{number}"), &value).await;
-    }
+    fill(&writer, 48, &value).await;
     let reader = connect(server.address);
-    let open = || {
-        let request = stream::iter(once(range_request("a", "b")));
-        reader.streaming::<_, pb::RangeStreamResponse>("/etcdserverpb.KV/RangeStream", request)
-    };
+
     // The range exceeds the budget, but shares its values with the store.
-    let mut unread = open().await.unwrap();
+    let mut unread = range_stream(&reader).await;
     assert!(used_bytes(&server).await < 4 * MIB);
     writer.txn(overwrite(10)).await.unwrap();
     let is_charged = async || used_bytes(&server).await > 3 * MIB;
@@ -253,7 +269,7 @@ async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
     let is_released = async || used_bytes(&server).await < MIB;
     eventually("memory is released", is_released).await;
 
-    let unread = open().await.unwrap();
+    let unread = range_stream(&reader).await;
     writer.txn(overwrite(48)).await.unwrap();
     let is_evicted =
         async || metric(server.address, "quorate_client_memory_evictions_total").await == 1;
@@ -266,14 +282,9 @@ async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
 async fn a_range_stream_is_not_charged_for_what_it_has_sent() {
     let server = TestServer::start(&["--client-memory-bytes=512MiB"]).await;
     let (writer, value) = (connect(server.address), "x".repeat(1 << 20));
-    for number in 0..48 {
-        put(&writer, &format!("a{number}"), &value).await;
-    }
+    fill(&writer, 48, &value).await;
     let reader = connect(server.address);
-    let request = stream::iter(once(range_request("a", "b")));
-    let parts =
-        reader.streaming::<_, pb::RangeStreamResponse>("/etcdserverpb.KV/RangeStream", request);
-    let mut parts = parts.await.unwrap();
+    let mut parts = range_stream(&reader).await;
     writer.txn(overwrite(48)).await.unwrap();
     let is_charged = async || used_bytes(&server).await > 32 * MIB;
     eventually("the overwritten values are charged", is_charged).await;
@@ -387,13 +398,7 @@ async fn concurrent_role_changes_write_one_entry_each() {
         status.await.unwrap().raft_applied_index
     };
     let before = applied().await;
-    let add = |number| {
-        let request = pb::AuthRoleAddRequest {
-            name: format!("v3-{number}"),
-        };
-        client.unary::<_, ()>("/etcdserverpb.Auth/RoleAdd", request)
-    };
-    try_join_all((0..100).map(add)).await.unwrap();
+    add_roles(&client, 100).await;
     assert!((100..110).contains(&(applied().await - before)));
 }
 
@@ -401,19 +406,14 @@ async fn concurrent_role_changes_write_one_entry_each() {
 async fn writes_succeed_while_roles_keep_changing() {
     let server = TestServer::start(&[]).await;
     let client = connect(server.address);
-    let add = |number| {
-        let request = pb::AuthRoleAddRequest {
-            name: format!("role-{number}"),
-        };
-        client.unary::<_, ()>("/etcdserverpb.Auth/RoleAdd", request)
-    };
+
     let puts = async {
         loop {
             put(&client, "key", "value").await;
         }
     };
     tokio::select! {
-        added = try_join_all((0..100).map(add)) => assert!(added.is_ok()),
+        () = add_roles(&client, 100) => {}
         () = puts => {}
     }
 }

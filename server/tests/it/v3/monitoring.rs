@@ -29,12 +29,12 @@ async fn liveness_probes_pass_without_a_majority_and_after_a_restart() {
             // The member waits four election timeouts before it serves clients.
             cluster.run_with(0, &["--election-timeout=40000"]);
         }
-        let is_leaderless = || async {
+        let is_leaderless = async || {
             let response = cluster.ask(0, "GET", "/readyz/leader", "").await;
-            response.body.contains("no leader").then_some(())
+            response.body.contains("no leader")
         };
         cluster
-            .until("the member reports no leader", is_leaderless)
+            .eventually("the member reports no leader", is_leaderless)
             .await;
         for (probe, status) in [
             ("/health?exclude=NOSPACE&serializable=true", 200),
@@ -217,14 +217,14 @@ async fn a_removed_member_logs_etcds_phrases_and_creates_no_files() {
     let (_, status) = post(cluster.addresses()[2], "maintenance/status", &[], json!({})).await;
     let request = json!({"ID": status["header"]["member_id"]});
     let before = files(cluster.data_dir(2));
-    let remove = || async {
+    let remove = async || {
         let address = cluster.addresses()[0];
         let (status, body) = post(address, "cluster/member/remove", &[], request.clone()).await;
         // 503 is code 14. A removal that timed out may have happened, and 404 then follows.
         assert!(matches!(status, 200 | 404 | 503), "{body}");
-        (status != 503).then_some(())
+        status != 503
     };
-    cluster.until("the member is removed", remove).await;
+    cluster.eventually("the member is removed", remove).await;
     assert_eq!(cluster.wait_for_exit(2).await, Some(0));
     let after = files(cluster.data_dir(2));
     assert_eq!(&after - &before, BTreeSet::new());

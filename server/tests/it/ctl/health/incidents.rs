@@ -44,18 +44,17 @@ async fn each_incident_is_diagnosed_in_two_commands() {
         let ctl = Ctl::new(&cluster.addresses());
         let diagnose = async {
             for (command, heading, words) in commands {
-                let names_cause = || async {
+                let names_cause = async || {
                     let text = ctl.spawn(command).finish().await.stdout;
                     let mut lines = text.lines().skip_while(|line| !line.ends_with(heading));
                     let is_cause = |line: &str| words.iter().all(|word| line.contains(word));
-                    let is_named = match *heading {
+                    match *heading {
                         "" => lines.any(is_cause),
                         _ => lines.nth(1).is_some_and(is_cause),
-                    };
-                    is_named.then_some(())
+                    }
                 };
                 cluster
-                    .until(&format!("{command} names {incident:?}"), names_cause)
+                    .eventually(&format!("{command} names {incident:?}"), names_cause)
                     .await;
             }
         };

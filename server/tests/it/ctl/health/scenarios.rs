@@ -141,11 +141,13 @@ async fn the_old_majority_returns_after_a_forced_recovery() {
         "{both}"
     );
     lab.run(2, &[]);
-    let written = || async {
+    let written = async || {
         let finished = lab.ctl_at(&[1], "--no-sync set /late only-there").await;
-        (finished.code == Some(0)).then_some(())
+        finished.code == Some(0)
     };
-    lab.cluster.until("the old cluster serves", written).await;
+    lab.cluster
+        .eventually("the old cluster serves", written)
+        .await;
     lab.expect("the old majority is back").await;
     // Even through an old member, the reports show which cluster to stop.
     let status = lab.ctl_at(&[1], "status").await.stdout;
@@ -422,11 +424,11 @@ async fn the_audit_log_fills() {
     lab.expect("healthy").await;
     symlink("/dev/full", &full).expect("a link");
     fs::rename(full, &file).expect("a link");
-    let refuses = || async {
+    let refuses = async || {
         let reply = lab.cluster.ask(0, "PUT", "/v2/keys/last", "value=v").await;
-        reply.body.contains("--audit-log-file").then_some(())
+        reply.body.contains("--audit-log-file")
     };
-    lab.cluster.until("a refused write", refuses).await;
+    lab.cluster.eventually("a refused write", refuses).await;
     lab.expect("the audit log is full").await;
     fs::remove_file(file).expect("a link");
     lab.eventually_ok("set /last value").await;
@@ -535,11 +537,11 @@ async fn fill_volume(flag: &str) -> (Lab, String) {
     drop(file);
     // The member notices once it has used up the space that it had set aside.
     let form = format!("value={}", "x".repeat(500_000));
-    let is_refused = || async {
+    let is_refused = async || {
         let reply = lab.cluster.ask(0, "POST", "/v2/keys/large", &form).await;
-        (reply.status != 201).then_some(())
+        reply.status != 201
     };
-    lab.cluster.until("a refused write", is_refused).await;
+    lab.cluster.eventually("a refused write", is_refused).await;
     (lab, filler)
 }
 
@@ -630,8 +632,8 @@ async fn clients_get_certificates() {
     lab.credentials = format!("--ca-file={ca} {} ", issue(&lab, "app", now + 99 * day));
     lab.expect("a certificate expires soon").await;
     issue(&lab, "m0", now - day);
-    let has_expired = || async { (lab.ctl_at(&[0], "status").await.code != Some(0)).then_some(()) };
-    lab.cluster.until("the reload", has_expired).await;
+    let has_expired = async || lab.ctl_at(&[0], "status").await.code != Some(0);
+    lab.cluster.eventually("the reload", has_expired).await;
     lab.name_backup();
     lab.expect("a certificate has expired").await;
     lab.doctor_flags.clear();
