@@ -52,6 +52,11 @@ def field(pid: int, file: str, name: str) -> int:
     return int(text.partition(f"\n{name}:")[2].split()[0])
 
 
+def ticks(task: Path) -> int:
+    """The CPU time of a process or thread, given its directory in /proc."""
+    return sum(map(int, (task / "stat").read_text().rpartition(")")[2].split()[11:13]))
+
+
 class Store:
     """One member. Since the revision `old`, /live/ has had one put, and /batch/ was deleted."""
 
@@ -86,10 +91,9 @@ class Store:
     def totals(self) -> Cost:
         """What the member has used since its start. The scrubber reads at its own pace."""
         pid = self.member.child.pid
-        ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
         metrics = self.member.send("GET", "/metrics")
         read = field(pid, "io", "rchar") - int(metrics_value(metrics.text, "scrubbed_bytes"))
-        cpu = sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+        cpu = ticks(Path(f"/proc/{pid}")) / os.sysconf("SC_CLK_TCK")
         return Cost(read / MIB, 0, field(pid, "status", "VmHWM") / 1024, cpu)
 
     def settle(self) -> Cost:

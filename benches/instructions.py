@@ -10,13 +10,14 @@ import re
 import socket
 import struct
 import subprocess
-import tempfile
-import time
-import urllib.request
+import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "server/tests"))
+from launcher import Member, b64, new_directory  # noqa: E402
 
 BATCH = 64
 LEASES = 1024
@@ -150,38 +151,6 @@ def send(port: int, workload: str, numbers: range) -> None:
         client.call([messages] if workload == "keepalive" else [[it] for it in messages])
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
-@contextmanager
-def serve(command: list[str], directory: Path) -> Iterator[tuple[int, int]]:
-    """Runs one member, and yields its process ID and client port."""
-    port = free_port()
-    clients, peers = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
-    flags = [f"--data-dir={directory}", "--worker-threads=2", "--log-level=error"]
-    flags += [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
-    flags += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
-    with subprocess.Popen([*command, *flags, f"--initial-cluster=default={peers}"]) as server:
-        try:
-            deadline = time.monotonic() + TIMEOUT_SECONDS
-            while not is_healthy(clients):
-                if server.poll() is not None or time.monotonic() > deadline:
-                    raise RuntimeError("the server did not start")
-                time.sleep(0.1)
-            yield server.pid, port
-        finally:
-            server.kill()
-
-
-def is_healthy(url: str) -> bool:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with suppress(OSError), opener.open(f"{url}/health", timeout=TIMEOUT_SECONDS) as response:
-        return b"true" in response.read()
-    return False
-
-
 def monitor(pid: int, *command: str) -> str:
     """Sends a command to callgrind, and returns its output."""
     vgdb = ["vgdb", f"--pid={pid}", *command]
@@ -215,25 +184,27 @@ def main() -> None:
     options = parser.parse_args()
     if not 0 < options.requests <= options.keys:
         parser.error("--requests must be from 1 to --keys")
-    with tempfile.TemporaryDirectory(prefix="quorate-instructions-") as scratch:
-        profiles = options.profiles or Path(scratch)
-        profiles.mkdir(parents=True, exist_ok=True)
-        command = ["valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes"]
-        command += ["--instr-atstart=no", f"--callgrind-out-file={profiles}/dump", options.server]
-        with serve(command, Path(scratch, "data")) as (pid, port):
-            fill(port, options.keys)
-            print(f"{'':10}" + "".join(f"{column:>12}" for column in COLUMNS))
-            numbers = range(options.requests)
-            for workload in options.workload or WORKLOADS:
-                # An overwrite also pays for the old value, so that gets the same size first.
-                send(port, workload, numbers)
-                monitor(pid, "instrumentation on")
-                monitor(pid, "zero")
-                send(port, workload, numbers)
-                counts = count(pid, profiles, workload)
-                monitor(pid, "instrumentation off")
-                cells = (f"{counts[column] // len(numbers):>12,}" for column in COLUMNS)
-                print(f"{workload:10}" + "".join(cells), flush=True)
+    profiles = options.profiles or new_directory()
+    profiles.mkdir(parents=True, exist_ok=True)
+    command = ["valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes"]
+    command += ["--instr-atstart=no", f"--callgrind-out-file={profiles}/dump"]
+    flags = ["--worker-threads=2", "--log-level=error"]
+    with Member(options.server, "default", None, *flags, prefix=command) as member:
+        member.until("a read", lambda: member.call("kv/range", key=b64("/")), TIMEOUT_SECONDS)
+        pid, port = member.child.pid, int(member.url.rpartition(":")[2])
+        fill(port, options.keys)
+        print(f"{'':10}" + "".join(f"{column:>12}" for column in COLUMNS))
+        numbers = range(options.requests)
+        for workload in options.workload or WORKLOADS:
+            # An overwrite also pays for the old value, so that gets the same size first.
+            send(port, workload, numbers)
+            monitor(pid, "instrumentation on")
+            monitor(pid, "zero")
+            send(port, workload, numbers)
+            counts = count(pid, profiles, workload)
+            monitor(pid, "instrumentation off")
+            cells = (f"{counts[column] // len(numbers):>12,}" for column in COLUMNS)
+            print(f"{workload:10}" + "".join(cells), flush=True)
 
 
 if __name__ == "__main__":

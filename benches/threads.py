@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "server/tests"))
-from capacity import process_field  # noqa: E402
+from growth import field, ticks  # noqa: E402
 from instructions import THREADS  # noqa: E402
 from launcher import Cluster, Member  # noqa: E402
 
@@ -26,10 +26,6 @@ class Sample(NamedTuple):
     # Clock ticks by kind of thread.
     cpu: Counter[str]
     written_bytes: int
-
-
-def ticks(task: Path) -> int:
-    return sum(map(int, (task / "stat").read_text().rpartition(")")[2].split()[11:13]))
 
 
 def sample(member: Member, kinds: dict[str, str]) -> Sample:
@@ -42,7 +38,7 @@ def sample(member: Member, kinds: dict[str, str]) -> Sample:
             if name in kinds and name != "quorate-merge":
                 cpu[kinds[name]] += ticks(task)
     cpu["Other"] = ticks(process) - cpu.total()
-    return Sample(time.monotonic(), cpu, process_field(member, "io", "write_bytes"))
+    return Sample(time.monotonic(), cpu, field(member.child.pid, "io", "write_bytes"))
 
 
 def main() -> int:
@@ -73,7 +69,7 @@ def main() -> int:
             output = load.communicate()[0]
         if not output:
             return 1
-        peak = process_field(leader, "status", "VmHWM") >> 10
+        peak = field(leader.child.pid, "status", "VmHWM") >> 10
     seen = json.loads(output)
     # Leave out the creation of the keys, and both ends of the load.
     last = samples[-3]
