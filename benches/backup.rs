@@ -8,52 +8,37 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use std::{env, fs, io, thread};
+use std::{env, io};
 
-use quorate_benches::compare::number;
-use quorate_benches::load::{self, Kind, Load};
-use quorate_benches::server::Server;
+use quorate::load::Api;
+use quorate_benches::arguments::{is_bench, number, text};
+use quorate_benches::cluster::Cluster;
+use quorate_benches::load::{self, Load};
 use tempfile::TempDir;
 
+const VALUE_BYTES: usize = 100;
 const TIME_MAX: Duration = Duration::from_secs(15);
 const EXTRA_MIB_MAX: u64 = 128;
 
 fn main() -> io::Result<()> {
-    let arguments: Vec<String> = env::args().collect();
-    if !arguments.iter().any(|argument| argument == "--bench") {
+    if !is_bench() {
         return Ok(());
     }
-    let binaries = match arguments
-        .iter()
-        .skip_while(|argument| *argument != "--bin")
-        .nth(1)
-    {
+    let binaries = match text("--bin") {
         Some(directory) => PathBuf::from(directory),
         // A bench runs from target/release/deps.
         None => env::current_exe()?.with_file_name(".."),
     };
     let binaries = binaries.canonicalize()?;
     let scratch = TempDir::with_prefix("quorate-bench-files-")?;
-    let keys = number(&arguments, "--keys").unwrap_or(1_000_000);
+    let keys = number("--keys").unwrap_or(1_000_000);
     run(&binaries, scratch.path(), keys)
 }
 
 fn run(binaries: &Path, scratch: &Path, keys: usize) -> io::Result<()> {
-    let mut server = Server::build(&binaries.join("quorate"), "backup")?;
+    let mut cluster = Cluster::start(&binaries.join("quorate"), 1, &[])?;
+    let server = &mut cluster.members[0];
     let address = server.address;
-    let put = |requests| {
-        let kind = Kind::Put(100);
-        load::run(
-            &[address],
-            Load {
-                kind,
-                connections: 128,
-                requests,
-                keys,
-                first_key: 0,
-            },
-        )
-    };
     let snapshot = |verb: &str| {
         let mut command = Command::new(binaries.join("quoratectl"));
         command
@@ -72,28 +57,29 @@ fn run(binaries: &Path, scratch: &Path, keys: usize) -> io::Result<()> {
         }
         Ok(started.elapsed())
     };
-    println!("load     {}", put(keys)?);
+    let filled = load::fill(address, keys, VALUE_BYTES)?;
+    println!("load     {}", load::summary(&filled));
     // Memory that the load freed could hide what a backup allocates.
     server.restart()?;
 
     let mut on_target = true;
     for is_loaded in [false, true] {
-        // Resets the process's peak to its current size.
-        fs::write(format!("/proc/{}/clear_refs", server.process()), "5")?;
-        let (before, mut puts) = (server.resident()?, 0);
-        let time = thread::scope(|scope| {
-            let save = scope.spawn(|| snapshot("save"));
-            while is_loaded && !save.is_finished() {
-                put(4096)?;
-                puts += 4096;
-            }
-            save.join().expect("no panic")
-        })?;
+        let before = server.reset_peak()?;
+        let (target, plan) = (
+            load::target(&[address], Api::V2),
+            load::puts(128, keys, VALUE_BYTES),
+        );
+        let writes = is_loaded.then(|| Load::start(target, plan));
+        let time = snapshot("save")?;
+        let puts = writes
+            .map(Load::stop)
+            .transpose()?
+            .map_or(0, |it| it.succeeded);
         let extra = server.peak()?.saturating_sub(before) >> 20;
         println!("save     {time:.2?}, {extra} MiB of extra server memory, {puts} concurrent puts");
         on_target &= time < TIME_MAX && extra < EXTRA_MIB_MAX;
     }
-    drop(server);
+    drop(cluster);
     let time = snapshot("restore")?;
     println!(
         "restore  {time:.2?} from {} MiB",

@@ -7,11 +7,11 @@
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
 use std::error::Error;
-use std::fs;
 use std::time::{Duration, Instant};
 
-use quorate_benches::files::TempDirectory;
+use quorate_benches::arguments::{is_bench, number};
 use quorate_benches::fixture::{Applier, key, put, short_history};
+use quorate_benches::server::io_counter;
 use quorate_core::rng::Rng;
 use quorate_runtime::{Node, Options, start};
 
@@ -27,18 +27,12 @@ const IN_FLIGHT: usize = 256;
 const ROUNDS: usize = 5;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if !arguments.iter().any(|argument| argument == "--bench") {
+    if !is_bench() {
         return Ok(());
     }
-    let at = arguments.iter().position(|argument| argument == "--keys");
-    let keys = at.and_then(|at| arguments.get(at + 1)?.parse().ok());
-    let keys = keys.unwrap_or(1_000_000);
+    let keys = number("--keys").unwrap_or(1_000_000);
     measure_store(keys);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(measure_member(keys))
+    measure_member(keys)
 }
 
 /// Only `take_changes` pauses the driver. Another thread does the encoding.
@@ -68,11 +62,12 @@ fn measure_store(keys: usize) {
 }
 
 /// Measures a member that checkpoints after each fixed number of changed keys.
+#[tokio::main(flavor = "current_thread")]
 async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
     // The weight that core gives an entry: key, value and 64 bytes of IDs.
     let weight = key(0).len() + VALUE_BYTES + 64;
     for changed in &CHANGED[1..] {
-        let directory = TempDirectory::new()?;
+        let directory = tempfile::tempdir()?;
         let mut options = Options::new(directory.path().join("data"));
         options.core.checkpoint_bytes = changed * weight;
         let (node, running) = start(options).await?;
@@ -85,7 +80,10 @@ async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
 
         let mut rng = Rng::new(1);
         let mut pauses = Vec::new();
-        let (before, took) = (node.metrics().checkpoints(), checkpoint_time(&node));
+        let (before, took) = (
+            node.metrics().checkpoints(),
+            node.metrics().checkpoint_time(),
+        );
         let disk = disk_writes();
         for _ in 0..ROUNDS {
             node.metrics().reset_pause();
@@ -95,7 +93,7 @@ async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
         }
         let after = node.metrics().checkpoints();
         let count = (after.0 - before.0).max(1);
-        let took = (checkpoint_time(&node) - took) / u32::try_from(count)?;
+        let took = (node.metrics().checkpoint_time() - took) / u32::try_from(count)?;
         pauses.sort();
         println!(
             "member  {keys} keys, {changed:>6} changed: {} bytes and {took:.1?} a checkpoint, over \
@@ -142,10 +140,6 @@ async fn settle(node: &Node) {
     }
 }
 
-fn checkpoint_time(node: &Node) -> Duration {
-    node.metrics().checkpoint_time()
-}
-
 fn random_keys(rng: &mut Rng, keys: usize, count: usize) -> impl Iterator<Item = usize> + '_ {
     (0..count)
         .map(move |_| usize::try_from(rng.below(keys as u64)).expect("a key number fits usize"))
@@ -153,10 +147,5 @@ fn random_keys(rng: &mut Rng, keys: usize, count: usize) -> impl Iterator<Item =
 
 /// The bytes that this process has written to disk, from proc(5), or zero if unavailable.
 fn disk_writes() -> u64 {
-    let text = fs::read_to_string("/proc/self/io").unwrap_or_default();
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix("write_bytes: "));
-    line.and_then(|bytes| bytes.trim().parse().ok())
-        .unwrap_or(0)
+    io_counter(std::process::id(), "write_bytes: ").unwrap_or(0)
 }

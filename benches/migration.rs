@@ -8,19 +8,19 @@
 //! target is missed.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
+use std::env;
 use std::error::Error;
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use std::{env, fs};
 
 use quorate::client::GrpcClient;
 use quorate::config::Trust;
 use quorate::proto as pb;
+use quorate_benches::arguments::{is_bench, number};
 use quorate_benches::cluster::Cluster;
-use quorate_benches::compare::number;
 use quorate_benches::server::quorate_binary;
 use quorate_harness::{Process, Signal};
 use tempfile::TempDir;
@@ -33,16 +33,15 @@ const FLAGS: [&str; 2] = ["--quota-backend-bytes=68719476736", "--log-level=erro
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 fn main() -> Result<()> {
-    let arguments: Vec<String> = env::args().collect();
-    if !arguments.iter().any(|argument| argument == "--bench") {
+    if !is_bench() {
         return Ok(());
     }
-    let value_bytes = number(&arguments, "--value-bytes").unwrap_or(1024).max(1);
+    let value_bytes = number("--value-bytes").unwrap_or(1024).max(1);
     let bench = Bench {
         quorate: quorate_binary()?.canonicalize()?,
         etcd: env::var_os("BENCH_ETCD").map_or("etcd".into(), PathBuf::from),
         scratch: TempDir::with_prefix("quorate-bench-files-")?,
-        keys: (number(&arguments, "--mib").unwrap_or(1024) << 20) / value_bytes,
+        keys: (number("--mib").unwrap_or(1024) << 20) / value_bytes,
         value_bytes,
     };
     bench.run()
@@ -58,8 +57,8 @@ struct Bench {
 
 impl Bench {
     fn run(&self) -> Result<()> {
-        let mut source = Cluster::of_size(1, &self.etcd, "source", &FLAGS)?;
-        let mut target = Cluster::of_size(1, &self.quorate, "target", &FLAGS)?;
+        let mut source = Cluster::start(&self.etcd, 1, &FLAGS)?;
+        let mut target = Cluster::start(&self.quorate, 1, &FLAGS)?;
         let (etcd, quorate) = (&mut source.members[0], &mut target.members[0]);
         let started = Instant::now();
         self.write(etcd.address, self.keys)?;
@@ -74,9 +73,7 @@ impl Bench {
 
         // Memory that the import freed could hide what a snapshot allocates.
         quorate.restart()?;
-        // Resets the process's peak to its current size.
-        fs::write(format!("/proc/{}/clear_refs", quorate.process()), "5")?;
-        let before = quorate.resident()?;
+        let before = quorate.reset_peak()?;
         let save = self.save(quorate.address, "from-quorate")?;
         let extra = quorate.peak()?.saturating_sub(before) >> 20;
         let size = self.scratch.path().join("from-quorate").metadata()?.len() >> 20;
@@ -127,7 +124,8 @@ impl Bench {
     }
 
     /// Writes the first `keys` keys, in an order that differs from that of their names.
-    fn write(&self, server: SocketAddr, keys: usize) -> Result<()> {
+    #[tokio::main(flavor = "current_thread")]
+    async fn write(&self, server: SocketAddr, keys: usize) -> Result<()> {
         let put = |number: usize| {
             let put = pb::PutRequest {
                 key: format!("/registry/{:03}/item-{number:08}", number % 997).into(),
@@ -138,22 +136,17 @@ impl Bench {
             pb::RequestOp { request }
         };
         let batch = ((1 << 20) / self.value_bytes).clamp(1, 128);
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        runtime.block_on(async {
-            let client = GrpcClient::new(&format!("http://{server}"), &Trust::default())?;
-            for first in (0..keys).step_by(batch) {
-                let success = (first..keys.min(first + batch)).map(put).collect();
-                client
-                    .txn(pb::TxnRequest {
-                        success,
-                        ..Default::default()
-                    })
-                    .await?;
-            }
-            Ok(())
-        })
+        let client = GrpcClient::new(&format!("http://{server}"), &Trust::default())?;
+        for first in (0..keys).step_by(batch) {
+            let success = (first..keys.min(first + batch)).map(put).collect();
+            client
+                .txn(pb::TxnRequest {
+                    success,
+                    ..Default::default()
+                })
+                .await?;
+        }
+        Ok(())
     }
 
     fn save(&self, server: SocketAddr, file: &str) -> Result<Duration> {

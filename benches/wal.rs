@@ -1,13 +1,16 @@
 //! Measures appending a batch to the log: in memory, where only encoding takes time, and on the
 //! disk of the temporary directory, with its fdatasync.
 
+use std::collections::BTreeMap;
+
 use criterion::measurement::WallTime;
 use criterion::{BenchmarkGroup, Criterion, Throughput, criterion_group, criterion_main};
-use quorate_benches::files::{MemoryDirectory, TempDirectory};
 use quorate_benches::fixture::{key, put};
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::wal::{Files, Wal, WalLimits};
+use quorate_core::wal::{FileError, Files, Wal, WalLimits};
 use quorate_core::{ClusterTime, HardState, LogId, Term, Write, WriteSeq};
+use quorate_storage::files::Directory;
+use quorate_storage::os::Os;
 
 const VALUE_BYTES: usize = 256;
 
@@ -24,8 +27,9 @@ fn appends(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("wal/disk");
     group.sample_size(20);
     for batch in [1, 64, 1024] {
-        let directory = TempDirectory::new().expect("a temporary directory");
-        append(&mut group, directory, batch);
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let files = Directory::new(directory.path().to_owned(), Os::disk());
+        append(&mut group, files, batch);
     }
     group.finish();
 }
@@ -96,6 +100,70 @@ impl Log {
         }
         due
     }
+}
+
+/// In-memory files whose syncs are free. Core's `MemoryFiles` would add the cost of tracking every
+/// sector.
+#[derive(Default)]
+struct MemoryDirectory(BTreeMap<String, Vec<u8>>);
+
+impl MemoryDirectory {
+    fn file(&self, name: &str) -> Result<&[u8], FileError> {
+        let file = self.0.get(name).ok_or(FileError::NotFound)?;
+        Ok(file)
+    }
+}
+
+impl Files for MemoryDirectory {
+    fn list(&self) -> Result<Vec<String>, FileError> {
+        Ok(self.0.keys().cloned().collect())
+    }
+
+    fn len(&self, name: &str) -> Result<u64, FileError> {
+        Ok(self.file(name)?.len() as u64)
+    }
+
+    fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError> {
+        self.0.insert(name.into(), vec![0; to_usize(bytes)]);
+        Ok(())
+    }
+
+    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
+        let rest = self.file(name)?.get(to_usize(offset)..).unwrap_or_default();
+        let bytes = rest.get(..buffer.len());
+        let bytes = bytes.ok_or_else(|| FileError::Other("the file ends before".into()))?;
+        buffer.copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        let file = self.0.get_mut(name).ok_or(FileError::NotFound)?;
+        let begin = to_usize(offset);
+        file[begin..begin + bytes.len()].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn sync(&mut self, _name: &str) -> Result<(), FileError> {
+        Ok(())
+    }
+
+    fn sync_dir(&mut self) -> Result<(), FileError> {
+        Ok(())
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> Result<(), FileError> {
+        let file = self.0.remove(from).ok_or(FileError::NotFound)?;
+        self.0.insert(to.into(), file);
+        Ok(())
+    }
+
+    fn remove(&mut self, name: &str) -> Result<(), FileError> {
+        self.0.remove(name).map(drop).ok_or(FileError::NotFound)
+    }
+}
+
+fn to_usize(offset: u64) -> usize {
+    usize::try_from(offset).expect("memory is addressable")
 }
 
 criterion_group!(wal, appends);

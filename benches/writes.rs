@@ -7,15 +7,15 @@
 use std::cell::LazyCell;
 
 use criterion::{Criterion, SamplingMode, Throughput};
-use hdrhistogram::Histogram;
-use quorate::load::{Api, Plan, Workload};
+use quorate::load::{Api, Generator, Report};
+use quorate_benches::arguments::is_bench;
 use quorate_benches::cluster::Cluster;
-use quorate_benches::load::{Report, generator};
+use quorate_benches::load;
 use quorate_benches::server::quorate_binary;
 
 fn main() {
     // `cargo test --benches` must not start a release build of the server.
-    if !std::env::args().any(|argument| argument == "--bench") {
+    if !is_bench() {
         return;
     }
     let mut criterion = Criterion::default().sample_size(10).configure_from_args();
@@ -31,34 +31,30 @@ fn puts(criterion: &mut Criterion, name: &str, api: Api, members: usize) {
     // Benchmarks that are filtered out start no cluster.
     let cluster = LazyCell::new(|| {
         let program = quorate_binary().expect("the server builds");
-        Cluster::of_size(members, &program, name, &[]).expect("the cluster starts")
+        Cluster::start(&program, members, &[]).expect("the cluster starts")
     });
     let mut group = criterion.benchmark_group(format!("put/{name}/members={members}"));
     group
         .throughput(Throughput::Elements(1))
         .sampling_mode(SamplingMode::Flat);
     for clients in [1, 64, 256] {
-        let mut total = Report {
-            latency: Histogram::new(3).expect("three digits are supported"),
-            elapsed: std::time::Duration::ZERO,
-            refused: 0,
-        };
+        let mut total = Report::default();
         group.bench_function(format!("clients={clients}"), |bencher| {
             let leader = cluster.leader().expect("a leader").address;
-            let generator = generator(&[leader], api).expect("a valid target");
+            let generator = Generator::new(load::target(&[leader], api)).expect("a valid target");
             bencher.iter_custom(|requests| {
-                let mut plan = Plan::new(Workload::Put, clients);
-                (plan.requests, plan.duration) = (requests, Plan::DURATION_MAX);
-                plan.reconnects = false;
+                let mut plan = load::puts(clients, 10_000, 256);
+                plan.requests = requests;
                 let report = generator.run(&plan).expect("the leader responds");
                 report.check().expect("every put succeeds");
                 total.latency += &report.latency;
+                total.succeeded += report.succeeded;
                 total.elapsed += report.elapsed;
                 report.elapsed
             });
         });
         if !total.latency.is_empty() {
-            println!("{total}\n");
+            println!("{}\n", load::summary(&total));
         }
     }
     group.finish();

@@ -12,10 +12,10 @@ use hyper::Request;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
-use crate::Result;
-use crate::clients::{check_latency, put, tally};
-use crate::port::{Body, Port, Stream};
-use crate::rig::{Measured, Rig};
+use super::Result;
+use super::clients::{check_latency, put, tally};
+use super::port::{Body, Port, Stream};
+use super::rig::{Measured, Rig};
 
 /// How long a case waits for a member that may rightly never read or respond.
 const WAIT: Duration = Duration::from_secs(5);
@@ -228,7 +228,7 @@ pub(crate) async fn partial_prefaces(rig: &mut Rig, size: usize) -> Result<Measu
         let port = Port::plain(rig.port().address);
         drop(send_on(|| port.http1(), size, b"P").await?);
         sleep(Duration::from_secs(1)).await;
-        let files = rig.leader_metric("process_open_fds")?;
+        let files = rig.leader().metric("process_open_fds")?;
         if files > 200.0 {
             return Err(format!("the member still has {files} open files").into());
         }

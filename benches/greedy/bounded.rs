@@ -12,11 +12,11 @@ use quorate::proto::compare::CompareResult;
 use quorate::proto::request_op::Request;
 use tokio::time::timeout;
 
-use crate::Result;
-use crate::clients::{
+use super::Result;
+use super::clients::{
     Watches, check_latency, fill, grant_lease, key, nest, put, put_each, range, tally, txn, watch,
 };
-use crate::rig::{Measured, Rig};
+use super::rig::{Measured, Rig};
 
 /// One stream with `size` watches on a key stops reading, and the key is written 4,000 times.
 pub(crate) async fn unread_watches(rig: &Rig, size: usize) -> Result<Measured> {
@@ -82,7 +82,7 @@ pub(crate) async fn nested_txn(rig: &mut Rig, size: usize) -> Result<Measured> {
     ]);
     let case = async { Ok((tally([&client.txn(request).await]), ())) };
     let mut measured = rig.measure(case).await?;
-    measured.outcome += &format!("; a restart took {:.1?}", rig.restart_follower()?);
+    measured.outcome += &format!("; a restart took {:.1?}", rig.follower().restart()?);
     Ok(measured)
 }
 

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorate::config::Trust;
 
-use crate::Result;
+use super::Result;
 
 const CA_SUBJECT: &str = "/CN=ca";
 

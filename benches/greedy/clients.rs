@@ -12,7 +12,8 @@ use quorate::proto::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use crate::Result;
+use super::Result;
+use super::rig::Setup;
 
 /// The requests that a load has in flight.
 const CONCURRENCY: usize = 64;
@@ -190,7 +191,7 @@ pub(crate) fn tally<'a, T: 'a>(results: impl IntoIterator<Item = &'a Result<T, S
 /// Fails if a well-behaved request was slower than a put may be.
 pub(crate) fn check_latency(request: &str, took: Duration) -> Result<String> {
     let outcome = format!("{request} took {took:.0?}");
-    if took >= crate::PUT_LATENCY_MAX {
+    if took >= Setup::DEFAULT.put_latency_max {
         return Err(outcome.into());
     }
     Ok(outcome)

@@ -3,25 +3,30 @@
 //!
 //! `cargo bench -p quorate-benches --bench greedy [-- --only TEXT --mutual-tls --program PATH]`
 //!
-//! Runs each case on three new members, beside a well-behaved client. Exits non-zero if a case
-//! misses a target; see docs/benchmarks.md.
+//! Runs each case on a new cluster, beside a well-behaved client. Exits non-zero if a case misses a
+//! target; see docs/benchmarks.md. The benchmarks `large`, `watchers` and `catchup` are this
+//! program with another default for `--suite`.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
 mod anonymous;
 mod bounded;
+mod capacity;
+mod catchup;
 mod certificates;
 mod clients;
+mod large;
 mod port;
 mod rig;
 mod scaling;
 mod users;
+mod watchers;
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum, value_parser};
 use futures_util::future::LocalBoxFuture;
 use quorate_benches::server::quorate_binary;
 use rig::{Measured, Rig, Setup};
@@ -29,17 +34,20 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
-const PUT_LATENCY_MAX: Duration = Duration::from_millis(250);
-const CASE_TIMEOUT: Duration = Duration::from_secs(600);
-
-#[derive(Debug, Parser)]
+#[derive(Clone, Debug, Parser)]
 struct Arguments {
+    /// The set of cases.
+    #[arg(long, default_value = env!("CARGO_CRATE_NAME"))]
+    suite: Suite,
     /// Runs only the cases whose name contains one of these texts.
     #[arg(long, value_name = "TEXT", value_delimiter = ',')]
     only: Vec<String>,
     /// Scales the size of every case.
     #[arg(long, default_value_t = 100)]
     percent: usize,
+    /// Replaces the size of every case.
+    #[arg(long, visible_aliases = ["keys", "stalled"])]
+    size: Option<usize>,
     /// The server binary. The default is `BENCH_QUORATE`, or else a release build.
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
@@ -49,40 +57,76 @@ struct Arguments {
     /// Makes every client connect with TLS and a certificate that names no user. Needs `openssl`.
     #[arg(long)]
     mutual_tls: bool,
+    /// An additional flag for the members.
+    #[arg(long, value_name = "FLAG")]
+    member_flag: Vec<String>,
+    /// For `watchers`, how long to stall [10]. For `capacity`, how long to overwrite [600].
+    #[arg(long, visible_alias = "stall")]
+    seconds: Option<u64>,
+    /// For `catchup` and `capacity`, the puts per second while a member catches up [half the peak].
+    #[arg(long)]
+    rate: Option<f64>,
+    /// For `capacity`, the number of members [3].
+    #[arg(long, value_parser = value_parser!(u8).range(1..=3))]
+    members: Option<u8>,
+    /// For `capacity`, the size of a value in bytes.
+    #[arg(long, default_value_t = 4096)]
+    value_size: usize,
+    /// For `capacity`, the number of concurrent puts.
+    #[arg(long, default_value_t = 64)]
+    clients: usize,
     /// Passed by `cargo bench`.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Suite {
+    Greedy,
+    Large,
+    Watchers,
+    Catchup,
+    Capacity,
+}
+
 struct Case {
     name: &'static str,
     size: usize,
-    /// The highest cost, relative to that at a tenth of the size, if the case is run at both.
-    ratio_max: Option<f64>,
+    /// If set, the case also runs at a tenth of its size.
+    growth_max: Option<Growth>,
     setup: Setup,
     run: fn(&mut Rig, usize) -> LocalBoxFuture<'_, Result<Measured>>,
 }
 
+/// How much more a case may cost at ten times the size.
+#[derive(Clone, Copy)]
+enum Growth {
+    CpuRatio(f64),
+    AddedMib(u64),
+}
+
 macro_rules! case {
-    ($name:literal, $size:literal, $ratio_max:expr, $run:path) => {
-        case!($name, $size, $ratio_max, $run, Setup::DEFAULT)
+    ($name:literal, $size:literal, $growth_max:expr, $run:path) => {
+        case!($name, $size, $growth_max, $run, Setup::DEFAULT)
     };
-    ($name:literal, $size:literal, $ratio_max:expr, $run:path, $setup:expr) => {
+    ($name:literal, $size:literal, $growth_max:expr, $run:path, $setup:expr) => {
         Case {
             name: $name,
             size: $size,
-            ratio_max: $ratio_max,
+            growth_max: $growth_max,
             setup: $setup,
             run: |rig, size| Box::pin($run(rig, size)),
         }
     };
 }
 
-const LINEAR: Option<f64> = Some(15.0);
-const CONSTANT: Option<f64> = Some(2.0);
+const LINEAR: Option<Growth> = Some(Growth::CpuRatio(15.0));
+const CONSTANT: Option<Growth> = Some(Growth::CpuRatio(2.0));
+/// Smaller differences in resident memory are allocator noise.
+const CONSTANT_MEMORY: Option<Growth> = Some(Growth::AddedMib(16));
 
 const SMALL: Setup = Setup {
-    budget_mib: 64,
+    budget_mib: Some(64),
     ..Setup::DEFAULT
 };
 const TLS: Setup = Setup {
@@ -98,9 +142,29 @@ const SHORT_HISTORY: Setup = Setup {
     flags: &["--history-bytes=8MiB", "--log-retention-bytes=8MiB"],
     ..Setup::DEFAULT
 };
+/// The members' default settings. The case limits its own waits.
+const PLAIN: Setup = Setup {
+    budget_mib: None,
+    put_latency_max: Duration::MAX,
+    aftermath: Duration::ZERO,
+    timeout: Duration::MAX,
+    ..Setup::DEFAULT
+};
+const SINGLE: Setup = Setup {
+    members: 1,
+    ..PLAIN
+};
+const LOADED: Setup = Setup {
+    put_latency_max: Duration::from_secs(1),
+    ..PLAIN
+};
+const DISRUPTED: Setup = Setup {
+    aftermath: Duration::from_secs(3),
+    ..LOADED
+};
 
 #[rustfmt::skip]
-const CASES: &[Case] = &[
+const GREEDY: &[Case] = &[
     // 2,000 or 10,000 watches on one unread stream, then 4,000 puts to their key.
     case!("unread-watches", 2_000, None, bounded::unread_watches),
     case!("unread-watches", 10_000, None, bounded::unread_watches),
@@ -179,14 +243,39 @@ const CASES: &[Case] = &[
     case!("role-changes", 500, LINEAR, scaling::role_changes),
 ];
 
+#[rustfmt::skip]
+const LARGE: &[Case] = &[
+    case!("recursive delete", 500_000, None, large::recursive_delete, DISRUPTED),
+    case!("directory expiry", 500_000, None, large::directory_expiry, DISRUPTED),
+    case!("mass expiry", 500_000, None, large::mass_expiry, DISRUPTED),
+    case!("12 listings of 16 KiB values", 9_000, None, large::listings, DISRUPTED),
+    case!("stalled readers", 2_000_000, CONSTANT_MEMORY, large::stalled_readers, SINGLE),
+];
+
+impl Suite {
+    const fn cases(self) -> &'static [Case] {
+        match self {
+            Self::Greedy => GREEDY,
+            Self::Large => LARGE,
+            Self::Watchers => &[case!("watchers", 1, None, watchers::run, SINGLE)],
+            Self::Catchup => &[case!("catchup", 1_000_000, None, catchup::run, PLAIN)],
+            Self::Capacity => &[case!("capacity", 262_144, None, capacity::run, LOADED)],
+        }
+    }
+}
+
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<ExitCode> {
+pub(crate) async fn main() -> Result<ExitCode> {
+    // `cargo test --benches` passes no argument, and wants no load.
+    if std::env::args().len() == 1 {
+        return Ok(ExitCode::SUCCESS);
+    }
     let mut arguments = Arguments::parse();
     let program = arguments.program.take().map_or_else(quorate_binary, Ok)?;
     let is_selected = |case: &&Case| {
         arguments.only.is_empty() || arguments.only.iter().any(|it| case.name.contains(it))
     };
-    let cases: Vec<_> = CASES.iter().filter(is_selected).collect();
+    let cases: Vec<_> = arguments.suite.cases().iter().filter(is_selected).collect();
     if cases.is_empty() {
         return Err("--only matches no case".into());
     }
@@ -197,38 +286,41 @@ async fn main() -> Result<ExitCode> {
     println!("|---|---|---|---|---|---|---|");
     let (mut misses, mut ratios) = (Vec::new(), Vec::new());
     for case in cases {
-        let (name, small) = (case.name, (case.size * arguments.percent / 1000).max(1));
-        let sizes = match case.ratio_max {
+        let name = case.name;
+        let scaled = (case.size * arguments.percent / 100).max(1);
+        let size = arguments.size.unwrap_or(scaled);
+        let small = (size / 10).max(1);
+        let sizes = match case.growth_max {
             Some(_) => vec![small, 10 * small],
-            None => vec![(case.size * arguments.percent / 100).max(1)],
+            None => vec![size],
         };
-        let budget = arguments.budget_mib.unwrap_or(case.setup.budget_mib);
-        let setup = Setup {
-            budget_mib: budget,
-            has_mutual_tls: arguments.mutual_tls || case.setup.has_mutual_tls,
-            ..case.setup
-        };
-        let mut costs = Vec::new();
-        for &size in &sizes {
-            let run = async { (case.run)(&mut Rig::start(&program, setup)?, size).await };
-            let result = tokio::time::timeout(CASE_TIMEOUT, run).await;
-            match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Ok(measured) => {
-                    println!("| {name} | {size} | {measured} |");
-                    let missed = missed_targets(&measured, budget);
-                    misses.extend(missed.map(|target| format!("{name}, {size}: {target}")));
-                    costs.push(measured.cpu);
-                }
-                Err(error) => misses.push(format!("{name}, {size}: {error}")),
+        let mut runs = Vec::new();
+        for size in sizes {
+            let mut missed = Vec::new();
+            match run(&program, &arguments, case, size, &mut missed).await {
+                Ok(measured) => runs.push(measured),
+                Err(error) => missed.push(error.to_string()),
             }
+            misses.extend(missed.iter().map(|miss| format!("{name}, {size}: {miss}")));
         }
-        if let (Some(ratio_max), &[before, after]) = (case.ratio_max, &costs[..]) {
-            let ratio = after.div_duration_f64(before);
-            ratios.push(format!(
-                "| {name} | {before:.1?} | {after:.1?} | {ratio:.1} | {ratio_max} |"
-            ));
-            if ratio > ratio_max {
-                misses.push(format!("{name}: costs {ratio:.1} times as much"));
+        let (Some(growth_max), [small, large]) = (case.growth_max, &runs[..]) else {
+            continue;
+        };
+        match growth_max {
+            Growth::CpuRatio(ratio_max) => {
+                let (before, after) = (small.cpu, large.cpu);
+                let ratio = after.div_duration_f64(before);
+                ratios.push(format!(
+                    "| {name} | {before:.1?} | {after:.1?} | {ratio:.1} | {ratio_max} |"
+                ));
+                if ratio > ratio_max {
+                    misses.push(format!("{name}: costs {ratio:.1} times as much"));
+                }
+            }
+            Growth::AddedMib(mib_max) => {
+                if large.added_mib > small.added_mib + mib_max {
+                    misses.push(format!("{name}: memory grows with the size"));
+                }
             }
         }
     }
@@ -244,17 +336,33 @@ async fn main() -> Result<ExitCode> {
     Ok(ExitCode::from(u8::from(!misses.is_empty())))
 }
 
-fn missed_targets(measured: &Measured, budget_mib: u64) -> impl Iterator<Item = &'static str> {
-    let targets = [
-        (measured.elections > 0.0, "there was an election"),
-        (
-            measured.slowest_put >= PUT_LATENCY_MAX,
-            "a put was too slow",
-        ),
-        (
-            measured.added_mib > budget_mib,
-            "memory exceeded the budget",
-        ),
-    ];
-    targets.into_iter().filter(|it| it.0).map(|it| it.1)
+/// Runs `case` on a new cluster, and adds the targets that it misses to `misses`.
+async fn run(
+    program: &Path,
+    arguments: &Arguments,
+    case: &Case,
+    size: usize,
+    misses: &mut Vec<String>,
+) -> Result<Measured> {
+    let setup = Setup {
+        members: arguments.members.map_or(case.setup.members, usize::from),
+        budget_mib: arguments.budget_mib.or(case.setup.budget_mib),
+        has_mutual_tls: arguments.mutual_tls || case.setup.has_mutual_tls,
+        ..case.setup
+    };
+    let mut rig = Rig::start(program, arguments, setup, format!("{} | {size}", case.name))?;
+    let result = tokio::time::timeout(setup.timeout, (case.run)(&mut rig, size)).await;
+    if let Ok(Ok(measured)) = &result {
+        rig.record(measured);
+    }
+    misses.append(&mut rig.misses);
+    for server in &rig.cluster.members {
+        let log = std::fs::read_to_string(&server.member.log)?;
+        misses.extend(
+            log.lines()
+                .find(|it| it.contains("panicked"))
+                .map(str::to_owned),
+        );
+    }
+    result?
 }

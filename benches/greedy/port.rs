@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::Result;
+use super::Result;
 
 pub(crate) type Body = BoxBody<Bytes, std::convert::Infallible>;
 
@@ -28,7 +28,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 #[derive(Clone)]
 pub(crate) struct Port {
     pub(crate) address: SocketAddr,
-    trust: Trust,
+    pub(crate) trust: Trust,
     tls: Option<ClientConfig>,
 }
 

@@ -1,102 +1,117 @@
-//! Starts three members, and measures elections, memory, CPU time and the latency of a well-behaved
-//! client while one case runs.
+//! Starts a cluster, and measures elections, memory, CPU time and the latency of a *bystander*, a
+//! well-behaved client, while one case runs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use std::{fmt, fs, io, thread};
+use std::time::Duration;
+use std::{fs, io, thread};
 
-use futures_util::future::try_join_all;
 use quorate::client::GrpcClient;
+use quorate::load::{Api, Plan, Report, Target};
 use quorate::proto as pb;
 use quorate_benches::cluster::{Cluster, Site};
-use quorate_benches::server::{free_address, memory};
+use quorate_benches::load::{self, Load};
+use quorate_benches::server::Server;
+use quorate_harness::{Wait, free_address, memory};
 use tempfile::TempDir;
 use tokio::time::sleep;
-use tonic::Status;
 
-use crate::Result;
-use crate::certificates::Certificates;
-use crate::clients::{add_role, put};
-use crate::port::Port;
+use super::certificates::Certificates;
+use super::clients::{add_role, put};
+use super::port::Port;
+use super::{Arguments, Result};
 
 const PASSWORD: &str = "secret";
-const PUT_INTERVAL: Duration = Duration::from_millis(10);
+const APPLIED: &str = "etcd_server_proposals_applied_total";
+const PUTS_PER_SECOND: f64 = 100.0;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long the well-behaved client continues after a case, to see its aftermath.
-const AFTERMATH: Duration = Duration::from_secs(2);
+/// The time for the logins and the checkpoints of a case's preparation to finish.
+const SETTLING: Duration = Duration::from_secs(2);
 
 /// The users besides root, and the first letters of the keys that they may use.
 const USERS: [(&str, &[u8]); 2] = [("greedy", b"ac"), ("polite", b"p")];
 
-/// The members' settings for one case.
+/// The members' settings and the targets for one case.
 #[derive(Clone, Copy)]
 pub(crate) struct Setup {
-    pub(crate) budget_mib: u64,
+    pub(crate) members: usize,
+    /// The client budget, which also limits the growth of memory. `None` leaves both open.
+    pub(crate) budget_mib: Option<u64>,
     pub(crate) has_mutual_tls: bool,
     pub(crate) has_audit_log: bool,
     pub(crate) flags: &'static [&'static str],
+    pub(crate) put_latency_max: Duration,
+    /// How long the bystander continues after a case, to see late effects such as an election.
+    pub(crate) aftermath: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Setup {
     pub(crate) const DEFAULT: Self = Self {
-        budget_mib: 256,
+        members: 3,
+        budget_mib: Some(256),
         has_mutual_tls: false,
         has_audit_log: false,
         flags: &[],
+        put_latency_max: Duration::from_millis(250),
+        aftermath: Duration::from_secs(2),
+        timeout: Duration::from_secs(600),
     };
 }
 
 pub(crate) struct Rig {
-    cluster: Cluster,
+    pub(crate) arguments: Arguments,
+    pub(crate) cluster: Cluster,
     leader: usize,
     /// The client port of each member.
     pub(crate) ports: Vec<Port>,
     /// The leader's metrics port.
     pub(crate) metrics_port: Port,
     pub(crate) certificates: Option<Certificates>,
-    budget_mib: u64,
+    /// The targets that the case has missed so far.
+    pub(crate) misses: Vec<String>,
+    /// The first cells of the case's rows.
+    label: String,
+    setup: Setup,
     has_auth: bool,
     /// Holds the certificates and the audit logs.
     files: TempDir,
 }
 
 pub(crate) struct Measured {
-    pub(crate) elections: f64,
-    pub(crate) slowest_put: Duration,
+    elections: f64,
+    /// The bystander's puts.
+    pub(crate) puts: Report,
     /// The largest growth of a member's resident memory.
     pub(crate) added_mib: u64,
-    budget_mib: u64,
     /// The CPU time of all members together.
     pub(crate) cpu: Duration,
     pub(crate) outcome: String,
 }
 
-/// Stops the well-behaved client when it is dropped, also if the case fails.
-struct Running(Arc<AtomicBool>);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
-    }
-}
-
 impl Rig {
-    pub(crate) fn start(program: &Path, setup: Setup) -> Result<Self> {
+    pub(crate) fn start(
+        program: &Path,
+        arguments: &Arguments,
+        setup: Setup,
+        label: String,
+    ) -> Result<Self> {
         let files = tempfile::tempdir()?;
         let certificates = setup
             .has_mutual_tls
             .then(|| Certificates::new(files.path()));
         let certificates = certificates.transpose()?;
         let (mut flags, mut tls_addresses, mut metrics_ports) = (vec![], vec![], vec![]);
-        for member in 0..3 {
+        for member in 0..setup.members {
             let (tls, metrics) = (free_address()?, free_address()?);
-            let mut own = vec![
-                format!("--client-memory-bytes={}MiB", setup.budget_mib),
-                format!("--listen-metrics-urls=http://{metrics}"),
-            ];
+            let mut own = vec![format!("--listen-metrics-urls=http://{metrics}")];
+            own.extend(
+                setup
+                    .budget_mib
+                    .map(|it| format!("--client-memory-bytes={it}MiB")),
+            );
             own.extend(setup.flags.iter().map(|&flag| flag.to_owned()));
             if let Some(certificates) = &certificates {
                 own.push(format!("--listen-client-urls=https://{tls}"));
@@ -106,11 +121,13 @@ impl Rig {
                 let file = audit_log(files.path(), member);
                 own.push(format!("--audit-log-file={}", file.display()));
             }
+            own.extend(arguments.member_flag.iter().cloned());
             flags.push(own);
             tls_addresses.push(tls);
             metrics_ports.push(Port::plain(metrics));
         }
-        let cluster = Cluster::with_member_flags(&Site::LOOPBACK, program, "greedy", flags)?;
+        let flags = Vec::from_iter(flags.iter().map(Vec::as_slice));
+        let cluster = Cluster::at_site(&Site::LOOPBACK, program, &flags)?;
         let ports = match &certificates {
             Some(certificates) => {
                 let port = |address| Port::tls(address, certificates.client());
@@ -122,12 +139,15 @@ impl Rig {
         let leader = cluster.members.iter().position(|it| it.address == address);
         let leader = leader.ok_or("no leader")?;
         Ok(Self {
+            arguments: arguments.clone(),
             cluster,
             leader,
             ports,
             metrics_port: metrics_ports.swap_remove(leader),
             certificates,
-            budget_mib: setup.budget_mib,
+            misses: Vec::new(),
+            label,
+            setup,
             has_auth: false,
             files,
         })
@@ -143,8 +163,18 @@ impl Rig {
         self.port().grpc()
     }
 
-    pub(crate) fn leader_metric(&self, name: &str) -> io::Result<f64> {
-        self.cluster.members[self.leader].metric(name)
+    pub(crate) fn leader(&self) -> &Server {
+        &self.cluster.members[self.leader]
+    }
+
+    /// Always the same follower, or the only member.
+    pub(crate) fn follower(&mut self) -> &mut Server {
+        let follower = self.follower_index();
+        &mut self.cluster.members[follower]
+    }
+
+    const fn follower_index(&self) -> usize {
+        (self.leader + 1) % self.setup.members
     }
 
     /// The size of the leader's audit log.
@@ -152,9 +182,9 @@ impl Rig {
         Ok(fs::metadata(audit_log(self.files.path(), self.leader))?.len())
     }
 
-    /// A new connection to the follower that [`Rig::restart_follower`] restarts.
+    /// A new connection to [`Rig::follower`].
     pub(crate) async fn login_at_follower(&self, user: &str) -> Result<GrpcClient> {
-        let mut client = self.ports[(self.leader + 1) % 3].grpc();
+        let mut client = self.ports[self.follower_index()].grpc();
         client.authenticate(user, PASSWORD).await?;
         Ok(client)
     }
@@ -201,128 +231,161 @@ impl Rig {
     }
 
     /// The last log entry that the leader has applied.
-    pub(crate) async fn applied(&self) -> Result<u64> {
-        let client = self.connect();
-        let status = client.unary("/etcdserverpb.Maintenance/Status", ());
-        let status: pb::StatusResponse = status.await?;
-        Ok(status.raft_applied_index)
+    pub(crate) fn applied(&self) -> io::Result<f64> {
+        self.leader().metric(APPLIED)
     }
 
-    /// Kills and restarts a follower, and returns the time until it is healthy.
-    pub(crate) fn restart_follower(&mut self) -> Result<Duration> {
-        Ok(self.cluster.members[(self.leader + 1) % 3].restart()?)
+    /// Waits until [`Rig::follower`] lacks at most `entries` of the leader's log.
+    pub(crate) fn await_catch_up(&self, entries: f64, timeout: Duration) -> io::Result<()> {
+        let follower = &self.cluster.members[self.follower_index()];
+        let wait = Wait::up_to(timeout).every(Duration::from_millis(100));
+        follower.until(wait, "the follower catches up", || {
+            // The follower does not respond while it starts.
+            let reached = follower.metric(APPLIED);
+            let applied = self.applied()?;
+            Ok(reached.is_ok_and(|reached| applied - reached <= entries))
+        })
     }
 
-    /// Runs `case` beside the well-behaved client. The case returns a description of its outcome,
-    /// and the streams that must stay open during the aftermath.
+    /// Starts a bystander that puts the key `/bystander/0` (v2) or `polite/0` (v3) at each member
+    /// every 10 ms.
+    pub(crate) fn light_bystander(&self, api: Api) -> Load {
+        let urls = self.ports.iter().map(|port| port.url("")).collect();
+        let prefix = if api == Api::V2 {
+            "/bystander"
+        } else {
+            "polite"
+        };
+        let mut target = Target::new(urls, api, prefix);
+        target.trust = self.port().trust.clone();
+        target.credentials = self.has_auth.then(|| ("polite".into(), PASSWORD.into()));
+        let mut plan = load::puts(self.ports.len(), 1, 1);
+        plan.connections = 1;
+        plan.rate = Some(PUTS_PER_SECOND * self.ports.len() as f64);
+        Load::start(target, plan)
+    }
+
+    /// Starts a bystander that sends `plan` to the leader.
+    pub(crate) fn heavy_bystander(&self, api: Api, plan: Plan) -> Load {
+        Load::start(load::target(&[self.leader().address], api), plan)
+    }
+
+    /// Runs `case` beside the light v3 bystander, once the members have settled.
     pub(crate) async fn measure<T>(
         &self,
         case: impl Future<Output = Result<(String, T)>>,
     ) -> Result<Measured> {
-        let (ports, has_auth) = (self.ports.clone(), self.has_auth);
-        let processes: Vec<_> = self.cluster.members.iter().map(|it| it.process()).collect();
-        let running = Running(Arc::new(AtomicBool::new(true)));
-        let is_running = Arc::clone(&running.0);
-        // On its own thread, so that the greedy client's work does not count as its latency.
-        let polite = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?;
-            let puts = ports
-                .iter()
-                .map(|it| put_regularly(it, has_auth, &is_running));
-            runtime
-                .block_on(try_join_all(puts))
-                .map_err(io::Error::other)
-        });
-        // Lets the logins and the checkpoints of the setup finish.
-        sleep(AFTERMATH).await;
-        let (is_running, sampled) = (Arc::clone(&running.0), processes.clone());
-        let sampler = thread::spawn(move || sample_memory(&sampled, &is_running));
-        let (term, cpu_before) = (self.term()?, thread_times(&processes)?);
+        let bystander = self.light_bystander(Api::V3);
+        sleep(SETTLING).await;
+        self.measure_beside(bystander, case).await
+    }
+
+    /// Measures a heavy bystander alone, until its plan ends.
+    pub(crate) async fn measure_load(&self, phase: &str, api: Api, plan: Plan) -> Result<Measured> {
+        let bystander = self.heavy_bystander(api, plan);
+        let has_ended = bystander.stop_flag();
+        let case = async {
+            while !has_ended.load(Ordering::Relaxed) {
+                sleep(SAMPLE_INTERVAL).await;
+            }
+            Ok((phase.to_owned(), ()))
+        };
+        self.measure_beside(bystander, case).await
+    }
+
+    /// Runs `case`, and then stops `bystander`. The case returns a description of its outcome, and
+    /// the streams that must stay open during the aftermath.
+    pub(crate) async fn measure_beside<T>(
+        &self,
+        bystander: Load,
+        case: impl Future<Output = Result<(String, T)>>,
+    ) -> Result<Measured> {
+        let processes: Vec<_> = self.running().map(Server::process).collect();
+        let (is_stopped, sampled) = (bystander.stop_flag(), processes.clone());
+        let sampler = thread::spawn(move || sample_memory(&sampled, &is_stopped));
+        // A follower that has just started may not respond yet.
+        let (term_before, cpu_before) = (term(self.leader())?, thread_times(&processes)?);
 
         let (outcome, _streams) = case.await?;
         let spent = |(thread, nanos): (String, u64)| {
             Duration::from_nanos(nanos.saturating_sub(*cpu_before.get(&thread).unwrap_or(&0)))
         };
         let cpu = thread_times(&processes)?.into_iter().map(spent).sum();
-        if has_auth {
+        if self.has_auth {
             let root = self.login("root").await;
             let root = root.map_err(|error| format!("root cannot log in: {error}"))?;
             root.put(put("r", 1)).await?;
         }
-        sleep(AFTERMATH).await;
-        drop(running);
-        let slowest = polite
-            .join()
-            .map_err(|_| "the well-behaved client panicked")??;
+        sleep(self.setup.aftermath).await;
+        let puts = bystander.stop()?;
+        let terms = self.running().map(term).collect::<Result<Vec<_>>>()?;
         Ok(Measured {
-            elections: self.term()? - term,
-            slowest_put: slowest.into_iter().max().unwrap_or_default(),
+            elections: terms.into_iter().fold(0.0, f64::max) - term_before,
+            puts,
             added_mib: sampler.join().map_err(|_| "the sampler panicked")?? >> 20,
-            budget_mib: self.budget_mib,
             cpu,
             outcome,
         })
     }
 
-    fn term(&self) -> io::Result<f64> {
-        let mut terms = self
-            .cluster
-            .members
-            .iter()
-            .map(|it| it.metric("quorate_term"));
-        terms.try_fold(0.0, |highest, term| Ok(term?.max(highest)))
+    /// Prints a row of the table, and checks it against the targets of the [`Setup`].
+    pub(crate) fn record(&mut self, measured: &Measured) {
+        let Measured {
+            elections,
+            puts,
+            added_mib,
+            cpu,
+            outcome,
+        } = measured;
+        let slowest = Duration::from_nanos(puts.service_time.max());
+        let (label, budget) = (&self.label, self.setup.budget_mib);
+        let limit = budget.map(|it| format!(" of {it}")).unwrap_or_default();
+        let memory = format!("{added_mib}{limit} MiB");
+        println!("| {label} | {elections} | {slowest:.0?} | {memory} | {cpu:.1?} | {outcome} |");
+        self.require(*elections == 0.0, "there was an election");
+        self.require(slowest < self.setup.put_latency_max, "a put was too slow");
+        self.require(
+            budget.is_none_or(|it| *added_mib <= it),
+            "memory exceeded the budget",
+        );
+        self.misses
+            .extend(puts.check().err().map(|it| it.to_string()));
+    }
+
+    /// Counts `miss` as a missed target unless `is_met`. The case continues.
+    pub(crate) fn require(&mut self, is_met: bool, miss: &str) {
+        if !is_met {
+            self.misses.push(miss.to_owned());
+        }
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Server> {
+        let members = self.cluster.members.iter();
+        members.filter(|it| it.member.process.is_some())
     }
 }
 
-impl fmt::Display for Measured {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            elections,
-            slowest_put,
-            added_mib,
-            budget_mib,
-            cpu,
-            outcome,
-        } = self;
-        write!(f, "{elections} | {slowest_put:.0?} | ")?;
-        write!(f, "{added_mib} of {budget_mib} MiB | {cpu:.1?} | {outcome}")
-    }
+fn term(member: &Server) -> Result<f64> {
+    member.metric("quorate_term").or_else(|_| {
+        // etcd has no such metric.
+        let status = member.call("maintenance/status", "{}")?.document();
+        Ok(status["raftTerm"].as_str().ok_or("no term")?.parse()?)
+    })
 }
 
 fn audit_log(directory: &Path, member: usize) -> PathBuf {
     directory.join(format!("audit-{member}.log"))
 }
 
-/// Returns the duration of the slowest put.
-async fn put_regularly(
-    port: &Port,
-    has_auth: bool,
-    is_running: &AtomicBool,
-) -> Result<Duration, Status> {
-    let (mut client, mut slowest) = (port.grpc(), Duration::ZERO);
-    if has_auth {
-        client.authenticate("polite", PASSWORD).await?;
-    }
-    while is_running.load(Ordering::Relaxed) {
-        let start = Instant::now();
-        client.put(put("polite", 1)).await?;
-        slowest = slowest.max(start.elapsed());
-        sleep(PUT_INTERVAL).await;
-    }
-    Ok(slowest)
-}
-
 /// Returns the largest growth of one process, in bytes.
-fn sample_memory(processes: &[u32], is_running: &AtomicBool) -> io::Result<u64> {
+fn sample_memory(processes: &[u32], is_stopped: &AtomicBool) -> io::Result<u64> {
     let sample = || processes.iter().map(|&process| memory(process, "VmRSS:"));
     let (before, mut growth) = (sample().collect::<io::Result<Vec<_>>>()?, 0);
-    while is_running.load(Ordering::Relaxed) {
+    while !is_stopped.load(Ordering::Relaxed) {
         for (now, before) in sample().zip(&before) {
             growth = now?.saturating_sub(*before).max(growth);
         }
-        thread::sleep(PUT_INTERVAL);
+        thread::sleep(SAMPLE_INTERVAL);
     }
     Ok(growth)
 }

@@ -8,9 +8,9 @@ use quorate::proto as pb;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::Result;
-use crate::clients::{Watches, add_role, fill, grant_lease, key, put, put_each, range, watch};
-use crate::rig::{Measured, Rig};
+use super::Result;
+use super::clients::{Watches, add_role, fill, grant_lease, key, put, put_each, range, watch};
+use super::rig::{Measured, Rig};
 
 /// Reads one key 1,000 times, at a revision that `size` other writes have followed.
 pub(crate) async fn old_revision(rig: &Rig, size: usize) -> Result<Measured> {
@@ -128,9 +128,9 @@ pub(crate) async fn role_changes(rig: &Rig, size: usize) -> Result<Measured> {
     let client = rig.connect();
     let names: Vec<_> = (0..size).map(|number| key("role", number)).collect();
     let case = async {
-        let before = rig.applied().await?;
+        let before = rig.applied()?;
         try_join_all(names.iter().map(|name| add_role(&client, name))).await?;
-        let entries = rig.applied().await? - before;
+        let entries = rig.applied()? - before;
         Ok((format!("{entries} log entries, with those of the puts"), ()))
     };
     rig.measure(case).await

@@ -10,9 +10,9 @@ use quorate::proto as pb;
 use quorate::proto::request_op::Request;
 use tokio::time::{sleep, timeout};
 
-use crate::Result;
-use crate::clients::{Watches, fill, key, nest, put, put_each, range, tally, txn, watch};
-use crate::rig::{Measured, Rig};
+use super::Result;
+use super::clients::{Watches, fill, key, nest, put, put_each, range, tally, txn, watch};
+use super::rig::{Measured, Rig};
 
 /// How long root's large read may take while another user's reads are queued.
 const ROOT_READ_MAX: Duration = Duration::from_secs(1);
@@ -103,7 +103,7 @@ pub(crate) async fn absent_key(rig: &mut Rig, size: usize) -> Result<Measured> {
     let header = client.put(put("c", 1)).await?.header;
     put_each(&client, (0..size).map(|number| put(&key("a", number), 256))).await?;
     rig.enable_auth().await?;
-    rig.restart_follower()?;
+    rig.follower().restart()?;
     let client = rig.login_at_follower("greedy").await?;
     let revision = header.ok_or("no header")?.revision;
     let reads = async {

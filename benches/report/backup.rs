@@ -9,9 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate::load::{Api, Workload};
-use quorate_benches::files::TempDirectory;
-use quorate_benches::server::{metric, quorate_binary};
+use quorate_benches::server::metric;
 use quorate_harness::{Process, Wait, free_address};
+use tempfile::TempDir;
 
 use crate::contender::Contender;
 use crate::page::{count, number, table};
@@ -26,7 +26,7 @@ const DURATION_MIN: Duration = Duration::from_secs(10);
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) fn run(settings: &Settings) -> io::Result<String> {
-    let server = settings.quorate.clone().map_or_else(quorate_binary, Ok)?;
+    let server = settings.quorate()?;
     let ctl = server.with_file_name("quoratectl");
     let mut plan = settings.plan(Workload::Put, 64);
     plan.rate = Some(WRITES_PER_SECOND.into());
@@ -75,13 +75,13 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
 struct Backup {
     _process: Process,
     metrics: SocketAddr,
-    directory: TempDirectory,
+    directory: TempDir,
 }
 
 impl Backup {
     /// Returns once the first full backup is stored.
     fn start(ctl: &Path, member: SocketAddr) -> io::Result<Self> {
-        let directory = TempDirectory::new()?;
+        let directory = TempDir::new()?;
         let metrics = free_address()?;
         let mut command = Command::new(ctl);
         command

@@ -3,12 +3,11 @@
 use std::io;
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use quorate::load::{Api, Generator, Plan};
 use quorate_benches::cluster::{Cluster, Site};
-use quorate_benches::load::generator;
-use quorate_benches::server::{Server, quorate_binary};
+use quorate_benches::load::target;
+use quorate_benches::server::Server;
 
 use crate::no_op;
 use crate::sample::{Metric, Sample};
@@ -21,8 +20,7 @@ pub(crate) struct Contender {
 
 impl Contender {
     pub(crate) fn quorate(settings: &Settings, members: usize) -> io::Result<Self> {
-        let program = settings.quorate.clone().map_or_else(quorate_binary, Ok)?;
-        Self::start("quorate", &program, members, &[])
+        Self::start("quorate", &settings.quorate()?, members, &[])
     }
 
     pub(crate) fn etcd(program: &Path, members: usize) -> io::Result<Self> {
@@ -57,7 +55,6 @@ impl Contender {
         members: usize,
         site: &Site,
     ) -> io::Result<[Self; 2]> {
-        let quorate = settings.quorate.clone().map_or_else(quorate_binary, Ok)?;
         let etcd = &settings.etcd3;
         let flags = [
             "--enable-v2=true",
@@ -65,7 +62,7 @@ impl Contender {
             "--quota-backend-bytes=8589934592",
         ];
         Ok([
-            Self::start_at(site, "quorate", &quorate, members, &[])?,
+            Self::start_at(site, "quorate", &settings.quorate()?, members, &[])?,
             Self::start_at(site, &etcd_name(etcd)?, etcd, members, &flags)?,
         ])
     }
@@ -77,9 +74,7 @@ impl Contender {
         members: usize,
         flags: &[&str],
     ) -> io::Result<Self> {
-        static STARTED: AtomicU32 = AtomicU32::new(0);
-        let directory = STARTED.fetch_add(1, Ordering::Relaxed).to_string();
-        let cluster = Cluster::at_site(site, members, program, &directory, flags);
+        let cluster = Cluster::at_site(site, program, &vec![flags; members]);
         Ok(Self {
             name: name.to_owned(),
             cluster: cluster.map_err(about(program.display()))?,
@@ -87,7 +82,7 @@ impl Contender {
     }
 
     pub(crate) fn generator(&self, api: Api) -> io::Result<Generator> {
-        generator(&[self.cluster.leader()?.address], api)
+        Generator::new(target(&[self.cluster.leader()?.address], api))
     }
 
     pub(crate) fn fill(&self, api: Api, plan: &Plan) -> io::Result<()> {
@@ -110,7 +105,8 @@ impl Contender {
     pub(crate) fn measure_at(&self, member: &Server, api: Api, plan: &Plan) -> io::Result<Sample> {
         let mut cpu = Vec::new();
         let mut read_cpu = || cpu.push(self.cluster.processor_time());
-        let report = generator(&[member.address], api)?.run_sampling(plan, &mut read_cpu);
+        let generator = Generator::new(target(&[member.address], api))?;
+        let report = generator.run_sampling(plan, &mut read_cpu);
         let report = report.map_err(about(&self.name))?;
         if let Err(error) = report.check().map_err(about(&self.name)) {
             if report.refused * 100 > report.service_time.len() {

@@ -19,7 +19,8 @@ const TTL_SECONDS: i64 = 3600;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Grants new leases, and renews each once per pass for `duration`. Latencies are those of passes.
-pub(crate) fn run(contender: &Contender, duration: Duration) -> io::Result<Sample> {
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn run(contender: &Contender, duration: Duration) -> io::Result<Sample> {
     let url = format!("http://{}", contender.cluster.leader()?.address);
     let measure = async {
         let holders = try_join_all((0..STREAMS).map(|_| Holder::new(&url))).await?;
@@ -41,10 +42,7 @@ pub(crate) fn run(contender: &Contender, duration: Duration) -> io::Result<Sampl
             cpu: (contender.cluster.processor_time()? - before).as_secs_f64() / total,
         }))
     };
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(async { tokio::time::timeout(TIMEOUT + duration, measure).await? })
+    tokio::time::timeout(TIMEOUT + duration, measure).await?
 }
 
 /// A connection and its leases.

@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use quorate::load::{Api, RateSearch, Workload};
+use quorate::load::{Api, Generator, RateSearch, Workload};
 use quorate_benches::cluster::Site;
-use quorate_benches::load::generator;
+use quorate_benches::load::target;
 
 use crate::contender::{Contender, about, etcd_name};
 use crate::page::{comparison, count, table};
@@ -23,7 +23,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         for contender in Contender::v3_pair(settings, members, &Site::LOOPBACK)? {
             // Each of three API servers has one connection.
             let addresses = contender.cluster.addresses().into_iter().cycle().take(3);
-            let generator = generator(&addresses.collect::<Vec<_>>(), Api::V3)?;
+            let generator = Generator::new(target(&Vec::from_iter(addresses), Api::V3))?;
             generator.fill(&plan).map_err(about(&contender.name))?;
             runs.push((contender, generator, RateSearch::default()));
         }

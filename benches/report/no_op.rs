@@ -20,31 +20,22 @@ use tokio::sync::broadcast;
 /// Makes this program the no-op server.
 pub(crate) const FLAG: &str = "--serve-no-op";
 
-pub(crate) fn serve() -> io::Result<()> {
-    let address = std::env::args().find_map(|flag| {
-        Some(
-            flag.strip_prefix("--listen-client-urls=http://")?
-                .to_owned(),
-        )
-    });
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
-        let socket = TcpSocket::new_v4()?;
-        socket.set_reuseaddr(true)?;
-        socket.bind(
-            address
-                .unwrap_or_default()
-                .parse()
-                .map_err(io::Error::other)?,
-        )?;
-        let listener = socket.listen(4096)?;
-        let events = broadcast::Sender::new(1024);
-        loop {
-            tokio::spawn(connection(listener.accept().await?.0, events.clone()));
-        }
-    })
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn serve() -> io::Result<()> {
+    let parse = |flag: String| {
+        flag.strip_prefix("--listen-client-urls=http://")?
+            .parse()
+            .ok()
+    };
+    let address = std::env::args().find_map(parse);
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address.ok_or_else(|| io::Error::other("no --listen-client-urls"))?)?;
+    let listener = socket.listen(4096)?;
+    let events = broadcast::Sender::new(1024);
+    loop {
+        tokio::spawn(connection(listener.accept().await?.0, events.clone()));
+    }
 }
 
 async fn connection(stream: TcpStream, events: broadcast::Sender<Bytes>) -> io::Result<()> {

@@ -1,11 +1,13 @@
 //! Defines the report's command line, and builds load plans from it.
 
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum, value_parser};
 use quorate::client::parse_duration;
 use quorate::load::{Plan, Workload};
+use quorate_benches::server::quorate_binary;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Section {
@@ -46,7 +48,7 @@ pub(crate) struct Settings {
     pub(crate) sections: Vec<Section>,
     /// The server to measure [default: a new release build]
     #[arg(long, value_name = "PROGRAM")]
-    pub(crate) quorate: Option<PathBuf>,
+    quorate: Option<PathBuf>,
     /// An earlier quorate to compare with in the v2 section
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) baseline: Option<PathBuf>,
@@ -89,6 +91,10 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    pub(crate) fn quorate(&self) -> io::Result<PathBuf> {
+        self.quorate.clone().map_or_else(quorate_binary, Ok)
+    }
+
     /// One run on a small store.
     pub(crate) fn plan(&self, workload: Workload, clients: usize) -> Plan {
         let mut plan = Plan::new(workload, clients);

@@ -4,7 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use quorate_benches::cluster::Site;
-use quorate_benches::server::{Server, memory};
+use quorate_benches::server::Server;
+use quorate_harness::memory;
 
 use crate::contender::{Contender, etcd_name};
 use crate::page::{comparison, count, table};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_harness::{Member, Wait};
 
-use crate::server::{ETCD_FLAGS, Server, etcd_binary, quorate_binary};
+use crate::server::{START_TIMEOUT, Server};
 
 /// A cluster of processes on loopback, killed on drop.
 #[derive(Debug)]
@@ -57,29 +57,37 @@ impl Site {
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 impl Cluster {
-    /// Starts three members of this project, built in release mode.
+    /// Starts up to three members of a program that takes etcd's flags.
     ///
     /// # Errors
-    /// If the members cannot be built, or do not respond within 30 seconds.
-    pub fn quorate(flags: &[&str]) -> io::Result<Self> {
-        Self::start(&quorate_binary()?, "quorate", flags)
+    /// If the members are not healthy within 30 seconds.
+    pub fn start(program: &Path, size: usize, flags: &[&str]) -> io::Result<Self> {
+        Self::at_site(&Site::LOOPBACK, program, &vec![flags; size])
     }
 
-    /// Starts three members of another build of this project.
+    /// As [`Self::start`], with the network and the disks of `site`, and flags for each member.
     ///
     /// # Errors
-    /// If the members do not respond within 30 seconds.
-    pub fn build(program: &Path, name: &str) -> io::Result<Self> {
-        Self::start(program, name, &[])
-    }
-
-    /// Starts three members of the `etcd` on `PATH`, if there is one.
-    ///
-    /// # Errors
-    /// If the members do not respond within 30 seconds.
-    pub fn etcd() -> io::Result<Option<Self>> {
-        let cluster = etcd_binary().map(|program| Self::start(&program, "etcd", &ETCD_FLAGS));
-        cluster.transpose()
+    /// If the members are not healthy within 30 seconds.
+    pub fn at_site(site: &Site, program: &Path, flags: &[&[impl AsRef<str>]]) -> io::Result<Self> {
+        let mut members = Vec::new();
+        for (name, flags) in NAMES.into_iter().zip(flags) {
+            let mut server = Server::prepare(program, name, flags)?;
+            let member = &mut server.member;
+            member.peers.set_ip(site.listening.into());
+            member.advertised_peers = Some((site.advertised, member.peers.port()).into());
+            member.wrapper = site.wrapper();
+            members.push(server);
+        }
+        let cluster = Member::initial_cluster(members.iter().map(|it| &it.member));
+        for server in &mut members {
+            server.member.flags.insert(0, cluster.clone());
+            server.revive()?;
+        }
+        for member in &members {
+            member.wait_until_healthy(START_TIMEOUT)?;
+        }
+        Ok(Self { members })
     }
 
     /// The members' client addresses.
@@ -105,69 +113,12 @@ impl Cluster {
             self.members.iter().find_map(|member| {
                 let leads = match self.members.len() {
                     1 => Ok(true),
-                    _ => member.leads(),
+                    _ => member.metric("etcd_server_is_leader").map(|it| it > 0.0),
                 };
                 leads.map(|leads| leads.then_some(member)).transpose()
             })
         };
         let wait = Wait::up_to(Duration::from_secs(10)).every(Duration::from_millis(100));
         wait.blocking("the cluster has a leader", find)?
-    }
-
-    fn start(program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
-        Self::of_size(NAMES.len(), program, name, flags)
-    }
-
-    /// Starts up to three members of a program that takes etcd's flags.
-    ///
-    /// # Errors
-    /// If the members are not healthy within 30 seconds.
-    pub fn of_size(size: usize, program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
-        Self::at_site(&Site::LOOPBACK, size, program, name, flags)
-    }
-
-    /// As [`Self::of_size`], with the network and the disks of `site`.
-    ///
-    /// # Errors
-    /// If the members are not healthy within 30 seconds.
-    pub fn at_site(
-        site: &Site,
-        size: usize,
-        program: &Path,
-        name: &str,
-        flags: &[&str],
-    ) -> io::Result<Self> {
-        let flags = Vec::from_iter(flags.iter().map(|&flag| flag.to_owned()));
-        Self::with_member_flags(site, program, name, vec![flags; size])
-    }
-
-    /// As [`Self::at_site`], with one list of flags for each member.
-    ///
-    /// # Errors
-    /// If the members are not healthy within 30 seconds.
-    pub fn with_member_flags(
-        site: &Site,
-        program: &Path,
-        name: &str,
-        flags: Vec<Vec<String>>,
-    ) -> io::Result<Self> {
-        let mut members = Vec::new();
-        for (member_name, flags) in NAMES.into_iter().zip(flags) {
-            let mut server = Server::prepare(program, name, member_name, flags)?;
-            let member = &mut server.member;
-            member.peers.set_ip(site.listening.into());
-            member.advertised_peers = Some((site.advertised, member.peers.port()).into());
-            member.wrapper = site.wrapper();
-            members.push(server);
-        }
-        let cluster = Member::initial_cluster(members.iter().map(|it| &it.member));
-        for server in &mut members {
-            server.member.flags.insert(0, cluster.clone());
-            server.revive()?;
-        }
-        for member in &members {
-            member.wait_until_healthy()?;
-        }
-        Ok(Self { members })
     }
 }

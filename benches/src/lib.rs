@@ -1,9 +1,8 @@
-//! Benchmark fixtures: commands, stores, replicas, files, HTTP load and server processes.
+//! What the benchmarks share: arguments, commands, stores, replicas, loads and server processes.
 #![forbid(unsafe_code)]
 
+pub mod arguments;
 pub mod cluster;
-pub mod compare;
-pub mod files;
 pub mod fixture;
 pub mod load;
 pub mod server;

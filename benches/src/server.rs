@@ -7,73 +7,40 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use quorate_harness::http::Response;
-use quorate_harness::{Member, Wait, blocking};
-pub use quorate_harness::{free_address, memory};
+use quorate_harness::{Member, Wait, blocking, memory};
 use tempfile::TempDir;
 
-pub(crate) const ETCD_FLAGS: [&str; 2] = ["--enable-v2=true", "--log-level=error"];
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server process with its own data directory, which is removed on drop.
 #[derive(Debug)]
 pub struct Server {
-    pub(crate) member: Member,
+    /// Its settings and its process.
+    pub member: Member,
     _directory: TempDir,
     /// The client address.
     pub address: SocketAddr,
 }
 
 impl Server {
-    /// Starts this project's server, built in release mode.
-    ///
-    /// # Errors
-    /// If the server cannot be built, or does not respond within 30 seconds.
-    pub fn quorate(name: &str, flags: &[&str]) -> io::Result<Self> {
-        Self::start(&quorate_binary()?, name, flags)
-    }
-
-    /// Starts another build of this project's server.
-    ///
-    /// # Errors
-    /// If the server does not respond within 30 seconds.
-    pub fn build(program: &Path, name: &str) -> io::Result<Self> {
-        Self::start(program, name, &[])
-    }
-
-    /// Starts the `etcd` on `PATH`, if there is one.
-    ///
-    /// # Errors
-    /// If etcd is installed but does not respond within 30 seconds.
-    pub fn etcd(name: &str) -> io::Result<Option<Self>> {
-        let server = etcd_binary().map(|program| Self::start(&program, name, &ETCD_FLAGS));
-        server.transpose()
-    }
-
-    fn start(program: &Path, name: &str, flags: &[&str]) -> io::Result<Self> {
-        let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
-        let mut server = Self::prepare(program, name, "bench", flags)?;
-        let cluster = Member::initial_cluster([&server.member]);
-        server.member.flags.insert(0, cluster);
-        server.revive()?;
-        server.wait_until_healthy()?;
-        Ok(server)
-    }
-
-    /// Reserves a directory, whose name contains `label`, and ports. Client URLs in `flags` are
-    /// added to the server's own.
+    /// Reserves a directory and ports. Client URLs in `flags` are added to the server's own, for
+    /// which `{url}` stands, as `{name}` does for its name.
     pub(crate) fn prepare(
         program: &Path,
-        label: &str,
         name: &str,
-        mut flags: Vec<String>,
+        flags: &[impl AsRef<str>],
     ) -> io::Result<Self> {
-        let directory = TempDir::with_prefix(format!("quorate-bench-{label}-"))?;
+        let directory = TempDir::with_prefix("quorate-bench-")?;
         let mut member = Member::new(program, name, directory.path())?;
         let address = member.clients;
-        if let Some(urls) = (flags.iter_mut()).find(|it| it.starts_with("--listen-client-urls=")) {
-            *urls += &format!(",http://{address}");
+        let url = format!("http://{address}");
+        for flag in flags {
+            let mut flag = flag.as_ref().replace("{name}", name).replace("{url}", &url);
+            if flag.starts_with("--listen-client-urls=") && !flag.contains(&url) {
+                flag += &format!(",{url}");
+            }
+            member.flags.push(flag);
         }
-        member.flags = flags;
         member.variables = std::env::vars_os().collect();
         Ok(Self {
             member,
@@ -91,7 +58,7 @@ impl Server {
         self.kill()?;
         let began = Instant::now();
         self.revive()?;
-        self.wait_until_healthy()?;
+        self.wait_until_healthy(START_TIMEOUT)?;
         Ok(began.elapsed())
     }
 
@@ -105,7 +72,7 @@ impl Server {
         self.member.flags.push(flag.to_owned());
         let began = Instant::now();
         self.revive()?;
-        self.wait_for_health(10 * START_TIMEOUT)?;
+        self.wait_until_healthy(10 * START_TIMEOUT)?;
         Ok(began.elapsed())
     }
 
@@ -134,7 +101,7 @@ impl Server {
         memory(self.process(), "VmRSS:")
     }
 
-    /// Peak resident memory since the start, in bytes.
+    /// Peak resident memory since the start or [`Server::reset_peak`], in bytes.
     ///
     /// # Errors
     /// If the process is gone.
@@ -142,40 +109,27 @@ impl Server {
         memory(self.process(), "VmHWM:")
     }
 
+    /// Lowers the peak to the current resident memory, and returns that.
+    ///
+    /// # Errors
+    /// If the process is gone.
+    pub fn reset_peak(&self) -> io::Result<u64> {
+        fs::write(format!("/proc/{}/clear_refs", self.process()), "5")?;
+        self.resident()
+    }
+
     /// The bytes that the process has written to files.
     ///
     /// # Errors
     /// If the process is gone.
     pub fn written(&self) -> io::Result<u64> {
-        let counters = fs::read_to_string(format!("/proc/{}/io", self.process()))?;
-        let mut lines = counters.lines();
-        let bytes = lines.find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
-        bytes.ok_or_else(|| io::Error::other("the kernel does not count written bytes"))
+        io_counter(self.process(), "write_bytes: ")
     }
 
     /// The process ID, or 0 after [`Server::kill`].
     #[must_use]
     pub fn process(&self) -> u32 {
         self.member.process.as_ref().map_or(0, |it| it.id())
-    }
-
-    /// Whether this member is the leader.
-    ///
-    /// # Errors
-    /// If the server does not respond.
-    pub fn leads(&self) -> io::Result<bool> {
-        Ok(self.get("/v2/stats/self")?.body.contains("StateLeader"))
-    }
-
-    /// The last entry it has applied.
-    ///
-    /// # Errors
-    /// If the server does not respond.
-    pub fn applied(&self) -> io::Result<u64> {
-        let text = self.get("/debug/vars")?.body;
-        let after = text.split("\"applied\":").nth(1).unwrap_or_default();
-        let digits = after.split(',').next().unwrap_or_default().trim();
-        digits.parse().map_err(io::Error::other)
     }
 
     /// Processor time used so far, user and system.
@@ -201,21 +155,58 @@ impl Server {
         metric(self.address, name)
     }
 
-    pub(crate) fn wait_until_healthy(&self) -> io::Result<()> {
-        self.wait_for_health(START_TIMEOUT)
+    /// Calls the v3 JSON gateway at `path`, such as `kv/range`.
+    ///
+    /// # Errors
+    /// The server does not respond, or refuses the request.
+    pub fn call(&self, path: &str, json: &str) -> io::Result<Response> {
+        let response = blocking::ask(self.address, "POST", &format!("/v3/{path}"), json)?;
+        if !response.is_done() {
+            return Err(io::Error::other(format!("{path}: {}", response.body)));
+        }
+        Ok(response)
     }
 
-    fn wait_for_health(&self, timeout: Duration) -> io::Result<()> {
+    /// Repeats `probe` until it returns true.
+    ///
+    /// # Errors
+    /// The probe fails, the process exits, or the time is up.
+    pub fn until(
+        &self,
+        wait: Wait,
+        description: &str,
+        mut probe: impl FnMut() -> io::Result<bool>,
+    ) -> io::Result<()> {
+        wait.blocking(description, || {
+            // A process that has exited has no memory.
+            if self.resident().is_err() {
+                let problem = format!("the member exited while waiting for: {description}");
+                return Some(Err(io::Error::other(problem)));
+            }
+            probe().map(|is_done| is_done.then_some(())).transpose()
+        })?
+    }
+
+    pub(crate) fn wait_until_healthy(&self, timeout: Duration) -> io::Result<()> {
         let description = format!("{} is healthy", self.member.program.display());
-        let is_healthy = || Some(self.get("/health").ok()?).filter(|it| it.body.contains("true"));
         // Restarts are timed with this.
         let wait = Wait::up_to(timeout).every(Duration::from_millis(2));
-        Ok(wait.blocking(&description, is_healthy).map(drop)?)
+        self.until(wait, &description, || {
+            let health = blocking::ask(self.address, "GET", "/health", "");
+            Ok(health.is_ok_and(|it| it.body.contains("true")))
+        })
     }
+}
 
-    fn get(&self, path: &str) -> io::Result<Response> {
-        Ok(blocking::ask(self.address, "GET", path, "")?)
-    }
+/// The counter `name` of a process's `io` file in `/proc`, such as `rchar: `.
+///
+/// # Errors
+/// If the process is gone.
+pub fn io_counter(process: u32, name: &str) -> io::Result<u64> {
+    let counters = fs::read_to_string(format!("/proc/{process}/io"))?;
+    let mut lines = counters.lines();
+    let count = lines.find_map(|line| line.strip_prefix(name)?.parse().ok());
+    count.ok_or_else(|| io::Error::other(format!("the kernel does not count {name}")))
 }
 
 /// The metric of this name, from `/metrics` at `address`.
@@ -226,14 +217,6 @@ pub fn metric(address: SocketAddr, name: &str) -> io::Result<f64> {
     let metrics = blocking::ask(address, "GET", "/metrics", "")?;
     let value = metrics.metric(name).and_then(|value| value.parse().ok());
     value.ok_or_else(|| io::Error::other(format!("there is no metric {name}")))
-}
-
-/// The `etcd` on `PATH`, if any.
-pub(crate) fn etcd_binary() -> Option<PathBuf> {
-    let paths = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&paths)
-        .map(|dir| dir.join("etcd"))
-        .find(|p| p.exists())
 }
 
 /// The server named by `BENCH_QUORATE`, or else a release build, which this function runs.

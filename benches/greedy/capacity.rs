@@ -1,0 +1,141 @@
+//! Fills a cluster, overwrites random keys, restarts a member, and replaces one under load. The
+//! server may be etcd.
+
+use std::fs;
+use std::hash::RandomState;
+use std::time::{Duration, Instant};
+
+use quorate::load::{Api, Plan};
+use quorate_benches::load;
+use quorate_benches::server::{Server, io_counter};
+use quorate_harness::{Wait, blocking, memory};
+use tokio::time::sleep;
+
+use super::Result;
+use super::rig::{Measured, Rig};
+
+/// How long loading, a restart or a rejoin may take.
+const TIMEOUT: Duration = Duration::from_secs(1800);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A member has rejoined once it lacks less than this many seconds of the load.
+const LAG_SECONDS: f64 = 0.5;
+
+pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
+    let value_bytes = rig.arguments.value_size;
+    let duration = Duration::from_secs(rig.arguments.seconds.unwrap_or(600));
+    let mut plan = load::puts(rig.arguments.clients, keys, value_bytes);
+    (plan.duration, plan.reconnects) = (TIMEOUT, true);
+
+    let mut fill = plan.clone();
+    fill.requests = fill.keys;
+    let filled = rig.measure_load("load", Api::V3, fill).await?;
+    rig.record(&describe(rig, filled)?);
+
+    plan.random = Some(RandomState::new());
+    let mut overwritten = overwrite(rig, plan.clone(), duration).await?;
+    overwritten.outcome += &restart(rig.follower(), (keys * value_bytes) as f64)?;
+    if rig.cluster.members.len() == 1 {
+        return Ok(overwritten);
+    }
+    rig.record(&overwritten);
+    let rate = rig.arguments.rate.unwrap_or(overwritten.puts.rate() / 2.0);
+    replace(rig, plan, rate, duration / 10).await
+}
+
+async fn overwrite(rig: &Rig, mut plan: Plan, duration: Duration) -> Result<Measured> {
+    plan.duration = duration;
+    let (members, value_bytes) = (&rig.cluster.members, plan.value_bytes as f64);
+    let before = Vec::from_iter(members.iter().map(Server::written));
+    let mut measured = describe(rig, rig.measure_load("overwrite", Api::V3, plan).await?)?;
+    measured.outcome += "; bytes written per byte overwritten:";
+    for (member, before) in members.iter().zip(before) {
+        let written = (member.written()? - before?) as f64;
+        let ratio = written / (measured.puts.succeeded as f64 * value_bytes);
+        measured.outcome += &format!(" {ratio:.2}");
+    }
+    Ok(measured)
+}
+
+fn restart(member: &mut Server, values_bytes: f64) -> Result<String> {
+    member.kill()?;
+    let began = Instant::now();
+    member.revive()?;
+    let read = || Ok(member.call("kv/range", r#"{"key":"YQ=="}"#).is_ok());
+    member.until(Wait::up_to(TIMEOUT), "a read", read)?;
+    let took = began.elapsed().as_secs_f64();
+    let per_gib = took / values_bytes * f64::from(1 << 30);
+    let read = io_counter(member.process(), "rchar: ")? as f64 / values_bytes;
+    Ok(format!(
+        "; restart after kill -9: {took:.1} s, {per_gib:.2} s per GiB, \
+         read {read:.2} times the values"
+    ))
+}
+
+/// Replaces a follower with an empty member, which must then keep up for `keep_up`.
+async fn replace(rig: &mut Rig, mut plan: Plan, rate: f64, keep_up: Duration) -> Result<Measured> {
+    let old = rig.follower();
+    let id = &old.call("maintenance/status", "{}")?.document()["header"]["member_id"];
+    let url = old.member.peer_url();
+    old.kill()?;
+    fs::remove_dir_all(&old.member.data_dir)?;
+    old.member
+        .flags
+        .push("--initial-cluster-state=existing".into());
+    // etcd refuses membership changes until its peers have been connected for a while.
+    let wait = Wait::up_to(MEMBERSHIP_TIMEOUT).every(Duration::from_millis(100));
+    for (path, json) in [
+        ("cluster/member/remove", format!(r#"{{"ID":{id}}}"#)),
+        ("cluster/member/add", format!(r#"{{"peerURLs":["{url}"]}}"#)),
+    ] {
+        wait.blocking(path, || rig.leader().call(path, &json).ok())?;
+    }
+
+    let sent_before = snapshots_sent(rig.leader())?;
+    plan.rate = Some(rate);
+    let (bystander, began) = (rig.heavy_bystander(Api::V3, plan), Instant::now());
+    rig.follower().revive()?;
+    let case = async {
+        rig.await_catch_up(rate * LAG_SECONDS, TIMEOUT)?;
+        let took = began.elapsed();
+        // A member that falls behind again would need another snapshot.
+        sleep(keep_up).await;
+        rig.await_catch_up(rate * LAG_SECONDS, TIMEOUT)?;
+        Ok((format!("rejoin at {rate:.0}/s, after {took:.1?}"), ()))
+    };
+    let mut measured = describe(rig, rig.measure_beside(bystander, case).await?)?;
+    let snapshots = snapshots_sent(rig.leader())? - sent_before;
+    measured.outcome += &format!("; {snapshots:.0} snapshots");
+    rig.require(snapshots <= 1.0, "the new member needed a second snapshot");
+    Ok(measured)
+}
+
+/// Adds the rate of the puts and the members' memory to the outcome.
+fn describe(rig: &Rig, mut measured: Measured) -> Result<Measured> {
+    let (puts, outcome) = (&measured.puts, &mut measured.outcome);
+    let p99 = Duration::from_nanos(puts.service_time.value_at_quantile(0.99));
+    *outcome += &format!(
+        ": {} puts, {:.0}/s, p99 {p99:.0?}",
+        puts.succeeded,
+        puts.rate()
+    );
+    *outcome += &format!(
+        ", {} refused, {} without a response",
+        puts.refused, puts.failed
+    );
+    for server in &rig.cluster.members {
+        let heap = memory(server.process(), "RssAnon:")? >> 20;
+        let (name, peak) = (&server.member.name, server.peak()? >> 20);
+        *outcome += &format!("; {name}: heap {heap} MiB, peak resident {peak} MiB");
+    }
+    Ok(measured)
+}
+
+/// The sum over all receivers. The metric has no series before the first snapshot.
+fn snapshots_sent(member: &Server) -> Result<f64> {
+    let metrics = blocking::ask(member.address, "GET", "/metrics", "")?.body;
+    let lines = metrics.lines();
+    let series = lines.filter(|it| it.starts_with("etcd_network_snapshot_send_success"));
+    let counts = series.filter_map(|it| it.rsplit_once(' '));
+    Ok(counts.map(|it| it.1.parse::<f64>()).sum::<Result<_, _>>()?)
+}

@@ -1,0 +1,76 @@
+//! A follower receives a snapshot while the leader is under load.
+
+use std::time::{Duration, Instant};
+
+use quorate::load::Api;
+use quorate_benches::load::{self, summary};
+
+use super::Result;
+use super::rig::{Measured, Rig};
+
+const VALUE_BYTES: usize = 100;
+const CLIENTS: usize = 64;
+
+/// How long the load is measured before and after the snapshot.
+const SECONDS: f64 = 10.0;
+
+/// The factor by which the 99th percentile may grow.
+const GROWTH_MAX: f64 = 2.0;
+
+/// A follower has caught up when it is within this many entries of the leader.
+const LAG_MAX: f64 = 2000.0;
+
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A follower misses the writes of `keys` keys, and returns.
+pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
+    rig.follower().kill()?;
+    let filled = load::fill(rig.leader().address, keys, VALUE_BYTES)?;
+    let mut endless = load::puts(CLIENTS, keys, VALUE_BYTES);
+    let mut limited = endless.clone();
+    let rate = match rig.arguments.rate {
+        Some(rate) => rate,
+        None => {
+            limited.requests = 20_000;
+            rig.heavy_bystander(Api::V2, limited.clone()).wait()?.rate() / 2.0
+        }
+    };
+    (endless.rate, limited.rate) = (Some(rate), Some(rate));
+    #[expect(clippy::cast_possible_truncation, reason = "some ten thousands")]
+    let requests = (rate * SECONDS) as u64;
+    limited.requests = requests;
+
+    let phase = format!("load: {}; before", summary(&filled));
+    let mut before = rig.measure_load(&phase, Api::V2, limited.clone()).await?;
+    before.outcome += &format!(": {}", summary(&before.puts));
+    rig.record(&before);
+
+    let resident = rig.leader().reset_peak()? >> 20;
+    let began = Instant::now();
+    rig.follower().revive()?;
+    let case = async {
+        rig.await_catch_up(LAG_MAX, TIMEOUT)?;
+        Ok((format!("caught up after {:.1?}", began.elapsed()), ()))
+    };
+    let mut during = rig
+        .measure_beside(rig.heavy_bystander(Api::V2, endless), case)
+        .await?;
+    let growth = (during.puts.quantile(0.99)).div_duration_f64(before.puts.quantile(0.99));
+    let (puts, peak) = (summary(&during.puts), rig.leader().peak()? >> 20);
+    during.outcome += &format!(
+        ": {puts}; p99 grew {growth:.2} times; \
+         leader resident {resident} MiB before, {peak} at most"
+    );
+    rig.record(&during);
+    rig.require(growth <= GROWTH_MAX, "the 99th percentile grew too much");
+
+    let mut after = rig.measure_load("after", Api::V2, limited).await?;
+    after.outcome += &format!(
+        ": {}; leader resident {} MiB; follower resident {} MiB, {} at most",
+        summary(&after.puts),
+        rig.leader().resident()? >> 20,
+        rig.follower().resident()? >> 20,
+        rig.follower().peak()? >> 20,
+    );
+    Ok(after)
+}
