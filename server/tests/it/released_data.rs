@@ -23,7 +23,14 @@ const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
 /// Those of b0e18c17 have been through a purge.
 #[tokio::test]
 async fn opens_the_cleanly_stopped_and_killed_directories_of_every_release() {
-    for release in ["db3e498", "b0e18c17", "31e47ec0"] {
+    let releases = [
+        "db3e498",
+        "0c427947-format-2",
+        "0c427947",
+        "b0e18c17",
+        "31e47ec0",
+    ];
+    for release in releases {
         for ending in ["stopped", "killed"] {
             let archive = format!("{release}-{ending}.tar.gz");
             let checked = AssertUnwindSafe(check(&archive)).catch_unwind();
@@ -39,6 +46,7 @@ async fn check(archive: &str) {
     let recorded: Vec<Value> = serde_json::from_slice(&recorded).expect("JSON");
     assert!(!recorded.is_empty());
 
+    let lacked_v3 = archive.starts_with("db3e498") || archive.contains("format-2");
     // The later starts read this version's log, and then its checkpoint.
     for signal in [Signal::KILL, Signal::TERM, Signal::TERM] {
         let server = Process::start(&scratch.join("data"), &[]);
@@ -58,7 +66,7 @@ async fn check(archive: &str) {
         eventually("a stored TTL expires", is_expired).await;
         let members = client.ask("GET", "/v2/members", "").await;
         assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("5"));
-        check_v3(server.address, &mut client, archive.starts_with("db3e498")).await;
+        check_v3(server.address, &mut client, lacked_v3).await;
         server.signal_and_wait(signal);
     }
 }
