@@ -7,9 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quinn::crypto::rustls::QuicClientConfig;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, SignatureScheme};
+use quorate_tls::AnyServer;
+use rustls::pki_types::PrivatePkcs8KeyDer;
 use tokio::time::timeout;
 
 use crate::support::cluster::{Cluster, TIMEOUT, write};
@@ -41,50 +40,10 @@ async fn members_of_another_token_are_refused_and_counted() {
     write(&cluster, "k").await;
 }
 
-/// Accepts any server certificate, as members without peer TLS do.
-#[derive(Debug)]
-struct AcceptAnyCertificate(rustls::crypto::CryptoProvider);
-
-impl ServerCertVerifier for AcceptAnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _cert: &CertificateDer<'_>,
-        _dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _message: &[u8],
-        _cert: &CertificateDer<'_>,
-        _dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let algorithms = self.0.signature_verification_algorithms;
-        algorithms.supported_schemes()
-    }
-}
-
 /// Dials a peer port with `alpn`, sends `hello` if accepted, and returns why the connection ended.
 async fn dial(at: SocketAddr, alpn: &[u8], hello: &[u8]) -> quinn::ConnectionError {
     let provider = rustls::crypto::ring::default_provider();
-    let verifier = Arc::new(AcceptAnyCertificate(provider.clone()));
+    let verifier = Arc::new(AnyServer::default());
     let tls = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")
