@@ -1,4 +1,4 @@
-//! Starts a quorate or etcd cluster of up to three members for a load test.
+//! A quorate or etcd cluster of up to three members for a load test. The harness launches it.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -6,14 +6,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_harness::{Member, Wait};
+use tempfile::TempDir;
 
-use crate::server::{START_TIMEOUT, Server};
+use crate::server::Server;
 
-/// A cluster of processes on loopback, killed on drop.
+/// A cluster of local processes. Dropping it kills them, and then removes their data and logs.
 #[derive(Debug)]
 pub struct Cluster {
     /// The members.
     pub members: Vec<Server>,
+    /// Declared after `members`, so that it is dropped after them.
+    _directory: TempDir,
 }
 
 /// The network and the disks of a cluster's members.
@@ -66,28 +69,33 @@ impl Cluster {
     }
 
     /// As [`Self::start`], with the network and the disks of `site`, and flags for each member.
+    /// In a flag, `{name}` stands for the member's name and `{url}` for its client URL. A
+    /// `--listen-client-urls` adds to that URL instead of replacing it.
     ///
     /// # Errors
     /// If the members are not healthy within 30 seconds.
     pub fn at_site(site: &Site, program: &Path, flags: &[&[impl AsRef<str>]]) -> io::Result<Self> {
-        let mut members = Vec::new();
-        for (name, flags) in NAMES.into_iter().zip(flags) {
-            let mut server = Server::prepare(program, name, flags)?;
-            let member = &mut server.member;
+        let directory = TempDir::with_prefix("quorate-bench-")?;
+        let mut launcher = quorate_harness::Cluster::new(program, directory.path(), &[]);
+        for (number, (name, flags)) in NAMES.into_iter().zip(flags).enumerate() {
+            let member = launcher.add(number)?;
+            name.clone_into(&mut member.name);
+            member.flags = flags.iter().map(|it| expand(it.as_ref(), member)).collect();
+            member.variables = std::env::vars_os().collect();
             member.peers.set_ip(site.listening.into());
             member.advertised_peers = Some((site.advertised, member.peers.port()).into());
             member.wrapper = site.wrapper();
-            members.push(server);
         }
-        let cluster = Member::initial_cluster(members.iter().map(|it| &it.member));
-        for server in &mut members {
-            server.member.flags.insert(0, cluster.clone());
-            server.revive()?;
+        for number in 0..launcher.members.len() {
+            launcher.start(number)?;
         }
-        for member in &members {
-            member.wait_until_healthy(START_TIMEOUT)?;
-        }
-        Ok(Self { members })
+        let initial_cluster = Member::initial_cluster(launcher.members.values());
+        let server = |member| Server::when_healthy(member, &initial_cluster);
+        let members = launcher.members.into_values().map(server);
+        Ok(Self {
+            members: members.collect::<io::Result<_>>()?,
+            _directory: directory,
+        })
     }
 
     /// The members' client addresses.
@@ -121,4 +129,14 @@ impl Cluster {
         let wait = Wait::up_to(Duration::from_secs(10)).every(Duration::from_millis(100));
         wait.blocking("the cluster has a leader", find)?
     }
+}
+
+/// Completes a flag for `member`, as [`Cluster::at_site`] describes.
+fn expand(flag: &str, member: &Member) -> String {
+    let url = format!("http://{}", member.clients);
+    let mut flag = flag.replace("{name}", &member.name).replace("{url}", &url);
+    if flag.starts_with("--listen-client-urls=") && !flag.contains(&url) {
+        flag += &format!(",{url}");
+    }
+    flag
 }

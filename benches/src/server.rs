@@ -1,4 +1,4 @@
-//! Server processes for load tests, stopped on drop.
+//! Restarts and measures one member of a benchmark's cluster, and builds the server program.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -8,45 +8,26 @@ use std::{fs, io};
 
 use quorate_harness::http::Response;
 use quorate_harness::{Member, Wait, blocking, memory};
-use tempfile::TempDir;
 
-pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A server process with its own data directory, which is removed on drop.
+/// A member of a [`Cluster`](crate::cluster::Cluster). Its process is killed on drop.
 #[derive(Debug)]
 pub struct Server {
     /// Its settings and its process.
     pub member: Member,
-    _directory: TempDir,
     /// The client address.
     pub address: SocketAddr,
 }
 
 impl Server {
-    /// Reserves a directory and ports. Client URLs in `flags` are added to the server's own, for
-    /// which `{url}` stands, as `{name}` does for its name.
-    pub(crate) fn prepare(
-        program: &Path,
-        name: &str,
-        flags: &[impl AsRef<str>],
-    ) -> io::Result<Self> {
-        let directory = TempDir::with_prefix("quorate-bench-")?;
-        let mut member = Member::new(program, name, directory.path())?;
+    /// Waits until a started member is healthy. Its restarts get the flag `initial_cluster`.
+    pub(crate) fn when_healthy(mut member: Member, initial_cluster: &str) -> io::Result<Self> {
+        member.flags.insert(0, initial_cluster.to_owned());
         let address = member.clients;
-        let url = format!("http://{address}");
-        for flag in flags {
-            let mut flag = flag.as_ref().replace("{name}", name).replace("{url}", &url);
-            if flag.starts_with("--listen-client-urls=") && !flag.contains(&url) {
-                flag += &format!(",{url}");
-            }
-            member.flags.push(flag);
-        }
-        member.variables = std::env::vars_os().collect();
-        Ok(Self {
-            member,
-            _directory: directory,
-            address,
-        })
+        let server = Self { member, address };
+        server.wait_until_healthy(START_TIMEOUT)?;
+        Ok(server)
     }
 
     /// Kills the server with SIGKILL, restarts it on the same data, and returns the time until it
@@ -187,9 +168,9 @@ impl Server {
         })?
     }
 
-    pub(crate) fn wait_until_healthy(&self, timeout: Duration) -> io::Result<()> {
+    fn wait_until_healthy(&self, timeout: Duration) -> io::Result<()> {
         let description = format!("{} is healthy", self.member.program.display());
-        // Restarts are timed with this.
+        // Polls often, because this wait ends the measurement of a restart.
         let wait = Wait::up_to(timeout).every(Duration::from_millis(2));
         self.until(wait, &description, || {
             let health = blocking::ask(self.address, "GET", "/health", "");
