@@ -165,33 +165,34 @@ fn execute(
         .marks
         .add_reached(&simulation.checks.model.marks);
     let failure = violation.map(|violation| Failure {
-        step: simulation.trace.steps(),
-        time: simulation.now,
+        step: simulation.ctx.trace.steps(),
+        time: simulation.ctx.now,
         header,
         lines: simulation
+            .ctx
             .log
             .last(&violation.nodes, REPORTED_LINES)
             .into_iter()
             .map(str::to_owned)
             .collect(),
         run: name,
-        counters: simulation.faults.counters.clone(),
+        counters: simulation.ctx.faults.counters.clone(),
         replay,
         violation,
     });
     let plan = simulation.plan();
     let report = Report {
         run: name,
-        hash: simulation.trace.hash(),
-        steps: simulation.trace.steps(),
-        simulated: simulation.now.since(Time(0)),
+        hash: simulation.ctx.trace.hash(),
+        steps: simulation.ctx.trace.steps(),
+        simulated: simulation.ctx.now.since(Time(0)),
         operations: simulation.clients.operations_started,
         snapshots: simulation.transfers.installed,
-        counters: simulation.faults.counters,
+        counters: simulation.ctx.faults.counters,
         tally: simulation.observations.tally,
         marks: simulation.coverage.marks,
         ledger: simulation.checks.ledger,
-        log: simulation.log,
+        log: simulation.ctx.log,
         scene: simulation.timeline,
         failure,
     };

@@ -254,6 +254,10 @@ impl Network {
             .map(|cut| cut.fault)
     }
 
+    pub(crate) fn blocks(&self, now: Time, from: usize, to: usize, kind: u8) -> bool {
+        self.blocking_fault(now, from, to, kind).is_some()
+    }
+
     /// The cuts that are active at `now`.
     pub(crate) fn cuts(&self, now: Time) -> impl Iterator<Item = &Cut> {
         self.cuts.iter().filter(move |cut| cut.until > now)

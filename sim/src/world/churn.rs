@@ -1,106 +1,13 @@
-//! Injects membership changes (M1 to M7).
+//! Chooses the membership changes that the operator requests (M1 to M7).
 
 use quorate_core::membership::{Identity, MembershipChange};
 use quorate_core::{DiskId, NodeId};
 
-use super::Simulation;
 use super::operator::Operator;
 use super::roster::Roster;
-use crate::check::Verdict;
-use crate::faults::kind::Fault;
 use crate::rng::Draw;
-use crate::trace::event::Event;
 
 const MEMBERS_MAX: usize = 7;
-
-impl Simulation {
-    /// Injects `fault`, at `node_index` unless the fault implies its target.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "only membership faults")]
-    pub(super) fn inject_membership_change(
-        &mut self,
-        fault: Fault,
-        node_index: usize,
-        draw: &mut Draw,
-    ) -> Verdict {
-        let leader = self.nodes.leader().unwrap_or(node_index);
-        let change = match fault {
-            Fault::ADD_MEMBER => {
-                if draw.percent(60) {
-                    let change = self.operator.likely_invalid_change(&self.roster, draw);
-                    self.submit(change, draw)?;
-                }
-                self.operator.non_removal(&mut self.roster, draw)
-            }
-            Fault::CONCURRENT_CHANGES => {
-                let change = self.operator.any_change(&mut self.roster, draw);
-                self.submit_to(leader, change)?;
-                if draw.percent(50) {
-                    self.operator.interrupt_after = Some(0);
-                }
-                self.operator.any_change(&mut self.roster, draw)
-            }
-            Fault::INTERRUPTED_CHANGE => {
-                if draw.one_in(5) && self.is_unpaused(leader) {
-                    self.transfer_leadership(leader, self.nodes[node_index].id)?;
-                }
-                self.operator.interrupt_after = Some(draw.below(2));
-                self.operator.any_change(&mut self.roster, draw)
-            }
-            _ if !self.roster.may_shrink(draw) => self.operator.non_removal(&mut self.roster, draw),
-            Fault::REMOVE_FOLLOWER => {
-                let others = self
-                    .nodes
-                    .indexes_where(|it| it != leader && self.roster.is_member(it));
-                self.roster
-                    .removal(pick(&others, draw).unwrap_or(node_index))
-            }
-            Fault::REMOVE_LEADER => self.roster.removal(leader),
-            Fault::REPLACE_MEMBER => {
-                // The operator's periodic work removes the lost member.
-                if self.roster.can_progress_without(&self.nodes, &[node_index]) {
-                    self.decommission(node_index);
-                }
-                self.operator.non_removal(&mut self.roster, draw)
-            }
-            Fault::IGNORED_REMOVAL => {
-                self.roster.machines[node_index].ignores_removal = true;
-                self.roster.removal(node_index)
-            }
-            _ => unreachable!("{fault} is not a membership fault"),
-        };
-        self.submit(change, draw)
-    }
-
-    /// Switches a machine off for good.
-    pub(super) fn decommission(&mut self, node_index: usize) {
-        self.crash(node_index, None);
-        self.nodes[node_index].dead = true;
-    }
-
-    /// May interrupt a membership change (M6). Called when `leader` has appended a configuration
-    /// that it has not sent yet.
-    pub(super) fn interrupt_change(&mut self, leader: usize) {
-        let remaining = self.operator.interrupt_after;
-        self.operator.interrupt_after = remaining.and_then(|remaining| remaining.checked_sub(1));
-        if remaining != Some(0) || !self.is_fault_phase() {
-            return;
-        }
-        let mut draw = self.operator_draw(1);
-        let node_index = pick(&self.nodes.in_service(), &mut draw).unwrap_or(leader);
-        let timeout_max = self.options.election_timeout_max();
-        match draw.below(5) {
-            0 | 1 => self.isolate_leader(leader, &mut draw),
-            2 => self
-                .network
-                .cut_off(node_index, self.now, self.now + timeout_max * 3),
-            _ => {
-                let at = self.now + draw.duration_around(timeout_max / 20);
-                let incarnation = self.nodes[node_index].incarnation;
-                self.queue.push(at, Event::crash(node_index, incarnation));
-            }
-        }
-    }
-}
 
 impl Roster {
     /// The next machine to add. The last one is reserved for the heal phase.
@@ -110,14 +17,14 @@ impl Roster {
     }
 
     /// Whether to remove a member. Keeps most clusters from spending the run with a single voter.
-    fn may_shrink(&self, draw: &mut Draw) -> bool {
+    pub(super) fn may_shrink(&self, draw: &mut Draw) -> bool {
         self.voters().len() > 3 || draw.percent(if self.next_spare().is_some() { 60 } else { 10 })
     }
 }
 
 impl Operator {
     /// A random removal or other change.
-    fn any_change(&mut self, roster: &mut Roster, draw: &mut Draw) -> MembershipChange {
+    pub(super) fn any_change(&mut self, roster: &mut Roster, draw: &mut Draw) -> MembershipChange {
         if draw.percent(60) && roster.may_shrink(draw) {
             roster.removal(*draw.pick(&roster.voters()))
         } else {
@@ -126,7 +33,11 @@ impl Operator {
     }
 
     /// A request that is probably invalid, and must then be refused for the right reason.
-    fn likely_invalid_change(&mut self, roster: &Roster, draw: &mut Draw) -> MembershipChange {
+    pub(super) fn likely_invalid_change(
+        &mut self,
+        roster: &Roster,
+        draw: &mut Draw,
+    ) -> MembershipChange {
         // The last machine is reserved for the heal phase.
         let machine = draw.index(roster.ids.len() - 1);
         let (id, committed) = (roster.ids[machine], roster.committed.clone());
@@ -195,7 +106,7 @@ impl Operator {
     }
 
     /// A change that removes no member. Some of these are invalid and must be refused.
-    fn non_removal(&mut self, roster: &mut Roster, draw: &mut Draw) -> MembershipChange {
+    pub(super) fn non_removal(&mut self, roster: &mut Roster, draw: &mut Draw) -> MembershipChange {
         let members = roster.indexes_where(|node_index| roster.is_member(node_index));
         let learners = roster.indexes_where(|it| roster.committed.is_learner(roster.ids[it]));
         if let Some(node_index) = pick(&learners, draw).filter(|_| draw.percent(50)) {
@@ -244,6 +155,6 @@ impl Operator {
     }
 }
 
-fn pick(node_indexes: &[usize], draw: &mut Draw) -> Option<usize> {
+pub(super) fn pick(node_indexes: &[usize], draw: &mut Draw) -> Option<usize> {
     (!node_indexes.is_empty()).then(|| *draw.pick(node_indexes))
 }

@@ -10,6 +10,7 @@ use crate::check::{Checks, Verdict};
 use crate::env::clock::coarsest_resolution;
 use crate::faults::kind::{Fault, Intensities};
 use crate::options::{Options, Profile};
+use crate::plan::PlannedOperation;
 use crate::rng::Seed;
 use crate::workload::client::{Attempt, AttemptId, Client, GeneratedOperation, Pending};
 
@@ -21,10 +22,12 @@ pub(crate) struct Clients {
     pub(super) paths: Vec<Path>,
     pub(crate) operations_started: u64,
     watches_opened: u64,
+    /// The operations begun, if a plan is being recorded.
+    pub(super) recorded: Option<Vec<PlannedOperation>>,
 }
 
 impl Clients {
-    pub(super) fn new(seed: Seed, options: &Options) -> Self {
+    pub(super) fn new(seed: Seed, options: &Options, is_recorded: bool) -> Self {
         Self {
             all: (0..=options.clients)
                 .map(|n| Client::new(n, options))
@@ -32,6 +35,7 @@ impl Clients {
             paths: options.mix.paths(seed),
             operations_started: 0,
             watches_opened: 0,
+            recorded: is_recorded.then(Vec::new),
         }
     }
 

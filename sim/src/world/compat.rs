@@ -48,7 +48,7 @@ impl World {
         let simulation = Simulation::new(options.clone(), source, checks, log);
         let mut world = Self {
             options,
-            fates: simulation.faults.clone(),
+            fates: simulation.ctx.faults.clone(),
             now: Time(0),
             trace: Trace::new(),
             checks: simulation.checks.clone(),
@@ -84,15 +84,15 @@ impl World {
 
     fn swap_public_fields(&mut self) {
         let simulation = &mut self.simulation;
-        swap(&mut self.options, &mut simulation.options);
-        swap(&mut self.fates, &mut simulation.faults);
-        swap(&mut self.now, &mut simulation.now);
-        swap(&mut self.trace, &mut simulation.trace);
+        swap(&mut self.options, &mut simulation.ctx.options);
+        swap(&mut self.fates, &mut simulation.ctx.faults);
+        swap(&mut self.now, &mut simulation.ctx.now);
+        swap(&mut self.trace, &mut simulation.ctx.trace);
         swap(&mut self.checks, &mut simulation.checks);
         swap(&mut self.tally, &mut simulation.observations.tally);
         swap(&mut self.issued, &mut simulation.clients.operations_started);
         swap(&mut self.installed, &mut simulation.transfers.installed);
-        swap(&mut self.log, &mut simulation.log);
+        swap(&mut self.log, &mut simulation.ctx.log);
         swap(&mut self.scene, &mut simulation.timeline);
     }
 }

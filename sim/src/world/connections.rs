@@ -7,15 +7,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_core::BootstrapRecord;
 use quorate_core::membership::{
     Handshake, PeerDirectory, PeerHandle, PeerId, Rejection, Roster as PeerRoster,
 };
 use quorate_core::replica::Input;
 
-use super::Simulation;
+use super::context::Context;
+use super::host::Hosts;
 use super::node::{disk_id, identity};
+use super::nodes::Nodes;
+use super::policy::MemberPolicy;
+use super::roster::Roster;
 use crate::check::admission::CheckedRoster;
-use crate::check::{Verdict, Violation, ensure};
+use crate::check::{Checks, Verdict, Violation, ensure};
+use crate::env::network::Network;
 use crate::trace::event::Event;
 
 /// The transport of one process.
@@ -37,12 +43,16 @@ pub(super) enum Trigger {
     Message,
 }
 
-impl Simulation {
-    pub(super) fn new_connections(&self, node_index: usize) -> Result<Connections, Violation> {
-        let node = &self.nodes[node_index];
+impl Connections {
+    pub(super) fn new(
+        bootstrap: &BootstrapRecord,
+        nodes: &Nodes,
+        node_index: usize,
+    ) -> Result<Self, Violation> {
+        let node = &nodes[node_index];
         let process = node.running();
         let directory = process.replica.peer_directory().clone();
-        let (token, limit) = (&self.bootstrap.token, PeerRoster::PEERS_MAX);
+        let (token, limit) = (&bootstrap.token, PeerRoster::PEERS_MAX);
         let mut roster = CheckedRoster::new(
             node_index,
             identity(node_index),
@@ -50,36 +60,50 @@ impl Simulation {
             &BTreeMap::new(),
             limit,
         )?;
-        roster.initialize(&self.bootstrap, node.id, &directory.peers)?;
+        roster.initialize(bootstrap, node.id, &directory.peers)?;
         roster.update(&directory)?;
-        Ok(Connections {
+        Ok(Self {
             roster,
             directory,
-            admitted: vec![None; self.nodes.len()],
+            admitted: vec![None; nodes.len()],
         })
     }
+}
 
+/// Connects the processes to each other.
+pub(super) struct Transport<'a> {
+    pub(super) ctx: &'a mut Context,
+    pub(super) nodes: &'a mut Nodes,
+    pub(super) hosts: &'a mut Hosts,
+    pub(super) checks: &'a mut Checks,
+    pub(super) network: &'a Network,
+    pub(super) roster: &'a Roster,
+}
+
+impl Transport<'_> {
     /// Connects a process to the peers that it can reach.
     pub(super) fn connect(&mut self, node_index: usize) -> Verdict {
-        for peer in self
-            .nodes
-            .indexes_where(|peer| self.can_reach(node_index, peer))
-        {
+        for peer in self.reachable_peers(node_index) {
             self.handshake(node_index, peer, Trigger::Dial)?;
             self.handshake(peer, node_index, Trigger::Dial)?;
             // The peer may have messages for the new process.
             let incarnation = self.nodes[peer].incarnation;
             let poll = Event::poll(peer, incarnation);
-            self.queue.push(self.now, poll);
+            self.ctx.schedule_now(poll);
         }
         Ok(())
     }
 
+    fn reachable_peers(&self, node_index: usize) -> Vec<usize> {
+        self.nodes
+            .indexes_where(|peer| self.can_reach(node_index, peer))
+    }
+
     fn can_reach(&self, node_index: usize, peer: usize) -> bool {
-        let is_open = |from, to| self.network.blocking_fault(self.now, from, to, 0).is_none();
-        let is_running = peer != node_index && self.nodes[peer].process().is_some();
+        let is_open = |from, to| !self.network.blocks(self.ctx.now, from, to, 0);
+        let is_running = peer != node_index && self.nodes.is_running(peer);
         is_running
-            && self.is_unpaused(peer)
+            && self.nodes.is_unpaused(self.ctx.now, peer)
             && is_open(node_index, peer)
             && is_open(peer, node_index)
     }
@@ -113,7 +137,7 @@ impl Simulation {
         to: usize,
         trigger: Trigger,
     ) -> Result<bool, Violation> {
-        if self.nodes[to].process().is_none() {
+        if !self.nodes.is_running(to) {
             return Ok(false);
         }
         self.update_roster(to)?;
@@ -122,15 +146,16 @@ impl Simulation {
         if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
             return Ok(false);
         }
-        let (peer, format_max) = (self.nodes[from].id, self.versions[from].running);
-        let local = self.nodes[to].clock.read(self.now);
+        let (peer, format_max) = (self.nodes[from].id, self.nodes.versions[from].running);
+        let local = self.nodes[to].clock.read(self.ctx.now);
         let replica = self.nodes[to].process().map(|it| &it.replica);
         if trigger == Trigger::Message
             && replica.and_then(|replica| replica.peer_format(peer)) == Some(format_max)
         {
             return Ok(true);
         }
-        let round_trip = self.reported_round_trip(to, from);
+        let policy = MemberPolicy::of(self.ctx.seed, &self.nodes.versions, to);
+        let round_trip = policy.map(|it| it.round_trip(self.network, from));
         let replica = &mut self.nodes[to].running_mut().replica;
         let connected = Input::PeerConnected {
             peer,
@@ -156,8 +181,8 @@ impl Simulation {
         if !connections.directory.peers.contains_key(&id.node) {
             self.collect_secrets(to)?;
         }
-        let mut hello = Handshake::new(identity(from), self.bootstrap.token.clone());
-        (hello.cluster, hello.node) = (Some(self.bootstrap.hash()), Some(id.node));
+        let mut hello = Handshake::new(identity(from), self.ctx.bootstrap.token.clone());
+        (hello.cluster, hello.node) = (Some(self.ctx.bootstrap.hash()), Some(id.node));
         hello.addressee = Some((identity(to).name, Some(self.nodes[to].id)));
         let process = self.nodes[to].running();
         hello.has_leader = process.replica.raft().leader().is_some();
@@ -177,10 +202,7 @@ impl Simulation {
 
     /// Gives `node_index` the cluster secrets that its connected peers would have sent it.
     fn collect_secrets(&mut self, node_index: usize) -> Verdict {
-        for peer in self
-            .nodes
-            .indexes_where(|peer| self.can_reach(node_index, peer))
-        {
+        for peer in self.reachable_peers(node_index) {
             self.update_roster(peer)?;
             let directory = &self.hosts[peer].connections.directory;
             let is_listed = directory.peers.contains_key(&self.nodes[node_index].id);
@@ -212,14 +234,14 @@ impl Simulation {
         let peers = &self.hosts[node_index].connections.directory.peers;
         if peers.contains_key(&self.nodes[refuser].id)
             && self.can_reach(refuser, node_index)
-            && !self.ignores_removal(node_index)
+            && !self.roster.ignores_removal(self.ctx, node_index)
             && !self.nodes[node_index].dead
         {
-            self.feed_input(node_index, Input::Removed);
+            self.nodes
+                .feed(self.ctx, self.checks, node_index, Input::Removed);
             let incarnation = self.nodes[node_index].incarnation;
             self.nodes[node_index].running_mut().schedule_poll();
-            self.queue
-                .push(self.now, Event::poll(node_index, incarnation));
+            self.ctx.schedule_now(Event::poll(node_index, incarnation));
         }
         Ok(())
     }

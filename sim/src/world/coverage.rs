@@ -573,3 +573,10 @@ fn is_refresh(entry: &Entry) -> bool {
 const fn is_expiry(entry: &Entry) -> bool {
     matches!(entry.payload, Payload::Expire { .. })
 }
+
+impl Checks {
+    /// Records a coverage mark that the published [`Mark`] does not have.
+    pub(super) fn cover_if(&mut self, is_reached: bool, mark: CoverageMark) {
+        self.model.marks.add_if(is_reached, mark);
+    }
+}

@@ -1,4 +1,4 @@
-//! Runs WAL writes, checkpoints and history reads in virtual time.
+//! Runs WAL writes, checkpoints, snapshot installations and history reads in virtual time.
 //!
 //! A *job* is a batch of disk operations that completes after one simulated latency. A *slice* is
 //! an immutable file that holds a part of the event history.
@@ -6,23 +6,28 @@
 use std::time::Duration;
 
 use quorate_core::replica::Input;
-use quorate_core::store::{HistoryLost, SliceId};
+use quorate_core::store::{Changes, HistoryLost, SliceId};
 use quorate_core::wal::{Files, LogPurge};
+use quorate_core::{LogId, Write};
 
+use super::heal::Obstruction;
 use super::{Simulation, streams};
 use crate::check::{Verdict, Violation, durability, ensure};
-use crate::env::disk::{LatencyModel, SimFiles};
+use crate::env::disk::SimFiles;
 use crate::env::file_system::FileKind;
 use crate::env::tables::write_slices;
 use crate::faults::kind::Fault;
-use crate::faults::schedule::{FaultSite, Place};
-use crate::rng::{Draw, Purpose};
+use crate::faults::schedule::Place;
+use crate::rng::Purpose;
+use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
-use crate::world::node::{Checkpointing, LogTask, Process, Retry, WalJob};
+use crate::world::node::{Checkpointing, LogTask, Retry, WalJob};
 
 /// Set in the sequence number of a history read, so that its faults differ from those of WAL
 /// recovery.
 const SLICE_READ_BIT: u64 = 1 << 42;
+/// Set in the sequence number of the power-cut checks around a snapshot installation.
+const INSTALL_BIT: u64 = 1 << 40;
 
 impl Simulation {
     /// Starts the WAL thread's next job, if it is idle.
@@ -74,40 +79,36 @@ impl Simulation {
     fn schedule_wal_done(&mut self, node_index: usize, job: u64) {
         let incarnation = self.nodes[node_index].incarnation;
         let crashes = self.nodes[node_index].running_mut().take_wal_write_crash();
-        let latency = self.disk_latency(node_index, LatencyModel::sync_latency)
-            + self.extra_write_latency(node_index)
+        let heal = self.heal.as_mut();
+        let extra = heal.map(|it| it.extra_write_latency(&self.ctx, node_index));
+        let latency = self.nodes.sync_latency(&mut self.ctx, node_index)
+            + extra.unwrap_or_default()
             + self
                 .storages
-                .hang_left(self.now, node_index, &[FileKind::Log]);
+                .hang_left(self.ctx.now, node_index, &[FileKind::Log]);
         if crashes {
             // Crash in the middle of the write (P2).
-            let mut draw = self.seed.draw(
-                Purpose::Fault,
-                streams::CRASH_IN_WAL_WRITE | node_index as u64,
-                incarnation,
-            );
-            let at = self.now + draw.duration_below(latency);
-            self.queue.push(at, Event::crash(node_index, incarnation));
+            let stream = streams::CRASH_IN_WAL_WRITE | node_index as u64;
+            let mut draw = self.ctx.draw(Purpose::Fault, stream, incarnation);
+            let delay = draw.duration_below(latency);
+            self.ctx
+                .schedule(delay, Event::crash(node_index, incarnation));
         }
-        self.queue.push(
-            self.now + latency,
-            Event::wal_done(node_index, incarnation, job),
-        );
+        self.ctx
+            .schedule(latency, Event::wal_done(node_index, incarnation, job));
     }
 
     /// May make a sync of this job fail (D11). At full intensity, that is one job in `one_in`.
     pub(super) fn arm_sync_error(&self, node_index: usize, job: u64, one_in: u64) {
-        let intensity = self.faults.intensity(Fault::SYNC_ERROR);
+        let intensity = self.ctx.faults.intensity(Fault::SYNC_ERROR);
         if intensity == 0 || self.storages.are_used() {
             return;
         }
-        let mut draw = self.seed.draw(
-            Purpose::DiskLatency,
-            streams::SYNC_ERROR | node_index as u64,
-            job,
-        );
+        let stream = streams::SYNC_ERROR | node_index as u64;
+        let mut draw = self.ctx.draw(Purpose::DiskLatency, stream, job);
         let chance = draw.below(100 * one_in) < intensity;
         if self
+            .ctx
             .faults
             .should_inject(Fault::SYNC_ERROR, Place::Node(node_index), job, chance)
         {
@@ -130,8 +131,7 @@ impl Simulation {
         else {
             return Ok(false);
         };
-        self.faults
-            .record_and_count(Fault::SYNC_ERROR, Place::Node(node_index), job);
+        self.ctx.record(Fault::SYNC_ERROR, node_index, job);
         ensure(
             is_reported && later_operations == 0,
             "D11",
@@ -142,10 +142,8 @@ impl Simulation {
     }
 
     /// Completes a WAL job, and reports its result to the replica.
-    pub(super) fn on_wal_done(&mut self, node_index: usize, incarnation: u64, job: u64) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
-            return Ok(());
-        }
+    pub(super) fn on_wal_done(&mut self, node_index: usize, job: u64) -> Verdict {
+        let incarnation = self.nodes[node_index].incarnation;
         let disk = self.nodes[node_index].disk.clone();
         let process = self.nodes[node_index].running_mut();
         let Some(finished) = process.writing.take_if(|it| it.number == job) else {
@@ -155,11 +153,8 @@ impl Simulation {
             return self.finish_log_step(node_index, &finished);
         }
         if finished.fails {
-            let mut draw = self.seed.draw(
-                Purpose::DiskLatency,
-                streams::DROPPED_DATA | node_index as u64,
-                job,
-            );
+            let stream = streams::DROPPED_DATA | node_index as u64;
+            let mut draw = self.ctx.draw(Purpose::DiskLatency, stream, job);
             disk.borrow_mut().fail_sync(finished.job, &mut draw);
             self.exit_on_sync_error(node_index);
             return Ok(());
@@ -177,29 +172,26 @@ impl Simulation {
         let purged = host.log_purge.result.take();
         if let Some((_, LogPurge::Awaits(last))) = purged {
             self.checks
-                .on_log_rotated(node_index, last, self.limits.segment_bytes);
+                .on_log_rotated(node_index, last, self.ctx.limits.segment_bytes);
         }
         if !finished.full {
-            let (bytes, segment) = (process.wal.disk_bytes(), self.limits.segment_bytes);
+            let (bytes, segment) = (process.wal.disk_bytes(), self.ctx.limits.segment_bytes);
             self.checks.check_wal_size(node_index, bytes, segment)?;
         }
         self.recorder().record_durable(node_index, &finished.writes);
         self.coverage.on_durable(node_index, &finished.writes);
         if finished.replaces {
             // Crash soon (P2), to check that overwritten entries do not come back.
-            self.arm_crash_within(
-                node_index,
-                self.options.election_timeout_max() / 4,
-                50,
-                streams::CRASH_AFTER_OVERWRITE,
-            );
+            let (within, stream) = (self.ctx.timeout_max() / 4, streams::CRASH_AFTER_OVERWRITE);
+            self.nodes
+                .arm_crash_within(&mut self.ctx, node_index, within, 50, stream);
         }
         if fullness_changed {
             self.feed_input(node_index, Input::DiskFull(finished.full));
-            self.reclaim_space(node_index, None)?;
+            self.space_keeper().reclaim_space(node_index, None)?;
         }
         if finished.full {
-            self.faults.count(Fault::FULL_DISK);
+            self.ctx.faults.count(Fault::FULL_DISK);
             self.schedule_wal_retry(node_index);
         }
         if let Some((index, result)) = purged {
@@ -228,59 +220,55 @@ impl Simulation {
         let process = self.nodes[node_index].running_mut();
         if process.retry != Retry::Soon {
             process.retry = Retry::Soon;
-            let at = self.now + Duration::from_millis(50);
-            self.queue
-                .push(at, Event::wal_retry(node_index, incarnation));
+            let delay = Duration::from_millis(50);
+            self.ctx
+                .schedule(delay, Event::wal_retry(node_index, incarnation));
         }
     }
 
     /// Retries the WAL's work on a full disk.
-    pub(super) fn on_wal_retry(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
-            return Ok(());
-        }
+    pub(super) fn on_wal_retry(&mut self, node_index: usize) -> Verdict {
         let process = self.nodes[node_index].running_mut();
         process.retry = Retry::Now;
         self.start_wal_job(node_index)
     }
 
     /// Starts writing a checkpoint, which may fail for lack of space (D12).
-    pub(super) fn start_checkpoint(
-        &mut self,
-        node_index: usize,
-        changes: quorate_core::store::Changes,
-    ) -> Verdict {
-        if let Some(process) = self.nodes[node_index].process() {
-            self.checks.before_checkpoint(node_index, &process.replica);
-        }
+    pub(super) fn start_checkpoint(&mut self, node_index: usize, changes: Changes) -> Verdict {
+        let replica = self.nodes.replica(node_index);
+        self.checks.before_checkpoint(node_index, replica);
         self.checks
-            .on_checkpoint_start(self.now, node_index, &changes)?;
-        self.pass_obstruction(node_index, changes)
-            .map_or(Ok(()), |changes| self.write_checkpoint(node_index, changes))
+            .on_checkpoint_start(self.ctx.now, node_index, &changes)?;
+        match self.hosts.obstructions.get_mut(&node_index) {
+            None => return self.write_checkpoint(node_index, changes),
+            Some(Obstruction::Hangs(held)) => *held = Some(Box::new(changes)),
+            Some(Obstruction::Fails) => {
+                self.feed_input(node_index, Input::CheckpointFailed { changes });
+            }
+        }
+        Ok(())
     }
 
     /// Hands a checkpoint to the disk.
-    pub(super) fn write_checkpoint(
-        &mut self,
-        node_index: usize,
-        changes: quorate_core::store::Changes,
-    ) -> Verdict {
+    pub(super) fn write_checkpoint(&mut self, node_index: usize, changes: Changes) -> Verdict {
         if self.storages.are_used() {
             self.queue_checkpoint(node_index, changes);
             return Ok(());
         }
-        self.reclaim_space(node_index, Some(&changes))?;
+        self.space_keeper()
+            .reclaim_space(node_index, Some(&changes))?;
         let jobs = self.nodes[node_index].jobs;
-        let mut draw = self.seed.draw(Purpose::Checkpoint, node_index as u64, jobs);
+        let mut draw = self.ctx.draw_at(Purpose::Checkpoint, node_index, jobs);
         let node = &mut self.nodes[node_index];
         let incarnation = node.incarnation;
         let mut files = SimFiles::new(node.disk.clone());
         let has_no_space = node.disk.borrow().has_no_space();
         let full = write_slices(&mut files, &changes).is_err() || has_no_space;
         let job = node.disk.borrow_mut().take_job();
-        let fails = draw.percent(self.faults.scale(Fault::FULL_DISK, 30)) && !full;
+        let fails = draw.percent(self.ctx.faults.scale(Fault::FULL_DISK, 30)) && !full;
         let (place, count) = (Place::Node(node_index), streams::FAILED_CHECKPOINT | jobs);
         let fails = self
+            .ctx
             .faults
             .try_inject(Fault::FULL_DISK, place, count, fails)
             || full;
@@ -294,43 +282,35 @@ impl Simulation {
             changes,
             fails,
         });
-        let at = self.now + self.disk_latency(node_index, LatencyModel::sync_latency) * 4;
-        self.queue
-            .push(at, Event::checkpoint_done(node_index, incarnation));
+        let delay = self.nodes.sync_latency(&mut self.ctx, node_index) * 4;
+        self.ctx
+            .schedule(delay, Event::checkpoint_done(node_index, incarnation));
         Ok(())
     }
 
     /// Completes a checkpoint, and reports its result to the replica.
-    pub(super) fn on_checkpoint_done(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
+    pub(super) fn on_checkpoint_done(&mut self, node_index: usize) -> Verdict {
+        // The heal phase may have completed this job early.
+        if self.nodes[node_index].running().checkpoint.is_none() {
             return Ok(());
         }
         if self.storages.are_used() {
-            let is_pending = self.nodes[node_index].running().checkpoint.is_some();
-            return if is_pending {
-                self.step_checkpointer(node_index)
-            } else {
-                Ok(())
-            };
+            return self.step_checkpointer(node_index);
         }
         let node = &mut self.nodes[node_index];
         let process = node.running_mut();
-        // The heal phase may have completed this job early.
-        let Some(Checkpointing {
+        let Checkpointing {
             job,
             changes,
             fails,
-        }) = process.checkpoint.take()
-        else {
-            return Ok(());
-        };
+        } = process.checkpoint.take().expect("checked above");
         if fails {
             let written = changes.slices.iter().map(|info| info.id);
             process.abandoned.extend(written);
             process.backlog.push_back(LogTask::NoRoom);
             node.disk.borrow_mut().complete(job);
             // The retry can take 32 s, which is more than the heal phase allows for.
-            let is_waiting = self.is_fault_phase();
+            let is_waiting = self.ctx.is_fault_phase();
             self.hosts[node_index]
                 .space
                 .full_disk
@@ -342,39 +322,28 @@ impl Simulation {
         node.disk.borrow_mut().complete(job);
         node.tables.put(&changes);
         self.nodes.remove_unused_slices(node_index);
-        self.on_checkpoint_written(node_index, &changes)?;
+        self.space_keeper()
+            .on_checkpoint_written(node_index, &changes)?;
         let applied = changes.applied;
         self.step_replica(node_index, Input::Checkpointed { applied })
     }
 
     /// Completes the read of a history slice, which may fail (D10).
-    pub(super) fn on_slice_read(
-        &mut self,
-        node_index: usize,
-        incarnation: u64,
-        slice: SliceId,
-    ) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
-            return Ok(());
-        }
+    pub(super) fn on_slice_read(&mut self, node_index: usize, slice: SliceId) -> Verdict {
         let node = &mut self.nodes[node_index];
         // The heal phase may have completed this job early.
-        let is_awaited = |process: &mut Process| process.reading.remove(&slice);
-        if !node.process_mut().is_some_and(is_awaited) {
+        if !node.running_mut().reading.remove(&slice) {
             return Ok(());
         }
         node.jobs += 1;
         let count = SLICE_READ_BIT | node.jobs;
         let mut draw = self
-            .seed
-            .draw(Purpose::DISK_CORRUPTION, node_index as u64, count);
-        let fails = draw.percent(self.faults.scale(Fault::READ_ERROR, 30));
-        let place = Place::Node(node_index);
-        let fails = self
-            .faults
-            .try_inject(Fault::READ_ERROR, place, count, fails);
+            .ctx
+            .draw_at(Purpose::DISK_CORRUPTION, node_index, count);
+        let site = (Place::Node(node_index), count);
+        let fails = self.ctx.injects(Fault::READ_ERROR, 30, site, &mut draw);
         let read = (!fails)
-            .then(|| self.read_history(node_index, slice))
+            .then(|| self.storages.read_history(&self.nodes, node_index, slice))
             .flatten();
         if fails || read.is_none() && self.storages.may_lose_history {
             self.checks.on_history_unreadable(node_index);
@@ -402,7 +371,7 @@ impl Simulation {
             .into_iter()
             .map(|name| (files.len(&name).unwrap_or_default(), name))
             .collect();
-        let spare = self.limits.spare_segments as u64 * self.limits.segment_bytes;
+        let spare = self.ctx.limits.spare_segments as u64 * self.ctx.limits.segment_bytes;
         let log = (process.wal.disk_bytes(), spare);
         if process.writing.is_none() && process.backlog.is_empty() {
             durability::check_all_synced(node_index, node.disk.borrow().find_unsynced())?;
@@ -411,18 +380,83 @@ impl Simulation {
             .check_files(node_index, &names, log, &node.kept_slices())
     }
 
-    /// Draws the latency of a node's next disk job with `latency`.
-    pub(super) fn disk_latency(
-        &mut self,
-        node_index: usize,
-        latency: fn(&LatencyModel, &mut FaultSite<'_>, &mut Draw) -> Duration,
-    ) -> Duration {
+    /// Installs a snapshot. It must replace the tables before the WAL restarts after it.
+    pub(super) fn install(&mut self, node_index: usize, last: LogId, write: Write) -> Verdict {
+        let received = self.nodes.take_received(node_index, last)?;
+        let incarnation = self.nodes[node_index].incarnation;
+        let process = self.nodes[node_index].running_mut();
+        assert!(
+            process.checkpoint.is_none() && process.switching.is_none(),
+            "the tables are being written"
+        );
+        process.switching = Some((received, write));
+        process.hide_outcomes();
+        let latency = self.nodes.sync_latency(&mut self.ctx, node_index) * 2;
+        self.ctx
+            .schedule(latency, Event::tables_switched(node_index, incarnation));
+        self.nodes.arm_crash_within(
+            &mut self.ctx,
+            node_index,
+            latency,
+            20,
+            streams::CRASH_IN_SWITCH,
+        );
+        let count = INSTALL_BIT | (2 * self.transfers.installed);
+        self.auditor().check_power_cut(count)
+    }
+
+    /// Submits the WAL write that follows a snapshot, once the snapshot has durably replaced the
+    /// tables.
+    pub(super) fn on_tables_switched(&mut self, node_index: usize) -> Verdict {
         let node = &mut self.nodes[node_index];
-        node.jobs += 1;
+        let process = node.running_mut();
+        let Some((received, write)) = process.switching.take() else {
+            return Ok(());
+        };
+        process.backlog.push_back(LogTask::Append(write));
+        let is_joint = process.replica.raft().configuration().is_joint();
+        node.tables = received.tables.clone();
+        self.arm_crash_after_switch(node_index);
+        self.coverage
+            .marks
+            .add_if(is_joint, Mark::InstalledInConfiguration);
+        self.on_installed(node_index, received.tables.applied);
+        self.nodes.remove_unused_slices(node_index);
+        let count = INSTALL_BIT | (2 * self.transfers.installed + 1);
+        let host = &mut self.hosts[node_index];
+        host.receiver.on_installed();
+        let (header, slices) = host.verified.take().expect("the snapshot was verified");
+        let absent = header.slices.iter().filter(|file| file.bytes.is_none());
+        self.hosts.markers[node_index]
+            .evicted
+            .extend(absent.map(|file| file.id));
+        self.space_keeper().reset_space_policy(node_index, slices)?;
+        self.start_wal_job(node_index)?;
+        self.auditor().check_power_cut(count)?;
+        self.request_poll(node_index)
+    }
+
+    /// May crash between a snapshot's replacing the tables and its WAL write, the hard case (P2).
+    pub(super) fn arm_crash_after_switch(&mut self, node_index: usize) {
+        let (stream, jobs) = (streams::CRASH_AFTER_SWITCH, self.nodes[node_index].jobs);
         let mut draw = self
-            .seed
-            .draw(Purpose::DiskLatency, node_index as u64, node.jobs);
-        let mut site = self.faults.site(Place::Node(node_index), node.jobs);
-        latency(node.latency_model(), &mut site, &mut draw)
+            .ctx
+            .draw(Purpose::Fault, stream | node_index as u64, jobs);
+        let site = (Place::Node(node_index), stream | jobs);
+        if self.ctx.arms(Fault::CRASH_MID_STEP, 40, site, &mut draw) {
+            self.nodes[node_index].running_mut().arm_wal_write_crash();
+        }
+    }
+
+    /// Tells the observers that a snapshot has replaced a member's tables.
+    pub(super) fn on_installed(&mut self, node_index: usize, last: LogId) {
+        let (coverage, is_changing) = (&mut self.coverage, self.roster.is_changing());
+        coverage.on_install(node_index, self.nodes[node_index].running());
+        coverage
+            .marks
+            .add_if(is_changing, Mark::InstalledInConfiguration);
+        self.transfers.installed += 1;
+        self.checks.on_snapshot_installed(node_index, last);
+        self.recorder().record_install(node_index, last);
     }
 }

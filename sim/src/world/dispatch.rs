@@ -1,8 +1,12 @@
 //! Routes each event to its handler.
 
+use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::replica::Input;
 
-use super::Simulation;
+use super::heal::{Cluster, Heal};
+use super::operator::Topic;
+use super::transfers::SnapshotIo;
+use super::{Simulation, power_cuts};
 use crate::check::Verdict;
 use crate::faults::kind::Fault;
 use crate::trace::event::Event;
@@ -12,6 +16,11 @@ use crate::world::requests::Failure;
 impl Simulation {
     /// Handles one event. [`Event`] explains the released names of its variants and fields.
     pub(super) fn handle(&mut self, event: Event) -> Verdict {
+        if let (Some(node), Some(incarnation)) = (event.node_index(), incarnation_of(&event))
+            && !self.nodes.is_current_process(node, incarnation)
+        {
+            return Ok(());
+        }
         match event {
             Event::Deliver {
                 to,
@@ -21,59 +30,41 @@ impl Simulation {
                 sent,
             } => self.deliver(to, from, kind, &packet, sent),
             Event::Alarm { seat: node, number } => self.on_timer(node, number),
-            Event::Turn {
-                seat: node,
-                incarnation,
-            } => self.on_poll(node, incarnation),
+            Event::Turn { seat: node, .. } => self.on_poll(node),
             Event::LogDone {
-                seat: node,
-                incarnation,
-                job,
-            } => self.on_wal_done(node, incarnation, job),
-            Event::LogRetry {
-                seat: node,
-                incarnation,
-            } => self.on_wal_retry(node, incarnation),
-            Event::CheckpointDone {
-                seat: node,
-                incarnation,
-            } => self.on_checkpoint_done(node, incarnation),
+                seat: node, job, ..
+            } => self.on_wal_done(node, job),
+            Event::LogRetry { seat: node, .. } => self.on_wal_retry(node),
+            Event::CheckpointDone { seat: node, .. } => self.on_checkpoint_done(node),
             Event::SliceRead {
-                seat: node,
-                incarnation,
-                slice,
-            } => self.on_slice_read(node, incarnation, slice),
-            Event::Piece { transfer } => self.on_snapshot_frame(transfer),
+                seat: node, slice, ..
+            } => self.on_slice_read(node, slice),
+            Event::Piece { transfer } => self.step_snapshots(|it| it.on_snapshot_frame(transfer)),
             Event::SnapshotStored {
-                seat: node,
-                incarnation,
-                number,
-            } => self.on_snapshot_stored(node, incarnation, number),
+                seat: node, number, ..
+            } => self.step_snapshots(|it| it.on_snapshot_stored(node, number)),
             Event::SnapshotTold {
                 seat: node,
-                incarnation,
                 peer,
                 last,
                 delivered,
-            } => self.on_snapshot_result(node, incarnation, peer, last, delivered),
+                ..
+            } => self.on_snapshot_result(node, peer, last, delivered),
             Event::SnapshotAgain {
                 seat: node,
                 parcel: snapshot,
-            } => self.replay_snapshot(node, snapshot),
-            Event::Switched {
-                seat: node,
-                incarnation,
-            } => self.on_tables_switched(node, incarnation),
+            } => self.snapshots().replay_snapshot(node, snapshot),
+            Event::Switched { seat: node, .. } => self.on_tables_switched(node),
             Event::Resume { seat: node } => {
-                self.resume(node);
+                self.nodes.resume(&mut self.ctx, node);
                 Ok(())
             }
             Event::Watchdog => self.run_periodic_work(),
             Event::Cancel {
                 seat: node,
-                incarnation,
                 request,
-            } => self.on_cancel(node, incarnation, request),
+                ..
+            } => self.on_cancel(node, request),
             Event::Start { seat: node } => self.start(node),
             Event::Started {
                 seat: node,
@@ -91,7 +82,7 @@ impl Simulation {
                 incarnation,
             } => {
                 if self.crash_unless_healing(node, incarnation) {
-                    self.faults.count(Fault::CRASH_MID_STEP);
+                    self.ctx.faults.count(Fault::CRASH_MID_STEP);
                 }
                 Ok(())
             }
@@ -155,13 +146,12 @@ impl Simulation {
                 stream,
                 watch,
             } => self.request_progress(client, stream, watch),
-            Event::Fork { count } => self.on_power_cut_check(count),
-            Event::Heal => {
-                self.fault_phase_ended = Some(self.now);
-                self.begin_heal();
-                self.end_sessions()?;
-                self.restore_policies()
+            Event::Fork { count } => {
+                power_cuts::schedule_check(&mut self.ctx, count + 1);
+                self.auditor().check_power_cut(count)?;
+                self.auditor().check_forced_recovery(count)
             }
+            Event::Heal => self.end_fault_phase(),
             Event::Cut => {
                 self.finished = true;
                 Ok(())
@@ -171,14 +161,26 @@ impl Simulation {
     }
 
     fn run_periodic_work(&mut self) -> Verdict {
-        if self.options.has_churn() && self.heal.is_none() {
+        if self.ctx.options.has_churn() && self.heal.is_none() {
             self.run_operator()?;
         }
-        self.request_purge_format()?;
-        for node_index in 0..self.nodes.len() {
-            self.expire_snapshot(node_index)?;
+        let format = self.roster.committed.format();
+        if format == ClusterFormat::V3 && self.ctx.is_fault_phase() && self.ctx.options.purges() {
+            let change = MembershipChange::RaiseFormat {
+                format: ClusterFormat::V4,
+            };
+            self.submit(change, &mut Topic::PurgeFormat.draw(&self.ctx))?;
         }
-        self.run_watchdog()
+        for node_index in 0..self.nodes.len() {
+            self.snapshots().expire_snapshot(node_index)?;
+        }
+        if self.heal.is_none() && self.checks.is_enabled() {
+            self.inspection().run()?;
+        }
+        // Schedule the event regardless, so that checking does not change the run.
+        self.ctx
+            .schedule(self.ctx.timeout_max() / 4, Event::Watchdog);
+        Ok(())
     }
 
     /// Crashes a process that still runs in the fault phase, and returns whether it did.
@@ -188,5 +190,69 @@ impl Simulation {
             self.crash_and_restart(node_index);
         }
         crashes
+    }
+
+    /// Ends all faults, and begins the heal phase.
+    fn end_fault_phase(&mut self) -> Verdict {
+        self.ctx.fault_phase_ended = Some(self.ctx.now);
+        self.ctx.faults.stop();
+        self.network.heal();
+        if self.nodes.versions.has_upgrade_begun() {
+            (0..self.nodes.len()).for_each(|node_index| self.force_upgrade(node_index));
+        }
+        (0..self.nodes.len()).for_each(|node_index| self.end_faults(node_index));
+        self.restore_timeouts();
+        self.heal = Some(Heal::begin(&mut Cluster::new(self)));
+        self.ctx.schedule_now(Event::Tick);
+        self.end_sessions()?;
+        // The running members get production's limits.
+        for node_index in self.nodes.running() {
+            let policy = self.policy(node_index);
+            self.step_replica(node_index, Input::SetPolicy(policy))?;
+        }
+        Ok(())
+    }
+
+    fn on_heal_tick(&mut self) -> Verdict {
+        let verdict = self.step_heal(Heal::on_tick);
+        self.ctx.schedule(self.ctx.timeout_max() / 4, Event::Tick);
+        verdict.expect("the heal phase has begun")
+    }
+
+    /// Lets the heal phase act on the cluster, if it has begun.
+    pub(super) fn step_heal<T>(
+        &mut self,
+        step: impl FnOnce(&mut Heal, &mut Cluster<'_>) -> T,
+    ) -> Option<T> {
+        let mut heal = self.heal.take()?;
+        let result = step(&mut heal, &mut Cluster::new(self));
+        self.heal = Some(heal);
+        Some(result)
+    }
+
+    /// Takes a step of a snapshot transfer, and polls the replica that it has given an input.
+    fn step_snapshots(&mut self, step: impl FnOnce(&mut SnapshotIo<'_>) -> Verdict) -> Verdict {
+        let mut snapshots = self.snapshots();
+        step(&mut snapshots)?;
+        snapshots
+            .needs_poll
+            .map_or(Ok(()), |it| self.request_poll(it))
+    }
+}
+
+/// The process for which `event` was scheduled, if the event ends with it.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the others outlive it")]
+const fn incarnation_of(event: &Event) -> Option<u64> {
+    match *event {
+        Event::Turn { incarnation, .. }
+        | Event::LogDone { incarnation, .. }
+        | Event::LogRetry { incarnation, .. }
+        | Event::CheckpointDone { incarnation, .. }
+        | Event::SliceRead { incarnation, .. }
+        | Event::SnapshotStored { incarnation, .. }
+        | Event::SnapshotTold { incarnation, .. }
+        | Event::Switched { incarnation, .. }
+        | Event::Cancel { incarnation, .. } => Some(incarnation),
+        _ => None,
     }
 }

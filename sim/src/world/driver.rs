@@ -1,29 +1,31 @@
 //! Feeds inputs to replicas and carries out their outputs.
 //!
-//! This stands in for the runtime's driver. `self.now` is the simulator's true time, and `local` is
+//! This stands in for the runtime's driver. `ctx.now` is the simulator's true time, and `local` is
 //! the reading of a node's own clock.
 
 use std::time::Duration;
 
 use quorate_core::codec::{decode_message, encode_message};
+use quorate_core::membership::MembershipMessage;
 use quorate_core::protocol::PeerMessage;
-use quorate_core::raft::MessageBody;
+use quorate_core::raft::{Message, MessageBody};
 use quorate_core::replica::{Input, Output, Reply};
 use quorate_core::store::Consistency;
-use quorate_core::{NodeId, PeerFault, Term};
+use quorate_core::{Config, LogId, NodeId, PeerFault, Term};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Simulation;
+use super::connections::Trigger;
 use super::coverage::CoverageTracker;
-use super::nodes::Nodes;
 use crate::check::linearizability::Invocation;
-use crate::check::{Verdict, Violation, failover_of_input, integrity, liveness, queues};
+use crate::check::{Verdict, Violation, integrity, liveness, queues};
 use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
 use crate::env::disk::LatencyModel;
 use crate::env::network::{Packet, TIMEOUT_NOW, kind_of};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
+use crate::marks::CoverageMark;
 use crate::rng::Purpose;
 use crate::trace;
 use crate::trace::coverage::Mark;
@@ -73,43 +75,30 @@ impl Simulation {
         self.recorder()
             .record_delivery(from, to, kind, packet, sent);
         let is_lost = self.network.was_reset(from, to, sent)
-            || self
-                .network
-                .blocking_fault(self.now, from, to, kind)
-                .is_some();
-        if is_lost
-            || self
-                .heal
-                .as_ref()
-                .is_some_and(|heal| heal.drops_old_message(sent))
-        {
+            || self.network.blocks(self.ctx.now, from, to, kind);
+        let heal = self.heal.as_ref();
+        if is_lost || heal.is_some_and(|heal| heal.drops_old_message(sent)) {
             return Ok(());
         }
         // A leadership transfer from the fault phase (M8) must not depose the new leader.
         if kind == TIMEOUT_NOW && self.heal.as_mut().is_some_and(Heal::drops_transfer) {
             return Ok(());
         }
-        let message = match decode_message(packet) {
-            Ok(message) => message,
-            Err(error) => {
-                let description = format!("cannot decode a message from n{from} to n{to}: {error}");
-                return Err(Violation::new("codec", &[from, to], description));
-            }
-        };
+        let message = decode_message(packet).map_err(|error| {
+            let description = format!("cannot decode a message from n{from} to n{to}: {error}");
+            Violation::new("codec", &[from, to], description)
+        })?;
         if self.refuse_removed(from, to)? || !self.admits(from, to, &message.body)? {
             return Ok(());
         }
-        self.allow_activation(to);
+        self.nodes.allow_activation(&self.ctx, to);
         let from_id = self.nodes[from].id;
-        let local = self.nodes[to].clock.read(self.now);
+        let local = self.nodes[to].clock.read(self.ctx.now);
         self.checks.set_clock(to, local);
-        let Some(process) = self.nodes[to].process_mut() else {
-            return Ok(());
-        };
+        let process = self.nodes[to].running_mut();
         let description = || format!("n{to} < n{from} @{} {:?}", message.term, message.body);
-        self.log
-            .line(self.now, self.trace.steps(), &[to, from], description);
-        self.watchdog.on_message(self.now, to, from);
+        self.ctx.log(&[to, from], description);
+        self.watchdog.on_message(self.ctx.now, to, from);
         let replica = &process.replica;
         let before = if replica.membership().is_removed(from_id) {
             // M7: a removed member has no influence, even with a higher term.
@@ -122,9 +111,9 @@ impl Simulation {
             )
         } else {
             self.checks
-                .on_receive(self.now, to, from_id, &message, replica);
+                .on_receive(self.ctx.now, to, from_id, &message, replica);
             self.checks
-                .before_message(self.now, to, from_id, &message, replica);
+                .before_message(self.ctx.now, to, from_id, &message, replica);
             self.checks.capture_before_message(local, replica, &message)
         };
         let election = CoverageTracker::before_message(from_id, &message, &process.replica);
@@ -137,10 +126,27 @@ impl Simulation {
         );
         let raft = process.replica.raft();
         self.coverage
-            .after_message(self.now, (from, to), election, raft);
+            .after_message(self.ctx.now, (from, to), election, raft);
         self.checks
             .check_after_message(to, before, &process.replica)?;
         self.request_poll(to)
+    }
+
+    /// Whether the transport at `to` passes a message on to the replica.
+    fn admits(&mut self, from: usize, to: usize, body: &MessageBody) -> Result<bool, Violation> {
+        if !self.transport().handshake(from, to, Trigger::Message)? {
+            return Ok(false);
+        }
+        if !self
+            .nodes
+            .versions
+            .understands(&self.roster, (from, to), body)?
+        {
+            self.force_upgrade(to);
+            return Ok(false);
+        }
+        let is_notice = matches!(body, MessageBody::Membership(MembershipMessage::Removed));
+        Ok(!(is_notice && self.roster.ignores_removal(&self.ctx, to)))
     }
 
     /// Feeds `input` to a replica, and polls it now or soon.
@@ -151,57 +157,44 @@ impl Simulation {
 
     /// Feeds `input` to a replica without polling it.
     pub(super) fn feed_input(&mut self, node_index: usize, input: Input) {
-        self.allow_activation(node_index);
-        let local = self.nodes[node_index].clock.read(self.now);
-        let Some(process) = self.nodes[node_index].process_mut() else {
-            return;
-        };
-        self.log
-            .line(self.now, self.trace.steps(), &[node_index], || {
-                trace::log::input_line(node_index, &input)
-            });
-        self.checks
-            .before_input(self.now, node_index, &input, &process.replica);
-        let failover = failover_of_input(&input);
-        process.replica.handle_input_for(local, input, failover);
+        self.nodes
+            .feed(&mut self.ctx, &mut self.checks, node_index, input);
+    }
+
+    pub(super) fn is_unpaused(&self, node_index: usize) -> bool {
+        self.nodes.is_unpaused(self.ctx.now, node_index)
     }
 
     /// Polls a replica now, or schedules that if it has a poll delay or is paused.
     pub(super) fn request_poll(&mut self, node_index: usize) -> Verdict {
-        let mut delay = self.options.poll_delay();
+        let mut delay = self.ctx.options.poll_delay();
         if self.cpus.slow_node == Some(node_index) {
-            delay += Duration::from_micros(self.faults.scale(Fault::SLOW_CPU, 20_000));
+            delay += Duration::from_micros(self.ctx.faults.scale(Fault::SLOW_CPU, 20_000));
         }
-        let (is_unpaused, incarnation) = (
-            self.is_unpaused(node_index),
-            self.nodes[node_index].incarnation,
-        );
+        let is_unpaused = self.is_unpaused(node_index);
+        let incarnation = self.nodes[node_index].incarnation;
         self.checks
-            .set_clock(node_index, self.nodes[node_index].clock.read(self.now));
+            .set_clock(node_index, self.nodes[node_index].clock.read(self.ctx.now));
         let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
         self.checks
-            .observe(self.now, node_index, &process.replica)?;
+            .observe(self.ctx.now, node_index, &process.replica)?;
         // A paused node is polled when its pause ends.
         if delay.is_zero() && is_unpaused {
             return self.poll_replica(node_index);
         }
         if process.schedule_poll() {
-            self.queue
-                .push(self.now + delay, Event::poll(node_index, incarnation));
+            self.ctx
+                .schedule(delay, Event::poll(node_index, incarnation));
         }
         Ok(())
     }
 
     /// Runs a scheduled poll.
-    pub(super) fn on_poll(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
-            return Ok(());
-        }
-        if let Some(process) = self.nodes[node_index].process_mut() {
-            process.clear_scheduled_poll();
-        }
+    pub(super) fn on_poll(&mut self, node_index: usize) -> Verdict {
+        let process = self.nodes[node_index].running_mut();
+        process.clear_scheduled_poll();
         self.poll_replica(node_index)
     }
 
@@ -221,15 +214,25 @@ impl Simulation {
     fn poll_replica(&mut self, node_index: usize) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
         loop {
-            let local = self.nodes[node_index].clock.read(self.now);
+            let local = self.nodes[node_index].clock.read(self.ctx.now);
             let Some(process) = self.nodes[node_index].process_mut() else {
                 return Ok(());
             };
             let output = process.replica.poll_output(local);
             self.checks.set_clock(node_index, local);
             self.checks
-                .observe(self.now, node_index, &process.replica)?;
-            self.track_membership(node_index);
+                .observe(self.ctx.now, node_index, &process.replica)?;
+            let has_appended_change = self.roster.track(
+                &self.ctx,
+                &self.nodes,
+                &self.network,
+                &mut self.coverage,
+                node_index,
+            );
+            if has_appended_change && self.operator.interrupts_change() && self.ctx.is_fault_phase()
+            {
+                self.injector().interrupt_change(node_index);
+            }
             let Some(output) = output else {
                 break;
             };
@@ -237,7 +240,7 @@ impl Simulation {
                 .process_mut()
                 .is_some_and(Process::crashes_before_effect)
             {
-                self.faults.count(Fault::CRASH_MID_STEP);
+                self.ctx.faults.count(Fault::CRASH_MID_STEP);
                 self.coverage.marks.add(Mark::CrashBetweenEffects);
                 self.crash_and_restart(node_index);
                 return Ok(());
@@ -247,54 +250,29 @@ impl Simulation {
                 return Ok(());
             }
         }
-        self.retain_applied(node_index);
-        if let Some(process) = self.nodes[node_index].process() {
-            let jobs = (self.held_snapshots(node_index), process.reading.len());
-            self.checks
-                .on_idle(self.now, node_index, &process.replica, jobs)?;
+        self.storages
+            .retain_applied(&self.ctx, &self.nodes, node_index);
+        let snapshots = self.storages.held_snapshots(&self.nodes, node_index);
+        let (now, process) = (self.ctx.now, self.nodes[node_index].running_mut());
+        let (replica, jobs) = (&process.replica, (snapshots, process.reading.len()));
+        self.checks.on_idle(now, node_index, replica, jobs)?;
+        if self.checks.is_enabled() {
+            self.hosts.compare_hashes(now, node_index, replica)?;
+            process.check_pending_requests(node_index, &self.ctx.options.config)?;
         }
-        self.compare_hashes(node_index)?;
+        process.check_cancelled_requests(node_index)?;
         self.set_timer(node_index);
-        self.check_pending_requests(node_index)?;
-        self.nodes.check_cancelled_requests(node_index)?;
         self.exit_if_removed(node_index)?;
         self.maybe_stop(node_index)
-    }
-
-    /// Checks the limits on pending requests, and that local reads are served as soon as possible.
-    fn check_pending_requests(&self, node_index: usize) -> Verdict {
-        let Some(process) = self.nodes[node_index]
-            .process()
-            .filter(|_| self.checks.is_enabled())
-        else {
-            return Ok(());
-        };
-        let writes = process.requests.values().filter(|it| it.is_write()).count();
-        let reads = process.pending_reads();
-        queues::check_pending_requests(node_index, (writes, reads), &self.options.config)?;
-        if process.replica.store().is_mid_entry() || process.replica.has_deferred_reads() {
-            return Ok(());
-        }
-        let revision = process.replica.store().revision();
-        for caller in process.requests.values() {
-            if let Invocation::Read(query) = caller.attempt().request()
-                && let Consistency::Local { at_least } = query.consistency
-            {
-                liveness::check_local_read(node_index, at_least, revision)?;
-            }
-        }
-        Ok(())
     }
 
     /// Ends a process whose graceful shutdown (P10) is complete, and checks that it left nothing
     /// open.
     fn maybe_stop(&mut self, node_index: usize) -> Verdict {
-        let Some(process) = self.nodes[node_index].process() else {
+        let process = self.nodes[node_index].process();
+        let Some(process) = process.filter(|it| it.is_finished()) else {
             return Ok(());
         };
-        if !process.is_finished() {
-            return Ok(());
-        }
         // A request that its client has abandoned needs no response.
         let is_open = |caller: &PendingRequest| self.clients.is_awaited(caller.attempt());
         let open = process
@@ -316,14 +294,16 @@ impl Simulation {
     /// Checks and carries out one output of a replica.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
     fn handle_output(&mut self, node_index: usize, mut output: Output) -> Verdict {
-        let step = self.trace.steps();
-        self.log.line(self.now, step, &[node_index], || {
+        self.ctx.log(&[node_index], || {
             trace::log::output_line(node_index, &output)
         });
         self.coverage.on_output(&self.nodes, node_index, &output);
-        if let Some(process) = self.nodes[node_index].process() {
-            self.checks
-                .check_output(self.now, node_index, &output, &process.replica)?;
+        let (now, replica) = (self.ctx.now, self.nodes.replica(node_index));
+        self.checks
+            .check_output(now, node_index, &output, replica)?;
+        if let Output::SendSnapshot { to } = output {
+            let term = replica.raft().hard_state().term;
+            self.checks.on_snapshot_request(now, node_index, to, term)?;
         }
         if self.storages.are_used() {
             match self.route_to_storage(node_index, output)? {
@@ -335,81 +315,54 @@ impl Simulation {
             Output::Persist(write) => {
                 self.recorder().record_write(node_index, &write);
                 self.checks.on_write_submitted(node_index, &write)?;
-                self.trace
-                    .event(self.now, trace::PERSIST, node_index as u64, write.seq.0);
+                self.ctx.trace(trace::PERSIST, node_index, write.seq.0);
                 if let Some(last) = write.install {
                     if !self.storages.are_used() {
                         return self.install(node_index, last, write);
                     }
                     self.on_install_submitted(node_index);
                 }
-                if let Some(process) = self.nodes[node_index].process_mut() {
-                    process.backlog.push_back(LogTask::Append(write));
-                }
+                let process = self.nodes[node_index].running_mut();
+                process.backlog.push_back(LogTask::Append(write));
                 self.start_wal_job(node_index)
             }
             Output::TrimLog { below } => {
                 self.checks.on_trim_requested(node_index, below);
-                if let Some(process) = self.nodes[node_index].process_mut() {
-                    process.backlog.push_back(LogTask::Trim(below));
-                }
+                let process = self.nodes[node_index].running_mut();
+                process.backlog.push_back(LogTask::Trim(below));
                 self.start_wal_job(node_index)
             }
             Output::Send {
                 to,
                 message: PeerMessage::Raft(message),
-            } => {
-                if let Some(process) = self.nodes[node_index].process_mut()
-                    && let MessageBody::ReadIndex { nonce, .. } = message.body
-                {
-                    process.nonce = nonce;
-                }
-                if let Some(process) = self.nodes[node_index].process() {
-                    self.timeline.record_outgoing(node_index, to, &message);
-                    // A removed leader has already stepped down, so any successor will do.
-                    if matches!(message.body, MessageBody::TimeoutNow)
-                        && process.replica.raft().is_leader()
-                        && let Some(to) = self.nodes.index_of(to)
-                    {
-                        let last = process.replica.raft().last();
-                        self.checks.check_transfer(node_index, to, last)?;
-                    }
-                    self.checks
-                        .on_send(self.now, node_index, to, &process.replica, &message)?;
-                }
-                let bytes = encode_message(&message);
-                self.checks
-                    .check_message_size(node_index, &message.body, bytes.len())?;
-                self.trace
-                    .event(self.now, trace::SEND, node_index as u64, xxh3_64(&bytes));
-                self.send(node_index, to, &message.body, bytes.into())
-            }
+            } => self.check_and_send(node_index, to, &message),
             Output::Checkpoint(changes) => self.start_checkpoint(node_index, changes),
-            Output::SendSnapshot { to } => {
-                if let Some(process) = self.nodes[node_index].process() {
-                    let term = process.replica.raft().hard_state().term;
-                    self.checks
-                        .on_snapshot_request(self.now, node_index, to, term)?;
-                }
-                self.send_snapshot(node_index, to)
-            }
-            Output::DropSnapshot { last } => self.drop_snapshot(node_index, last),
+            Output::SendSnapshot { to } => self.snapshots().send_snapshot(node_index, to),
+            Output::DropSnapshot { last } => self.snapshots().drop_snapshot(node_index, last),
             Output::ReadHistory { slice } => {
                 let incarnation = self.nodes[node_index].incarnation;
-                if let Some(process) = self.nodes[node_index].process_mut() {
-                    process.reading.insert(slice);
-                }
-                let at = self.now + self.disk_latency(node_index, LatencyModel::slice_latency);
-                self.queue
-                    .push(at, Event::slice_read(node_index, incarnation, slice));
+                let process = self.nodes[node_index].running_mut();
+                process.reading.insert(slice);
+                let delay =
+                    self.nodes
+                        .disk_latency(&mut self.ctx, node_index, LatencyModel::slice_latency);
+                self.ctx
+                    .schedule(delay, Event::slice_read(node_index, incarnation, slice));
                 Ok(())
             }
             Output::Reply { request, result } => {
-                if self.transfer_completed(node_index, request, result.is_err()) {
+                let key = (node_index, self.nodes[node_index].incarnation, request);
+                if self.operator.transfers.remove(&key) {
+                    // Only the checkers need the reply to a leadership transfer.
+                    self.checks
+                        .cover_if(result.is_err(), CoverageMark::TransferRefused);
                     return Ok(());
                 }
                 match self.operator.pending.remove(&(node_index, request)) {
-                    Some((change, _)) => self.change_completed(
+                    Some((change, _)) => self.roster.on_change_response(
+                        &mut self.ctx,
+                        &mut self.nodes,
+                        &mut self.checks,
                         node_index,
                         &change,
                         &result.map(Reply::into_response),
@@ -428,12 +381,8 @@ impl Simulation {
                 Ok(())
             }
             Output::Notify { watches, event } => {
-                self.trace.event(
-                    self.now,
-                    trace::NOTIFY,
-                    node_index as u64,
-                    event.id.index().0,
-                );
+                self.ctx
+                    .trace(trace::NOTIFY, node_index, event.id.index().0);
                 for watch in watches {
                     self.notify(node_index, watch, &event)?;
                 }
@@ -450,7 +399,12 @@ impl Simulation {
                 fault:
                     PeerFault::WrongIdentity | PeerFault::NotAMember | PeerFault::Malformed { .. },
                 ..
-            } if self.expects_unknown_peers(node_index) => Ok(()),
+            } if self.nodes[node_index]
+                .running_mut()
+                .take_expected_unknown_peer() =>
+            {
+                Ok(())
+            }
             Output::Fault { peer, fault } => {
                 // All peers here are honest.
                 let description =
@@ -463,22 +417,52 @@ impl Simulation {
                 Ok(())
             }
             Output::Free(_) | Output::FreeViews(_) => Ok(()),
-            Output::PurgeLog { index, below } => self.purge_log(node_index, index, below),
-            Output::PurgeTables { index } => self.purge_tables(node_index, index),
+            Output::PurgeLog { index, below } => {
+                self.hosts[node_index].log_purge.request = Some((index, below));
+                self.start_wal_job(node_index)
+            }
+            Output::PurgeTables { index } => {
+                self.hosts
+                    .purge_tables(&self.nodes, &mut self.checks, node_index, index)?;
+                self.feed_input(node_index, Input::Purged { index });
+                Ok(())
+            }
             unknown => unreachable!("the simulator does not carry out {unknown:?}"),
         }
+    }
+
+    /// Checks and encodes a peer message, and sends it.
+    fn check_and_send(&mut self, from: usize, to: NodeId, message: &Message) -> Verdict {
+        let process = self.nodes[from].running_mut();
+        if let MessageBody::ReadIndex { nonce, .. } = message.body {
+            process.nonce = nonce;
+        }
+        self.timeline.record_outgoing(from, to, message);
+        let (checks, replica) = (&mut self.checks, self.nodes.replica(from));
+        // A removed leader has already stepped down, so any successor will do.
+        if matches!(message.body, MessageBody::TimeoutNow)
+            && replica.raft().is_leader()
+            && let Some(to) = self.nodes.index_of(to)
+        {
+            checks.check_transfer(from, to, replica.raft().last())?;
+        }
+        checks.on_send(self.ctx.now, from, to, replica, message)?;
+        let bytes = encode_message(message);
+        checks.check_message_size(from, &message.body, bytes.len())?;
+        self.ctx.trace(trace::SEND, from, xxh3_64(&bytes));
+        self.send(from, to, &message.body, bytes.into())
     }
 
     /// Puts a peer message on the network, and schedules its arrivals.
     fn send(&mut self, from: usize, to: NodeId, body: &MessageBody, packet: Packet) -> Verdict {
         let kind = kind_of(body);
         let to = self.nodes.index_of(to).expect("members send to members");
-        let replays = self.faults.counters.of(Fault::MESSAGE_REPLAY);
+        let replays = self.ctx.faults.counters.of(Fault::MESSAGE_REPLAY);
         let mut arrivals = self
             .network
-            .send(self.now, from, to, kind, &mut self.faults);
+            .send(self.ctx.now, from, to, kind, &mut self.ctx.faults);
         // The old version sends everything on one stream.
-        let has_lanes = !self.versions[from].is_old() && !self.versions[to].is_old();
+        let has_lanes = !self.nodes.versions[from].is_old() && !self.nodes.versions[to].is_old();
         let lane = if has_lanes && body.is_control() {
             Lane::Control
         } else {
@@ -486,23 +470,23 @@ impl Simulation {
         };
         let delay = self
             .network
-            .transmit(self.now, (from, to), lane, packet.len());
+            .transmit(self.ctx.now, (from, to), lane, packet.len());
         if delay != Some(Duration::ZERO) {
-            self.faults.count(Fault::LIMITED_BANDWIDTH);
+            self.ctx.faults.count(Fault::LIMITED_BANDWIDTH);
             arrivals.delay(delay);
         }
         if let Some(heal) = &mut self.heal {
             heal.on_message_sent(packet.len());
         }
-        if self.faults.counters.of(Fault::MESSAGE_REPLAY) > replays {
+        if self.ctx.faults.counters.of(Fault::MESSAGE_REPLAY) > replays {
             self.coverage
                 .on_replay(from, to, kind, arrivals.times().last());
         }
         self.recorder()
             .record_send(from, to, kind, &packet, arrivals.times().is_empty());
         for &at in arrivals.times() {
-            let (packet, sent) = (packet.clone(), self.now);
-            self.queue.push(
+            let (packet, sent) = (packet.clone(), self.ctx.now);
+            self.ctx.queue.push(
                 at,
                 Event::Deliver {
                     to,
@@ -518,15 +502,15 @@ impl Simulation {
             integrity::check_corrupt_message(from, to, is_refused)?;
         }
         if arrivals.noticed {
-            let at = self.now + Duration::from_millis(5);
-            self.queue.push(at, Event::peer_unreachable(from, to));
+            let delay = Duration::from_millis(5);
+            self.ctx.schedule(delay, Event::peer_unreachable(from, to));
         }
         Ok(())
     }
 
     /// Schedules a timer for the replica's deadline, unless an earlier one is pending.
     pub(super) fn set_timer(&mut self, node_index: usize) {
-        let now = self.now;
+        let now = self.ctx.now;
         let node = &mut self.nodes[node_index];
         let Some(process) = node.process() else {
             return;
@@ -540,8 +524,9 @@ impl Simulation {
         let at = node.clock.true_time_of(deadline).max(idle_at);
         if let Some(number) = node.running_mut().set_timer(now, at) {
             let number = (node.incarnation << 32) | number;
-            let at = self.delay_timer(node_index, number, at) + self.step_delay(node_index, number);
-            self.queue.push(at, Event::timer(node_index, number));
+            let at = self.delay_timer(node_index, number, at)
+                + self.injector().step_delay(node_index, number);
+            self.ctx.queue.push(at, Event::timer(node_index, number));
         }
     }
 
@@ -555,18 +540,15 @@ impl Simulation {
 
     /// The time at which timer `number` fires, which may be later than `due` (C7).
     fn delay_timer(&mut self, node_index: usize, number: u64, due: Time) -> Time {
-        if !self.faults.is_enabled(Fault::LATE_TIMER) {
+        if !self.ctx.faults.is_enabled(Fault::LATE_TIMER) {
             return due;
         }
-        let mut draw = self.seed.draw(Purpose::TIMER, node_index as u64, number);
-        let is_late = draw.percent(self.faults.scale(Fault::LATE_TIMER, 20));
-        if !self
-            .faults
-            .try_inject(Fault::LATE_TIMER, Place::Node(node_index), number, is_late)
-        {
+        let mut draw = self.ctx.draw_at(Purpose::TIMER, node_index, number);
+        let site = (Place::Node(node_index), number);
+        if !self.ctx.injects(Fault::LATE_TIMER, 20, site, &mut draw) {
             return due;
         }
-        let timeout_max = nanos(self.options.election_timeout_max());
+        let timeout_max = nanos(self.ctx.timeout_max());
         let late = due + Duration::from_nanos(draw.skewed(timeout_max / 8).min(2 * timeout_max));
         self.watchdog.on_late_timer(node_index, late);
         late
@@ -584,17 +566,48 @@ impl Simulation {
         process.clear_timer();
         self.step_replica(node_index, Input::Deadline)
     }
+
+    /// Tells the sending replica whether its snapshot was delivered.
+    pub(super) fn on_snapshot_result(
+        &mut self,
+        node_index: usize,
+        peer: usize,
+        last: LogId,
+        delivered: bool,
+    ) -> Verdict {
+        let input = Input::SnapshotSent {
+            to: self.nodes[peer].id,
+            last,
+            delivered,
+        };
+        self.step_replica(node_index, input)
+    }
 }
 
-impl Nodes {
+impl Process {
+    /// Checks the limits on pending requests, and that local reads are served as soon as possible.
+    fn check_pending_requests(&self, node_index: usize, config: &Config) -> Verdict {
+        let writes = self.requests.values().filter(|it| it.is_write()).count();
+        let reads = self.pending_reads();
+        queues::check_pending_requests(node_index, (writes, reads), config)?;
+        if self.replica.store().is_mid_entry() || self.replica.has_deferred_reads() {
+            return Ok(());
+        }
+        let revision = self.replica.store().revision();
+        for caller in self.requests.values() {
+            if let Invocation::Read(query) = caller.attempt().request()
+                && let Consistency::Local { at_least } = query.consistency
+            {
+                liveness::check_local_read(node_index, at_least, revision)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that cancelled requests got an immediate response.
     fn check_cancelled_requests(&mut self, node_index: usize) -> Verdict {
-        let Some(process) = self[node_index].process_mut() else {
-            return Ok(());
-        };
-        let cancelled = std::mem::take(&mut process.cancelled);
-        let mut cancelled = cancelled.into_iter();
-        let open = cancelled.find(|request| process.requests.contains_key(request));
+        let mut cancelled = std::mem::take(&mut self.cancelled).into_iter();
+        let open = cancelled.find(|request| self.requests.contains_key(request));
         liveness::check_cancel_answered(node_index, open)
     }
 }

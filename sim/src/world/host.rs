@@ -1,22 +1,26 @@
 //! The state machines that the runtime drives beside a replica: for peer admission, snapshots, disk
 //! space and the comparison of state hashes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::snapshot::SnapshotHeader;
 use quorate_core::store::{SliceId, SliceInfo};
-use quorate_core::{Index, Instant, NodeId};
+use quorate_core::{Index, Instant, NodeId, Replica};
 
-use super::Simulation;
 use super::connections::Connections;
+use super::context::Context;
+use super::heal::Obstruction;
+use super::nodes::Nodes;
 use super::purge::LogPurging;
-use super::space::{Space, slices_of};
+use super::space::Space;
+use super::transfers::transfer_limits;
 use crate::check::Verdict;
 use crate::check::hashes::HashChecks;
 use crate::check::transfer::CheckedReceiver;
+use crate::env::clock::Time;
 use crate::rng::{Purpose, Seed};
 
 /// Separates these draws from those of the options.
@@ -24,7 +28,7 @@ const STREAM: u64 = 1 << 53;
 
 /// In half of the runs, one node reports wrong hashes from some index on. The alarms are checked,
 /// but have no effect on the replicas.
-pub(super) fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
+fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
     let mut draw = seed.draw(Purpose::Options, STREAM, 0);
     let corruption = (*draw.pick(nodes), Index(draw.below(300))..Index(u64::MAX));
     let corruption = draw.percent(50).then_some(corruption);
@@ -50,15 +54,51 @@ pub(super) struct Host {
 
 /// By node index. Indexing panics for a node that has never started.
 #[derive(Debug)]
-pub(super) struct Hosts(Vec<Option<Host>>);
+pub(super) struct Hosts {
+    all: Vec<Option<Host>>,
+    pub(super) markers: Vec<Markers>,
+    /// The members whose checkpoints a scenario keeps from completing.
+    pub(super) obstructions: BTreeMap<usize, Obstruction>,
+    hash_checks: HashChecks,
+}
 
 impl Hosts {
-    pub(super) fn new(node_count: usize) -> Self {
-        Self((0..node_count).map(|_| None).collect())
+    pub(super) fn new(seed: Seed, ids: &[NodeId]) -> Self {
+        Self {
+            all: ids.iter().map(|_| None).collect(),
+            markers: vec![Markers::default(); ids.len()],
+            obstructions: BTreeMap::new(),
+            hash_checks: hash_checks(seed, ids),
+        }
     }
 
     pub(super) fn get_mut(&mut self, node_index: usize) -> Option<&mut Host> {
-        self.0[node_index].as_mut()
+        self.all[node_index].as_mut()
+    }
+
+    /// Creates the state machines of a process that has just started.
+    pub(super) fn start(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) -> Verdict {
+        self.all[node_index] = Some(Host {
+            connections: Connections::new(&ctx.bootstrap, nodes, node_index)?,
+            receiver: CheckedReceiver::new(node_index, &transfer_limits(ctx)),
+            stored_header: None,
+            verified: None,
+            space: Space::new(ctx.seed, &ctx.options.config, &ctx.limits, node_index),
+            log_purge: LogPurging::default(),
+        });
+        self.hash_checks.members.remove(&nodes[node_index].id);
+        Ok(())
+    }
+
+    /// Steps the comparison of state hashes (E6) after a poll.
+    pub(super) fn compare_hashes(
+        &mut self,
+        now: Time,
+        node_index: usize,
+        replica: &Replica,
+    ) -> Verdict {
+        self.hash_checks.step(Instant(now.0), node_index, replica)?;
+        Ok(())
     }
 }
 
@@ -66,7 +106,7 @@ impl ops::Index<usize> for Hosts {
     type Output = Host;
 
     fn index(&self, node_index: usize) -> &Host {
-        self.0[node_index].as_ref().expect("the node has started")
+        self.all[node_index].as_ref().expect("the node has started")
     }
 }
 
@@ -83,30 +123,4 @@ pub(super) struct Markers {
     pub(super) evicted: BTreeSet<SliceId>,
     /// The last purge (erasure of old values) that has finished.
     pub(super) purged: Option<Index>,
-}
-
-impl Simulation {
-    /// Creates the state machines of a process that has just started.
-    pub(super) fn start_host(&mut self, node_index: usize) -> Verdict {
-        self.hosts.0[node_index] = Some(Host {
-            connections: self.new_connections(node_index)?,
-            receiver: CheckedReceiver::new(node_index, &self.transfer_limits()),
-            stored_header: None,
-            verified: None,
-            space: Space::new(self.seed, &self.options.config, &self.limits, node_index),
-            log_purge: LogPurging::default(),
-        });
-        self.hash_checks.members.remove(&self.nodes[node_index].id);
-        let process = self.nodes[node_index].running();
-        self.reset_space_policy(node_index, slices_of(process.replica.store()))
-    }
-
-    /// Steps the comparison of state hashes (E6) after a poll.
-    pub(super) fn compare_hashes(&mut self, node_index: usize) -> Verdict {
-        let process = self.nodes[node_index].process();
-        if let Some(process) = process.filter(|_| self.checks.is_enabled()) {
-            (self.hash_checks).step(Instant(self.now.0), node_index, &process.replica)?;
-        }
-        Ok(())
-    }
 }

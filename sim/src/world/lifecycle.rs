@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
-use quorate_core::Replica;
 use quorate_core::replica::Input;
+use quorate_core::{Policy, Replica};
 
+use super::policy::MemberPolicy;
+use super::space::slices_of;
 use super::{Simulation, streams};
-use crate::check::{Verdict, Violation};
+use crate::check::{Verdict, Violation, ensure};
 use crate::env::clock::{CLOCK_CREATION, Clock, Time};
-use crate::env::disk::LatencyModel;
 use crate::env::process;
 use crate::env::recovery::{Refusal, recover};
 use crate::faults::kind::Fault;
@@ -47,17 +48,16 @@ impl Simulation {
         let incarnation = self.nodes[node_index].incarnation;
         self.arm_sync_error(node_index, RECOVERY_BIT | incarnation, 8);
         let node = &mut self.nodes[node_index];
-        let mut draw = self
-            .seed
-            .draw(Purpose::Replica, node_index as u64, incarnation);
+        let mut draw = self.ctx.draw_at(Purpose::Replica, node_index, incarnation);
         let mut clock_draw = self
-            .seed
-            .draw(Purpose::Clock, node_index as u64, incarnation + 1);
+            .ctx
+            .draw_at(Purpose::Clock, node_index, incarnation + 1);
         let site = self
+            .ctx
             .faults
             .site(Place::Node(node_index), CLOCK_CREATION + incarnation + 1);
-        node.clock = Clock::new(self.now, site, &mut clock_draw);
-        let (bootstrap, id, limits) = (&self.bootstrap, node.id, self.limits);
+        node.clock = Clock::new(self.ctx.now, site, &mut clock_draw);
+        let (bootstrap, id, limits) = (&self.ctx.bootstrap, node.id, self.ctx.limits);
         if node.impaired {
             // Discarding corrupt entries needs a new segment, so assume that the operator freed
             // space.
@@ -68,7 +68,15 @@ impl Simulation {
             let (disk, tables) = (&node.disk, &node.tables);
             recover(bootstrap, id, disk, tables, limits, impaired, replica_seed)
         } else {
-            self.recover_storage(node_index, &mut draw, replica_seed)?
+            self.storages.recover(
+                &mut self.ctx,
+                &mut self.nodes,
+                &mut self.hosts,
+                &mut self.checks,
+                node_index,
+                &mut draw,
+                replica_seed,
+            )?
         };
         if self.sync_failed(node_index, RECOVERY_BIT | incarnation, recovered.is_err())? {
             let disk = &self.nodes[node_index].disk;
@@ -84,11 +92,12 @@ impl Simulation {
                 node.begin_recovery(job, recovered, wal);
             }
             Err(Refusal::Full) => {
-                self.faults.count(Fault::FULL_DISK);
-                self.retry_start_on_full_disk(node_index);
+                self.ctx.faults.count(Fault::FULL_DISK);
+                node.disk.borrow_mut().complete_now();
+                self.exit(node_index, streams::FULL_DISK_DOWNTIME);
                 return Ok(());
             }
-            Err(Refusal::Broken(reason)) if impaired && self.options.exceeds_fault_model() => {
+            Err(Refusal::Broken(reason)) if impaired && self.ctx.options.exceeds_fault_model() => {
                 self.refuse_to_start(node_index, &reason);
                 return Ok(());
             }
@@ -97,23 +106,18 @@ impl Simulation {
                 return Err(Violation::new("R11", &[node_index], description));
             }
         }
-        let latency = self.disk_latency(node_index, LatencyModel::read_latency)
-            + self.disk_latency(node_index, LatencyModel::sync_latency);
-        let fails = draw.percent(self.faults.scale(Fault::CRASH_IN_RECOVERY, 60));
-        if self.faults.try_inject(
-            Fault::CRASH_IN_RECOVERY,
-            Place::Node(node_index),
-            incarnation,
-            fails,
-        ) {
-            let at = self.now + draw.duration_below(latency);
-            self.queue
-                .push(at, Event::crash_in_recovery(node_index, incarnation));
+        let latency = self.nodes.read_latency(&mut self.ctx, node_index)
+            + self.nodes.sync_latency(&mut self.ctx, node_index);
+        let site = (Place::Node(node_index), incarnation);
+        if self
+            .ctx
+            .injects(Fault::CRASH_IN_RECOVERY, 60, site, &mut draw)
+        {
+            let crash = Event::crash_in_recovery(node_index, incarnation);
+            self.ctx.schedule(draw.duration_below(latency), crash);
         } else {
-            self.queue.push(
-                self.now + latency,
-                Event::recovery_done(node_index, incarnation),
-            );
+            let done = Event::recovery_done(node_index, incarnation);
+            self.ctx.schedule(latency, done);
         }
         Ok(())
     }
@@ -133,32 +137,44 @@ impl Simulation {
         let (entries, lost_tail) = (&recovered.entries, recovered.held);
         self.watchdog.on_start(node_index);
         self.checks.on_restart(
-            self.now, node_index, hard_state, start, entries, applied, lost_tail,
+            self.ctx.now,
+            node_index,
+            hard_state,
+            start,
+            entries,
+            applied,
+            lost_tail,
         )?;
-        let local = node.clock.read(self.now);
+        let local = node.clock.read(self.ctx.now);
         let log_bytes = self.storages.recovered_log_bytes(node_index);
         self.checks
             .on_wal_recovered(node_index, log_bytes.unwrap_or(wal.disk_bytes()));
-        self.on_start_after_rollback(node_index);
-        let options = self.select_version(node_index, &recovered);
+        self.disk_copies
+            .on_start(&self.ctx, &mut self.network, &mut self.checks, node_index);
+        let options = self
+            .nodes
+            .versions
+            .select(&self.roster, node_index, &recovered);
         let mut replica =
-            Replica::with_cluster(self.options.config.clone(), recovered, options, local);
+            Replica::with_cluster(self.ctx.options.config.clone(), recovered, options, local);
         replica.handle_input(local, Input::SetPolicy(self.policy(node_index)));
-        self.restore_purge_marker(node_index, &mut replica, local);
+        self.hosts
+            .restore_purge_marker(&mut self.checks, node_index, &mut replica, local);
         self.coverage.on_start(node_index, &replica);
         self.nodes[node_index].start(Process::new(replica, wal));
         self.roster.machines[node_index].has_led = false;
-        self.start_host(node_index)?;
-        self.connect(node_index)?;
-        self.log
-            .line(self.now, self.trace.steps(), &[node_index], || {
-                format!(
-                    "n{node_index} starts: {hard_state:?}, log after {start}, applied {applied}"
-                )
-            });
+        self.hosts.start(&self.ctx, &self.nodes, node_index)?;
+        let slices = slices_of(self.nodes.replica(node_index).store());
+        self.space_keeper().reset_space_policy(node_index, slices)?;
+        self.transport().connect(node_index)?;
+        self.ctx.log(&[node_index], || {
+            format!("n{node_index} starts: {hard_state:?}, log after {start}, applied {applied}")
+        });
         self.maybe_crash_in_repair(node_index, incarnation);
         if self.storages.are_used() {
-            self.start_storage(node_index)?;
+            self.storages.start(&self.ctx, &self.nodes, node_index);
+            self.wake_checkpointer(node_index, Duration::ZERO);
+            self.deliver_reports(node_index)?;
         } else if !self.nodes[node_index].disk.borrow_mut().hold_reserve() {
             // The previous process released the reserve, and the disk is still full (D12).
             let process = self.nodes[node_index].running_mut();
@@ -170,50 +186,16 @@ impl Simulation {
         self.request_poll(node_index)
     }
 
-    /// With a probability of `percent`, schedules a crash (P2) within `latency`. `stream`
-    /// selects the random stream.
-    pub(super) fn arm_crash_within(
-        &mut self,
-        node_index: usize,
-        latency: Duration,
-        percent: u64,
-        stream: u64,
-    ) {
-        let node = &self.nodes[node_index];
-        let (incarnation, count) = (node.incarnation, stream | node.jobs);
-        let mut draw = self
-            .seed
-            .draw(Purpose::Fault, stream | node_index as u64, node.jobs);
-        let crashes = draw.percent(self.faults.scale(Fault::CRASH_MID_STEP, percent));
-        let place = Place::Node(node_index);
-        if self
-            .faults
-            .try_arm(Fault::CRASH_MID_STEP, place, count, crashes)
-        {
-            let at = self.now + draw.duration_below(latency);
-            self.queue.push(at, Event::crash(node_index, incarnation));
-        }
-    }
-
     /// May schedule a crash during log repair, which counts as part of recovery (P3).
     fn maybe_crash_in_repair(&mut self, node_index: usize, incarnation: u64) {
-        let mut draw = self.seed.draw(
-            Purpose::Fault,
-            streams::CRASH_IN_REPAIR | node_index as u64,
-            incarnation,
-        );
-        let fails = draw.percent(self.faults.scale(Fault::CRASH_IN_RECOVERY, 60));
-        let place = Place::Node(node_index);
-        let count = REPAIR_BIT | incarnation;
-        if self.nodes[node_index].is_impaired()
-            && self
-                .faults
-                .try_arm(Fault::CRASH_IN_RECOVERY, place, count, fails)
-        {
-            let after = draw.duration_around(self.options.election_timeout_max() / 10);
-            let at = self.now + after;
-            self.queue
-                .push(at, Event::crash_in_recovery(node_index, incarnation));
+        let stream = streams::CRASH_IN_REPAIR | node_index as u64;
+        let mut draw = self.ctx.draw(Purpose::Fault, stream, incarnation);
+        let site = (Place::Node(node_index), REPAIR_BIT | incarnation);
+        let is_impaired = self.nodes[node_index].is_impaired();
+        if is_impaired && self.ctx.arms(Fault::CRASH_IN_RECOVERY, 60, site, &mut draw) {
+            let delay = draw.duration_around(self.ctx.timeout_max() / 10);
+            self.ctx
+                .schedule(delay, Event::crash_in_recovery(node_index, incarnation));
         }
     }
 
@@ -222,13 +204,13 @@ impl Simulation {
         if self.nodes[node_index].incarnation != incarnation {
             return;
         }
-        if self.nodes[node_index].process().is_some() {
+        if self.nodes.is_running(node_index) {
             if self.heal.is_some() || !self.nodes[node_index].is_impaired() {
                 return;
             }
-            self.faults.count(Fault::CRASH_IN_RECOVERY);
+            self.ctx.faults.count(Fault::CRASH_IN_RECOVERY);
         }
-        self.crash(node_index, Some(Duration::from_millis(1)));
+        self.restart(node_index);
     }
 
     /// Crashes a node, which starts again after `downtime`, if at all.
@@ -246,14 +228,12 @@ impl Simulation {
         let loses_power = termination == Termination::PowerLoss;
         let incarnation = self.nodes[node_index].incarnation;
         let mut draw = self
-            .seed
-            .draw(Purpose::DiskCrash, node_index as u64, incarnation);
-        self.log
-            .line(self.now, self.trace.steps(), &[node_index], || {
-                format!("n{node_index} crashes")
-            });
-        self.checks.on_stop(self.now, node_index);
-        self.drop_tasks(node_index);
+            .ctx
+            .draw_at(Purpose::DiskCrash, node_index, incarnation);
+        self.ctx
+            .log(&[node_index], || format!("n{node_index} crashes"));
+        self.checks.on_stop(self.ctx.now, node_index);
+        self.tasks().drop_tasks(node_index);
         self.operator.pending.retain(|&(at, _), _| at != node_index);
         let had_unsynced_acks = self.coverage.before_crash(
             node_index,
@@ -261,28 +241,34 @@ impl Simulation {
             self.transfers.is_sending(node_index),
             self.checks.witness.acknowledged(),
         );
-        let counters = self.faults.counters.clone();
+        let counters = self.ctx.faults.counters.clone();
         if self.storages.are_used() {
-            self.end_storage(node_index, loses_power, &mut draw);
+            self.storages.end_process(
+                &self.ctx,
+                &mut self.nodes,
+                node_index,
+                loses_power,
+                &mut draw,
+            );
         }
         let node = &mut self.nodes[node_index];
-        let site = self.faults.site(Place::Node(node_index), incarnation);
+        let site = self.ctx.faults.site(Place::Node(node_index), incarnation);
         let Waiting { callers, watchers } = node.crash(loses_power, site, &mut draw);
         self.coverage.after_crash(
             node_index,
             had_unsynced_acks,
             &counters,
-            &self.faults.counters,
+            &self.ctx.faults.counters,
         );
         if loses_power && !self.storages.are_used() {
             self.maybe_corrupt_disk(node_index, incarnation);
         }
-        self.maybe_copy_disk(node_index, incarnation);
+        self.disk_copies
+            .on_crash(&self.ctx, &self.nodes, &mut self.storages, node_index);
         self.nodes[node_index].paused_until = Time(0);
-        self.resume(node_index);
+        self.nodes.resume(&mut self.ctx, node_index);
         let incarnation = self.nodes[node_index].incarnation;
-        self.trace
-            .event(self.now, trace::PROCESS_END, node_index as u64, incarnation);
+        self.ctx.trace(trace::PROCESS_END, node_index, incarnation);
         for caller in callers {
             let AttemptId {
                 client,
@@ -291,31 +277,29 @@ impl Simulation {
             } = caller.attempt().id();
             // Some clients notice the broken connection, and the others time out.
             if draw.percent(50) {
-                let at = self.now + Duration::from_millis(draw.below(20));
-                self.queue
-                    .push(at, Event::connection_lost(client, operation, number));
+                let delay = Duration::from_millis(draw.below(20));
+                self.ctx
+                    .schedule(delay, Event::connection_lost(client, operation, number));
             }
         }
         for (watch, (client, stream)) in watchers {
             self.checks.streams.on_disconnect(watch);
             if let Some(state) = self.clients[client].streams.get_mut(&stream) {
                 state.open = None;
-                let at = self.now + Duration::from_millis(draw.between(1, 500));
-                self.queue.push(at, Event::open_watch(client, stream));
+                let delay = Duration::from_millis(draw.between(1, 500));
+                self.ctx.schedule(delay, Event::open_watch(client, stream));
             }
         }
         if let Some(downtime) = downtime {
-            self.queue
-                .push(self.now + downtime, Event::start(node_index));
+            self.ctx.schedule(downtime, Event::start(node_index));
         }
     }
 
     /// Records that a member refuses to start from a corrupt disk. An operator would replace it.
     fn refuse_to_start(&mut self, node_index: usize, reason: &str) {
-        self.log
-            .line(self.now, self.trace.steps(), &[node_index], || {
-                format!("n{node_index} refuses to start: {reason}")
-            });
+        self.ctx.log(&[node_index], || {
+            format!("n{node_index} refuses to start: {reason}")
+        });
         self.coverage.marks.add(Mark::DamageRefused);
         let node = &mut self.nodes[node_index];
         node.dead = true;
@@ -333,24 +317,29 @@ impl Simulation {
             Fault::LOST_WRITE,
             Fault::READ_ERROR,
         ] {
-            let mut draw = self.seed.draw(
+            let mut draw = self.ctx.draw_at(
                 Purpose::DISK_CORRUPTION,
-                node_index as u64,
+                node_index,
                 (incarnation << 8) | fault as u64,
             );
-            let chance = draw.percent(self.faults.scale(fault, 60));
+            let chance = draw.percent(self.ctx.faults.scale(fault, 60));
             let place = Place::Node(node_index);
             let is_spared = !self.roster.can_repair(&self.nodes, node_index)
-                && !self.options.exceeds_fault_model();
-            if !is_spared && self.faults.should_inject(fault, place, incarnation, chance) {
+                && !self.ctx.options.exceeds_fault_model();
+            if !is_spared
+                && self
+                    .ctx
+                    .faults
+                    .should_inject(fault, place, incarnation, chance)
+            {
                 let node = &mut self.nodes[node_index];
-                let overwrite_percent = self.options.overwrite_percent();
+                let overwrite_percent = self.ctx.options.overwrite_percent();
                 if node
                     .disk
                     .borrow_mut()
                     .corrupt(fault, overwrite_percent, &mut draw)
                 {
-                    self.faults.record_and_count(fault, place, incarnation);
+                    self.ctx.faults.record_and_count(fault, place, incarnation);
                     node.impaired = true;
                 }
             }
@@ -359,16 +348,8 @@ impl Simulation {
 
     /// Ends the process after a failed write or fsync (D11), as production does.
     pub(super) fn exit_on_sync_error(&mut self, node_index: usize) {
-        let downtime = self.downtime(node_index, streams::SYNC_ERROR_DOWNTIME);
         self.coverage.on_sync_error(node_index);
-        self.end_process(node_index, Termination::ProcessExit, Some(downtime));
-    }
-
-    /// Ends a start that found the disk full (D12), and retries later.
-    fn retry_start_on_full_disk(&mut self, node_index: usize) {
-        self.nodes[node_index].disk.borrow_mut().complete_now();
-        let downtime = self.downtime(node_index, streams::FULL_DISK_DOWNTIME);
-        self.end_process(node_index, Termination::ProcessExit, Some(downtime));
+        self.exit(node_index, streams::SYNC_ERROR_DOWNTIME);
     }
 
     /// Cuts a node's power, and restarts it after a random downtime.
@@ -377,9 +358,9 @@ impl Simulation {
         self.crash(node_index, Some(downtime));
     }
 
-    /// Kills the process without a power loss.
-    pub(super) fn kill(&mut self, node_index: usize) {
-        let downtime = self.downtime(node_index, streams::KILL_DOWNTIME);
+    /// Ends the process without a power loss, and restarts it after a downtime from `stream`.
+    pub(super) fn exit(&mut self, node_index: usize, stream: u64) {
+        let downtime = self.downtime(node_index, stream);
         self.end_process(node_index, Termination::ProcessExit, Some(downtime));
     }
 
@@ -387,8 +368,125 @@ impl Simulation {
     fn downtime(&self, node_index: usize, stream: u64) -> Duration {
         let incarnation = self.nodes[node_index].incarnation;
         let mut draw = self
-            .seed
+            .ctx
             .draw(Purpose::Fault, stream | node_index as u64, incarnation);
-        process::downtime(self.options.election_timeout_max(), &mut draw)
+        process::downtime(self.ctx.timeout_max(), &mut draw)
+    }
+
+    /// Ends all faults at `node_index`.
+    pub(super) fn end_faults(&mut self, node_index: usize) {
+        self.nodes[node_index].disk.borrow_mut().set_full(false);
+        self.storages.end_faults(node_index);
+        self.nodes[node_index].paused_until = Time(0);
+        self.nodes[node_index].clock.wake(self.ctx.now);
+        self.nodes.resume(&mut self.ctx, node_index);
+        self.nodes[node_index].restore_disk_speed();
+        if let Some(host) = self.hosts.get_mut(node_index) {
+            host.space.full_disk.set_checkpoint_waiting(false);
+        }
+        let process = self.nodes[node_index].process();
+        if process.is_some_and(|process| process.stopping) {
+            self.restart(node_index);
+        }
+        if let Some(process) = self.nodes[node_index].process_mut() {
+            process.disarm_crashes();
+        }
+        // A timer can be two election timeouts late (C7), which would depose a leader.
+        self.reset_timer(node_index);
+        self.end_stalls(node_index);
+    }
+
+    /// Completes any stalled disk jobs (D2).
+    fn end_stalls(&mut self, node_index: usize) {
+        let incarnation = self.nodes[node_index].incarnation;
+        if self.nodes[node_index].is_starting() {
+            self.ctx
+                .schedule_now(Event::recovery_done(node_index, incarnation));
+        }
+        let Some(process) = self.nodes[node_index].process() else {
+            return;
+        };
+        let log = process
+            .writing
+            .as_ref()
+            .map(|writing| Event::wal_done(node_index, incarnation, writing.number));
+        let checkpoint = process
+            .checkpoint
+            .as_ref()
+            .map(|_| Event::checkpoint_done(node_index, incarnation));
+        let switching = process
+            .switching
+            .as_ref()
+            .map(|_| Event::tables_switched(node_index, incarnation));
+        let storing = process
+            .storing
+            .iter()
+            .map(|storing| storing.number)
+            .chain(self.storages.snapshot_in_build(node_index))
+            .map(|number| Event::snapshot_stored(node_index, incarnation, number));
+        let reading = process
+            .reading
+            .iter()
+            .map(|&slice| Event::slice_read(node_index, incarnation, slice));
+        let completions = log.into_iter().chain(checkpoint).chain(switching);
+        for event in completions.chain(storing).chain(reading) {
+            self.ctx.schedule_now(event);
+        }
+    }
+
+    /// Cuts a node's power, and starts it again at once.
+    pub(super) fn restart(&mut self, node_index: usize) {
+        self.crash(node_index, Some(Duration::from_millis(1)));
+    }
+
+    /// Installs the new version, and restarts the node if it runs an older one.
+    pub(super) fn force_upgrade(&mut self, node_index: usize) {
+        if self.nodes.versions.install_latest(node_index) && self.nodes.is_running(node_index) {
+            self.restart(node_index);
+        }
+    }
+
+    /// The policy with which a member starts now.
+    pub(super) fn policy(&mut self, node_index: usize) -> Policy {
+        let policy = MemberPolicy::of(self.ctx.seed, &self.nodes.versions, node_index);
+        policy.map_or_else(Policy::default, |it| it.initial(&mut self.ctx))
+    }
+
+    /// Shuts a member down for good once it knows of its removal, as the runtime does.
+    pub(super) fn exit_if_removed(&mut self, node_index: usize) -> Verdict {
+        let node = &self.nodes[node_index];
+        let knows_removal = node.process().is_some_and(|it| it.replica.is_removed());
+        if !knows_removal || node.dead || self.roster.ignores_removal(&self.ctx, node_index) {
+            return Ok(());
+        }
+        ensure(
+            self.roster.is_removed(node_index),
+            "R13",
+            &[node_index],
+            || format!("n{node_index} exits although its removal is not committed"),
+        )?;
+        self.nodes[node_index].dead = true;
+        self.shut_down(node_index)
+    }
+
+    /// Switches a machine off for good.
+    pub(super) fn decommission(&mut self, node_index: usize) {
+        self.crash(node_index, None);
+        self.nodes[node_index].dead = true;
+    }
+
+    /// P10: begins a graceful shutdown, and kills the process if that takes too long.
+    pub(super) fn shut_down(&mut self, node_index: usize) -> Verdict {
+        let is_unpaused = self.is_unpaused(node_index);
+        let incarnation = self.nodes[node_index].incarnation;
+        let process = self.nodes[node_index].process_mut();
+        let Some(process) = process.filter(|process| is_unpaused && !process.stopping) else {
+            return Ok(());
+        };
+        process.stopping = true;
+        let delay = self.ctx.timeout_max() * 4;
+        self.ctx
+            .schedule(delay, Event::shutdown_timeout(node_index, incarnation));
+        self.step_replica(node_index, Input::Shutdown)
     }
 }

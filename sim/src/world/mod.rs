@@ -3,8 +3,9 @@
 //! A run has a fault phase followed by a [`heal`] phase. Nodes are identified by their index in the
 //! node list. `dispatch` routes each event to its handler in another submodule.
 //!
-//! Each part of a `Simulation` is a struct with its own methods. The handlers of events can reach
-//! any part by polling a replica, so they are methods of the whole.
+//! Each part of a `Simulation` owns its state, and borrows the `Context` and the parts it needs.
+//! Work that spans several parts has a struct of references, which `views` creates. Code that polls
+//! a replica can reach any part through the replica's outputs, so it is a method of the whole.
 
 mod agenda;
 pub mod bootstrap;
@@ -12,6 +13,7 @@ mod churn;
 mod clients;
 mod compat;
 mod connections;
+mod context;
 mod coverage;
 mod deferred;
 mod disk_jobs;
@@ -21,6 +23,7 @@ mod driver;
 pub mod heal;
 mod host;
 mod inject;
+mod injector;
 mod lifecycle;
 pub mod node;
 mod nodes;
@@ -41,6 +44,7 @@ mod transfers;
 mod unknown_peers;
 mod upgrade;
 mod v3;
+mod views;
 mod watchdog;
 mod watches;
 
@@ -51,14 +55,11 @@ pub use crate::trace::event;
 #[doc(hidden)]
 pub use FaultSource as Course;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::BootstrapRecord;
 use quorate_core::store::{ClientRequest, Command, Operation};
 use quorate_core::wal::WalLimits;
 
-use crate::check::hashes::HashChecks;
 use crate::check::linearizability::Invocation;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{CLOCK_CREATION, Clock, Time, coarsest_resolution};
@@ -68,26 +69,28 @@ use crate::faults::id::ADDED;
 use crate::faults::kind::{Fault, kinds};
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::options::{Options, Profile};
-use crate::plan::{End, Plan, PlannedFault, PlannedOperation, Script, occasions};
+use crate::plan::{End, Plan, PlannedFault, Script, occasions};
 use crate::rng::{Purpose, Seed};
 use crate::trace::event::Event;
 use crate::trace::log::Log;
-use crate::trace::timeline::Timeline;
+use crate::trace::timeline::{Span, Timeline};
 use crate::trace::{self, Trace};
 use crate::world::bootstrap::BootstrapStats;
-use crate::world::heal::{DiskCopy, Heal};
+use crate::world::heal::{DiskCopies, Heal};
 use crate::world::node::{Node, bootstrap_record, node_ids};
 use agenda::{EventQueue, Scheduled};
 use clients::{Clients, Observations};
+use context::Context;
 use coverage::CoverageTracker;
 use driver::Cpus;
-use host::{Hosts, Markers};
+use host::Hosts;
 use nodes::Nodes;
 use operator::Operator;
 use roster::Roster;
+use session::Sessions;
 use storage::Storages;
 use transfers::Transfers;
-use upgrade::Version;
+use upgrade::Versions;
 use watchdog::Watchdog;
 
 /// A run with more steps than this is reported as a livelock.
@@ -122,55 +125,33 @@ impl<'a> FaultSource<'a> {
 /// The state of one run: a cluster, its clients, the network between them, and the checkers.
 #[derive(Debug)]
 pub(crate) struct Simulation {
-    pub(crate) seed: Seed,
-    /// The run's parameters.
-    pub(crate) options: Options,
-    /// The fault schedule.
-    pub(crate) faults: FaultSchedule,
-    pub(crate) bootstrap: BootstrapRecord,
-    pub(crate) limits: WalLimits,
-    /// True time.
-    pub(crate) now: Time,
-    pub(crate) queue: EventQueue,
-    /// The trace hash.
-    pub(crate) trace: Trace,
-    pub(crate) network: Network,
+    pub(crate) ctx: Context,
+    /// The plan being followed, if any.
+    script: Option<Script>,
+    finished: bool,
+
+    // The cluster.
+    network: Network,
     nodes: Nodes,
     cpus: Cpus,
     hosts: Hosts,
     storages: Storages,
-    /// By node index.
-    markers: Vec<Markers>,
-    hash_checks: HashChecks,
-    /// The simulator's view of the membership.
-    roster: Roster,
-    operator: Operator,
-    /// The server tasks of the clients that are subject to permissions.
-    sessions: session::Sessions,
-    versions: Vec<Version>,
-    /// P8: copies of disks, by node index.
-    disk_copies: BTreeMap<usize, DiskCopy>,
-    /// The members whose checkpoints a scenario keeps from completing.
-    obstructions: BTreeMap<usize, heal::Obstruction>,
-    pub(crate) clients: Clients,
-    pub(crate) observations: Observations,
-    /// The checkers.
-    pub(crate) checks: Checks,
+    disk_copies: DiskCopies,
     pub(crate) transfers: Transfers,
+    roster: Roster,
+
+    // The actors that drive it.
+    pub(crate) clients: Clients,
+    sessions: Sessions,
+    operator: Operator,
+    /// Set once the fault phase has ended, except while the heal phase itself takes a step.
+    heal: Option<Heal>,
+
+    // The observers, which cannot change the run.
+    pub(crate) checks: Checks,
+    pub(crate) observations: Observations,
     watchdog: Watchdog,
-    /// Coverage marks.
     pub(crate) coverage: CoverageTracker,
-    pub(crate) heal: Option<Heal>,
-    pub(crate) finished: bool,
-    /// The plan being followed, if any.
-    script: Option<Script>,
-    /// The operations begun, if a plan is being recorded.
-    recorded_operations: Option<Vec<PlannedOperation>>,
-    /// When the fault phase ended.
-    pub(crate) fault_phase_ended: Option<Time>,
-    /// The event log.
-    pub(crate) log: Log,
-    /// The timeline for the diagram.
     pub(crate) timeline: Timeline,
 }
 
@@ -228,7 +209,7 @@ impl Simulation {
                 ..Node::formatted(id, clock, LatencyModel::new(slowdown, &mut draw), limits)
             }
         });
-        let nodes = Nodes(nodes.collect());
+        let nodes = Nodes::new(nodes.collect(), Versions::new(&options, node_count));
         let has_slow_cpu = faults.try_inject(
             Fault::SLOW_CPU,
             Place::Node(members - 1),
@@ -236,11 +217,6 @@ impl Simulation {
             options.enables(Fault::SLOW_CPU),
         );
         let mut simulation = Self {
-            seed,
-            limits,
-            now: Time(0),
-            queue: EventQueue::default(),
-            trace: Trace::new(),
             network: Network::new(
                 seed,
                 node_count,
@@ -249,19 +225,14 @@ impl Simulation {
             ),
             nodes,
             cpus: Cpus::new(node_count, has_slow_cpu.then_some(members - 1)),
-            hosts: Hosts::new(node_count),
+            hosts: Hosts::new(seed, &ids),
             storages: Storages::format(&options, seed, limits, &bootstrap, &ids),
-            markers: vec![Markers::default(); node_count],
-            hash_checks: host::hash_checks(seed, &ids),
+
             roster: Roster::new(&bootstrap, &ids),
             operator: Operator::default(),
-            sessions: session::Sessions::new(seed),
-            versions: (0..node_count)
-                .map(|node_index| Version::initial(&options, node_index))
-                .collect(),
-            disk_copies: BTreeMap::new(),
-            obstructions: BTreeMap::new(),
-            clients: Clients::new(seed, &options),
+            sessions: Sessions::new(seed),
+            disk_copies: DiskCopies::default(),
+            clients: Clients::new(seed, &options, source.is_recorded()),
             observations: Observations::new(&options, checks_enabled),
             checks: Checks::with_nodes(
                 checks_enabled,
@@ -270,24 +241,30 @@ impl Simulation {
                 coarsest_resolution(options.intensities()),
                 options.config.clone(),
             ),
-            faults,
             transfers: Transfers::default(),
             watchdog: Watchdog::new(node_count),
             coverage: CoverageTracker::new(node_count, plan.and_then(|plan| plan.fails_at)),
             heal: None,
             finished: false,
             script: plan.map(Script::new),
-            recorded_operations: source.is_recorded().then(Vec::new),
-            fault_phase_ended: None,
-            log,
             timeline: Timeline::Off,
-            bootstrap,
-            options,
+            ctx: Context {
+                seed,
+                options,
+                bootstrap,
+                limits,
+                now: Time(0),
+                queue: EventQueue::default(),
+                faults,
+                fault_phase_ended: None,
+                trace: Trace::new(),
+                log,
+            },
         };
-        if simulation.options.enables(Fault::EXCESSIVE_DRIFT) {
+        if simulation.ctx.options.enables(Fault::EXCESSIVE_DRIFT) {
             simulation.checks.allow_clock_drift();
         }
-        if simulation.options.power_cut_interval().is_none() {
+        if simulation.ctx.options.power_cut_interval().is_none() {
             simulation.checks.audit_every_step();
         }
         simulation.schedule_first_events();
@@ -296,64 +273,68 @@ impl Simulation {
 
     /// Runs to the end, or for `until` steps. Fails with the first violation found.
     pub(crate) fn run(&mut self, until: Option<u64>) -> Verdict {
-        if self.trace.steps() == 0 {
+        if self.ctx.trace.steps() == 0 {
             self.run_preludes()?;
         }
         let continues = |simulation: &Self| {
             !simulation.finished
-                && simulation.timeline.continues_at(simulation.now)
-                && until.is_none_or(|until| simulation.trace.steps() < until)
+                && simulation.timeline.continues_at(simulation.ctx.now)
+                && until.is_none_or(|until| simulation.ctx.trace.steps() < until)
         };
         while continues(self) {
             self.step()?;
             self.coverage.check_failing_marks(&self.checks)?;
         }
-        self.observations.check(&self.options, &self.checks)
+        self.observations.check(&self.ctx.options, &self.checks)
     }
 
     /// Runs the small simulations that precede the main one: bootstrap, and the [`drills`] of
     /// single components.
     fn run_preludes(&mut self) -> Verdict {
-        let (stats, verdict) = if self.options.simulates_bootstrap() {
+        let (stats, verdict) = if self.ctx.options.simulates_bootstrap() {
             bootstrap::simulate(
-                self.seed,
-                self.options.intensities(),
+                self.ctx.seed,
+                self.ctx.options.intensities(),
                 &mut self.coverage.marks,
             )
         } else {
             (BootstrapStats::default(), Ok(()))
         };
-        (0..stats.returned).for_each(|_| self.faults.count(Fault::DISK_ROLLBACK));
-        self.trace
-            .event(self.now, trace::BOOTSTRAP, 0, stats.events);
+        (0..stats.returned).for_each(|_| self.ctx.faults.count(Fault::DISK_ROLLBACK));
+        self.ctx
+            .trace
+            .event(self.ctx.now, trace::BOOTSTRAP, 0, stats.events);
         if self.checks.is_enabled() {
             verdict?;
-            drills::run(self.seed)?;
+            drills::run(self.ctx.seed)?;
         }
         Ok(())
     }
 
     /// Handles the next event.
     fn step(&mut self) -> Verdict {
-        let Some((time, due)) = self.queue.pop() else {
+        let Some((time, due)) = self.ctx.queue.pop() else {
             return Err(Violation::new(
                 "V1",
                 &[],
                 "deadlock: no events are pending".to_owned(),
             ));
         };
-        if self.trace.steps() > STEPS_MAX {
-            let description = format!("livelock: still running after {} steps", self.trace.steps());
+        if self.ctx.trace.steps() > STEPS_MAX {
+            let description = format!(
+                "livelock: still running after {} steps",
+                self.ctx.trace.steps()
+            );
             return Err(Violation::new("V1", &[], description));
         }
-        assert!(time >= self.now, "time must not decrease");
+        assert!(time >= self.ctx.now, "time must not decrease");
         if self.heal.is_some()
             && matches!(&due, Scheduled::Event(event) if event.is_fault_phase_only())
         {
             return Ok(());
         }
-        self.now = time;
-        self.faults.now = time;
+        self.ctx.now = time;
+        self.ctx.faults.now = time;
         let event = match due {
             Scheduled::Event(event) => event,
             Scheduled::Inject {
@@ -364,25 +345,27 @@ impl Simulation {
             Scheduled::Evaluate(deferred) => return self.evaluate(*deferred),
             Scheduled::Session(event) => return self.on_session_event(event),
             Scheduled::Storage(event) => return self.on_storage_event(event),
-            Scheduled::Restore(backup) => return self.restore(*backup),
+            Scheduled::Restore(backup) => return backup.restore(&mut self.checks),
         };
         if let Some(node_index) = event.node_index()
             && self.nodes[node_index].paused_until > time
         {
-            self.defer_until_resumed(node_index, event);
+            self.nodes
+                .defer_until_resumed(&mut self.ctx, node_index, event);
             return Ok(());
         }
         // A plan omits injections that had no effect, so only their effects are hashed.
         if !event.is_injection() {
             let (kind, subject) = event.kind_and_subject();
-            self.trace.event(time, kind, subject, event.payload());
+            self.ctx.trace.event(time, kind, subject, event.payload());
         }
-        self.timeline.begin_event(time, self.trace.steps(), &event);
+        self.timeline
+            .begin_event(time, self.ctx.trace.steps(), &event);
         let node_index = event.node_index();
         let verdict = self.handle(event);
         self.coverage.update(&self.nodes, &self.checks, node_index);
         if let Some(node_index) = node_index {
-            self.write_after_reelection(node_index);
+            self.step_heal(|heal, cluster| heal.write_after_reelection(cluster, node_index));
         }
         self.recorder().record_states();
         verdict
@@ -390,53 +373,53 @@ impl Simulation {
 
     fn schedule_first_events(&mut self) {
         for node_index in 0..self.nodes.len() {
-            self.queue.push(Time(0), Event::start(node_index));
+            self.ctx.queue.push(Time(0), Event::start(node_index));
         }
         match self.script.take() {
             None => self.schedule_random_run(),
             Some(script) => self.schedule_planned_run(script),
         }
-        self.schedule_power_cut_check(0);
-        self.begin_sessions();
-        self.queue.push(Time(0), Event::Watchdog);
+        power_cuts::schedule_check(&mut self.ctx, 0);
+        self.tasks().begin_sessions();
+        self.ctx.queue.push(Time(0), Event::Watchdog);
         // The request ID makes the client retry until it succeeds.
         let configure = Command {
             client: Some(ClientRequest::Opaque("settings".into())),
             admitted: None,
-            operation: Operation::Configure(self.options.settings.clone()),
+            operation: Operation::Configure(self.ctx.options.settings.clone()),
         };
         self.send_probe(Invocation::Write(configure.into()), 0);
     }
 
     fn schedule_random_run(&mut self) {
-        for client in 0..self.options.clients {
-            self.queue.push(Time(0), Event::next_operation(client));
+        for client in 0..self.ctx.options.clients {
+            self.ctx.queue.push(Time(0), Event::next_operation(client));
         }
         for kind in kinds() {
-            if kind.gap > 0 && self.faults.is_enabled(kind.fault) {
-                self.schedule_injection(kind.fault, 0);
+            if kind.gap > 0 && self.ctx.faults.is_enabled(kind.fault) {
+                self.injector().schedule_injection(kind.fault, 0);
             }
         }
         for kind in ADDED.iter().filter(|kind| kind.gap > 0) {
-            self.schedule_added(kind, 0);
+            self.injector().schedule_added(kind, 0);
         }
         if matches!(
-            self.options.run.profile,
+            self.ctx.options.run.profile,
             Profile::LeaderKiller | Profile::Rot
         ) {
-            let at = Time(0) + self.options.election_timeout_max() * 2;
-            self.queue.push(at, Event::KillLeader { count: 0 });
+            let at = Time(0) + self.ctx.timeout_max() * 2;
+            self.ctx.queue.push(at, Event::KillLeader { count: 0 });
         }
     }
 
     fn schedule_planned_run(&mut self, script: Script) {
         for (&client, operations) in &script.operations {
             if let Some(first) = operations.front() {
-                self.queue.push(first.at, Event::next_operation(client));
+                self.ctx.queue.push(first.at, Event::next_operation(client));
             }
         }
         for &(at, fault, count) in script.injections() {
-            self.queue.push(at, Event::inject(fault, count));
+            self.ctx.queue.push(at, Event::inject(fault, count));
         }
         for &(at, occasion) in &script.added {
             let node_index = if let Place::Node(node_index) = occasion.place {
@@ -445,7 +428,7 @@ impl Simulation {
                 0
             };
             let (fault, count, node_index) = (occasion.fault, occasion.count, Some(node_index));
-            self.queue.push(
+            self.ctx.queue.push(
                 at,
                 Scheduled::Inject {
                     fault,
@@ -455,45 +438,60 @@ impl Simulation {
             );
         }
         for &(at, count) in &script.kills {
-            self.queue.push(at, Event::KillLeader { count });
+            self.ctx.queue.push(at, Event::KillLeader { count });
         }
         let (at, end) = match script.end {
             End::Heal(at) => (at, Event::Heal),
             End::Cut(at) => (at, Event::Cut),
         };
-        self.queue.push(at, end);
+        self.ctx.queue.push(at, end);
         self.script = Some(script);
     }
 
     /// A plan of what has happened so far.
     pub(crate) fn plan(&self) -> Plan {
-        self.plan_with(&self.options, &self.faults, self.now)
+        self.plan_with(&self.ctx.options, &self.ctx.faults, self.ctx.now)
     }
 
     fn plan_with(&self, options: &Options, faults: &FaultSchedule, now: Time) -> Plan {
         // End after the current step, in which any violation occurred.
         let after_step = now + Duration::from_nanos(1);
         let end = self
+            .ctx
             .fault_phase_ended
             .map_or(End::Cut(after_step), End::Heal);
         let recorded = faults
             .recorded()
             .iter()
             .map(|&(at, fault)| PlannedFault { at, fault });
-        let operations = self.recorded_operations.clone().unwrap_or_default();
+        let operations = self.clients.recorded.clone().unwrap_or_default();
         let mut plan = Plan::new(options, end, recorded.collect(), operations);
         plan.added_faults.clone_from(&faults.recorded_added);
         plan.fails_at = self.coverage.failing_added_mark;
         plan
     }
 
-    /// Whether random faults are still being injected.
-    pub(crate) const fn is_fault_phase(&self) -> bool {
-        self.fault_phase_ended.is_none()
+    /// Starts recording the timeline.
+    pub(crate) fn record_timeline(&mut self, span: Span) {
+        self.timeline = Timeline::of(span);
+        // Record the requests issued when the world was created.
+        for client in 0..self.clients.len() {
+            self.recorder().record_request(client, Duration::ZERO);
+        }
     }
 
-    /// The number of the extra client that configures and probes the cluster.
-    pub(crate) const fn probe_client(&self) -> usize {
-        self.options.clients
+    /// Records the final states and the messages still in flight.
+    pub(crate) fn finish_timeline(&mut self) {
+        let queue = std::mem::take(&mut self.ctx.queue);
+        self.recorder().finish(queue);
+    }
+}
+
+/// A command without a request ID.
+const fn command(operation: Operation) -> Command {
+    Command {
+        client: None,
+        admitted: None,
+        operation,
     }
 }

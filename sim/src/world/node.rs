@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::check::session::lease_checked;
 use crate::check::v3::request::Access;
+use crate::check::{Checks, Verdict};
 use crate::env::clock::{Clock, Time};
 use crate::env::disk::{Disk, Job, LatencyModel, SimFiles};
 use crate::env::snapshot::{Incoming, SnapshotData};
@@ -689,6 +690,11 @@ impl Process {
             && self.checkpoint.is_none()
             && self.switching.is_none()
             && (self.backlog.is_empty() || self.disk_full)
+    }
+
+    /// Checks that its watches have caught up, unless it still reads history for them.
+    pub(super) fn check_idle_watches(&self, checks: &mut Checks, node_index: usize) -> Verdict {
+        checks.check_idle_watches(node_index, &self.replica, self.reads_history())
     }
 }
 

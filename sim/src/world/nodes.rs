@@ -1,19 +1,61 @@
-//! The nodes of a run, and queries that need nothing else.
+//! The nodes of a run, and the operations that do not poll their replicas.
 
+use std::mem;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-use quorate_core::{NodeId, RequestId, WatchId};
+use quorate_core::raft::Raft;
+use quorate_core::replica::Input;
+use quorate_core::store::Event as StoreEvent;
+use quorate_core::{NodeId, Replica, RequestId, WatchId};
 
+use super::context::Context;
 use super::node::Node;
+use super::upgrade::Versions;
+use crate::check::{Checks, failover_of_input};
 use crate::env::clock::Time;
+use crate::env::disk::LatencyModel;
+use crate::faults::kind::Fault;
+use crate::faults::schedule::{FaultSite, Place};
+use crate::rng::{Draw, Purpose};
+use crate::trace;
+use crate::trace::event::Event;
 use crate::workload::client::AttemptId;
 
 /// The initial members, followed by the spare machines.
 #[derive(Debug)]
-pub(crate) struct Nodes(pub(super) Vec<Node>);
+pub(crate) struct Nodes {
+    all: Vec<Node>,
+    pub(super) versions: Versions,
+}
 
 impl Nodes {
+    pub(super) const fn new(all: Vec<Node>, versions: Versions) -> Self {
+        Self { all, versions }
+    }
+
+    pub(super) fn is_unpaused(&self, now: Time, node_index: usize) -> bool {
+        self[node_index].paused_until <= now
+    }
+
+    pub(super) fn is_running(&self, node_index: usize) -> bool {
+        self[node_index].process().is_some()
+    }
+
+    pub(super) fn running(&self) -> Vec<usize> {
+        self.indexes_where(|node_index| self.is_running(node_index))
+    }
+
+    /// The replica of a node that is known to run.
+    #[track_caller]
+    pub(super) fn replica(&self, node_index: usize) -> &Replica {
+        &self[node_index].running().replica
+    }
+
+    pub(super) fn raft(&self, node_index: usize) -> Option<&Raft> {
+        Some(self[node_index].process()?.replica.raft())
+    }
+
     /// Whether the process `incarnation` of a node is still running. Events of earlier processes
     /// are ignored.
     pub(super) fn is_current_process(&self, node_index: usize, incarnation: u64) -> bool {
@@ -70,18 +112,144 @@ impl Nodes {
         let raft = node.process()?.replica.raft();
         raft.age(node.clock.read(now))
     }
+
+    /// Feeds `input` to a replica without polling it.
+    pub(super) fn feed(
+        &mut self,
+        ctx: &mut Context,
+        checks: &mut Checks,
+        node_index: usize,
+        input: Input,
+    ) {
+        self.allow_activation(ctx, node_index);
+        let local = self[node_index].clock.read(ctx.now);
+        let Some(process) = self[node_index].process_mut() else {
+            return;
+        };
+        ctx.log(&[node_index], || trace::log::input_line(node_index, &input));
+        checks.before_input(ctx.now, node_index, &input, &process.replica);
+        let failover = failover_of_input(&input);
+        process.replica.handle_input_for(local, input, failover);
+    }
+
+    /// A leader may activate a format on any input. This gives it an empty one, so that the
+    /// checkers do not attribute the new entry to the input that follows.
+    pub(super) fn allow_activation(&mut self, ctx: &Context, node_index: usize) {
+        let local = self[node_index].clock.read(ctx.now);
+        let supported = self.versions[node_index].running.automatic();
+        if let Some(process) = self[node_index].process_mut()
+            && process.replica.required_format() < supported
+        {
+            process.replica.handle_input(local, Input::Deadline);
+        }
+    }
+
+    /// Defers `event` until the node's pause (P5) ends.
+    pub(super) fn defer_until_resumed(
+        &mut self,
+        ctx: &mut Context,
+        node_index: usize,
+        event: Event,
+    ) {
+        let node = &mut self[node_index];
+        if node.held_back.is_empty() {
+            ctx.queue.push(node.paused_until, Event::resume(node_index));
+        }
+        node.held_back.push(event);
+    }
+
+    /// If the pause is over, runs the deferred events in order, before all others.
+    pub(super) fn resume(&mut self, ctx: &mut Context, node_index: usize) {
+        let node = &mut self[node_index];
+        if node.paused_until > ctx.now {
+            ctx.queue.push(node.paused_until, Event::resume(node_index));
+            return;
+        }
+        for event in mem::take(&mut node.held_back) {
+            ctx.queue.push_first(ctx.now, event);
+        }
+    }
+
+    pub(super) fn sync_latency(&mut self, ctx: &mut Context, node_index: usize) -> Duration {
+        self.disk_latency(ctx, node_index, LatencyModel::sync_latency)
+    }
+
+    pub(super) fn read_latency(&mut self, ctx: &mut Context, node_index: usize) -> Duration {
+        self.disk_latency(ctx, node_index, LatencyModel::read_latency)
+    }
+
+    /// Draws the latency of a node's next disk job with `latency`.
+    pub(super) fn disk_latency(
+        &mut self,
+        ctx: &mut Context,
+        node_index: usize,
+        latency: fn(&LatencyModel, &mut FaultSite<'_>, &mut Draw) -> Duration,
+    ) -> Duration {
+        let node = &mut self[node_index];
+        node.jobs += 1;
+        let mut draw = ctx.draw_at(Purpose::DiskLatency, node_index, node.jobs);
+        let mut site = ctx.faults.site(Place::Node(node_index), node.jobs);
+        latency(node.latency_model(), &mut site, &mut draw)
+    }
+
+    /// With a probability of `percent`, schedules a crash (P2) within `latency`. `stream`
+    /// selects the random stream.
+    pub(super) fn arm_crash_within(
+        &self,
+        ctx: &mut Context,
+        node_index: usize,
+        latency: Duration,
+        percent: u64,
+        stream: u64,
+    ) {
+        let node = &self[node_index];
+        let (incarnation, count) = (node.incarnation, stream | node.jobs);
+        let mut draw = ctx.draw(Purpose::Fault, stream | node_index as u64, node.jobs);
+        let site = (Place::Node(node_index), count);
+        if ctx.arms(Fault::CRASH_MID_STEP, percent, site, &mut draw) {
+            let delay = draw.duration_below(latency);
+            ctx.schedule(delay, Event::crash(node_index, incarnation));
+        }
+    }
+
+    /// Grants back the credit that a large event cost beyond the single unit that clients account
+    /// for.
+    pub(super) fn refund_credit(
+        &mut self,
+        ctx: &Context,
+        node_index: usize,
+        watch: WatchId,
+        event: &StoreEvent,
+    ) {
+        let local = self[node_index].clock.read(ctx.now);
+        if let Some(process) = self[node_index].process_mut() {
+            let events = event.credits(process.replica.policy().watch_credit_bytes) - 1;
+            if events > 0 {
+                process
+                    .replica
+                    .handle_input(local, Input::Credit { watch, events });
+            }
+        }
+    }
+
+    /// A random node that is in service, or the first node if there is none.
+    pub(super) fn random_target(&self, draw: &mut Draw) -> usize {
+        let targets = self.in_service();
+        let position = draw.index(targets.len().max(1));
+        targets.get(position).copied().unwrap_or(0)
+    }
 }
 
 impl Deref for Nodes {
     type Target = [Node];
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.all
     }
 }
 
 impl DerefMut for Nodes {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.0
+        &mut self.all
     }
 }

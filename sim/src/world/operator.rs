@@ -7,19 +7,38 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::membership::MembershipChange;
 use quorate_core::replica::Input;
-use quorate_core::store::Response;
-use quorate_core::{NodeId, RequestError, RequestId};
+use quorate_core::{NodeId, RequestId};
 
 use super::Simulation;
+use super::churn::pick;
+use super::context::Context;
 use super::node::disk_id;
-use crate::check::{Verdict, Violation, ensure, membership};
+use crate::check::{Verdict, Violation};
 use crate::env::clock::Time;
+use crate::faults::kind::Fault;
 use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
-use crate::trace::event::Event;
 
 /// Separates the operator's random stream from those of the faults.
 const STREAM: u64 = 1 << 44;
+
+/// What the operator draws random numbers for. Saved seeds and plans depend on the numbers.
+#[derive(Clone, Copy)]
+pub(super) enum Topic {
+    PeriodicWork = 0,
+    Interruption = 1,
+    ReplacedVoter = 2,
+    Replacement = 3,
+    RefusalOfRemoved = 4,
+    PurgeFormat = 0x70,
+}
+
+impl Topic {
+    /// A random stream that depends on the current time.
+    pub(super) fn draw(self, ctx: &Context) -> Draw {
+        ctx.draw(Purpose::Fault, STREAM | self as u64, ctx.now.0)
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Operator {
@@ -28,7 +47,7 @@ pub(super) struct Operator {
     /// M6: how many configuration entries pass before one is interrupted.
     pub interrupt_after: Option<u64>,
     /// Leadership transfers without a response, by node index and incarnation.
-    transfers: BTreeSet<(usize, u64, RequestId)>,
+    pub transfers: BTreeSet<(usize, u64, RequestId)>,
     pub urls_issued: u64,
 }
 
@@ -36,23 +55,23 @@ impl Operator {
     fn is_pending(&self, change: &MembershipChange) -> bool {
         self.pending.values().any(|(it, _)| it == change)
     }
+
+    /// Counts an appended configuration, and returns whether to interrupt its change (M6).
+    pub(super) fn interrupts_change(&mut self) -> bool {
+        let remaining = self.interrupt_after;
+        self.interrupt_after = remaining.and_then(|remaining| remaining.checked_sub(1));
+        remaining == Some(0)
+    }
 }
 
 impl Simulation {
-    /// A random stream for the operator that depends on the current time and on `topic`.
-    pub(super) fn operator_draw(&self, topic: u64) -> Draw {
-        self.seed.draw(Purpose::Fault, STREAM | topic, self.now.0)
-    }
-
     /// Sends `change` to a random node, unless the same request is still pending.
     pub(super) fn submit(&mut self, change: MembershipChange, draw: &mut Draw) -> Verdict {
-        let node_indexes = self
-            .nodes
-            .indexes_where(|node_index| self.accepts_changes(node_index));
-        if node_indexes.is_empty() || self.operator.is_pending(&change) {
+        if self.operator.is_pending(&change) {
             return Ok(());
         }
-        self.submit_to(*draw.pick(&node_indexes), change)
+        let receiver = self.pick_receiver(draw);
+        receiver.map_or(Ok(()), |it| self.submit_to(it, change))
     }
 
     pub(super) fn submit_to(&mut self, node_index: usize, change: MembershipChange) -> Verdict {
@@ -62,7 +81,7 @@ impl Simulation {
         let process = self.nodes[node_index].running_mut();
         let request = process.next_request_id();
         self.checks
-            .before_change(self.now, node_index, request, &change, &process.replica);
+            .before_change(self.ctx.now, node_index, request, &change, &process.replica);
         self.feed_input(
             node_index,
             Input::ChangeMembership {
@@ -70,7 +89,7 @@ impl Simulation {
                 change: change.clone(),
             },
         );
-        let deadline = self.now + self.options.election_timeout_max() * 2;
+        let deadline = self.ctx.now + self.ctx.timeout_max() * 2;
         self.operator
             .pending
             .insert((node_index, request), (change, deadline));
@@ -81,7 +100,7 @@ impl Simulation {
     pub(super) fn transfer_leadership(&mut self, node_index: usize, to: NodeId) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
         self.checks
-            .set_clock(node_index, self.nodes[node_index].clock.read(self.now));
+            .set_clock(node_index, self.nodes[node_index].clock.read(self.ctx.now));
         let Some(process) = self.nodes[node_index].process_mut() else {
             return Ok(());
         };
@@ -94,23 +113,6 @@ impl Simulation {
         self.step_replica(node_index, Input::TransferLeadership { request, to })
     }
 
-    /// Forgets `request` if it was a leadership transfer, and returns whether it was. Only the
-    /// checkers need its reply.
-    pub(super) fn transfer_completed(
-        &mut self,
-        node_index: usize,
-        request: RequestId,
-        is_refused: bool,
-    ) -> bool {
-        let key = (node_index, self.nodes[node_index].incarnation, request);
-        let is_transfer = self.operator.transfers.remove(&key);
-        self.checks
-            .model
-            .marks
-            .add_if(is_transfer && is_refused, CoverageMark::TransferRefused);
-        is_transfer
-    }
-
     /// The transport at `to` may refuse a removed peer instead of passing its message on, and
     /// thereby report the removal. Returns whether it did.
     pub(super) fn refuse_removed(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
@@ -119,9 +121,9 @@ impl Simulation {
         let is_refused = process
             .is_some_and(|it| it.replica.peer_directory().removed.contains(&id))
             && self.accepts_changes(from)
-            && !self.ignores_removal(from)
-            && self.network.blocking_fault(self.now, to, from, 0).is_none()
-            && self.operator_draw(4).percent(50);
+            && !self.roster.ignores_removal(&self.ctx, from)
+            && !self.network.blocks(self.ctx.now, to, from, 0)
+            && Topic::RefusalOfRemoved.draw(&self.ctx).percent(50);
         if is_refused {
             self.checks.model.marks.add(CoverageMark::RemovalReported);
             self.step_replica(from, Input::Removed)?;
@@ -129,50 +131,28 @@ impl Simulation {
         Ok(is_refused)
     }
 
-    fn accepts_changes(&self, node_index: usize) -> bool {
-        self.nodes[node_index].process().is_some()
-            && self.is_unpaused(node_index)
-            && !self.versions[node_index].is_old()
+    fn pick_receiver(&self, draw: &mut Draw) -> Option<usize> {
+        let receivers = self.nodes.indexes_where(|it| self.accepts_changes(it));
+        pick(&receivers, draw)
     }
 
-    /// Checks the response to a request, and starts a machine whose claim succeeded.
-    pub(super) fn change_completed(
-        &mut self,
-        node_index: usize,
-        change: &MembershipChange,
-        result: &Result<Response, RequestError>,
-    ) -> Verdict {
-        match result {
-            Ok(_) => membership::check_acknowledged(node_index, change, &self.roster.committed)?,
-            Err(RequestError::Dropped) => {}
-            Err(_) => self.checks.on_change_refused(node_index, change)?,
-        }
-        let replica = &self.nodes[node_index].running().replica;
-        if let MembershipChange::Claim { id, .. } = *change
-            && let Ok(ticket) = replica.claim_result(id, result.as_ref().err())
-            && let Some(joiner) = self
-                .nodes
-                .index_of(id)
-                .filter(|&it| !self.roster.has_joined(it))
-            && *change == self.roster.claim(joiner, disk_id(joiner))
-        {
-            self.roster.machines[joiner].ticket = Some(ticket);
-            self.nodes[joiner].dead = false;
-            self.queue.push(self.now, Event::start(joiner));
-        }
-        Ok(())
+    fn accepts_changes(&self, node_index: usize) -> bool {
+        self.nodes.is_running(node_index)
+            && self.is_unpaused(node_index)
+            && !self.nodes.versions[node_index].is_old()
     }
 
     /// Periodic work: cancels overdue requests, lets added machines join and removes lost ones.
     pub(super) fn run_operator(&mut self) -> Verdict {
-        let is_healing = !self.is_fault_phase();
+        let is_healing = !self.ctx.is_fault_phase();
         for (&(node_index, request), &(_, deadline)) in &self.operator.pending.clone() {
             let is_pending = self.operator.pending.contains_key(&(node_index, request));
-            if !is_healing && deadline < self.now && is_pending && self.is_unpaused(node_index) {
+            if !is_healing && deadline < self.ctx.now && is_pending && self.is_unpaused(node_index)
+            {
                 self.step_replica(node_index, Input::Cancel { request })?;
             }
         }
-        let mut draw = self.operator_draw(0);
+        let mut draw = Topic::PeriodicWork.draw(&self.ctx);
         for node_index in self.nodes.indexes_where(|node_index| {
             self.nodes[node_index].dead && self.roster.is_member(node_index)
         }) {
@@ -198,39 +178,70 @@ impl Simulation {
 
     /// Asks a random node what the machine at `node_index` may claim, and submits that claim there.
     fn join(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
-        let receivers = self
-            .nodes
-            .indexes_where(|node_index| self.accepts_changes(node_index));
-        if receivers.is_empty() {
+        let Some(receiver) = self.pick_receiver(draw) else {
             return Ok(());
-        }
-        let receiver = *draw.pick(&receivers);
-        let replica = &self.nodes[receiver].running().replica;
+        };
+        let replica = self.nodes.replica(receiver);
         match replica.claim_for(&self.roster.joiner(node_index)) {
             Ok((_, claim)) if !self.operator.is_pending(&claim) => self.submit_to(receiver, claim),
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// Whether the node must not learn of its removal yet (M7).
-    pub(super) fn ignores_removal(&self, node_index: usize) -> bool {
-        self.roster.machines[node_index].ignores_removal && self.is_fault_phase()
-    }
-
-    /// Shuts a member down for good once it knows of its removal, as the runtime does.
-    pub(super) fn exit_if_removed(&mut self, node_index: usize) -> Verdict {
-        let node = &self.nodes[node_index];
-        let knows_removal = node.process().is_some_and(|it| it.replica.is_removed());
-        if !knows_removal || node.dead || self.ignores_removal(node_index) {
-            return Ok(());
-        }
-        ensure(
-            self.roster.is_removed(node_index),
-            "R13",
-            &[node_index],
-            || format!("n{node_index} exits although its removal is not committed"),
-        )?;
-        self.nodes[node_index].dead = true;
-        self.shut_down(node_index)
+    /// Injects `fault`, at `node_index` unless the fault implies its target.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "only membership faults")]
+    pub(super) fn inject_membership_change(
+        &mut self,
+        fault: Fault,
+        node_index: usize,
+        draw: &mut Draw,
+    ) -> Verdict {
+        let leader = self.nodes.leader().unwrap_or(node_index);
+        let change = match fault {
+            Fault::ADD_MEMBER => {
+                if draw.percent(60) {
+                    let change = self.operator.likely_invalid_change(&self.roster, draw);
+                    self.submit(change, draw)?;
+                }
+                self.operator.non_removal(&mut self.roster, draw)
+            }
+            Fault::CONCURRENT_CHANGES => {
+                let change = self.operator.any_change(&mut self.roster, draw);
+                self.submit_to(leader, change)?;
+                if draw.percent(50) {
+                    self.operator.interrupt_after = Some(0);
+                }
+                self.operator.any_change(&mut self.roster, draw)
+            }
+            Fault::INTERRUPTED_CHANGE => {
+                if draw.one_in(5) && self.is_unpaused(leader) {
+                    self.transfer_leadership(leader, self.nodes[node_index].id)?;
+                }
+                self.operator.interrupt_after = Some(draw.below(2));
+                self.operator.any_change(&mut self.roster, draw)
+            }
+            _ if !self.roster.may_shrink(draw) => self.operator.non_removal(&mut self.roster, draw),
+            Fault::REMOVE_FOLLOWER => {
+                let others = self
+                    .nodes
+                    .indexes_where(|it| it != leader && self.roster.is_member(it));
+                self.roster
+                    .removal(pick(&others, draw).unwrap_or(node_index))
+            }
+            Fault::REMOVE_LEADER => self.roster.removal(leader),
+            Fault::REPLACE_MEMBER => {
+                // The operator's periodic work removes the lost member.
+                if self.roster.can_progress_without(&self.nodes, &[node_index]) {
+                    self.decommission(node_index);
+                }
+                self.operator.non_removal(&mut self.roster, draw)
+            }
+            Fault::IGNORED_REMOVAL => {
+                self.roster.machines[node_index].ignores_removal = true;
+                self.roster.removal(node_index)
+            }
+            _ => unreachable!("{fault} is not a membership fault"),
+        };
+        self.submit(change, draw)
     }
 }

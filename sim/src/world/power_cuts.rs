@@ -2,22 +2,20 @@
 
 use std::time::Duration;
 
-use quorate_core::wal::WalLimits;
-use quorate_core::{BootstrapRecord, RecoveredState};
+use quorate_core::RecoveredState;
 
-use super::Simulation;
+use super::context::Context;
 use super::nodes::Nodes;
 use super::roster::Roster;
 use super::storage::Storages;
 use crate::check::durability::{Image, check_unreadable_tail};
 use crate::check::{Checks, Verdict, Violation};
-use crate::env::clock::{Time, nanos};
+use crate::env::clock::nanos;
 use crate::env::disk::Sector;
 use crate::env::recovery::{Refusal, recover, recover_log};
 use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::{FaultSchedule, Place};
-use crate::options::Options;
-use crate::rng::{Purpose, Seed};
+use crate::rng::Purpose;
 use crate::trace::event::Event;
 
 /// One check in this many also loads the checkpoint tables.
@@ -27,61 +25,32 @@ const RECOVERY_EVERY: u64 = 4;
 
 /// Recovers copies of the disks for the checkers. It cannot change the run.
 pub(super) struct Auditor<'a> {
+    pub(super) ctx: &'a Context,
     pub(super) checks: &'a mut Checks,
-    pub(super) seed: Seed,
-    pub(super) now: Time,
-    options: &'a Options,
-    bootstrap: &'a BootstrapRecord,
-    limits: WalLimits,
     pub(super) nodes: &'a Nodes,
     pub(super) storages: &'a Storages,
-    roster: &'a Roster,
+    pub(super) roster: &'a Roster,
 }
 
-impl Simulation {
-    pub(super) const fn auditor(&mut self) -> Auditor<'_> {
-        Auditor {
-            checks: &mut self.checks,
-            seed: self.seed,
-            now: self.now,
-            options: &self.options,
-            bootstrap: &self.bootstrap,
-            limits: self.limits,
-            nodes: &self.nodes,
-            storages: &self.storages,
-            roster: &self.roster,
-        }
-    }
-
-    pub(super) fn schedule_power_cut_check(&mut self, count: u64) {
-        let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, 0);
-        let timeout_max = nanos(self.options.election_timeout_max());
-        let after = match self.options.power_cut_interval() {
-            None => timeout_max / 8,
-            Some(interval) => draw.skewed(timeout_max * interval),
-        };
-        self.queue.push(
-            self.now + Duration::from_nanos(after),
-            Event::power_cut_check(count),
-        );
-    }
-
-    /// Runs a power-cut check and schedules the next.
-    pub(super) fn on_power_cut_check(&mut self, count: u64) -> Verdict {
-        self.schedule_power_cut_check(count + 1);
-        self.auditor().check_power_cut(count)?;
-        self.auditor().check_forced_recovery(count)
-    }
+/// Schedules the `count`-th check.
+pub(super) fn schedule_check(ctx: &mut Context, count: u64) {
+    let mut draw = ctx.draw(Purpose::POWER_CUT_CHECK, count, 0);
+    let timeout_max = nanos(ctx.timeout_max());
+    let after = match ctx.options.power_cut_interval() {
+        None => timeout_max / 8,
+        Some(interval) => draw.skewed(timeout_max * interval),
+    };
+    ctx.schedule(Duration::from_nanos(after), Event::power_cut_check(count));
 }
 
 impl Auditor<'_> {
     /// Checks the result of `--force-new-cluster` on one member's disk after a power cut now (O3).
-    fn check_forced_recovery(&mut self, count: u64) -> Verdict {
+    pub(super) fn check_forced_recovery(&mut self, count: u64) -> Verdict {
         if !self.checks.is_enabled() || count % RECOVERY_EVERY != 1 {
             return Ok(());
         }
-        let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, u64::MAX);
-        let node_index = draw.index(self.options.members);
+        let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, count, u64::MAX);
+        let node_index = draw.index(self.ctx.options.members);
         if self.storages.are_used() {
             let state = self.storages.state_after_power_cut(node_index, &mut draw)?;
             return self
@@ -93,11 +62,11 @@ impl Auditor<'_> {
         let (disk, tables) =
             node.after_power_cut(faults.site(Place::Node(node_index), 0), &mut draw);
         match recover(
-            self.bootstrap,
+            &self.ctx.bootstrap,
             node.id,
             &disk,
             &tables,
-            self.limits,
+            self.ctx.limits,
             node.impaired,
             0,
         ) {
@@ -113,21 +82,20 @@ impl Auditor<'_> {
     /// Runs the `count`-th check that a power cut now would lose no acknowledged write (R11).
     pub(super) fn check_power_cut(&self, count: u64) -> Verdict {
         // Beyond the fault model, an acknowledged write may have no intact copy.
-        if !self.checks.is_enabled() || self.options.exceeds_fault_model() {
+        if !self.checks.is_enabled() || self.ctx.options.exceeds_fault_model() {
             return Ok(());
         }
         if self.storages.are_used() {
             let image = |node_index| {
                 let mut draw =
-                    self.seed
+                    self.ctx
                         .draw(Purpose::POWER_CUT_CHECK, count, node_index as u64 + 1);
-                match self.roster.has_joined(node_index) {
-                    true => self
-                        .storages
-                        .state_after_power_cut(node_index, &mut draw)
-                        .map(image_of),
-                    false => Ok(Image::default()),
+                if !self.roster.has_joined(node_index) {
+                    return Ok(Image::default());
                 }
+                self.storages
+                    .state_after_power_cut(node_index, &mut draw)
+                    .map(image_of)
             };
             let images: Result<Vec<_>, _> = (0..self.nodes.len()).map(image).collect();
             return self.checks.check_power_loss(&images?);
@@ -153,7 +121,7 @@ impl Auditor<'_> {
     /// it recovers `intact`.
     fn check_unreadable_tail(&self, node_index: usize, count: u64, intact: &Image) -> Verdict {
         let node = &self.nodes[node_index];
-        let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, count, 0);
+        let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, count, 0);
         let Some(unreadable) = node.disk.borrow().end_of_log(&mut draw) else {
             return Ok(());
         };
@@ -179,7 +147,7 @@ impl Auditor<'_> {
         }
         let node = &self.nodes[node_index];
         let mut draw = self
-            .seed
+            .ctx
             .draw(Purpose::POWER_CUT_CHECK, count, node_index as u64 + 1);
         // Enable every kind of loss, regardless of this run's faults.
         let losses = [
@@ -195,11 +163,11 @@ impl Auditor<'_> {
         if let Some(unreadable) = unreadable {
             disk.borrow_mut().make_unreadable(unreadable);
         }
-        let (bootstrap, limits, impaired) = (self.bootstrap, self.limits, node.impaired);
+        let (bootstrap, limits, impaired) = (&self.ctx.bootstrap, self.ctx.limits, node.impaired);
         // A power cut does not affect the tables, so loading them occasionally is enough.
         if count.is_multiple_of(TABLES_EVERY)
-            || self.options.power_cut_interval().is_none()
-            || self.options.has_churn()
+            || self.ctx.options.power_cut_interval().is_none()
+            || self.ctx.options.has_churn()
         {
             let (recovered, _) = recover(bootstrap, node.id, &disk, &tables, limits, impaired, 0)?;
             return Ok(image_of(recovered));

@@ -10,18 +10,20 @@ use std::time::Duration;
 
 use quorate_core::replica::{Input, Reply, ReplyBody};
 use quorate_core::store::{Body, Refusal, Response, v3};
-use quorate_core::{NodeId, RequestError, RequestId};
+use quorate_core::{RequestError, RequestId};
 
-use super::deferred::is_deferred;
+use super::deferred::{DeferredReply, is_deferred};
+use super::policy::MemberPolicy;
 use super::session::{may_share_id, task_of};
 use super::{Simulation, streams};
 use crate::check::linearizability::{Invocation, is_refusal};
 use crate::check::session::Submission;
 use crate::check::v3::request::Access;
-use crate::check::{Checks, Verdict, Violation, quota};
+use crate::check::{Verdict, Violation, quota};
 use crate::env::clock::nanos;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
+use crate::marks::CoverageMark;
 use crate::plan::PlannedOperation;
 use crate::rng::Purpose;
 use crate::trace;
@@ -46,20 +48,24 @@ impl Simulation {
         };
         self.clients.operations_started += 1;
         if generated.is_slow() {
-            self.faults.count(Fault::SLOW_WATCHER);
+            self.ctx.faults.count(Fault::SLOW_WATCHER);
         }
         if generated.request().is_large() {
-            self.faults.count(Fault::LARGE_REQUEST);
+            self.ctx.faults.count(Fault::LARGE_REQUEST);
         }
-        if let Some(recorded) = &mut self.recorded_operations {
-            recorded.push(PlannedOperation::new(self.now, client, generated.clone()));
+        if let Some(recorded) = &mut self.clients.recorded {
+            recorded.push(PlannedOperation::new(
+                self.ctx.now,
+                client,
+                generated.clone(),
+            ));
         }
         match self.clients[client].begin(generated) {
             Started::Operation { seat: node_index } => {
-                if self.faults.is_enabled(Fault::ANY_NODE)
+                if self.ctx.faults.is_enabled(Fault::ANY_NODE)
                     && self.nodes.leader() != Some(node_index)
                 {
-                    self.faults.count(Fault::ANY_NODE);
+                    self.ctx.faults.count(Fault::ANY_NODE);
                 }
                 let pending = self.clients[client].pending.clone().expect("just begun");
                 self.checks
@@ -77,7 +83,7 @@ impl Simulation {
                         self.step_replica(node_index, Input::Unwatch { watch })?;
                     }
                 }
-                self.queue.push(self.now, Event::open_watch(client, opened));
+                self.ctx.schedule_now(Event::open_watch(client, opened));
                 self.schedule_next_operation(client);
             }
         }
@@ -90,27 +96,27 @@ impl Simulation {
             let next = script.operations.get_mut(&client)?.pop_front()?;
             return Some(next.details().clone());
         }
-        if self.clients.operations_started >= self.options.operations {
+        if self.clients.operations_started >= self.ctx.options.operations {
             return None;
         }
-        if self.clients.operations_started + 1 == self.options.operations {
-            self.queue.push(self.now, Event::Heal);
+        if self.clients.operations_started + 1 == self.ctx.options.operations {
+            self.ctx.schedule_now(Event::Heal);
         }
         let preferred = &self.nodes[self.clients[client].favourite];
         if let Some(process) = preferred.process() {
             let authorized = process.replica.store().auth().changed();
             self.clients[client].memory.authorized = authorized;
         }
-        let (options, intensities) = (&self.options, self.faults.intensities());
+        let (options, intensities) = (&self.ctx.options, self.ctx.faults.intensities());
         Some(
             self.clients
-                .generate(client, self.seed, options, intensities),
+                .generate(client, self.ctx.seed, options, intensities),
         )
     }
 
     /// Sends a request from the probe client.
     pub(crate) fn send_probe(&mut self, invocation: Invocation, node_index: usize) {
-        self.send_request(self.probe_client(), invocation, node_index);
+        self.send_request(self.ctx.probe_client(), invocation, node_index);
     }
 
     /// Sends a request from an idle client.
@@ -132,8 +138,7 @@ impl Simulation {
     pub(crate) fn send_duplicate(&mut self, client: usize) {
         if let Some(pending) = &self.clients[client].pending {
             let duplicate = Event::request(Rc::new(pending.current_attempt(client, true)));
-            self.queue
-                .push(self.now + Duration::from_millis(1), duplicate);
+            self.ctx.schedule(Duration::from_millis(1), duplicate);
         }
     }
 
@@ -142,13 +147,13 @@ impl Simulation {
     fn reroute(&mut self, client: usize) {
         let node_indexes = self.nodes.in_service();
         if let Some(pending) = &mut self.clients[client].pending {
-            let mut draw = self.seed.draw(
+            let mut draw = self.ctx.draw(
                 Purpose::Request,
                 pending.operation,
                 streams::REROUTE | pending.attempt,
             );
             if !node_indexes.contains(&pending.node_index())
-                || self.fault_phase_ended.is_none() && draw.percent(30)
+                || self.ctx.is_fault_phase() && draw.percent(30)
             {
                 pending.redirect(*draw.pick(&node_indexes));
             }
@@ -158,7 +163,7 @@ impl Simulation {
     /// Sends the current attempt of a client's pending operation `after` a delay, and sets its
     /// timeout.
     fn send_attempt(&mut self, client: usize, after: Duration) {
-        if self.options.has_churn() {
+        if self.ctx.options.has_churn() {
             self.reroute(client);
         }
         self.recorder().record_request(client, after);
@@ -168,49 +173,46 @@ impl Simulation {
         let (operation, attempt) = (pending.operation, pending.attempt);
         self.observations
             .history
-            .on_invoke(self.now, operation, pending.request());
-        let mut draw = self.seed.draw(Purpose::ClientLink, operation, 2 * attempt);
+            .on_invoke(self.ctx.now, operation, pending.request());
+        let mut draw = self.ctx.draw(Purpose::ClientLink, operation, 2 * attempt);
         let latency = Duration::from_micros(draw.between(50, 1_000));
-        let at = self.now + after + latency;
+        let at = self.ctx.now + after + latency;
         let arrive = Event::request(Rc::new(pending.current_attempt(client, false)));
         // Some keepalives come in bursts, which the member batches.
         let is_burst = Access::of(pending.request()) == Access::KeepAlive && draw.one_in(4);
         for _ in 0..if is_burst { 3 } else { 1 } {
-            self.queue.push(at, arrive.clone());
+            self.ctx.queue.push(at, arrive.clone());
         }
-        let mut draw = self.seed.draw(Purpose::Request, operation, attempt);
-        let is_duplicated = draw.percent(self.faults.scale(Fault::DUPLICATE_REQUEST, 40));
-        let place = Place::Request(operation);
-        if self
-            .faults
-            .try_inject(Fault::DUPLICATE_REQUEST, place, attempt, is_duplicated)
-        {
-            let after = draw.duration_around(self.options.election_timeout_max() / 8);
-            self.queue.push(at + after, arrive);
+        let mut draw = self.ctx.draw(Purpose::Request, operation, attempt);
+        let (place, fault) = (Place::Request(operation), Fault::DUPLICATE_REQUEST);
+        if self.ctx.injects(fault, 40, (place, attempt), &mut draw) {
+            let after = draw.duration_around(self.ctx.timeout_max() / 8);
+            self.ctx.queue.push(at + after, arrive);
         }
         // The probe client waits until the heal phase's deadline.
-        let is_probe = client == self.probe_client();
+        let is_probe = client == self.ctx.probe_client();
         let factor = if is_probe {
             100
-        } else if self.is_fault_phase() {
-            self.options.timeout_factor()
+        } else if self.ctx.is_fault_phase() {
+            self.ctx.options.timeout_factor()
         } else {
             1
         };
-        let mut timeout = self.options.client_timeout() * factor;
-        let mut draw = self.seed.draw(
+        let mut timeout = self.ctx.options.client_timeout() * factor;
+        let mut draw = self.ctx.draw(
             Purpose::Request,
             operation,
             streams::EARLY_TIMEOUT | attempt,
         );
-        let gives_up = !is_probe && draw.percent(self.faults.scale(Fault::EARLY_TIMEOUT, 30));
+        let gives_up = !is_probe && draw.percent(self.ctx.faults.scale(Fault::EARLY_TIMEOUT, 30));
         if self
+            .ctx
             .faults
             .try_inject(Fault::EARLY_TIMEOUT, place, attempt, gives_up)
         {
-            timeout = draw.duration_below(self.options.election_timeout_max() / 8);
+            timeout = draw.duration_below(self.ctx.timeout_max() / 8);
         }
-        self.queue.push(
+        self.ctx.queue.push(
             at + timeout,
             Event::request_timeout(client, operation, attempt),
         );
@@ -218,16 +220,17 @@ impl Simulation {
 
     /// Restores the normal timeout for pending requests at the end of the fault phase.
     pub(crate) fn restore_timeouts(&mut self) {
-        if self.options.timeout_factor() == 1 {
+        if self.ctx.options.timeout_factor() == 1 {
             return;
         }
-        let at = self.now + self.options.client_timeout();
-        for client in 0..self.options.clients {
+        let at = self.ctx.now + self.ctx.options.client_timeout();
+        for client in 0..self.ctx.options.clients {
             if let Some(Pending {
                 operation, attempt, ..
             }) = self.clients[client].pending
             {
-                self.queue
+                self.ctx
+                    .queue
                     .push(at, Event::request_timeout(client, operation, attempt));
             }
         }
@@ -242,12 +245,16 @@ impl Simulation {
         } = attempt.id();
         let (node_index, invocation) = (attempt.node_index(), attempt.request());
         if !self.is_unpaused(node_index) {
-            self.defer_until_resumed(node_index, Event::request(attempt.clone()));
+            self.nodes.defer_until_resumed(
+                &mut self.ctx,
+                node_index,
+                Event::request(attempt.clone()),
+            );
             return Ok(());
         }
         self.recorder().record_arrival(node_index, attempt.id());
         let is_awaited = self.clients.is_awaited(attempt);
-        if !is_awaited && !attempt.is_duplicate() && !self.is_fault_phase() {
+        if !is_awaited && !attempt.is_duplicate() && !self.ctx.is_fault_phase() {
             // Drop requests that timed out in the fault phase.
             return Ok(());
         }
@@ -257,9 +264,9 @@ impl Simulation {
                 return Ok(());
             }
             let mut draw = self
-                .seed
+                .ctx
                 .draw(Purpose::ClientLink, operation, 2 * number + 1);
-            let step = self.clients[client].on_connection_refused(&self.options, &mut draw);
+            let step = self.clients[client].on_connection_refused(&self.ctx.options, &mut draw);
             return self.apply_client_step(client, operation, step);
         };
         self.observations.history.on_submit(operation);
@@ -273,15 +280,20 @@ impl Simulation {
         process
             .requests
             .insert(request, PendingRequest::new(attempt.clone(), submission));
-        self.checks
-            .before_request(self.now, node_index, request, invocation, &process.replica);
+        self.checks.before_request(
+            self.ctx.now,
+            node_index,
+            request,
+            invocation,
+            &process.replica,
+        );
         if attempt.is_duplicate() || !is_awaited && number.is_multiple_of(2) {
             // Its connection is already closed, which some nodes notice soon.
             let cancel = Event::cancel(node_index, incarnation, request);
-            self.queue.push(self.now, cancel);
+            self.ctx.schedule_now(cancel);
         }
-        if client < self.options.clients {
-            self.cancel_soon(node_index, request);
+        if client < self.ctx.options.clients {
+            self.injector().cancel_soon(node_index, request);
         }
         match invocation {
             Invocation::Write(command) => {
@@ -296,13 +308,30 @@ impl Simulation {
                         self.step_replica(node_index, Input::Propose { request, command })?
                     }
                 }
-                self.maybe_stop_on_request(node_index)
+                self.step_heal(|heal, cluster| heal.on_request(cluster, node_index))
+                    .unwrap_or(Ok(()))
             }
             Invocation::Read(query) => {
                 let query = query.clone();
                 self.step_replica(node_index, Input::Read { request, query })
             }
         }
+    }
+
+    /// Sets the quota for a write that is about to arrive. Retries and probes are exempt, because
+    /// clients repeat a refused write until it succeeds.
+    fn set_quota(&mut self, write: &Attempt) {
+        let node_index = write.node_index();
+        let Some(choices) = MemberPolicy::of(self.ctx.seed, &self.nodes.versions, node_index)
+        else {
+            return;
+        };
+        let applies = write.id().number == 1
+            && write.client < self.ctx.options.clients
+            && self.ctx.is_fault_phase();
+        let mut policy = self.nodes.replica(node_index).policy().clone();
+        policy.quota_bytes = applies.then(|| choices.quota_bytes());
+        self.feed_input(node_index, Input::SetPolicy(policy));
     }
 
     /// Handles a replica's reply to a client request.
@@ -325,13 +354,37 @@ impl Simulation {
                 if invocation.v3().is_none() || !Access::of(invocation).is_read() {
                     let result = Ok(reply.clone().into_response());
                     self.checks
-                        .on_response(self.now, node_index, request, &result, None)?;
+                        .on_response(self.ctx.now, node_index, request, &result, None)?;
                 }
-                self.defer_reply(node_index, request, caller, reply);
+                let incarnation = self.nodes[node_index].incarnation;
+                let deferred = DeferredReply {
+                    node_index,
+                    incarnation,
+                    request,
+                    caller,
+                    reply,
+                };
+                deferred.schedule(&mut self.ctx);
                 Ok(())
             }
             result => self.respond(node_index, request, caller, result),
         }
+    }
+
+    /// Sends a deferred reply. If the process has ended meanwhile, the client times out.
+    pub(super) fn evaluate(&mut self, deferred: DeferredReply) -> Verdict {
+        let (node_index, reply) = (deferred.node_index, deferred.reply);
+        if !self
+            .nodes
+            .is_current_process(node_index, deferred.incarnation)
+        {
+            return Ok(());
+        }
+        let store = self.nodes.replica(node_index).store();
+        let is_overtaken = store.revision() > reply.header.revision;
+        self.checks
+            .cover_if(is_overtaken, CoverageMark::ReadOvertaken);
+        self.respond(node_index, deferred.request, deferred.caller, Ok(reply))
     }
 
     /// Evaluates and checks a result, and sends it to the client.
@@ -343,7 +396,10 @@ impl Simulation {
         result: Result<Reply, RequestError>,
     ) -> Verdict {
         let (attempt, submission) = (caller.attempt().clone(), caller.submission());
-        if let Some(verdict) = self.refused_before_proposal(request, &attempt, &result) {
+        if let Some(verdict) = self
+            .tasks()
+            .refused_before_proposal(request, &attempt, &result)
+        {
             return verdict;
         }
         let was_deferred = result.as_ref().is_ok_and(is_deferred);
@@ -356,9 +412,7 @@ impl Simulation {
         };
         let mut result = result.map(Reply::into_response);
         let process = self.nodes[node_index].running();
-        let AttemptId {
-            operation, number, ..
-        } = attempt.id();
+        let (operation, number) = (attempt.operation, attempt.id().number);
         let is_read = Access::of(attempt.request()).is_read();
         let queued_reads =
             (is_read && result == Err(RequestError::Busy)).then(|| process.queued_reads());
@@ -380,18 +434,13 @@ impl Simulation {
         // not.
         if is_capable && !is_v3_read && !was_deferred {
             self.checks
-                .on_response(self.now, node_index, request, &result, queued_reads)?;
+                .on_response(self.ctx.now, node_index, request, &result, queued_reads)?;
         }
         if !is_capable || quota::is_exceeded(&result) {
             // From here on it counts like any write that was refused before reaching the log.
             result = Err(RequestError::Busy);
         }
-        self.trace.event(
-            self.now,
-            trace::RESPONSE,
-            node_index as u64,
-            digest(&result),
-        );
+        self.ctx.trace(trace::RESPONSE, node_index, digest(&result));
         self.recorder().record_reply(attempt.id());
         let is_refused = is_refusal(&result);
         if is_refused {
@@ -406,14 +455,16 @@ impl Simulation {
             self.check_unknown_outcome(node_index, request, submission)?;
         }
         if task_of(operation).is_some() {
-            return self.respond_to_task(&attempt, Submission { result, v3 });
+            return self
+                .tasks()
+                .respond_to_task(&attempt, Submission { result, v3 });
         }
         let mut draw = self
-            .seed
+            .ctx
             .draw(Purpose::ClientLink, operation, 2 * number + 1);
-        let at = self.now + Duration::from_micros(draw.between(50, 1_000));
-        self.queue
-            .push(at, Event::response(attempt, Box::new(result)));
+        let delay = Duration::from_micros(draw.between(50, 1_000));
+        self.ctx
+            .schedule(delay, Event::response(attempt, Box::new(result)));
         Ok(())
     }
 
@@ -427,7 +478,8 @@ impl Simulation {
     ) -> Verdict {
         let process = self.nodes[node_index].running();
         let witness = &self.checks.witness;
-        let gives_up = process.stopping && self.checks.is_shutdown_overdue(node_index, self.now);
+        let gives_up =
+            process.stopping && self.checks.is_shutdown_overdue(node_index, self.ctx.now);
         let is_over = gives_up || process.cancelled.contains(&request);
         let is_installing = process.replica.raft().is_installing();
         let may_hide = is_installing || process.may_hide_outcome(request);
@@ -459,37 +511,40 @@ impl Simulation {
         self.recorder().record_response(attempt.id(), result);
         self.observations
             .history
-            .on_response(self.now, operation, result);
+            .on_response(self.ctx.now, operation, result);
         if self.checks.is_enabled() {
-            let Checks {
-                witness,
-                ledger,
-                model,
-                ..
-            } = &mut self.checks;
+            let (ledger, model) = (&self.checks.ledger, &self.checks.model);
+            let witness = &mut self.checks.witness;
             witness.on_response(operation, node_index, result, ledger, model)?;
         }
-        let mut draw = self.seed.draw(
+        let mut draw = self.ctx.draw(
             Purpose::ClientLink,
             operation,
             streams::AFTER_RESPONSE | number,
         );
-        let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
-        let node_index_of = |id| ids.iter().position(|&node| node == id);
-        let site = self.faults.site(Place::Request(operation), number);
-        let step =
-            self.clients[client].on_response(result, node_index_of, &self.options, site, &mut draw);
-        if result.is_ok() {
-            self.on_scenario_response(client);
-        }
-        if client == self.probe_client() {
+        let node_index_of = |id| self.nodes.index_of(id);
+        let site = self.ctx.faults.site(Place::Request(operation), number);
+        let step = self.clients[client].on_response(
+            result,
+            node_index_of,
+            &self.ctx.options,
+            site,
+            &mut draw,
+        );
+        if let Some(heal) = &mut self.heal {
+            if result.is_ok() {
+                heal.on_success(client);
+            }
             match result {
-                Ok(Response { body, .. }) => self.on_probe_response(matches!(body, Body::Found(_))),
+                _ if client != self.ctx.probe_client() => {}
+                Ok(Response { body, .. }) => {
+                    heal.on_probe_response(self.ctx.now, matches!(body, Body::Found(_)))
+                }
                 // A client's v3 delete of a wide range can take the probe's key with it.
                 Err(RequestError::Store { error, .. })
                     if matches!(error.reason, Refusal::NotFound(_)) =>
                 {
-                    self.on_probe_response(true);
+                    heal.on_probe_response(self.ctx.now, true)
                 }
                 Err(_) => {}
             }
@@ -510,20 +565,20 @@ impl Simulation {
         let node_index = pending.node_index();
         let open = self.nodes.open_requests(node_index, id);
         // After the faults end, clients keep waiting: every accepted request must finish (V5).
-        if failure == Failure::Timeout && !self.is_fault_phase() && !open.is_empty() {
-            let at = self.now + self.options.client_timeout();
-            self.queue
-                .push(at, Event::request_timeout(client, operation, number));
+        if failure == Failure::Timeout && !self.ctx.is_fault_phase() && !open.is_empty() {
+            let delay = self.ctx.options.client_timeout();
+            self.ctx
+                .schedule(delay, Event::request_timeout(client, operation, number));
             return Ok(());
         }
-        let mut draw = self.seed.draw(
+        let mut draw = self.ctx.draw(
             Purpose::ClientLink,
             operation,
             streams::AFTER_FAILURE | number,
         );
         self.recorder().record_failure(id, failure);
-        let site = self.faults.site(Place::Request(operation), number);
-        let step = self.clients[client].on_unknown_outcome(&self.options, site, &mut draw);
+        let site = self.ctx.faults.site(Place::Request(operation), number);
+        let step = self.clients[client].on_unknown_outcome(&self.ctx.options, site, &mut draw);
         self.apply_client_step(client, operation, step)?;
         if failure == Failure::Timeout {
             self.schedule_cancellations(node_index, open);
@@ -534,21 +589,13 @@ impl Simulation {
     fn schedule_cancellations(&mut self, node_index: usize, requests: Vec<RequestId>) {
         let incarnation = self.nodes[node_index].incarnation;
         for request in requests {
-            self.queue
-                .push(self.now, Event::cancel(node_index, incarnation, request));
+            self.ctx
+                .schedule_now(Event::cancel(node_index, incarnation, request));
         }
     }
 
     /// Tells a member that a client has cancelled its request.
-    pub(super) fn on_cancel(
-        &mut self,
-        node_index: usize,
-        incarnation: u64,
-        request: RequestId,
-    ) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
-            return Ok(());
-        }
+    pub(super) fn on_cancel(&mut self, node_index: usize, request: RequestId) -> Verdict {
         let process = self.nodes[node_index].running_mut();
         if !process.requests.contains_key(&request) {
             return Ok(());
@@ -577,7 +624,7 @@ impl Simulation {
                 self.checks.witness.on_finish(operation);
                 self.recorder().record_operation_end(operation);
                 self.clients[client].pending = None;
-                if client < self.options.clients {
+                if client < self.ctx.options.clients {
                     self.schedule_next_operation(client);
                 }
             }
@@ -590,26 +637,25 @@ impl Simulation {
         if let Some(script) = &self.script {
             let remaining = script.operations.get(&client);
             if let Some(next) = remaining.and_then(VecDeque::front) {
-                self.queue
-                    .push(next.at.max(self.now), Event::next_operation(client));
+                self.ctx
+                    .queue
+                    .push(next.at.max(self.ctx.now), Event::next_operation(client));
             }
             return;
         }
         let begun = self.clients[client].begun;
-        let mut draw = self.seed.draw(
+        let mut draw = self.ctx.draw(
             Purpose::ClientLink,
             client as u64,
             streams::THINK_TIME | begun,
         );
-        let mean = nanos(self.options.think);
-        let think = if draw.percent(self.options.mix.bursts) {
+        let mean = nanos(self.ctx.options.think);
+        let think = if draw.percent(self.ctx.options.mix.bursts) {
             draw.below(2_000_000)
         } else {
             draw.skewed(mean)
         };
-        self.queue.push(
-            self.now + Duration::from_nanos(think),
-            Event::next_operation(client),
-        );
+        self.ctx
+            .schedule(Duration::from_nanos(think), Event::next_operation(client));
     }
 }

@@ -6,15 +6,20 @@ use std::sync::Arc;
 
 use quorate_core::membership::{Identity, JoinTicket, Membership, MembershipChange};
 use quorate_core::raft::Configuration;
-use quorate_core::{BootstrapRecord, DiskId, Index, LogId, MemberIdentity, NodeId};
+use quorate_core::store::Response;
+use quorate_core::{BootstrapRecord, DiskId, Index, LogId, MemberIdentity, NodeId, RequestError};
 
-use super::Simulation;
-use super::node::identity;
+use super::context::Context;
+use super::coverage::CoverageTracker;
+use super::node::{disk_id, identity};
 use super::nodes::Nodes;
-use crate::check::membership::is_quorum;
+use crate::check::membership::{self, is_quorum};
+use crate::check::{Checks, Verdict};
 use crate::env::clock::Time;
+use crate::env::network::Network;
 use crate::rng::Draw;
 use crate::trace::coverage::Mark;
+use crate::trace::event::Event;
 
 /// The simulator's view of the membership.
 #[derive(Debug)]
@@ -157,52 +162,92 @@ impl Roster {
     pub(super) fn indexes_where(&self, is_wanted: impl Fn(usize) -> bool) -> Vec<usize> {
         (0..self.ids.len()).filter(|&it| is_wanted(it)).collect()
     }
-}
 
-impl Simulation {
-    /// Updates the roster after the replica at `node_index` was polled.
-    pub(super) fn track_membership(&mut self, node_index: usize) {
-        let Some(process) = self.nodes[node_index].process() else {
-            return;
+    /// Whether the node must not learn of its removal yet (M7).
+    pub(super) fn ignores_removal(&self, ctx: &Context, node_index: usize) -> bool {
+        self.machines[node_index].ignores_removal && ctx.is_fault_phase()
+    }
+
+    /// Checks the response to a request, and starts a machine whose claim succeeded.
+    pub(super) fn on_change_response(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &mut Nodes,
+        checks: &mut Checks,
+        node_index: usize,
+        change: &MembershipChange,
+        result: &Result<Response, RequestError>,
+    ) -> Verdict {
+        match result {
+            Ok(_) => membership::check_acknowledged(node_index, change, &self.committed)?,
+            Err(RequestError::Dropped) => {}
+            Err(_) => checks.on_change_refused(node_index, change)?,
+        }
+        let replica = nodes.replica(node_index);
+        if let MembershipChange::Claim { id, .. } = *change
+            && let Ok(ticket) = replica.claim_result(id, result.as_ref().err())
+            && let Some(joiner) = nodes.index_of(id).filter(|&it| !self.has_joined(it))
+            && *change == self.claim(joiner, disk_id(joiner))
+        {
+            self.machines[joiner].ticket = Some(ticket);
+            nodes[joiner].dead = false;
+            ctx.schedule_now(Event::start(joiner));
+        }
+        Ok(())
+    }
+
+    /// Updates the roster after the replica at `node_index` was polled. Returns whether it is a
+    /// leader that has just appended a configuration.
+    pub(super) fn track(
+        &mut self,
+        ctx: &Context,
+        nodes: &Nodes,
+        network: &Network,
+        coverage: &mut CoverageTracker,
+        node_index: usize,
+    ) -> bool {
+        let Some(process) = nodes[node_index].process() else {
+            return false;
         };
-        let (replica, roster) = (&process.replica, &mut self.roster);
+        let replica = &process.replica;
         let (raft, applied) = (replica.raft(), replica.store().applied());
-        if applied > roster.applied {
-            roster.applied = applied;
-            roster.proposed.retain(|(at, _)| *at > applied);
+        if applied > self.applied {
+            self.applied = applied;
+            self.proposed.retain(|(at, _)| *at > applied);
             let new = replica.membership();
-            let old = std::mem::replace(&mut roster.committed, new.clone());
+            let old = std::mem::replace(&mut self.committed, new.clone());
             if old != *new {
-                roster.changed_at = self.now;
-                for (node, machine) in self.nodes.iter().zip(&mut roster.machines) {
+                self.changed_at = ctx.now;
+                for (node, machine) in nodes.iter().zip(&mut self.machines) {
                     if old.is_sole_voter(node.id) {
                         machine.sole_voter_until = applied.index;
                     }
                 }
-                let marks = &mut self.coverage.marks;
+                let marks = &mut coverage.marks;
                 marks.add_if(new.is_removed(raft.id()), Mark::LeaderRemovedItself);
                 let promotes = new
                     .configuration()
                     .voters
                     .iter()
                     .any(|&id| old.is_learner(id));
-                let is_partitioned = self.network.cuts(self.now).next().is_some();
+                let is_partitioned = network.cuts(ctx.now).next().is_some();
                 marks.add_if(promotes && is_partitioned, Mark::LearnerPromoted);
             }
         }
-        if !raft.is_leader() || !self.options.has_churn() {
-            return;
+        if !raft.is_leader() || !ctx.options.has_churn() {
+            return false;
         }
-        roster.machines[node_index].has_led = true;
+        self.machines[node_index].has_led = true;
         let (last, active) = (raft.last(), raft.configuration());
-        let mut proposed = roster.proposed.iter();
-        if last > roster.applied
-            && active != roster.committed.configuration()
+        let mut proposed = self.proposed.iter();
+        if last > self.applied
+            && active != self.committed.configuration()
             && !proposed.any(|(at, known)| at.term == last.term && known == active)
         {
-            roster.proposed.push((last, active.clone()));
-            roster.changed_at = self.now;
-            self.interrupt_change(node_index);
+            self.proposed.push((last, active.clone()));
+            self.changed_at = ctx.now;
+            return true;
         }
+        false
     }
 }

@@ -1,4 +1,4 @@
-//! Stores, verifies and installs received snapshots.
+//! Stores and verifies received snapshots.
 //!
 //! A snapshot holds rows, which replace the checkpoint *tables* in an atomic *switch*, and slices.
 //! A *slice* is an immutable file that holds a part of the event history. An *evicted* slice was
@@ -7,31 +7,28 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use quorate_core::LogId;
 use quorate_core::replica::Input;
 use quorate_core::snapshot::{SnapshotHeader, SnapshotRefusal};
 use quorate_core::store::{SliceSum, Store};
 use quorate_core::wal::slice;
-use quorate_core::{LogId, Write};
 
 use super::nodes::Nodes;
 use super::space::slices_of;
-use super::{Simulation, streams};
+use super::streams;
+use super::transfers::SnapshotIo;
 use crate::check::transfer::check_verification;
 use crate::check::{Verdict, Violation, integrity};
-use crate::env::disk::{LatencyModel, SimFiles};
+use crate::env::disk::SimFiles;
 use crate::env::snapshot::{Outgoing, SnapshotData};
 use crate::env::tables::remove_slices;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::rng::Purpose;
-use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
-use crate::world::node::{LogTask, SnapshotWrite};
+use crate::world::node::SnapshotWrite;
 
-/// Set in the sequence number of the power-cut checks around a snapshot installation.
-const INSTALL_BIT: u64 = 1 << 40;
-
-impl Simulation {
+impl SnapshotIo<'_> {
     /// Stores a snapshot whose frames have all arrived. If `may_corrupt`, it may be corrupted first
     /// (D14).
     pub(super) fn store_snapshot(
@@ -48,16 +45,17 @@ impl Simulation {
             .expect("a snapshot is being received");
         let header = incoming.header().clone();
         let mut data = incoming.into_data();
-        let mut draw = self.seed.draw(Purpose::Snapshot, number, 1);
-        let corrupts = draw.percent(self.faults.scale(Fault::CORRUPT_SNAPSHOT, 80));
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 1);
+        let corrupts = draw.percent(self.ctx.faults.scale(Fault::CORRUPT_SNAPSHOT, 80));
         let place = Place::Snapshot(number);
         let is_corrupt = may_corrupt
             && self
+                .ctx
                 .faults
                 .should_inject(Fault::CORRUPT_SNAPSHOT, place, 0, corrupts)
             && data.corrupt(&mut draw);
         if is_corrupt {
-            self.faults.record(Fault::CORRUPT_SNAPSHOT, place, 0);
+            self.ctx.faults.record(Fault::CORRUPT_SNAPSHOT, place, 0);
         }
         // An evicted slice keeps its file here, so that recovery need not know the markers.
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
@@ -95,25 +93,23 @@ impl Simulation {
             is_damaged: is_corrupt,
             full,
         });
-        let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 4;
-        self.arm_crash_within(node_index, latency, 20, streams::CRASH_IN_SNAPSHOT_WRITE);
-        self.queue.push(
-            self.now + latency,
+        let latency = self.nodes.sync_latency(self.ctx, node_index) * 4;
+        self.nodes.arm_crash_within(
+            self.ctx,
+            node_index,
+            latency,
+            20,
+            streams::CRASH_IN_SNAPSHOT_WRITE,
+        );
+        self.ctx.schedule(
+            latency,
             Event::snapshot_stored(node_index, incarnation, number),
         );
         Ok(())
     }
 
     /// Verifies a snapshot that has become durable, and passes it to the replica.
-    pub(super) fn on_snapshot_stored(
-        &mut self,
-        node_index: usize,
-        incarnation: u64,
-        number: u64,
-    ) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
-            return Ok(());
-        }
+    pub(super) fn on_snapshot_stored(&mut self, node_index: usize, number: u64) -> Verdict {
         if self.storages.are_used() {
             return self.build_snapshot(node_index, number);
         }
@@ -150,7 +146,7 @@ impl Simulation {
                 store
             }
             Err(_) if is_corrupt => {
-                self.faults.count(Fault::CORRUPT_SNAPSHOT);
+                self.ctx.faults.count(Fault::CORRUPT_SNAPSHOT);
                 self.nodes.remove_unused_slices(node_index);
                 return self.conclude_transfer(node_index, number, Err(SnapshotRefusal::Damaged));
             }
@@ -164,32 +160,24 @@ impl Simulation {
             .on_snapshot_received(node_index, &store, &received.tables.rows)?;
         self.conclude_transfer(node_index, number, Ok(header.last))?;
         self.hosts[node_index].verified = Some((header, slices_of(&store)));
-        let mut draw = self.seed.draw(Purpose::Snapshot, number, 4);
-        let is_replayed = draw.percent(self.faults.scale(Fault::MESSAGE_REPLAY, 60));
-        let place = Place::Snapshot(number);
-        if self
-            .faults
-            .try_arm(Fault::MESSAGE_REPLAY, place, 0, is_replayed)
-        {
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 4);
+        let site = (Place::Snapshot(number), 0);
+        if self.ctx.arms(Fault::MESSAGE_REPLAY, 60, site, &mut draw) {
             // Replay it later, when it is stale.
-            let after = draw.duration_around(self.options.election_timeout_max() * 12);
+            let after = draw.duration_around(self.ctx.timeout_max() * 12);
             self.transfers.replayable.push(sent);
-            let at = self.now + after;
-            self.queue.push(
-                at,
+            self.ctx.schedule(
+                after,
                 Event::snapshot_replay(node_index, self.transfers.replayable.len() - 1),
             );
         }
         let process = self.nodes[node_index].running_mut();
         process.received.push(received);
-        let store = Box::new(store);
         // Check the watches now, before the snapshot replaces the history.
-        if let Some(process) = self.nodes[node_index].process() {
-            let reads_history = process.reads_history();
-            self.checks
-                .check_idle_watches(node_index, &process.replica, reads_history)?;
-        }
-        self.step_replica(node_index, Input::SnapshotReceived { store })
+        process.check_idle_watches(self.checks, node_index)?;
+        let store = Box::new(store);
+        self.feed_and_wake(node_index, Input::SnapshotReceived { store });
+        Ok(())
     }
 
     /// Discards a received snapshot.
@@ -198,82 +186,6 @@ impl Simulation {
         self.hosts[node_index].receiver.on_discarded();
         self.nodes.remove_unused_slices(node_index);
         Ok(())
-    }
-
-    /// Installs a snapshot. It must replace the tables before the WAL restarts after it.
-    pub(super) fn install(&mut self, node_index: usize, last: LogId, write: Write) -> Verdict {
-        let received = self.nodes.take_received(node_index, last)?;
-        let incarnation = self.nodes[node_index].incarnation;
-        let process = self.nodes[node_index].running_mut();
-        assert!(
-            process.checkpoint.is_none() && process.switching.is_none(),
-            "the tables are being written"
-        );
-        process.switching = Some((received, write));
-        process.hide_outcomes();
-        let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 2;
-        self.queue.push(
-            self.now + latency,
-            Event::tables_switched(node_index, incarnation),
-        );
-        self.arm_crash_within(node_index, latency, 20, streams::CRASH_IN_SWITCH);
-        let count = INSTALL_BIT | (2 * self.transfers.installed);
-        self.auditor().check_power_cut(count)
-    }
-
-    /// Submits the WAL write that follows a snapshot, once the snapshot has durably replaced the
-    /// tables.
-    pub(super) fn on_tables_switched(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
-            return Ok(());
-        }
-        let crash_percent = self.faults.scale(Fault::CRASH_MID_STEP, 40);
-        let jobs = self.nodes[node_index].jobs;
-        let mut draw = self.seed.draw(
-            Purpose::Fault,
-            streams::CRASH_AFTER_SWITCH | node_index as u64,
-            jobs,
-        );
-        let count = streams::CRASH_AFTER_SWITCH | jobs;
-        let node = &mut self.nodes[node_index];
-        let process = node.running_mut();
-        let Some((received, write)) = process.switching.take() else {
-            return Ok(());
-        };
-        process.backlog.push_back(LogTask::Append(write));
-        // A crash between the two steps is the hard case (P2).
-        let (crashes, place) = (draw.percent(crash_percent), Place::Node(node_index));
-        if self
-            .faults
-            .try_arm(Fault::CRASH_MID_STEP, place, count, crashes)
-        {
-            process.arm_wal_write_crash();
-        }
-        self.coverage.on_install(node_index, process);
-        let is_changing =
-            self.roster.is_changing() || process.replica.raft().configuration().is_joint();
-        self.coverage
-            .marks
-            .add_if(is_changing, Mark::InstalledInConfiguration);
-        node.tables = received.tables.clone();
-        self.transfers.installed += 1;
-        self.checks
-            .on_snapshot_installed(node_index, received.tables.applied);
-        self.recorder()
-            .record_install(node_index, received.tables.applied);
-        self.nodes.remove_unused_slices(node_index);
-        let count = INSTALL_BIT | (2 * self.transfers.installed + 1);
-        let host = &mut self.hosts[node_index];
-        host.receiver.on_installed();
-        let (header, slices) = host.verified.take().expect("the snapshot was verified");
-        let absent = header.slices.iter().filter(|file| file.bytes.is_none());
-        self.markers[node_index]
-            .evicted
-            .extend(absent.map(|file| file.id));
-        self.reset_space_policy(node_index, slices)?;
-        self.start_wal_job(node_index)?;
-        self.auditor().check_power_cut(count)?;
-        self.request_poll(node_index)
     }
 }
 
@@ -286,7 +198,7 @@ impl Nodes {
         node.disk.borrow_mut().complete_now();
     }
 
-    fn take_received(
+    pub(super) fn take_received(
         &mut self,
         node_index: usize,
         last: LogId,

@@ -15,10 +15,11 @@ use quorate_core::space::{Eviction, FullDisk, SpaceLimits, Usage};
 use quorate_core::store::{Changes, SliceId, SliceInfo, Store};
 use quorate_core::wal::WalLimits;
 
-use super::Simulation;
+use super::context::Context;
+use super::host::Hosts;
 use super::nodes::Nodes;
-use crate::check::Verdict;
 use crate::check::reclaim::{CheckedReclaimer, check_eviction, payload_bytes};
+use crate::check::{Checks, Verdict};
 use crate::rng::{Draw, Purpose, Seed};
 
 /// Separates these draws from those of the options.
@@ -59,7 +60,15 @@ impl Space {
     }
 }
 
-impl Simulation {
+/// Runs the space policies, and tells the replicas what they decide.
+pub(super) struct SpaceKeeper<'a> {
+    pub(super) ctx: &'a mut Context,
+    pub(super) nodes: &'a mut Nodes,
+    pub(super) hosts: &'a mut Hosts,
+    pub(super) checks: &'a mut Checks,
+}
+
+impl SpaceKeeper<'_> {
     /// Resets the space policy for new tables, after a start or an installed snapshot, and repeats
     /// the evictions that are marked on disk.
     pub(super) fn reset_space_policy(
@@ -76,7 +85,7 @@ impl Simulation {
         }
         let (stored, marked) = (
             &self.hosts[node_index].space.stored,
-            &self.markers[node_index].evicted,
+            &self.hosts.markers[node_index].evicted,
         );
         let eviction = Eviction::marked(stored, |id| marked.contains(&id));
         let kept = stored.iter().position(|slice| !marked.contains(&slice.id));
@@ -98,19 +107,6 @@ impl Simulation {
         space.reclaimer.on_checkpoint();
         space.full_disk.set_checkpoint_waiting(false);
         self.reclaim_space(node_index, None)
-    }
-
-    /// The free space that a member sees when a snapshot of `bytes` arrives.
-    pub(super) fn space_for_snapshot(
-        &self,
-        node_index: usize,
-        bytes: u64,
-        number: u64,
-    ) -> Option<u64> {
-        let mut draw = self.seed.draw(Purpose::Options, STREAM | 1, number);
-        self.nodes
-            .reclaims(node_index)
-            .then(|| draw.below(4 * bytes + 1))
     }
 
     /// Consults the reclaimer, as the checkpoint thread does before `checkpoint` and when idle.
@@ -138,7 +134,12 @@ impl Simulation {
         }
         self.evict(node_index, eviction);
         if is_under_pressure != was_under_pressure {
-            self.feed_input(node_index, Input::DiskPressure(is_under_pressure));
+            self.nodes.feed(
+                self.ctx,
+                self.checks,
+                node_index,
+                Input::DiskPressure(is_under_pressure),
+            );
         }
         Ok(())
     }
@@ -154,14 +155,14 @@ impl Simulation {
         let (node, space) = (&self.nodes[node_index], &self.hosts[node_index].space);
         let count = (node.incarnation << 32) | space.measurements;
         let stream = STREAM | (2 + node_index as u64);
-        let mut draw = self.seed.draw(Purpose::Options, stream, count);
+        let mut draw = self.ctx.draw(Purpose::Options, stream, count);
         let mut usage = Usage::default();
         usage.total_bytes = space.total_bytes;
         usage.table_bytes = live + space.dead_bytes;
         usage.is_full = space.full_disk.is_full();
         let (needed, ample) = space.reclaimer.bounds(usage, checkpoint);
-        let history = kept_bytes(&space.stored, &self.markers[node_index].evicted);
-        let is_shared = space.total_bytes < 1 << 30 && self.is_fault_phase();
+        let history = kept_bytes(&space.stored, &self.hosts.markers[node_index].evicted);
+        let is_shared = space.total_bytes < 1 << 30 && self.ctx.is_fault_phase();
         usage.available_bytes = if node.disk.borrow().is_full() {
             0
         } else if is_shared && draw.percent(25) {
@@ -180,9 +181,14 @@ impl Simulation {
             return;
         };
         let through = eviction.through;
-        self.feed_input(node_index, Input::HistoryEvicted { through });
+        self.nodes.feed(
+            self.ctx,
+            self.checks,
+            node_index,
+            Input::HistoryEvicted { through },
+        );
         for slice in &eviction.slices {
-            self.markers[node_index].evicted.insert(slice.id);
+            self.hosts.markers[node_index].evicted.insert(slice.id);
             self.hosts[node_index].space.reclaimer.on_evicted(slice);
         }
     }
@@ -194,6 +200,18 @@ impl Nodes {
         self[node_index]
             .process()
             .is_some_and(|it| it.replica.policy().removal_step.is_some())
+    }
+
+    /// The free space that a member sees when a snapshot of `bytes` arrives.
+    pub(super) fn space_for_snapshot(
+        &self,
+        ctx: &Context,
+        node_index: usize,
+        bytes: u64,
+        number: u64,
+    ) -> Option<u64> {
+        let mut draw = ctx.draw(Purpose::Options, STREAM | 1, number);
+        self.reclaims(node_index).then(|| draw.below(4 * bytes + 1))
     }
 }
 

@@ -10,9 +10,9 @@ use quorate_core::raft::{AppendOutcome, MessageBody, Role};
 use quorate_core::store::{Event as StoreEvent, Response};
 use quorate_core::{LogId, NodeId, RequestError, WatchId, Write};
 
-use super::Simulation;
-use super::agenda::Scheduled;
+use super::agenda::{EventQueue, Scheduled};
 use super::clients::Clients;
+use super::context::Context;
 use super::heal::Heal;
 use super::nodes::Nodes;
 use super::requests::Failure;
@@ -20,77 +20,24 @@ use super::transfers::Transfers;
 use crate::env::clock::Time;
 use crate::env::network::{Cut, Network, Packet, kind_of};
 use crate::faults::kind::{Counters, Fault, Shown, kinds};
-use crate::faults::schedule::FaultSchedule;
 use crate::trace::event::Event;
 use crate::trace::labels;
 use crate::trace::timeline::{
     ActiveFault, HEARTBEAT, Job, MESSAGE_KINDS, Message, Outcome, Part, Progress, Recording, Sign,
-    Span, Standing, Timeline, Try,
+    Standing, Timeline, Try,
 };
 use crate::workload::client::AttemptId;
 use crate::world::node::{Node, ProcessState};
 
 /// Writes to the timeline, and only reads the rest of the run.
 pub(super) struct Recorder<'a> {
-    timeline: &'a mut Timeline,
-    now: Time,
-    nodes: &'a Nodes,
-    network: &'a Network,
-    clients: &'a Clients,
-    faults: &'a FaultSchedule,
-    transfers: &'a Transfers,
-    heal: &'a Option<Heal>,
-}
-
-impl Simulation {
-    pub(super) const fn recorder(&mut self) -> Recorder<'_> {
-        Recorder {
-            timeline: &mut self.timeline,
-            now: self.now,
-            nodes: &self.nodes,
-            network: &self.network,
-            clients: &self.clients,
-            faults: &self.faults,
-            transfers: &self.transfers,
-            heal: &self.heal,
-        }
-    }
-
-    /// Starts recording the timeline.
-    pub(crate) fn record_timeline(&mut self, span: Span) {
-        self.timeline = Timeline::of(span);
-        // Record the requests issued when the world was created.
-        for client in 0..self.clients.len() {
-            self.recorder().record_request(client, Duration::ZERO);
-        }
-    }
-
-    /// Records the final states and the messages still in flight.
-    pub(crate) fn finish_timeline(&mut self) {
-        self.recorder().record_states();
-        self.recorder().record_unsent_message();
-        while let Some(recording) = self.timeline.recording() {
-            let Some((at, event)) = self.queue.pop() else {
-                recording.finish();
-                return;
-            };
-            if let Scheduled::Event(Event::Deliver {
-                to,
-                from,
-                kind,
-                packet,
-                sent,
-            }) = event
-                && let Some(message) = message(from, to, kind, &packet, sent)
-            {
-                recording.record_message(Message {
-                    arrived: Some(at),
-                    fate: "in flight".to_owned(),
-                    ..message
-                });
-            }
-        }
-    }
+    pub(super) ctx: &'a Context,
+    pub(super) timeline: &'a mut Timeline,
+    pub(super) nodes: &'a Nodes,
+    pub(super) network: &'a Network,
+    pub(super) clients: &'a Clients,
+    pub(super) transfers: &'a Transfers,
+    pub(super) heal: &'a Option<Heal>,
 }
 
 impl Recorder<'_> {
@@ -100,14 +47,13 @@ impl Recorder<'_> {
             return;
         }
         let (active_faults, transfers) = (self.active_faults(), self.transfers.describe());
-        let ids: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
-        let node_index_of = |id| ids.iter().position(|&node| node == id);
+        let node_index_of = |id| self.nodes.index_of(id);
         let Timeline::On(recording) = self.timeline else {
             return;
         };
-        let before = std::mem::replace(&mut recording.counters, self.faults.counters.clone());
+        let before = std::mem::replace(&mut recording.counters, self.ctx.faults.counters.clone());
         for (node_index, node) in self.nodes.iter().enumerate() {
-            let cause = || crash_causes(&before, &self.faults.counters);
+            let cause = || crash_causes(&before, &self.ctx.faults.counters);
             recording.record_role(node_index, role_of(node, node_index_of), cause);
             record_log_indexes(recording, node_index, node);
             record_disk_jobs(recording, node_index, node);
@@ -156,8 +102,8 @@ impl Recorder<'_> {
                     text: text.to_owned(),
                 })
             };
-            if node.paused_until > self.now {
-                let (fault, text) = if node.clock.is_suspended(self.now) {
+            if node.paused_until > self.ctx.now {
+                let (fault, text) = if node.clock.is_suspended(self.ctx.now) {
                     (Fault::SUSPEND, "the machine is suspended, with its clock")
                 } else {
                     (Fault::PAUSE, "the process is paused")
@@ -172,10 +118,10 @@ impl Recorder<'_> {
                 let text = "corrupt log: cannot vote until repaired";
                 add(Fault::BIT_ROT, Time(0), UNKNOWN_END, text);
             }
-            if let Some(until) = self.network.stalled_until(node_index, self.now) {
+            if let Some(until) = self.network.stalled_until(node_index, self.ctx.now) {
                 add(Fault::LINK_STALL, Time(0), until, "its links are stalled");
             }
-            for cut in self.network.cuts(self.now) {
+            for cut in self.network.cuts(self.ctx.now) {
                 if let Some(text) = describe_cut(cut, node_index, self.nodes.len()) {
                     add(cut.fault, cut.since, cut.until, &text);
                 }
@@ -196,8 +142,11 @@ impl Recorder<'_> {
         if !self.timeline.is_on() {
             return;
         }
-        let cut = self.network.blocking_fault(self.now, from, to, kind);
-        let (sent, overflows) = (self.now, self.faults.counters.of(Fault::QUEUE_OVERFLOW));
+        let cut = self.network.blocking_fault(self.ctx.now, from, to, kind);
+        let (sent, overflows) = (
+            self.ctx.now,
+            self.ctx.faults.counters.of(Fault::QUEUE_OVERFLOW),
+        );
         let Some(recording) = self.timeline.recording() else {
             return;
         };
@@ -234,7 +183,7 @@ impl Recorder<'_> {
         if !self.timeline.is_on() {
             return;
         }
-        let cut = self.network.blocking_fault(self.now, from, to, kind);
+        let cut = self.network.blocking_fault(self.ctx.now, from, to, kind);
         let loss_reason = if self.network.was_reset(from, to, sent) {
             Fault::CONNECTION_RESET.to_string()
         } else if let Some(fault) = cut {
@@ -321,7 +270,7 @@ impl Recorder<'_> {
 
     /// Records an attempt that `client` sends after the delay `after`.
     pub(super) fn record_request(&mut self, client: usize, after: Duration) {
-        let at = self.now + after;
+        let at = self.ctx.now + after;
         let (Some(recording), Some(pending)) =
             (self.timeline.recording(), &self.clients[client].pending)
         else {
@@ -345,7 +294,7 @@ impl Recorder<'_> {
 
     /// Records a request's arrival at its node, which may be down.
     pub(super) fn record_arrival(&mut self, node_index: usize, id: AttemptId) {
-        let (now, is_up) = (self.now, self.nodes[node_index].process().is_some());
+        let (now, is_up) = (self.ctx.now, self.nodes[node_index].process().is_some());
         if let Some(recording) = self.timeline.recording()
             && let Some(attempt) = recording.attempt(id.operation, id.number)
         {
@@ -359,7 +308,7 @@ impl Recorder<'_> {
 
     /// Records that a node sent a response.
     pub(super) fn record_reply(&mut self, id: AttemptId) {
-        let now = self.now;
+        let now = self.ctx.now;
         if let Some(recording) = self.timeline.recording()
             && let Some(attempt) = recording.attempt(id.operation, id.number)
         {
@@ -373,7 +322,7 @@ impl Recorder<'_> {
         id: AttemptId,
         result: &Result<Response, RequestError>,
     ) {
-        let now = self.now;
+        let now = self.ctx.now;
         let Some(recording) = self.timeline.recording() else {
             return;
         };
@@ -395,7 +344,7 @@ impl Recorder<'_> {
 
     /// Records an attempt that timed out or lost its connection.
     pub(super) fn record_failure(&mut self, id: AttemptId, failure: Failure) {
-        let now = self.now;
+        let now = self.ctx.now;
         let Some(recording) = self.timeline.recording() else {
             return;
         };
@@ -415,7 +364,7 @@ impl Recorder<'_> {
 
     /// Records the end of an operation at its client.
     pub(super) fn record_operation_end(&mut self, operation: u64) {
-        let now = self.now;
+        let now = self.ctx.now;
         let recording = self.timeline.recording();
         if let Some(operation) = recording.and_then(|recording| recording.operation(operation)) {
             operation.over = Some(now);
@@ -448,6 +397,33 @@ impl Recorder<'_> {
         let watcher = self.nodes.watcher(node_index, watch);
         if let (Some(recording), Some((client, _))) = (self.timeline.recording(), watcher) {
             recording.record_notification(client, node_index, text(), index);
+        }
+    }
+
+    /// Records the final states and the messages still in flight.
+    pub(super) fn finish(&mut self, mut queue: EventQueue) {
+        self.record_states();
+        self.record_unsent_message();
+        while let Some(recording) = self.timeline.recording() {
+            let Some((at, event)) = queue.pop() else {
+                recording.finish();
+                return;
+            };
+            if let Scheduled::Event(Event::Deliver {
+                to,
+                from,
+                kind,
+                packet,
+                sent,
+            }) = event
+                && let Some(message) = message(from, to, kind, &packet, sent)
+            {
+                recording.record_message(Message {
+                    arrived: Some(at),
+                    fate: "in flight".to_owned(),
+                    ..message
+                });
+            }
         }
     }
 }

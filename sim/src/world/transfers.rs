@@ -21,14 +21,18 @@ use quorate_core::wal::{Files, slice};
 use quorate_core::{LogId, NodeId};
 use quorate_storage::snapshot::{FrameReader, SnapshotSource};
 
+use super::context::Context;
+use super::coverage::CoverageTracker;
+use super::heal::Heal;
+use super::host::Hosts;
 use super::nodes::Nodes;
-use super::{Simulation, storage};
+use super::storage::{self, Storages};
 use crate::check::transfer::CheckedSender;
-use crate::check::{Verdict, Violation};
+use crate::check::{Checks, Verdict, Violation};
 use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
-use crate::env::disk::{LatencyModel, SimFiles};
-use crate::env::network::SNAPSHOT;
+use crate::env::disk::SimFiles;
+use crate::env::network::{Network, SNAPSHOT};
 use crate::env::snapshot::{Incoming, Outgoing, SnapshotData};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
@@ -208,33 +212,31 @@ impl Transfers {
     }
 }
 
-impl Simulation {
-    /// The timeouts of this run, in proportion to its election timeout.
-    pub(super) fn transfer_limits(&self) -> TransferLimits {
-        let (mut draw, timeout_max) = (
-            self.seed.draw(Purpose::Snapshot, 0, 0),
-            self.options.election_timeout_max(),
-        );
-        let mut limits = TransferLimits::default();
-        limits.frame_bytes = *draw.pick(&[500, 2_048, 2_048]);
-        limits.reply_timeout = timeout_max * 4;
-        limits.write_timeout = timeout_max * 3 / 4;
-        limits.resume_timeout = timeout_max * *draw.pick(&[1, 4, 100]) / 2;
-        limits.retry_pause = timeout_max / *draw.pick(&[8, 20]);
-        limits.full_disk_pause = timeout_max / 2;
-        limits.stalled_streams_max = *draw.pick(&[1, 2, 3]);
-        limits
-    }
+/// Sends, receives and stores snapshots.
+pub(super) struct SnapshotIo<'a> {
+    pub(super) ctx: &'a mut Context,
+    pub(super) transfers: &'a mut Transfers,
+    pub(super) nodes: &'a mut Nodes,
+    pub(super) network: &'a mut Network,
+    pub(super) hosts: &'a mut Hosts,
+    pub(super) storages: &'a mut Storages,
+    pub(super) checks: &'a mut Checks,
+    pub(super) coverage: &'a mut CoverageTracker,
+    pub(super) heal: Option<&'a mut Heal>,
+    /// The replica that has been given an input. Only the event loop can poll it.
+    pub(super) needs_poll: Option<usize>,
+}
 
+impl SnapshotIo<'_> {
     fn schedule_transfer(&mut self, number: u64, at: Time) {
         self.transfers.get_mut(number).due = at;
-        self.queue.push(at, Event::snapshot_frame(number));
+        self.ctx.queue.push(at, Event::snapshot_frame(number));
     }
 
     /// Starts a snapshot transfer that a leader has requested.
     pub(super) fn send_snapshot(&mut self, from: usize, to: NodeId) -> Verdict {
-        let number = self.transfers.add(self.now, &self.nodes, from, to);
-        let at = self.now + self.disk_latency(from, LatencyModel::read_latency);
+        let number = self.transfers.add(self.ctx.now, self.nodes, from, to);
+        let at = self.ctx.now + self.nodes.read_latency(self.ctx, from);
         self.schedule_transfer(number, at);
         Ok(())
     }
@@ -246,13 +248,13 @@ impl Simulation {
         to: NodeId,
         source: Result<Arc<SnapshotSource>, String>,
     ) {
-        let number = self.transfers.add(self.now, &self.nodes, from, to);
-        let mut draw = self.seed.draw(Purpose::Snapshot, number, 2);
+        let number = self.transfers.add(self.ctx.now, self.nodes, from, to);
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 2);
         let is_running = self.nodes[self.transfers.active[&number].to]
             .process()
             .is_some();
         let Some(source) = source.ok().filter(|_| is_running) else {
-            let pause = draw.duration_below(self.options.election_timeout_max() / 2);
+            let pause = draw.duration_below(self.ctx.timeout_max() / 2);
             return self.finish_transfer(number, false, pause);
         };
         let history: u64 = source
@@ -261,10 +263,10 @@ impl Simulation {
             .iter()
             .filter_map(|it| it.bytes)
             .sum();
-        let bytes = history + self.nodes[from].running().replica.store().row_bytes();
+        let bytes = history + self.nodes.replica(from).store().row_bytes();
         let bytes = usize::try_from(bytes).expect("snapshots are small");
         let input = self.open_transfer(number, Source::Pinned(source, None), bytes, &mut draw);
-        self.feed_input(from, input);
+        self.nodes.feed(self.ctx, self.checks, from, input);
     }
 
     /// Sends the header of a snapshot of about `bytes`, and returns the input for its sender.
@@ -276,10 +278,14 @@ impl Simulation {
         draw: &mut Draw,
     ) -> Input {
         let Transfer { from, to, .. } = self.transfers.active[&number];
-        let mut limits = self.transfer_limits();
+        let mut limits = transfer_limits(self.ctx);
         limits.frame_bytes = limits.frame_bytes.max(bytes / FRAMES);
         limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
-        if let Some(duration) = self.take_snapshot_duration() {
+        if let Some(duration) = self
+            .heal
+            .as_mut()
+            .and_then(|it| it.take_snapshot_duration())
+        {
             limits.bytes_per_second = bytes as u64 * 1_000_000_000 / nanos(duration) + 1;
         }
         let (to, last) = (self.nodes[to].id, source.header().last);
@@ -304,7 +310,7 @@ impl Simulation {
 
     fn give_up_transfer(&mut self, number: u64) {
         self.close_stream(number);
-        self.finish_transfer(number, false, self.options.election_timeout_max());
+        self.finish_transfer(number, false, self.ctx.timeout_max());
     }
 
     /// Advances a transfer whose header or next frame is due at the receiver.
@@ -313,7 +319,7 @@ impl Simulation {
             .transfers
             .active
             .get(&number)
-            .filter(|it| it.due <= self.now)
+            .filter(|it| it.due <= self.ctx.now)
         else {
             return Ok(());
         };
@@ -325,16 +331,17 @@ impl Simulation {
         }
         if let Some(node_index) = [from, to]
             .into_iter()
-            .find(|&node_index| !self.is_unpaused(node_index))
+            .find(|&node_index| !self.nodes.is_unpaused(self.ctx.now, node_index))
         {
-            self.defer_until_resumed(node_index, Event::snapshot_frame(number));
+            self.nodes
+                .defer_until_resumed(self.ctx, node_index, Event::snapshot_frame(number));
             return Ok(());
         }
         if transfer.sending.is_none() {
             return self.begin_transfer(number);
         }
         let is_connected = match transfer.stream {
-            Stream::Header => self.nodes[to].process().is_some(),
+            Stream::Header => self.nodes.is_running(to),
             Stream::Sending(..) => self.nodes.is_current_process(to, transfer.receiver),
             // The reply has timed out.
             Stream::Complete => false,
@@ -342,19 +349,15 @@ impl Simulation {
         if !is_connected {
             return self.interrupt_transfer(number);
         }
-        let is_cut = |from, to| {
-            self.network
-                .blocking_fault(self.now, from, to, SNAPSHOT)
-                .is_some()
-        };
-        let (now, is_cut) = (self.now, is_cut(from, to) || is_cut(to, from));
+        let is_cut = |from, to| self.network.blocks(self.ctx.now, from, to, SNAPSHOT);
+        let (now, is_cut) = (self.ctx.now, is_cut(from, to) || is_cut(to, from));
         let transfer = self.transfers.get_mut(number);
         if is_cut {
             let since = *transfer.stalled_since.get_or_insert(now);
             if now.since(since) >= transfer.sender().limits().write_timeout {
                 return self.interrupt_transfer(number);
             }
-            self.schedule_transfer(number, now + self.options.election_timeout_max() / 4);
+            self.schedule_transfer(number, now + self.ctx.timeout_max() / 4);
             return Ok(());
         }
         transfer.stalled_since = None;
@@ -366,7 +369,7 @@ impl Simulation {
 
     /// Opens the sender's checkpoint as it is now.
     fn begin_transfer(&mut self, number: u64) -> Verdict {
-        let mut draw = self.seed.draw(Purpose::Snapshot, number, 2);
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 2);
         let Transfer { from, to, .. } = self.transfers.active[&number];
         let node = &self.nodes[from];
         let data = SnapshotData::pack(&node.tables, &SimFiles::new(node.disk.clone()));
@@ -375,11 +378,10 @@ impl Simulation {
             Violation::new("R15", &[from], description)
         })?;
         // D10: the sender cannot read its own tables.
-        let fails = draw.percent(self.faults.scale(Fault::READ_ERROR, 25));
-        let place = Place::Snapshot(number);
-        let fails = self.faults.try_inject(Fault::READ_ERROR, place, 1, fails);
-        if data.tables.rows.is_empty() || fails || self.nodes[to].process().is_none() {
-            let pause = draw.duration_below(self.options.election_timeout_max() / 2);
+        let site = (Place::Snapshot(number), 1);
+        let fails = self.ctx.injects(Fault::READ_ERROR, 25, site, &mut draw);
+        if data.tables.rows.is_empty() || fails || !self.nodes.is_running(to) {
+            let pause = draw.duration_below(self.ctx.timeout_max() / 2);
             self.finish_transfer(number, false, pause);
             return Ok(());
         }
@@ -387,10 +389,11 @@ impl Simulation {
         let source = Source::Modeled(Rc::new(self.transfers.outgoing(
             from,
             Rc::new(data),
-            &self.markers[from].evicted,
+            &self.hosts.markers[from].evicted,
         )?));
         let input = self.open_transfer(number, source, bytes, &mut draw);
-        self.step_replica(from, input)
+        self.feed_and_wake(from, input);
+        Ok(())
     }
 
     /// Sends the header or the next frame after `delay`.
@@ -398,11 +401,11 @@ impl Simulation {
         let transfer = self.transfers.get_mut(number);
         transfer.steps += 1;
         let (from, to, steps) = (transfer.from, transfer.to, transfer.steps);
-        let mut draw = self.seed.draw(Purpose::Snapshot, number, 8 + steps);
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 8 + steps);
         let queued = self
             .network
-            .transmit(self.now, (from, to), Lane::Snapshot, 2_048);
-        let sent = self.now + delay.max(queued.unwrap_or(self.options.election_timeout_max()));
+            .transmit(self.ctx.now, (from, to), Lane::Snapshot, 2_048);
+        let sent = self.ctx.now + delay.max(queued.unwrap_or(self.ctx.timeout_max()));
         let at = self.network.stream_arrival(sent, from, to, &mut draw);
         self.schedule_transfer(number, at);
     }
@@ -411,9 +414,10 @@ impl Simulation {
         let transfer = self.transfers.get_mut(number);
         let (to, header) = (transfer.to, transfer.source().header().clone());
         self.transfers.get_mut(number).receiver = self.nodes[to].incarnation;
-        let reply = match self.storages.are_used() {
-            true => self.offer_to_storage(to, &header)?,
-            false => self.offer_snapshot(to, number, &header)?,
+        let reply = if self.storages.are_used() {
+            self.offer_to_storage(to, &header)?
+        } else {
+            self.offer_snapshot(to, number, &header)?
         };
         self.deliver_reply(number, &reply, Duration::ZERO)
     }
@@ -428,7 +432,7 @@ impl Simulation {
         self.expire_snapshot(node_index)?;
         let (files, evicted) = (
             SimFiles::new(self.nodes[node_index].disk.clone()),
-            &self.markers[node_index].evicted,
+            &self.hosts.markers[node_index].evicted,
         );
         let local: Vec<_> = header
             .slices
@@ -439,7 +443,9 @@ impl Simulation {
             })
             .collect();
         let bytes = header.slices.iter().filter_map(|file| file.bytes).sum();
-        let available = self.space_for_snapshot(node_index, bytes, number);
+        let available = self
+            .nodes
+            .space_for_snapshot(self.ctx, node_index, bytes, number);
         let receiver = &mut self.hosts[node_index].receiver;
         let offer = receiver.on_header(header, &local, available)?;
         if matches!(offer.reply, SnapshotReply::From { .. }) {
@@ -459,13 +465,12 @@ impl Simulation {
     /// Discards an interrupted snapshot whose time is up.
     pub(super) fn expire_snapshot(&mut self, node_index: usize) -> Verdict {
         if self.storages.are_used() {
-            self.expire_interrupted(node_index);
+            self.storages
+                .expire_interrupted(self.ctx, self.nodes, node_index);
             return Ok(());
         }
-        let now = self.nodes[node_index].clock.read(self.now);
-        if self.nodes[node_index].process().is_some()
-            && self.hosts[node_index].receiver.on_time(now)?
-        {
+        let now = self.nodes[node_index].clock.read(self.ctx.now);
+        if self.nodes.is_running(node_index) && self.hosts[node_index].receiver.on_time(now)? {
             self.nodes[node_index].running_mut().incoming = None;
             self.nodes.remove_unused_slices(node_index);
         }
@@ -500,12 +505,12 @@ impl Simulation {
 
     fn send_frame(&mut self, number: u64, mut framer: Framer) -> Verdict {
         let from = self.transfers.get_mut(number).from;
-        let now = self.nodes[from].clock.read(self.now);
+        let now = self.nodes[from].clock.read(self.ctx.now);
         let transfer = self.transfers.get_mut(number);
         let frame = match transfer.source() {
             Source::Modeled(snapshot) => next_frame(from, snapshot, &mut framer)?,
             Source::Pinned(source, reader) => {
-                let store = self.nodes[from].running().replica.store();
+                let store = self.nodes.replica(from).store();
                 let reader = reader
                     .get_or_insert_with(|| FrameReader::new(Arc::clone(source), framer.clone()));
                 let Some(Ok(frame)) = reader.next_frame(&storage::lookup(store)) else {
@@ -534,7 +539,7 @@ impl Simulation {
         let transfer = self.transfers.get_mut(number);
         transfer.stream = Stream::Complete;
         let timeout = transfer.sender().limits().reply_timeout;
-        self.schedule_transfer(number, self.now + timeout);
+        self.schedule_transfer(number, self.ctx.now + timeout);
         let Source::Modeled(sent) = self.transfers.get_mut(number).source() else {
             self.queue_build(to, number);
             return Ok(());
@@ -546,7 +551,7 @@ impl Simulation {
     /// Passes a frame to the receiver, and returns whether it was the last one.
     fn store_frame(&mut self, node_index: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
         if self.storages.are_used() {
-            return self.receive_frame(node_index, frame);
+            return self.storages.receive_frame(node_index, frame);
         }
         let part = self.hosts[node_index].receiver.on_frame(frame)?;
         let is_end = part == Part::End;
@@ -588,16 +593,15 @@ impl Simulation {
         let from = transfer.from;
         if self
             .network
-            .blocking_fault(self.now, node_index, from, SNAPSHOT)
-            .is_some()
+            .blocks(self.ctx.now, node_index, from, SNAPSHOT)
         {
             return Ok(());
         }
-        let mut draw = self.seed.draw(Purpose::Snapshot, number, 3);
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 3);
         let at = self
             .network
-            .stream_arrival(self.now, node_index, from, &mut draw);
-        self.deliver_reply(number, reply, at.since(self.now))
+            .stream_arrival(self.ctx.now, node_index, from, &mut draw);
+        self.deliver_reply(number, reply, at.since(self.ctx.now))
     }
 
     /// Breaks a transfer's current stream, and notifies the receiver.
@@ -608,9 +612,9 @@ impl Simulation {
         let stream = std::mem::replace(&mut transfer.stream, Stream::Header);
         if matches!(stream, Stream::Sending(..)) && self.nodes.is_current_process(to, receiver) {
             if self.storages.are_used() {
-                return self.interrupt_receiver(to);
+                return self.storages.interrupt_receiver(self.ctx, self.nodes, to);
             }
-            let now = self.nodes[to].clock.read(self.now);
+            let now = self.nodes[to].clock.read(self.ctx.now);
             self.hosts[to].receiver.on_interrupted(now);
         }
     }
@@ -628,7 +632,9 @@ impl Simulation {
             .remove(&number)
             .expect("the transfer is in progress");
         let last = transfer.last().unwrap_or(LogId::ZERO);
-        self.on_scenario_snapshot(delivered);
+        if let Some(heal) = &mut self.heal {
+            heal.on_snapshot(delivered);
+        }
         let event = Event::snapshot_result(
             transfer.from,
             transfer.incarnation,
@@ -636,27 +642,7 @@ impl Simulation {
             last,
             delivered,
         );
-        self.queue.push(self.now + after, event);
-    }
-
-    /// Tells the sending replica whether its snapshot was delivered.
-    pub(super) fn on_snapshot_result(
-        &mut self,
-        node_index: usize,
-        incarnation: u64,
-        peer: usize,
-        last: LogId,
-        delivered: bool,
-    ) -> Verdict {
-        if !self.nodes.is_current_process(node_index, incarnation) {
-            return Ok(());
-        }
-        let input = Input::SnapshotSent {
-            to: self.nodes[peer].id,
-            last,
-            delivered,
-        };
-        self.step_replica(node_index, input)
+        self.ctx.schedule(after, event);
     }
 
     /// N11: breaks the streams between two nodes.
@@ -673,15 +659,15 @@ impl Simulation {
 
     /// Replays an old snapshot (N4), with all its frames in one step.
     pub(super) fn replay_snapshot(&mut self, node_index: usize, stored_index: usize) -> Verdict {
-        if self.nodes[node_index].process().is_none() {
+        if !self.nodes.is_running(node_index) {
             return Ok(());
         }
-        self.faults.count(Fault::MESSAGE_REPLAY);
+        self.ctx.faults.count(Fault::MESSAGE_REPLAY);
         let number = self.transfers.next_number();
         let data = self.transfers.replayable[stored_index].clone();
         let snapshot =
             self.transfers
-                .outgoing(node_index, data, &self.markers[node_index].evicted)?;
+                .outgoing(node_index, data, &self.hosts.markers[node_index].evicted)?;
         let reply = self.offer_snapshot(node_index, number, &snapshot.header)?;
         let SnapshotReply::From { cursor, have } = reply else {
             return Ok(());
@@ -689,6 +675,12 @@ impl Simulation {
         let mut framer = Framer::new(cursor, have, SnapshotFrame::BYTES);
         while !self.store_frame(node_index, next_frame(node_index, &snapshot, &mut framer)?)? {}
         self.store_snapshot(node_index, number, &snapshot, false)
+    }
+
+    /// Feeds `input` to a replica, which the event loop then polls.
+    pub(super) fn feed_and_wake(&mut self, node_index: usize, input: Input) {
+        self.nodes.feed(self.ctx, self.checks, node_index, input);
+        self.needs_poll = Some(node_index);
     }
 }
 
@@ -701,4 +693,19 @@ pub(super) fn next_frame(
     snapshot
         .next_frame(framer)
         .map_err(|error| Violation::new("H1", &[sender], error))
+}
+
+/// The timeouts of this run, in proportion to its election timeout.
+pub(super) fn transfer_limits(ctx: &Context) -> TransferLimits {
+    let mut draw = ctx.draw(Purpose::Snapshot, 0, 0);
+    let timeout_max = ctx.timeout_max();
+    let mut limits = TransferLimits::default();
+    limits.frame_bytes = *draw.pick(&[500, 2_048, 2_048]);
+    limits.reply_timeout = timeout_max * 4;
+    limits.write_timeout = timeout_max * 3 / 4;
+    limits.resume_timeout = timeout_max * *draw.pick(&[1, 4, 100]) / 2;
+    limits.retry_pause = timeout_max / *draw.pick(&[8, 20]);
+    limits.full_disk_pause = timeout_max / 2;
+    limits.stalled_streams_max = *draw.pick(&[1, 2, 3]);
+    limits
 }

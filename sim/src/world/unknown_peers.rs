@@ -5,38 +5,34 @@ use quorate_core::replica::Input;
 use quorate_core::store::{ClientRequest, Command, Content, Operation, Path, Put, When};
 use quorate_core::{Index, LogId, Term};
 
-use super::Simulation;
+use super::context::Context;
 use super::node::disk_id;
-use crate::check::Verdict;
+use super::nodes::Nodes;
+use crate::check::{Checks, Verdict};
 use crate::rng::Draw;
 
-impl Simulation {
-    /// Whether an injected message explains a report of an unknown peer.
-    pub(super) fn expects_unknown_peers(&mut self, node_index: usize) -> bool {
-        self.nodes[node_index]
-            .running_mut()
-            .take_expected_unknown_peer()
-    }
-
+impl Nodes {
     /// Injects a message from another cluster, or from or to a replaced disk (P7). It must have no
     /// effect.
     pub(super) fn inject_unknown_peer_message(
         &mut self,
+        ctx: &Context,
+        checks: &Checks,
         node_index: usize,
         draw: &mut Draw,
     ) -> Verdict {
-        let from = draw.index(self.nodes.len());
-        let from_id = self.nodes[from].id;
-        self.allow_activation(node_index);
-        let local = self.nodes[node_index].clock.read(self.now);
+        let from = draw.index(self.len());
+        let from_id = self[from].id;
+        self.allow_activation(ctx, node_index);
+        let local = self[node_index].clock.read(ctx.now);
         let (mut from_disk, mut to_disk) = (disk_id(from), disk_id(node_index));
-        let mut cluster_hash = self.bootstrap.hash();
+        let mut cluster_hash = ctx.bootstrap.hash();
         match draw.below(3) {
             0 => cluster_hash ^= 1,
             1 => from_disk.0 ^= 1 << 64,
             _ => to_disk.0 ^= 1 << 64,
         }
-        let Some(process) = self.nodes[node_index].process_mut() else {
+        let Some(process) = self[node_index].process_mut() else {
             return Ok(());
         };
         let raft = process.replica.raft();
@@ -96,15 +92,13 @@ impl Simulation {
             term: Term(raft.hard_state().term.0 + draw.below(3)),
             body: draw.pick(&bodies).clone(),
         };
-        let before = self.checks.capture_state(local, &process.replica);
+        let before = checks.capture_state(local, &process.replica);
         process.expect_unknown_peer();
         let input = Input::Receive {
             from: from_id,
             message: message.into(),
         };
         process.replica.handle_input(local, input);
-        self.checks
-            .check_unknown_peer_ignored(node_index, before, &process.replica)?;
-        self.request_poll(node_index)
+        checks.check_unknown_peer_ignored(node_index, before, &process.replica)
     }
 }

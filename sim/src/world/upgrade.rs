@@ -4,22 +4,24 @@
 //! a higher one once all members support it. The old software version is simulated by the current
 //! replica, limited to format 1, 2 or 4.
 
-use std::time::Duration;
+use std::ops;
 
 use quorate_core::RecoveredState;
 use quorate_core::membership::{
     ClusterFormat, ClusterOptions, ClusterSecret, Membership, MembershipMessage,
 };
 use quorate_core::raft::{MessageBody, Payload};
-use quorate_core::replica::Input;
 
-use super::Simulation;
-use super::connections::Trigger;
+use super::roster::Roster;
 use crate::check::v3::request::call_in;
 use crate::check::{Verdict, Violation, ensure};
 use crate::faults::kind::Fault;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
+
+/// The software of each node, by index.
+#[derive(Debug)]
+pub(super) struct Versions(Vec<Version>);
 
 /// The highest cluster format that a node's software supports.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +35,7 @@ pub(super) struct Version {
 }
 
 impl Version {
-    pub(super) fn initial(options: &Options, node_index: usize) -> Self {
+    fn initial(options: &Options, node_index: usize) -> Self {
         let format = if options.enables(Fault::UPGRADE) && node_index < options.members {
             old_format(options)
         } else {
@@ -52,107 +54,101 @@ impl Version {
     }
 }
 
-impl Simulation {
-    /// P9: upgrades the next old node or, now and then, rolls `node_index` back.
-    pub(super) fn change_version(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
-        let old = self
-            .nodes
-            .in_service()
-            .into_iter()
-            .find(|&it| self.versions[it].installed < ClusterFormat::LATEST);
-        let previous = old_format(&self.options);
-        let (node_index, format) = match old {
-            Some(old) if draw.percent(85) => (old, ClusterFormat::LATEST),
-            _ if self.roster.committed.format() <= previous => (node_index, previous),
-            _ => return Ok(()),
+impl Versions {
+    pub(super) fn new(options: &Options, node_count: usize) -> Self {
+        Self(
+            (0..node_count)
+                .map(|it| Version::initial(options, it))
+                .collect(),
+        )
+    }
+
+    /// P9: installs the new version at the next old node that is `in_service` or, now and then, the
+    /// old one at `node_index`. Returns the node to restart.
+    pub(super) fn change(
+        &mut self,
+        options: &Options,
+        roster: &Roster,
+        in_service: &[usize],
+        node_index: usize,
+        draw: &mut Draw,
+    ) -> Option<usize> {
+        let is_old = |&&it: &&usize| self[it].installed < ClusterFormat::LATEST;
+        let previous = old_format(options);
+        let (node_index, format) = match in_service.iter().find(is_old) {
+            Some(&old) if draw.percent(85) => (old, ClusterFormat::LATEST),
+            _ if roster.committed.format() <= previous => (node_index, previous),
+            _ => return None,
         };
-        self.versions[node_index].installed = format;
-        self.shut_down(node_index)
+        self.0[node_index].installed = format;
+        Some(node_index)
     }
 
-    /// Completes an upgrade that has begun, when the fault phase ends.
-    pub(super) fn finish_upgrade(&mut self) {
-        let has_begun = |it: &Version| it.installed.max(it.highest) == ClusterFormat::LATEST;
-        if self.versions.iter().any(has_begun) {
-            (0..self.nodes.len()).for_each(|node_index| self.force_upgrade(node_index));
-        }
+    pub(super) fn has_upgrade_begun(&self) -> bool {
+        self.0
+            .iter()
+            .any(|it| it.installed.max(it.highest) == ClusterFormat::LATEST)
     }
 
-    fn force_upgrade(&mut self, node_index: usize) {
-        self.versions[node_index].installed = ClusterFormat::LATEST;
-        if self.versions[node_index].running < ClusterFormat::LATEST
-            && self.nodes[node_index].process().is_some()
-        {
-            self.crash(node_index, Some(Duration::from_millis(1)));
-        }
+    /// Installs the new version, and returns whether the node's latest process is older.
+    pub(super) fn install_latest(&mut self, node_index: usize) -> bool {
+        self.0[node_index].installed = ClusterFormat::LATEST;
+        self[node_index].running < ClusterFormat::LATEST
     }
 
     /// P9: a healthy cluster uses the highest format that all its members support.
-    pub(super) fn check_format(&self) -> Verdict {
-        let voters = self.roster.voters();
+    pub(super) fn check_format(&self, roster: &Roster) -> Verdict {
+        let voters = roster.voters();
         let supported = voters
             .iter()
-            .map(|&node_index| self.versions[node_index].running.automatic())
+            .map(|&node_index| self[node_index].running.automatic())
             .min();
-        let active = self.roster.committed.format().automatic();
+        let active = roster.committed.format().automatic();
         ensure(Some(active) == supported, "P9", &voters, || {
             format!("the cluster uses format {active}, but its members support {supported:?}")
         })
     }
 
     /// Selects the version and options of a starting process.
-    pub(super) fn select_version(
+    pub(super) fn select(
         &mut self,
+        roster: &Roster,
         node_index: usize,
         recovered: &RecoveredState,
     ) -> ClusterOptions {
         let stored = Membership::recovered(&recovered.birth, &recovered.store, &recovered.entries);
-        let version = &mut self.versions[node_index];
+        let version = &mut self.0[node_index];
         // The old version cannot open a directory in the new format.
         version.running = version.installed.max(stored.format());
         version.highest = version.highest.max(version.running);
         let mut options = ClusterOptions::new(ClusterSecret([recovered.seed.to_le_bytes()[0]; 32]));
         options.format_max = version.running;
-        options.ticket = self.roster.machines[node_index].ticket.clone();
+        options.ticket = roster.machines[node_index].ticket.clone();
         options
     }
 
-    /// Whether the transport at `to` passes a message on to the replica.
-    pub(super) fn admits(
-        &mut self,
-        from: usize,
-        to: usize,
+    /// Whether the software at `to` understands a message. Only a rollback that raced with the
+    /// activation of a format, or a removal, may keep it from that.
+    pub(super) fn understands(
+        &self,
+        roster: &Roster,
+        (from, to): (usize, usize),
         body: &MessageBody,
     ) -> Result<bool, Violation> {
-        if !self.handshake(from, to, Trigger::Message)? {
-            return Ok(false);
-        }
         let needed = format_of(body);
-        if self.versions[to].running < needed {
-            // A rollback can race with activation. That member must then be upgraded again.
-            let was_upgraded = self.versions[to].highest >= needed;
-            ensure(
-                was_upgraded || self.roster.is_removed(to),
-                "P9",
-                &[from, to],
-                || format!("n{to} does not support format {needed}, but n{from} sends it {body:?}"),
-            )?;
-            self.force_upgrade(to);
-            return Ok(false);
-        }
-        let is_notice = matches!(body, MessageBody::Membership(MembershipMessage::Removed));
-        Ok(!(is_notice && self.ignores_removal(to)))
+        let is_allowed = self[to].highest >= needed || roster.is_removed(to);
+        ensure(is_allowed, "P9", &[from, to], || {
+            format!("n{to} does not support format {needed}, but n{from} sends it {body:?}")
+        })?;
+        Ok(self[to].running >= needed)
     }
+}
 
-    /// A leader may activate a format on any input. This gives it an empty one, so that the
-    /// checkers do not attribute the new entry to the input that follows.
-    pub(super) fn allow_activation(&mut self, node_index: usize) {
-        let local = self.nodes[node_index].clock.read(self.now);
-        if let Some(process) = self.nodes[node_index].process_mut()
-            && process.replica.required_format() < self.versions[node_index].running.automatic()
-        {
-            process.replica.handle_input(local, Input::Deadline);
-        }
+impl ops::Index<usize> for Versions {
+    type Output = Version;
+
+    fn index(&self, node_index: usize) -> &Version {
+        &self.0[node_index]
     }
 }
 

@@ -32,20 +32,19 @@ impl Simulation {
         command: &Command,
         call: &Call,
     ) -> Verdict {
-        self.allow_activation(node_index);
-        let local = self.nodes[node_index].clock.read(self.now);
+        self.nodes.allow_activation(&self.ctx, node_index);
+        let local = self.nodes[node_index].clock.read(self.ctx.now);
         let replica = &mut self.nodes[node_index].running_mut().replica;
-        self.log
-            .line(self.now, self.trace.steps(), &[node_index], || {
-                format!("n{node_index} < {request} {call:?}")
-            });
+        self.ctx.log(&[node_index], || {
+            format!("n{node_index} < {request} {call:?}")
+        });
         if Access::of_v3(&call.request) == Access::Write {
             let input = Input::Propose {
                 request,
                 command: command.clone(),
             };
             self.checks
-                .before_input(self.now, node_index, &input, replica);
+                .before_input(self.ctx.now, node_index, &input, replica);
         }
         let (call, admitted) = (call.clone(), command.admitted);
         let input = Input::Call {
@@ -67,7 +66,7 @@ impl Simulation {
         header: Header,
         outcome: Option<Outcome>,
     ) -> Result<V3Response, Violation> {
-        let local = self.nodes[node_index].clock.read(self.now);
+        let local = self.nodes[node_index].clock.read(self.ctx.now);
         let Some(outcome) = outcome else {
             return Err(Violation::new(
                 "A1",
@@ -80,23 +79,24 @@ impl Simulation {
             reply,
             view,
             is_lost,
-        } = self.evaluate_outcome(node_index, outcome);
+        } = self.storages.evaluate_outcome(
+            &self.ctx,
+            &self.nodes,
+            &mut self.checks,
+            node_index,
+            outcome,
+        );
         if let Some(view) = view {
             let replica = &mut self.nodes[node_index].running_mut().replica;
             replica.handle_input(local, Input::CacheView(Box::new(view)));
         }
         let response = (revision, reply);
         let encoded = postcard::to_allocvec(&response).expect("a response encodes");
-        self.trace.event(
-            self.now,
-            trace::RESPONSE,
-            node_index as u64,
-            xxh3_64(&encoded),
-        );
-        self.log
-            .line(self.now, self.trace.steps(), &[node_index], || {
-                labels::truncate(format!("n{node_index} > {request} {response:?}"))
-            });
+        self.ctx
+            .trace(trace::RESPONSE, node_index, xxh3_64(&encoded));
+        self.ctx.log(&[node_index], || {
+            labels::truncate(format!("n{node_index} > {request} {response:?}"))
+        });
         // A request that needs a corrupt slice may fail.
         if !(is_lost && response.1.is_err()) {
             self.checks
@@ -122,7 +122,7 @@ impl Simulation {
         let filter = v3::watch(
             &state.filter,
             state.next,
-            &mut self.seed.draw(Purpose::Watcher, stream, 0),
+            &mut self.ctx.draw(Purpose::Watcher, stream, 0),
         );
         let credit = state.credit_per_grant().saturating_mul(EVENT_BYTES);
         self.recorder().record_watch(node_index, watch, || {
@@ -154,8 +154,8 @@ impl Simulation {
     ) -> Verdict {
         self.schedule_progress_request(node_index, watch);
         if self
-            .seed
-            .draw(Purpose::Watcher, watch.0, self.now.0)
+            .ctx
+            .draw(Purpose::Watcher, watch.0, self.ctx.now.0)
             .percent(50)
         {
             return self.step_replica(node_index, Input::Progress { watch });
@@ -182,7 +182,7 @@ impl Simulation {
             ..
         } = *notification;
         if task_of(stream).is_some() {
-            return self.notify_task(node_index, notification);
+            return self.tasks().notify_task(node_index, notification);
         }
         let process = self.nodes[node_index].running();
         let watches: Vec<_> = process
@@ -208,7 +208,7 @@ impl Simulation {
             .nodes
             .watcher(node_index, watch)
             .expect("the watch is open");
-        let is_fault_phase = self.is_fault_phase();
+        let is_fault_phase = self.ctx.is_fault_phase();
         let streams = &mut self.clients[client].streams;
         let state = streams
             .get_mut(&stream)
@@ -219,9 +219,7 @@ impl Simulation {
             WatchUpdate::Progress { revision } => state.next = after(revision),
             WatchUpdate::Events(ref batch) => {
                 self.checks
-                    .model
-                    .marks
-                    .add_if(state.opened > 1, CoverageMark::WatchResumed);
+                    .cover_if(state.opened > 1, CoverageMark::WatchResumed);
                 state.next = after(batch.revision());
                 if state.credit == 0 {
                     let pause = if is_fault_phase {
@@ -229,8 +227,8 @@ impl Simulation {
                     } else {
                         Duration::ZERO
                     };
-                    self.queue
-                        .push(self.now + pause, Event::watch_credit(client, stream, watch));
+                    self.ctx
+                        .schedule(pause, Event::watch_credit(client, stream, watch));
                 }
                 state.credit += batch.credit();
             }
@@ -239,22 +237,16 @@ impl Simulation {
             }
             WatchUpdate::Ended(_) => state.open = None,
         }
-        self.trace.event(
-            self.now,
-            trace::NOTIFY,
-            node_index as u64,
-            state.next.unwrap_or_default().0,
-        );
+        self.ctx
+            .trace(trace::NOTIFY, node_index, state.next.unwrap_or_default().0);
         if state.open.is_none() {
             let process = self.nodes[node_index].running_mut();
             process.watches.remove(&watch);
             if matches!(update, WatchUpdate::Ended(EndReason::Busy)) {
                 streams.remove(&stream);
             } else {
-                self.queue.push(
-                    self.now + Duration::from_millis(20),
-                    Event::open_watch(client, stream),
-                );
+                self.ctx
+                    .schedule(Duration::from_millis(20), Event::open_watch(client, stream));
             }
         }
     }

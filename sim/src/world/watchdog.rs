@@ -6,7 +6,7 @@
 
 use quorate_core::{Instant, Term};
 
-use super::Simulation;
+use super::context::Context;
 use super::nodes::Nodes;
 use super::roster::Roster;
 use crate::check::leadership::{
@@ -19,9 +19,6 @@ use crate::env::clock::{Time, nanos};
 use crate::env::network::Network;
 use crate::faults::id::{ADDED, FaultId};
 use crate::faults::kind::{Counters, Fault, kinds};
-use crate::faults::schedule::FaultSchedule;
-use crate::options::Options;
-use crate::trace::event::Event;
 
 /// The observed leaders and their contact with peers.
 #[derive(Clone, Debug)]
@@ -91,50 +88,23 @@ impl Watchdog {
 }
 
 /// One round of the periodic checks, which changes nothing but its own records and the checkers.
-struct Inspection<'a> {
-    watchdog: &'a mut Watchdog,
-    checks: &'a mut Checks,
-    now: Time,
-    options: &'a Options,
-    nodes: &'a Nodes,
-    roster: &'a Roster,
-    network: &'a Network,
-    faults: &'a FaultSchedule,
-}
-
-impl Simulation {
-    /// Runs the periodic checks on all nodes.
-    pub(super) fn run_watchdog(&mut self) -> Verdict {
-        if self.heal.is_none() && self.checks.is_enabled() {
-            let mut inspection = Inspection {
-                watchdog: &mut self.watchdog,
-                checks: &mut self.checks,
-                now: self.now,
-                options: &self.options,
-                nodes: &self.nodes,
-                roster: &self.roster,
-                network: &self.network,
-                faults: &self.faults,
-            };
-            inspection.run()?;
-        }
-        // Schedule the event regardless, so that checking does not change the run.
-        let interval = self.options.election_timeout_max() / 4;
-        self.queue.push(self.now + interval, Event::Watchdog);
-        Ok(())
-    }
+pub(super) struct Inspection<'a> {
+    pub(super) ctx: &'a Context,
+    pub(super) watchdog: &'a mut Watchdog,
+    pub(super) checks: &'a mut Checks,
+    pub(super) nodes: &'a Nodes,
+    pub(super) roster: &'a Roster,
+    pub(super) network: &'a Network,
 }
 
 impl Inspection<'_> {
-    fn run(&mut self) -> Verdict {
-        let timeout_max = self.options.election_timeout_max();
+    pub(super) fn run(&mut self) -> Verdict {
+        let timeout_max = self.ctx.timeout_max();
         self.update_disturbances();
         for node_index in 0..self.nodes.len() {
             self.update_watchdog(node_index);
             if let Some(process) = self.nodes[node_index].process() {
-                let reads_history = process.reads_history();
-                self.checks
-                    .check_idle_watches(node_index, &process.replica, reads_history)?;
+                process.check_idle_watches(self.checks, node_index)?;
             }
             self.check_staleness(node_index)?;
             let state = &self.watchdog.records[node_index];
@@ -147,7 +117,7 @@ impl Inspection<'_> {
                 since: since.max(state.suspended_until).max(self.roster.changed_at),
             };
             check_quorum_contact(
-                self.now,
+                self.ctx.now,
                 tenure,
                 &[self.quorum_contact(node_index)],
                 timeout_max,
@@ -162,16 +132,22 @@ impl Inspection<'_> {
                 .watchdog
                 .last_disturbed
                 .max(state.last_without_successor);
-            check_stalled_leader(self.now, tenure, stalled_since, last_disturbed, timeout_max)?;
+            check_stalled_leader(
+                self.ctx.now,
+                tenure,
+                stalled_since,
+                last_disturbed,
+                timeout_max,
+            )?;
         }
         Ok(())
     }
 
     /// The latest time since which a quorum of its configuration has contacted `leader`.
     fn quorum_contact(&self, leader: usize) -> Time {
-        let raft = self.nodes[leader].running().replica.raft();
+        let raft = self.nodes.replica(leader).raft();
         let mut last_contact = self.watchdog.records[leader].last_contact.clone();
-        last_contact[leader] = self.now;
+        last_contact[leader] = self.ctx.now;
         let has_contact_since = |id, since| {
             self.nodes
                 .index_of(id)
@@ -193,14 +169,14 @@ impl Inspection<'_> {
         // `has_led` is set only at the next poll, which may come after this check.
         let process = self.nodes[node_index].process();
         let is_leader = process.is_some_and(|process| process.replica.raft().is_leader());
-        if self.roster.machines[node_index].has_led || is_leader && self.options.has_churn() {
+        if self.roster.machines[node_index].has_led || is_leader && self.ctx.options.has_churn() {
             return Ok(());
         }
-        let local = self.nodes[node_index].clock.read(self.now);
-        if self.nodes[node_index].process().is_some() {
+        let local = self.nodes[node_index].clock.read(self.ctx.now);
+        if self.nodes.is_running(node_index) {
             let reported_contact = self
                 .nodes
-                .staleness(self.now, node_index)
+                .staleness(self.ctx.now, node_index)
                 .map(|age| Instant(local.0 - nanos(age)));
             let before = std::mem::replace(
                 &mut self.watchdog.records[node_index].reported_contact,
@@ -210,18 +186,18 @@ impl Inspection<'_> {
         }
         let last_contact = self.watchdog.records[node_index].last_contact.iter().max();
         let (Some(&last_contact), Some(age)) =
-            (last_contact, self.nodes.staleness(self.now, node_index))
+            (last_contact, self.nodes.staleness(self.ctx.now, node_index))
         else {
             return Ok(());
         };
-        let intensities = self.options.intensities();
+        let intensities = self.ctx.options.intensities();
         if self.nodes.len() == 1
             || intensities.is_enabled(Fault::EXCESSIVE_DRIFT)
             || intensities.is_enabled(Fault::SUSPEND)
         {
             return Ok(());
         }
-        check_staleness(node_index, age, self.now.since(last_contact))
+        check_staleness(node_index, age, self.ctx.now.since(last_contact))
     }
 
     /// Updates the record of one node.
@@ -241,23 +217,21 @@ impl Inspection<'_> {
         let state = &mut self.watchdog.records[node_index];
         state.suspended_until = state.suspended_until.max(node.paused_until);
         if is_ahead {
-            state.last_without_successor = self.now;
+            state.last_without_successor = self.ctx.now;
         }
         let process = node.process();
-        let leading = process
-            .map(|process| process.replica.raft())
-            .filter(|raft| raft.is_leader())
-            .map(|raft| raft.hard_state().term);
+        let leader = self.nodes.raft(node_index).filter(|raft| raft.is_leader());
+        let leading = leader.map(|raft| raft.hard_state().term);
         if leading != state.leading.map(|(term, _)| term) {
-            state.leading = leading.map(|term| (term, self.now));
+            state.leading = leading.map(|term| (term, self.ctx.now));
         }
         let wal_job = process.and_then(|process| process.writing.as_ref());
         let wal_job = wal_job.map(|wal_job| wal_job.number);
         if wal_job != state.wal_job.map(|(number, _)| number) {
-            state.wal_job = wal_job.map(|number| (number, self.now));
+            state.wal_job = wal_job.map(|number| (number, self.ctx.now));
         }
         state.full_since = if process.is_some_and(|process| process.disk_full) {
-            state.full_since.or(Some(self.now))
+            state.full_since.or(Some(self.ctx.now))
         } else {
             None
         };
@@ -265,30 +239,31 @@ impl Inspection<'_> {
 
     /// Records whether there is any fault other than one stalled or full disk.
     fn update_disturbances(&mut self) {
-        let disturbances = disturbances(&self.faults.counters);
+        let disturbances = disturbances(&self.ctx.faults.counters);
         let is_stalled = |node_index: &usize| {
             let NodeRecord {
                 wal_job,
                 full_since,
                 ..
             } = &self.watchdog.records[*node_index];
-            let is_slow = |since| self.now.since(since) > self.options.election_timeout_max() / 4;
+            let is_slow = |since| self.ctx.now.since(since) > self.ctx.timeout_max() / 4;
             full_since.is_some() || wal_job.is_some_and(|(_, since)| is_slow(since))
         };
         let is_healthy = |node_index: usize| {
             let node = &self.nodes[node_index];
-            node.paused_until <= self.now && node.process().is_some_and(|process| !process.stopping)
+            node.paused_until <= self.ctx.now
+                && node.process().is_some_and(|process| !process.stopping)
         };
         let node_indexes = 0..self.nodes.len();
         let is_disturbed = disturbances != self.watchdog.disturbances
-            || self.network.is_disturbed(self.now)
+            || self.network.is_disturbed(self.ctx.now)
             || node_indexes.clone().filter(is_stalled).count() > 1
             || !node_indexes.clone().all(is_healthy)
             // A single member cannot transfer leadership.
             || node_indexes.len() < 2;
         self.watchdog.disturbances = disturbances;
         if is_disturbed {
-            self.watchdog.last_disturbed = self.now;
+            self.watchdog.last_disturbed = self.ctx.now;
         }
     }
 }

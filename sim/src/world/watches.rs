@@ -39,12 +39,12 @@ impl Simulation {
             return Ok(());
         }
         state.opened += 1;
-        let mut draw = self.seed.draw(Purpose::Watcher, stream, state.opened);
+        let mut draw = self.ctx.draw(Purpose::Watcher, stream, state.opened);
         let node_index = node_index.unwrap_or_else(|| draw.index(self.nodes.len()));
         let (filter, since, credit) = (state.filter.clone(), state.next, state.credit_per_grant());
         let once = state.once;
         let watch = self.clients.next_watch();
-        let is_v3 = self.options.uses_v3(client);
+        let is_v3 = self.ctx.options.uses_v3(client);
         self.coverage
             .on_watch(&self.nodes, node_index, since.filter(|_| !is_v3));
         // The server opens no v3 watch before activation.
@@ -52,8 +52,8 @@ impl Simulation {
             .process_mut()
             .filter(|it| !is_v3 || it.replica.store().v3_revision() > 0)
         else {
-            let at = self.now + Duration::from_millis(draw.between(20, 500));
-            self.queue.push(at, Event::open_watch(client, stream));
+            let delay = Duration::from_millis(draw.between(20, 500));
+            self.ctx.schedule(delay, Event::open_watch(client, stream));
             return Ok(());
         };
         process.watches.insert(watch, (client, stream));
@@ -89,8 +89,9 @@ impl Simulation {
     ) -> Verdict {
         self.recorder().record_event(node_index, watch, event);
         self.checks.on_watch_event(watch, event)?;
-        self.refund_credit(node_index, watch, event);
-        self.notify_v2_task(watch, event)?;
+        self.nodes
+            .refund_credit(&self.ctx, node_index, watch, event);
+        self.tasks().notify_v2_task(watch, event)?;
         let Some((client, stream)) = self.nodes.watcher(node_index, watch) else {
             return Ok(());
         };
@@ -106,14 +107,14 @@ impl Simulation {
             }
             Read::Pause(pause) => {
                 // No watcher is slow after the fault phase.
-                let pause = if !self.is_fault_phase() {
+                let pause = if !self.ctx.is_fault_phase() {
                     Duration::ZERO
                 } else {
                     pause
                 };
-                let at = self.now + pause;
-                self.queue
-                    .push(at, Event::watch_credit(client, stream, watch));
+                let delay = pause;
+                self.ctx
+                    .schedule(delay, Event::watch_credit(client, stream, watch));
             }
         }
         Ok(())
@@ -122,8 +123,8 @@ impl Simulation {
     /// Schedules the next progress request of `watch`.
     pub(super) fn schedule_progress_request(&mut self, node_index: usize, watch: WatchId) {
         if let Some((client, stream)) = self.nodes.watcher(node_index, watch) {
-            self.queue.push(
-                self.now + PROGRESS_INTERVAL,
+            self.ctx.schedule(
+                PROGRESS_INTERVAL,
                 Event::progress_request(client, stream, watch),
             );
         }
@@ -137,7 +138,7 @@ impl Simulation {
     ) -> Verdict {
         let state = self.clients[client].streams.get(&stream);
         match state.and_then(|state| state.open) {
-            Some((open, node_index)) if open == watch && self.options.uses_v3(client) => {
+            Some((open, node_index)) if open == watch && self.ctx.options.uses_v3(client) => {
                 self.request_v3_progress(node_index, client, watch)
             }
             Some((open, node_index)) if open == watch => {
@@ -175,7 +176,7 @@ impl Simulation {
         if open != watch {
             return Ok(());
         }
-        let events = if self.options.uses_v3(client) {
+        let events = if self.ctx.options.uses_v3(client) {
             std::mem::take(&mut state.credit)
         } else {
             state.credit += state.credit_per_grant();
@@ -195,14 +196,14 @@ impl Simulation {
         self.recorder()
             .record_watch(node_index, watch, || format!("watch ends: {reason:?}"));
         self.checks.on_watch_end(watch, reason, resume)?;
-        self.end_v2_task(watch);
+        self.tasks().end_v2_task(watch);
         let process = self.nodes[node_index].running_mut();
         let Some((client, stream)) = process.watches.remove(&watch) else {
             return Ok(());
         };
         if self.clients[client].on_watch_end(stream, reason, resume) {
-            let at = self.now + Duration::from_millis(20);
-            self.queue.push(at, Event::open_watch(client, stream));
+            let delay = Duration::from_millis(20);
+            self.ctx.schedule(delay, Event::open_watch(client, stream));
         } else {
             self.checks.streams.remove_stream(stream);
         }
@@ -211,9 +212,9 @@ impl Simulation {
 
     /// Injects a client death (K4), a watch resumed elsewhere (K6) or a mass reconnect (K7).
     pub(super) fn inject_client_fault(&mut self, fault: Fault, draw: &mut Draw) -> Verdict {
-        let client = draw.index(self.options.clients);
+        let client = draw.index(self.ctx.options.clients);
         let (clients, delay_max_millis) = if fault == Fault::MASS_RECONNECT {
-            (0..self.options.clients, 20)
+            (0..self.ctx.options.clients, 20)
         } else {
             (client..client + 1, 500)
         };
@@ -223,8 +224,8 @@ impl Simulation {
             for (position, &stream) in streams.iter().enumerate() {
                 if fault != Fault::WATCH_RESUME || position == chosen {
                     self.disconnect_stream(client, stream)?;
-                    let at = self.now + Duration::from_millis(draw.between(1, delay_max_millis));
-                    self.queue.push(at, Event::open_watch(client, stream));
+                    let delay = Duration::from_millis(draw.between(1, delay_max_millis));
+                    self.ctx.schedule(delay, Event::open_watch(client, stream));
                 }
             }
         }
@@ -251,7 +252,7 @@ impl Simulation {
     /// Opens watches that need more history slices than `node_index` reads at once. One of two that
     /// wait for the last slice leaves, and the other must still get it.
     pub(crate) fn open_competing_watches(&mut self, node_index: usize) -> Verdict {
-        let slices_max = self.options.config.cold_slices_max;
+        let slices_max = self.ctx.options.config.cold_slices_max;
         let Some(process) = self.nodes[node_index].process() else {
             return Ok(());
         };
@@ -266,7 +267,7 @@ impl Simulation {
             return Ok(());
         }
         start_indexes.extend(start_indexes.last().copied());
-        let client = self.probe_client();
+        let client = self.ctx.probe_client();
         let mut last = 0;
         for since in start_indexes {
             last = self.clients[client].add_history_watch(since);

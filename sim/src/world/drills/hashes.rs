@@ -8,21 +8,16 @@ use quorate_core::replica::{Impairment, Input};
 use quorate_core::{Duration, Index, Instant, RequestId};
 
 use super::cluster::{Cluster, LATENCY, MEMBERS};
-use super::greedy::loads::put;
+use super::requests::{call, put};
 use crate::check::hashes::HashChecks;
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 
-/// One seed in this many runs the drill.
-const SEEDS_PER_RUN: u64 = 8;
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 /// Enough retries that lost messages cannot use them all up.
 const PHASE_MAX: Duration = Duration::from_secs(30);
 
 pub(super) fn run(mut draw: Draw) -> Verdict {
-    if !draw.one_in(SEEDS_PER_RUN) {
-        return Ok(());
-    }
     let corrupt = draw.index(MEMBERS);
     let mut drill = Drill {
         cluster: Cluster::new(&mut draw, 2 * LATENCY),
@@ -84,12 +79,7 @@ impl Drill {
             }
             if now >= self.next_write {
                 self.next_write = now + WRITE_INTERVAL;
-                let request = self.next_request();
-                let write = Input::Call {
-                    request,
-                    call: put("/key", 0).into(),
-                    admitted: None,
-                };
+                let write = call(self.next_request(), put("/key", 0));
                 self.cluster.send(self.cluster.leader().unwrap_or(0), write);
             }
             ensure(now.since(start) <= PHASE_MAX, "E7", &[], || {

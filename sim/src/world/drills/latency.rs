@@ -4,24 +4,20 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::replica::{Input, Output};
-use quorate_core::store::v3::{self, KeyRange, Op, Request};
+use quorate_core::replica::Output;
+use quorate_core::store::v3::{KeyRange, Op, Request};
 use quorate_core::{Duration, RequestId};
 
 use super::cluster::{Cluster, MEMBERS};
+use super::requests::{call, put};
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 
-/// One seed in this many runs the drill.
-const SEEDS_PER_RUN: u64 = 8;
 const REQUESTS: u64 = 60;
 
-pub(super) fn run(draw: &mut Draw) -> Verdict {
-    if !draw.one_in(SEEDS_PER_RUN) {
-        return Ok(());
-    }
+pub(super) fn run(mut draw: Draw) -> Verdict {
     let round_trip = Duration::from_millis(*draw.pick(&[30, 80, 150]));
-    measure(Cluster::new(draw, round_trip), round_trip, draw)
+    measure(Cluster::new(&mut draw, round_trip), round_trip, &mut draw)
 }
 
 fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdict {
@@ -33,7 +29,9 @@ fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdi
         let offset = u32::try_from(draw.below(300)).unwrap_or_default();
         let arrival = cluster.now + round_trip * offset / 100;
         pending.insert(request, (member, arrival));
-        cluster.deliver(member, arrival, call(request, is_write));
+        let read = Request::Kv(Op::Range(KeyRange::new(b"/key", b"").into()));
+        let body = if is_write { put("/key", 0) } else { read };
+        cluster.deliver(member, arrival, call(request, body));
     }
     while !pending.is_empty() {
         let (_, outputs) = cluster.step()?;
@@ -56,27 +54,10 @@ fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdi
     Ok(())
 }
 
-pub(super) fn call(request: RequestId, is_write: bool) -> Input {
-    let operation = if is_write {
-        Op::Put(v3::Put {
-            key: "/key".into(),
-            ..v3::Put::default()
-        })
-    } else {
-        Op::Range(v3::Range {
-            keys: KeyRange::new(b"/key", b""),
-            ..v3::Range::default()
-        })
-    };
-    Input::Call {
-        request,
-        call: Request::Kv(operation).into(),
-        admitted: None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_core::replica::Input;
+
     use super::*;
     use crate::check::id_of;
     use crate::rng::{Purpose, Seed};

@@ -109,10 +109,7 @@ struct Drill {
     reconnects: usize,
 }
 
-pub(super) fn run(draw: &mut Draw) -> Verdict {
-    if !draw.one_in(4) {
-        return Ok(());
-    }
+pub(super) fn run(mut draw: Draw) -> Verdict {
     let (crowd, mut clients) = (*draw.pick(&CROWDS), Vec::new());
     // The watchers are there first, and the writers arrive at any time.
     for (role, earliest, latest) in [(WATCHER, 0, 1), (crowd, 100, 3000), (WRITER, 0, 8000)] {
@@ -295,8 +292,8 @@ mod tests {
 
     #[test]
     fn ordinary_clients_are_served_beside_every_crowd() {
-        for seed in 0..200 {
-            let verdict = super::run(&mut Seed::new(seed).draw(Purpose::Options, 0, 0));
+        for seed in 0..50 {
+            let verdict = super::run(Seed::new(seed).draw(Purpose::Options, 0, 0));
             assert!(verdict.is_ok(), "seed {seed}: {verdict:?}");
         }
     }

@@ -3,10 +3,6 @@
 //! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
 //! does: misconfigured peers, invalid frames, greedy clients, lasting overload, corrupt members,
 //! and distant members on a network without jitter.
-//!
-//! One seed in four runs the greedy client (B8, B9), and one in three the overload (B10). The
-//! drills for latency (V12), priorities (V14), state hashes (E7) and rules (B13, B14) each run in
-//! one seed in eight.
 
 mod admission;
 mod cluster;
@@ -16,24 +12,40 @@ mod latency;
 mod memory;
 mod overload;
 mod priority;
+mod requests;
 mod rules;
 mod transfer;
 
 use crate::check::Verdict;
-use crate::rng::{Purpose, Seed};
+use crate::rng::{Draw, Purpose, Seed};
 
 /// Separates these draws from those of the options.
 const STREAM: u64 = 1 << 52;
 
+type Drill = fn(Draw) -> Verdict;
+
+/// The drills that not every seed runs: each with the number of its random stream, and the number
+/// of seeds per run.
+const OCCASIONAL: [(Drill, u64, u64); 7] = [
+    // This takes about as long as the rest of a seed.
+    (greedy::run, 3, 4),
+    (overload::run, 10, 3),
+    (memory::run, 11, 4),
+    (hashes::run, 12, 8),
+    (priority::run, 13, 8),
+    (rules::run, 14, 8),
+    (latency::run, 4, 8),
+];
+
 pub(super) fn run(seed: Seed) -> Verdict {
-    let draw = |drill| seed.draw(Purpose::Options, STREAM, drill);
+    let draw = |stream| seed.draw(Purpose::Options, STREAM, stream);
     admission::run(&mut draw(0))?;
     transfer::run(&mut draw(1))?;
-    greedy::run(&mut draw(3))?;
-    overload::run(&mut draw(10))?;
-    memory::run(&mut draw(11))?;
-    hashes::run(draw(12))?;
-    priority::run(&mut draw(13))?;
-    rules::run(draw(14))?;
-    latency::run(&mut draw(4))
+    for (drill, stream, seeds_per_run) in OCCASIONAL {
+        let mut draw = draw(stream);
+        if draw.one_in(seeds_per_run) {
+            drill(draw)?;
+        }
+    }
+    Ok(())
 }

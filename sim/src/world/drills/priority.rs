@@ -9,12 +9,10 @@ use quorate_core::replica::{Input, Output};
 use quorate_core::{Duration, Instant, RequestId};
 
 use super::cluster::{Cluster, LATENCY, MEMBERS};
-use super::latency::call;
+use super::requests::{call, put};
 use crate::check::{Verdict, Violation, ensure};
 use crate::rng::{Draw, Purpose, Seed};
 
-/// One seed in this many runs the drill.
-const SEEDS_PER_RUN: u64 = 8;
 const WRITE_INTERVAL: Duration = Duration::from_millis(400);
 /// The time for an election and a transfer, also a member's second one.
 const SETTLING_TIME: Duration = Duration::from_secs(35);
@@ -51,10 +49,7 @@ struct Drill {
     writes: usize,
 }
 
-pub(super) fn run(draw: &mut Draw) -> Verdict {
-    if !draw.one_in(SEEDS_PER_RUN) {
-        return Ok(());
-    }
+pub(super) fn run(mut draw: Draw) -> Verdict {
     let priorities = [(); MEMBERS].map(|()| *draw.pick(&[0, 0, 1, 2, u16::MAX]));
     let trouble = *draw.pick(&Trouble::ALL);
     run_with(priorities, trouble, Seed::new(draw.next_u64()))
@@ -132,7 +127,7 @@ impl Drill {
             if self.cluster.now >= self.next_write {
                 self.next_write = self.cluster.now + WRITE_INTERVAL;
                 self.writes += 1;
-                let write = call(RequestId(self.writes as u64), true);
+                let write = call(RequestId(self.writes as u64), put("/key", 0));
                 self.cluster.send(self.writes % MEMBERS, write);
                 if let Some((member, Trouble::Relapse)) = self.troubled {
                     let leads = self.cluster.leader() == Some(member);

@@ -7,16 +7,15 @@ use quorate_core::replica::{Input, Output, ReplyBody};
 use quorate_core::session::{Demand, Quotas, Rates, Reservation};
 use quorate_core::store::v3::{self, Call, Compare, KeyRange, Op, Relation, Request, Target, Txn};
 use quorate_core::store::{
-    Allowance, Auth, AuthEdit, Command, HistoryLost, Operation, Store, Subject, User,
+    Allowance, Auth, AuthEdit, HistoryLost, Operation, Store, Subject, User,
 };
 use quorate_core::{Duration, Instant, RequestId};
 
 use super::cluster::{Cluster, LATENCY, MEMBERS};
+use super::requests;
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
-
-/// One seed in this many runs the drill.
-const SEEDS_PER_RUN: u64 = 8;
+use crate::world::command;
 
 const OUTER: &str = "/q/";
 const INNER: &str = "/q/e/";
@@ -31,9 +30,6 @@ const WAITING_BYTES_MAX: usize = 4000;
 const RESPONSE_BYTES: u64 = 50;
 
 pub(super) fn run(mut draw: Draw) -> Verdict {
-    if !draw.one_in(SEEDS_PER_RUN) {
-        return Ok(());
-    }
     fill_quotas(&mut draw, true)?;
     flood_rates(&mut draw)
 }
@@ -73,11 +69,7 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
     let auth = Arc::<Auth>::default();
     let auth = auth.edited(&[set_rule(&auth, prefix(OUTER), |it| it.bytes = Some(bytes))]);
     let edit = set_rule(&auth, prefix(INNER), |it| it.keys = Some(keys));
-    let command = Command {
-        client: None,
-        admitted: None,
-        operation: Operation::Authorize(vec![edit]),
-    };
+    let command = command(Operation::Authorize(vec![edit]));
     let request = RequestId(0);
     cluster.send(0, Input::Propose { request, command });
     while (cluster.members.iter()).any(|it| it.replica.store().auth().rules().is_empty()) {
@@ -107,14 +99,8 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
                 if !reserves && !reservation.has_fence() {
                     quotas[member].release(std::mem::take(&mut reservation));
                 }
-                let (request, call, admitted) = (RequestId(sent), call.into(), None);
-                pending.insert(request, reservation);
-                let input = Input::Call {
-                    request,
-                    call,
-                    admitted,
-                };
-                cluster.send(member, input);
+                pending.insert(RequestId(sent), reservation);
+                cluster.send(member, requests::call(RequestId(sent), call));
                 in_flight[member] += 1;
                 peaks[member] = peaks[member].max(in_flight[member]);
             }
@@ -156,10 +142,7 @@ fn random_write(draw: &mut Draw, name: u64) -> (Request, bool) {
     let directory = *draw.pick(&[OUTER, INNER, INNER, "/other/"]);
     let old = KeyRange::new(format!("{directory}{}", draw.below(24)).as_bytes(), b"");
     let put = put(&format!("{directory}{name}"), draw.index(200));
-    let delete = Op::Delete(v3::Delete {
-        keys: old.clone(),
-        prev_kv: false,
-    });
+    let delete = requests::delete(old.clone());
     let op = match draw.below(5) {
         0 => return (Request::Kv(delete), false),
         1 | 2 => put,

@@ -6,16 +6,15 @@
 
 use std::time::Duration;
 
-use quorate_core::replica::Input;
 use quorate_core::store::Changes;
 use quorate_core::{LogId, Policy};
 
+use super::Cluster;
 use super::holder::Holder;
 use crate::check::cluster_time::tick;
 use crate::check::liveness::{self, Leader};
 use crate::check::{Verdict, Violation, ttl};
 use crate::rng::Draw;
-use crate::world::Simulation;
 
 /// More than twice the large writes that the highest limit needs.
 const FILL_WRITES_MAX: usize = 40;
@@ -62,9 +61,9 @@ pub(super) enum Turn {
     End,
 }
 
-impl Simulation {
-    pub(super) fn plan_backlog(&self, victim: usize, draw: &mut Draw) -> Backlog {
-        let (mut victims, leader) = (self.roster.voters(), self.nodes.leader());
+impl Backlog {
+    pub(super) fn plan(cluster: &Cluster<'_>, victim: usize, draw: &mut Draw) -> Self {
+        let (mut victims, leader) = (cluster.roster.voters(), cluster.nodes.leader());
         draw.shuffle(&mut victims);
         victims.sort_by_key(|&it| Some(it) != leader);
         match draw.below(5) {
@@ -72,8 +71,8 @@ impl Simulation {
             1 | 2 => victims.truncate(1),
             _ => victims.truncate(victims.len().div_ceil(2)),
         }
-        let timer = self.timer(0, draw.percent(60), tick(&self.options.config) * 12);
-        Backlog {
+        let timer = cluster.timer(0, draw.percent(60), tick(&cluster.ctx.options.config) * 12);
+        Self {
             victims,
             holder: Holder::new(0, timer, Duration::ZERO),
             refuses_all: draw.percent(60),
@@ -84,68 +83,48 @@ impl Simulation {
     }
 
     /// Lowers the victims' limits to a few checkpoints, as production's are, and injects the fault.
-    pub(super) fn obstruct_checkpoints(&mut self, backlog: &Backlog, hangs: bool) {
-        for (position, &victim) in backlog.victims.iter().enumerate() {
+    pub(super) fn obstruct_checkpoints(&self, cluster: &mut Cluster<'_>, hangs: bool) {
+        for (position, &victim) in self.victims.iter().enumerate() {
             // The followers reach their limit first.
-            let bytes = self.options.config.checkpoint_bytes * if position == 0 { 6 } else { 4 };
-            self.change_policy(victim, |it| it.checkpoint_backlog_max = Some(bytes));
+            let bytes =
+                cluster.ctx.options.config.checkpoint_bytes * if position == 0 { 6 } else { 4 };
+            cluster.change_policy(victim, |it| it.checkpoint_backlog_max = Some(bytes));
             let obstruction = if hangs {
                 Obstruction::Hangs(None)
             } else {
                 Obstruction::Fails
             };
-            self.obstructions.insert(victim, obstruction);
+            cluster.obstruct_checkpoints(victim, obstruction);
         }
     }
 
-    /// Returns a checkpoint that has just begun, unless it fails or hangs.
-    pub(crate) fn pass_obstruction(
-        &mut self,
-        node_index: usize,
-        changes: Changes,
-    ) -> Option<Changes> {
-        match self.obstructions.get_mut(&node_index) {
-            None => return Some(changes),
-            Some(Obstruction::Hangs(held)) => *held = Some(Box::new(changes)),
-            Some(Obstruction::Fails) => {
-                self.feed_input(node_index, Input::CheckpointFailed { changes });
-            }
+    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<Turn, Violation> {
+        let holder = &mut self.holder;
+        if holder.is_granted && cluster.checks.is_enabled() {
+            ttl::check_survived(&cluster.checks.model, &holder.timer.path(), "throttling")?;
         }
-        None
-    }
-
-    pub(super) fn continue_backlog(&mut self, backlog: &mut Backlog) -> Result<Turn, Violation> {
-        let holder = &mut backlog.holder;
-        if holder.is_granted && self.checks.is_enabled() {
-            ttl::check_survived(&self.checks.model, &holder.timer.path(), "throttling")?;
-        }
-        backlog.is_holders_turn = !backlog.is_holders_turn;
-        if backlog.is_holders_turn {
-            self.renew(holder, Duration::ZERO)?;
+        self.is_holders_turn = !self.is_holders_turn;
+        if self.is_holders_turn {
+            holder.renew(cluster, Duration::ZERO)?;
             return Ok(Turn::Taken);
         }
-        let victims = || {
-            backlog
-                .victims
-                .iter()
-                .map(|&it| &self.nodes[it].running().replica)
-        };
+        let victims = || self.victims.iter().map(|&it| cluster.nodes.replica(it));
         let checkpoints: Vec<_> = victims().map(|it| it.checkpointed()).collect();
         let are_throttled = victims().all(|it| it.holdings().is_throttled);
-        match &mut backlog.phase {
+        match &mut self.phase {
             Phase::Fill(_) if are_throttled => {
-                backlog.phase = Phase::Throttled(checkpoints);
-                self.abandon(self.probe_client())?;
-                for &victim in backlog.victims.iter().filter(|_| backlog.refuses_all) {
-                    self.change_policy(victim, |it| it.apply_backlog_max = Some(0));
+                self.phase = Phase::Throttled(checkpoints);
+                cluster.abandon(cluster.ctx.probe_client())?;
+                for &victim in self.victims.iter().filter(|_| self.refuses_all) {
+                    cluster.change_policy(victim, |it| it.apply_backlog_max = Some(0));
                 }
                 Ok(Turn::Begin)
             }
             Phase::Fill(writes) if *writes < FILL_WRITES_MAX => {
                 *writes += 1;
-                self.abandon(self.probe_client())?;
-                if let Some(leader) = self.nodes.leader().filter(|_| holder.is_granted) {
-                    self.send_probe(self.large_write(), leader);
+                cluster.abandon(cluster.ctx.probe_client())?;
+                if let Some(leader) = cluster.nodes.leader().filter(|_| holder.is_granted) {
+                    cluster.send_probe(cluster.large_write(), leader);
                 }
                 Ok(Turn::Taken)
             }
@@ -157,35 +136,26 @@ impl Simulation {
     }
 
     /// Checks that members which are all in the same trouble do not pass leadership around.
-    pub(super) fn check_leader_stays(&self, backlog: &mut Backlog) -> Verdict {
-        let voters = self.roster.voters();
-        let current = self.nodes.leader_of(&voters);
-        backlog.leader = backlog.leader.or(current);
-        liveness::check_leader_stable(&voters, backlog.leader, current)
+    pub(super) fn check_leader_stays(&mut self, cluster: &Cluster<'_>) -> Verdict {
+        let voters = cluster.roster.voters();
+        let current = cluster.nodes.leader_of(&voters);
+        self.leader = self.leader.or(current);
+        liveness::check_leader_stable(&voters, self.leader, current)
     }
 
     /// Ends the fault. Returns whether no member is throttled and the holder is served again.
-    pub(super) fn end_backlog(&mut self, backlog: &mut Backlog) -> Result<bool, Violation> {
-        backlog.phase = Phase::Over;
-        let limit = Policy::production(&self.options.config, 0).apply_backlog_max;
-        for (victim, obstruction) in std::mem::take(&mut self.obstructions) {
-            self.change_policy(victim, |it| it.apply_backlog_max = limit);
+    pub(super) fn end(&mut self, cluster: &mut Cluster<'_>) -> Result<bool, Violation> {
+        self.phase = Phase::Over;
+        let limit = Policy::production(&cluster.ctx.options.config, 0).apply_backlog_max;
+        for (victim, obstruction) in cluster.take_obstructions() {
+            cluster.change_policy(victim, |it| it.apply_backlog_max = limit);
             if let Obstruction::Hangs(Some(changes)) = obstruction {
-                self.write_checkpoint(victim, *changes)?;
+                cluster.write_checkpoint(victim, *changes)?;
             }
-            self.request_poll(victim)?;
+            cluster.request_poll(victim)?;
         }
-        let mut replicas = backlog
-            .victims
-            .iter()
-            .map(|&it| &self.nodes[it].running().replica);
+        let mut replicas = self.victims.iter().map(|&it| cluster.nodes.replica(it));
         let is_fit = replicas.all(|it| !it.holdings().is_throttled && it.impairment().is_none());
-        Ok(is_fit && !backlog.holder.is_failing)
-    }
-
-    fn change_policy(&mut self, node_index: usize, change: impl FnOnce(&mut Policy)) {
-        let mut policy = self.nodes[node_index].running().replica.policy().clone();
-        change(&mut policy);
-        self.feed_input(node_index, Input::SetPolicy(policy));
+        Ok(is_fit && !self.holder.is_failing)
     }
 }

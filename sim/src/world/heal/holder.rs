@@ -8,15 +8,15 @@ use std::time::Duration;
 use quorate_core::membership::ClusterFormat;
 use quorate_core::session::Renewal;
 use quorate_core::store::v3::{Call, Reply, Request};
-use quorate_core::store::{
-    Command, Consistency, Content, Operation, Path, Put, Query, Store, When,
-};
+use quorate_core::store::{Consistency, Content, Operation, Path, Put, Store, When};
 
+use super::Cluster;
+use super::probe::read;
 use crate::check::Verdict;
 use crate::check::linearizability::Invocation;
 use crate::check::model::Lease;
 use crate::env::clock::Time;
-use crate::world::Simulation;
+use crate::world::command;
 
 /// A v2 key with a TTL, or a lease.
 #[derive(Clone, Copy, Debug)]
@@ -56,11 +56,7 @@ impl Timer {
         if self.is_lease {
             call(None, self.time_to_live())
         } else {
-            Invocation::Read(Query {
-                path: self.path(),
-                recursive: false,
-                consistency,
-            })
+            read(self.path(), consistency)
         }
     }
 
@@ -116,13 +112,34 @@ impl Holder {
             self.next_attempt = self.attempted + self.timer.ttl / 3;
         }
     }
+
+    /// Ends the holder's last attempt, and sends the next one if it is due. `outage` is how long
+    /// the cluster has been unavailable.
+    pub(super) fn renew(&mut self, cluster: &mut Cluster<'_>, outage: Duration) -> Verdict {
+        cluster.abandon(self.client)?;
+        if cluster.ctx.now < self.next_attempt {
+            return Ok(());
+        }
+        let voters = cluster.roster.voters();
+        self.attempts += 1;
+        let next = voters[(self.client + self.attempts) % voters.len()];
+        // The guarantee assumes that a client finds a working member in its time to reconnect.
+        let leader = cluster.nodes.leader().filter(|_| self.is_failing);
+        let serial = ((self.attempts << 8) + self.client) as u64;
+        let request = self.timer.write(!self.is_granted, serial);
+        cluster.send_request(self.client, request, leader.unwrap_or(next));
+        (self.is_failing, self.attempted) = (true, cluster.ctx.now);
+        // gRPC multiplies its delay by 1.6, so it waits 0.6 times as long as it has so far.
+        self.next_attempt = cluster.ctx.now + (outage * 3 / 5).min(self.pause_max);
+        Ok(())
+    }
 }
 
-impl Simulation {
+impl Cluster<'_> {
     /// The timer `number`, of at least `ttl`. It is a lease if `prefers_lease` and v3 is in use.
     pub(super) fn timer(&self, number: u64, prefers_lease: bool, ttl: Duration) -> Timer {
         let has_v3 =
-            self.options.run.has_v3() && self.roster.committed.format() >= ClusterFormat::V3;
+            self.ctx.options.run.has_v3() && self.roster.committed.format() >= ClusterFormat::V3;
         let is_lease = prefers_lease && has_v3;
         Timer {
             id: 0x401d_0000 + number.cast_signed(),
@@ -134,36 +151,10 @@ impl Simulation {
             },
         }
     }
-
-    /// Ends the holder's last attempt, and sends the next one if it is due. `outage` is how long
-    /// the cluster has been unavailable.
-    pub(super) fn renew(&mut self, holder: &mut Holder, outage: Duration) -> Verdict {
-        self.abandon(holder.client)?;
-        if self.now < holder.next_attempt {
-            return Ok(());
-        }
-        let voters = self.roster.voters();
-        holder.attempts += 1;
-        let next = voters[(holder.client + holder.attempts) % voters.len()];
-        // The guarantee assumes that a client finds a working member in its time to reconnect.
-        let leader = self.nodes.leader().filter(|_| holder.is_failing);
-        let serial = ((holder.attempts << 8) + holder.client) as u64;
-        let request = holder.timer.write(!holder.is_granted, serial);
-        self.send_request(holder.client, request, leader.unwrap_or(next));
-        (holder.is_failing, holder.attempted) = (true, self.now);
-        // gRPC multiplies its delay by 1.6, so it waits 0.6 times as long as it has so far.
-        holder.next_attempt = self.now + (outage * 3 / 5).min(holder.pause_max);
-        Ok(())
-    }
 }
 
 pub(super) fn write(operation: Operation) -> Invocation {
-    let command = Command {
-        client: None,
-        admitted: None,
-        operation,
-    };
-    Invocation::Write(command.into())
+    Invocation::Write(command(operation).into())
 }
 
 /// A v3 request. The checkers identify a write in the log by its user, so that needs a `serial`.

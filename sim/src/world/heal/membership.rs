@@ -2,149 +2,130 @@
 //!
 //! These stages leave only voters, with which the rest of the heal phase runs.
 
-use std::time::Duration;
-
 use quorate_core::membership::MembershipChange;
 
-use super::{Heal, Stage};
+use super::{Choice, Cluster, Heal, Stage};
 use crate::check::{Verdict, ensure};
 use crate::env::network::Direction;
-use crate::rng::Purpose;
-use crate::trace::event::Event;
-use crate::world::Simulation;
+use crate::world::operator::Topic;
 
 /// The time allowed for each stage, in longest election timeouts, on top of catching up.
 const TIMEOUTS_MAX: u32 = 40;
 
-impl Simulation {
+impl Heal {
     /// In half of the runs, cuts off every node that the quorum can do without.
-    pub(super) fn begin_finish_change(&mut self, heal: &mut Heal) {
-        let mut draw = self.seed.draw(Purpose::Heal, 0, 9);
-        let (mut node_indexes, is_minimal) = (self.nodes.in_service(), draw.percent(50));
+    pub(super) fn begin_finish_change(&mut self, cluster: &mut Cluster<'_>) {
+        let mut draw = cluster.draw(Choice::FinishChange);
+        let (mut node_indexes, is_minimal) = (cluster.nodes.in_service(), draw.percent(50));
         draw.shuffle(&mut node_indexes);
         let mut isolated = Vec::new();
         for node_index in node_indexes {
-            self.queue.push(self.now, Event::start(node_index));
+            cluster.start(node_index);
             isolated.push(node_index);
-            if is_minimal && self.roster.can_progress_without(&self.nodes, &isolated) {
+            if is_minimal && cluster.can_progress_without(&isolated) {
                 let direction =
                     *draw.pick(&[Direction::Both, Direction::Outgoing, Direction::Incoming]);
-                self.network.block(node_index, direction);
+                cluster.network_mut().block(node_index, direction);
             } else {
-                heal.healthy.extend(isolated.pop());
+                self.healthy.extend(isolated.pop());
             }
         }
-        self.enter_stage(heal, Stage::FinishChange);
+        self.enter_stage(cluster, Stage::FinishChange);
     }
 
     /// Waits until no membership change is in progress, then reconnects all nodes.
-    pub(super) fn finish_change(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        let leader = self
-            .nodes
-            .leader()
-            .and_then(|node_index| self.nodes[node_index].process());
-        let term = leader.map(|it| it.replica.raft().hard_state().term);
+    pub(super) fn finish_change(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let leader = cluster.nodes.leader().and_then(|it| cluster.nodes.raft(it));
+        let term = leader.map(|raft| raft.hard_state().term);
         // An isolated leader has stepped down after two election timeouts.
-        let is_done = waited > self.options.election_timeout_max() * 2
-            && term == Some(self.roster.applied.term)
-            && !self.roster.is_changing();
+        let is_done = self.waited(cluster) > cluster.ctx.timeout_max() * 2
+            && term == Some(cluster.roster.applied.term)
+            && !cluster.roster.is_changing();
         // A change that was approved before the isolation may need the isolated nodes.
-        let isolated = self
+        let isolated = cluster
             .nodes
-            .indexes_where(|node_index| !heal.healthy.contains(&node_index));
-        if !is_done && self.roster.can_progress_without(&self.nodes, &isolated) {
-            return self.await_progress(heal, waited, "the change in progress to finish");
+            .indexes_where(|node_index| !self.healthy.contains(&node_index));
+        if !is_done && cluster.can_progress_without(&isolated) {
+            return self.await_progress(cluster, "the change in progress to finish");
         }
-        self.network.heal();
+        cluster.network_mut().heal();
         // A delayed request must not change the members during the later stages.
-        self.network.reset_all(self.now);
+        let now = cluster.ctx.now;
+        cluster.network_mut().reset_all(now);
         // The transport redials, even between nodes that have nothing to send.
-        for node_index in self
-            .nodes
-            .indexes_where(|node_index| self.nodes[node_index].process().is_some())
-        {
-            self.connect(node_index)?;
+        for node_index in cluster.nodes.running() {
+            cluster.connect(node_index)?;
         }
-        let replaced = *self.operator_draw(2).pick(&self.roster.voters());
-        self.enter_stage(heal, Stage::Replace(replaced));
+        let replaced = *Topic::ReplacedVoter
+            .draw(&cluster.ctx)
+            .pick(&cluster.roster.voters());
+        self.enter_stage(cluster, Stage::Replace(replaced));
         Ok(())
     }
 
     /// Adds the reserved machine, promotes all learners and removes `replaced`.
-    pub(super) fn replace(
-        &mut self,
-        heal: &mut Heal,
-        replaced: usize,
-        waited: Duration,
-    ) -> Verdict {
-        self.run_operator()?;
-        for node_index in self.nodes.indexes_where(|node_index| {
-            self.roster.is_removed(node_index) && self.knows_no_member(node_index)
+    pub(super) fn replace(&mut self, cluster: &mut Cluster<'_>, replaced: usize) -> Verdict {
+        cluster.run_operator()?;
+        for node_index in cluster.nodes.indexes_where(|node_index| {
+            cluster.roster.is_removed(node_index) && knows_no_member(cluster, node_index)
         }) {
-            self.decommission(node_index);
+            cluster.decommission(node_index);
         }
-        let (reserve, committed) = (self.nodes.len() - 1, self.roster.committed.clone());
-        let mut draw = self.operator_draw(3);
+        let (reserve, committed) = (cluster.nodes.len() - 1, cluster.roster.committed.clone());
+        let mut draw = Topic::Replacement.draw(&cluster.ctx);
         let is_alive = |node_index: usize| {
-            !self.nodes[node_index].dead || self.nodes[node_index].process().is_some()
+            !cluster.nodes[node_index].dead || cluster.nodes.is_running(node_index)
         };
-        let awaited = if !self.operator.pending.is_empty() || self.roster.is_changing() {
+        let awaited = if !cluster.operator.pending.is_empty() || cluster.roster.is_changing() {
             "a request to complete"
-        } else if !self.roster.is_member(reserve) {
-            let change = self
-                .operator
-                .addition(&self.roster, reserve, draw.percent(30));
-            self.submit(change, &mut draw)?;
+        } else if !cluster.roster.is_member(reserve) {
+            cluster.add_member(reserve, draw.percent(30), &mut draw)?;
             "an addition"
         } else if let Some(&id) = committed.configuration().learners.first() {
             if !committed.members()[&id].auto_promote {
-                self.submit(MembershipChange::Promote { id }, &mut draw)?;
+                cluster.submit(MembershipChange::Promote { id }, &mut draw)?;
             }
             "a promotion"
-        } else if self.roster.is_member(replaced) {
-            self.submit(self.roster.removal(replaced), &mut draw)?;
+        } else if cluster.roster.is_member(replaced) {
+            cluster.submit(cluster.roster.removal(replaced), &mut draw)?;
             "a removal"
-        } else if self.nodes.indexes_where(is_alive) != self.roster.voters() {
+        } else if cluster.nodes.indexes_where(is_alive) != cluster.roster.voters() {
             "removed members to exit"
         } else {
-            self.choose_majority(heal);
+            self.choose_majority(cluster);
             return Ok(());
         };
-        self.await_progress(heal, waited, awaited)
-    }
-
-    /// Whether all voters known to `node_index` have left, so that none can report its removal.
-    fn knows_no_member(&self, node_index: usize) -> bool {
-        self.nodes[node_index].process().is_some_and(|process| {
-            let (replica, current) = (&process.replica, self.roster.committed.members());
-            let mut peers = replica.peer_directory().peers.keys();
-            !peers
-                .any(|id| current.contains_key(id) && replica.raft().configuration().is_voter(*id))
-        })
+        self.await_progress(cluster, awaited)
     }
 
     /// Fails if the stage has taken too long to reach `awaited`, although a quorum is available.
-    fn await_progress(&self, heal: &mut Heal, waited: Duration, awaited: &str) -> Verdict {
-        let node_indexes = self.nodes.in_service();
-        heal.backlog_time = heal.backlog_time.max(self.backlog_time(&node_indexes));
-        if waited <= self.options.election_timeout_max() * TIMEOUTS_MAX + heal.backlog_time * 2 {
+    fn await_progress(&mut self, cluster: &Cluster<'_>, awaited: &str) -> Verdict {
+        let waited = self.waited(cluster);
+        let node_indexes = cluster.nodes.in_service();
+        self.backlog_time = self.backlog_time.max(cluster.backlog_time(&node_indexes));
+        if waited <= cluster.ctx.timeout_max() * TIMEOUTS_MAX + self.backlog_time * 2 {
             return Ok(());
         }
         // A disk can fail between the leader's health check and the change that relies on it.
-        ensure(
-            !self.roster.can_progress_without(&self.nodes, &[]),
-            "V7",
-            &node_indexes,
-            || {
-                format!(
-                    "waited {waited:?} for {awaited} in {:?} with {:?} pending: {}",
-                    self.roster.committed.configuration(),
-                    self.operator.pending,
-                    self.nodes.describe(&node_indexes)
-                )
-            },
-        )?;
-        self.enter_stage(heal, Stage::NoQuorum);
+        let lacks_quorum = !cluster.can_progress_without(&[]);
+        ensure(lacks_quorum, "V7", &node_indexes, || {
+            format!(
+                "waited {waited:?} for {awaited} in {:?} with {:?} pending: {}",
+                cluster.roster.committed.configuration(),
+                cluster.operator.pending,
+                cluster.nodes.describe(&node_indexes)
+            )
+        })?;
+        self.enter_stage(cluster, Stage::NoQuorum);
         Ok(())
     }
+}
+
+/// Whether all voters known to `node_index` have left, so that none can report its removal.
+fn knows_no_member(cluster: &Cluster<'_>, node_index: usize) -> bool {
+    cluster.nodes[node_index].process().is_some_and(|process| {
+        let (replica, current) = (&process.replica, cluster.roster.committed.members());
+        let mut peers = replica.peer_directory().peers.keys();
+        !peers.any(|id| current.contains_key(id) && replica.raft().configuration().is_voter(*id))
+    })
 }

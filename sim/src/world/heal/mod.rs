@@ -3,11 +3,14 @@
 //! A healthy majority recovers first, then the remaining members. Single-fault
 //! scenarios chosen by the seed follow, roughly in the order of `Stage`.
 //!
+//! [`Heal`] and the scenarios own their state, and act through a `Cluster`.
+//!
 //! A *probe* is a request that an extra client sends to test the cluster. `timeout_max` is the
 //! longest election timeout, in which most deadlines are measured.
 
 mod begin;
 mod checkpoints;
+mod cluster;
 mod divergent_leader;
 mod full_disk;
 mod holder;
@@ -27,19 +30,22 @@ use std::time::Duration;
 
 use quorate_core::Term;
 
-pub(super) use self::checkpoints::Obstruction;
+use self::full_disk::{FullDisk, Served};
 use self::probe::PROBES;
-pub(super) use self::rollback::DiskCopy;
 use self::scenario::Scenario;
-use crate::check::liveness::Leader;
+use self::shutdown::check_shutdown;
+use self::slow_link::SlowLink;
+use crate::check::Verdict;
+use crate::check::liveness::{self, Leader};
 use crate::check::traffic::IdleBaseline;
-use crate::check::ttl::HealthyPeriod;
-use crate::check::{Verdict, liveness};
+use crate::check::ttl::{self, HealthyPeriod};
 use crate::env::clock::Time;
 use crate::faults::kind::Fault;
-use crate::rng::Purpose;
-use crate::trace::event::Event;
-use crate::world::Simulation;
+use crate::world::context::Context;
+
+pub(super) use self::checkpoints::Obstruction;
+pub(super) use self::cluster::Cluster;
+pub(super) use self::rollback::DiskCopies;
 
 /// The state of the heal phase.
 #[derive(Clone, Debug)]
@@ -56,7 +62,7 @@ pub struct Heal {
     /// Whether all members have been seen running since the rest were healed.
     all_running: bool,
     /// The healthy members' term and leader, once elected.
-    leader: Option<(Term, usize)>,
+    leader: Option<Leader>,
     /// The period in which overdue keys must expire (T2).
     expiry_window: Option<HealthyPeriod>,
     /// The members running outside the healthy majority at that election, with incarnation and
@@ -66,16 +72,12 @@ pub struct Heal {
     has_converged: bool,
     /// The traffic counters at the start of the idle period.
     idle_baseline: Option<IdleBaseline>,
-    /// The number of probes that got a response.
+    /// The number of probes that got a response in the stage `Probe` or `CheckLatency`.
     probes_done: u64,
     /// The latency of the last probe, which is meaningful only in an idle cluster.
     probe_latency: Duration,
-    /// Whether to drop the next leadership transfer message.
-    drops_next_transfer: bool,
     /// The member whose next WAL write is slow, though shorter than an election timeout.
     slow_writer: Option<usize>,
-    /// The number of large messages sent over slow links.
-    large_messages: u64,
     scenario: Option<Scenario>,
 }
 
@@ -86,8 +88,8 @@ enum Stage {
     FinishChange,
     /// All nodes are connected, and this voter is being replaced.
     Replace(usize),
-    /// This leader replicates large writes over slow links.
-    SlowLink(Leader),
+    /// The leader replicates large writes over slow links.
+    SlowLink(SlowLink),
     /// A [`Scenario`] runs, and ends the run.
     Scenario,
     /// Waits for the healthy majority to run and to have a leader.
@@ -100,8 +102,10 @@ enum Stage {
     BridgedPartition,
     /// The members outside the healthy majority are healed too.
     HealRest,
-    /// This former leader is partitioned, and the others continue.
-    ForceSnapshot(usize),
+    /// This former leader is partitioned, and the others have been sent `writes` large writes.
+    ForceSnapshot { node_index: usize, writes: u64 },
+    /// This leader grants a short TTL, and is about to be partitioned.
+    GrantBeforeIsolation(usize),
     /// This leader is partitioned, and appends more entries than the others do meanwhile.
     LeaderIsolated(usize),
     /// This member has reconnected and must catch up.
@@ -116,10 +120,12 @@ enum Stage {
     AwaitReelection(Leader),
     /// All members are connected, and pending requests must finish.
     AwaitResponses,
-    /// This member's disk is full.
-    FullDisk(usize),
+    /// One member's disk is full.
+    FullDisk(FullDisk),
     /// Only this leader has free disk space, and it is about to crash.
-    FollowersFull(usize),
+    FollowersFull(usize, Served),
+    /// No running member has free disk space.
+    QuorumFull(Served),
     /// The leader is dead, and the others time out simultaneously.
     SimultaneousElection,
     /// A member is dead, and this leader will be shut down once it has noticed.
@@ -140,6 +146,23 @@ enum Stage {
     CheckLatency,
     /// Leadership is being transferred to this member, from the leader of this term.
     TransferLeadership(Leader),
+}
+
+/// The random choices of the heal phase. Saved seeds and plans depend on the numbers.
+#[derive(Clone, Copy)]
+enum Choice {
+    Majority = 0,
+    BridgedPartition = 1,
+    Transfer = 2,
+    Shutdown = 3,
+    FullDisk = 4,
+    Partition = 5,
+    ShutdownWhileFull = 6,
+    CorruptLogTail = 7,
+    LastFreeDisk = 8,
+    FinishChange = 9,
+    SlowLink = 10,
+    Scenario = 11,
 }
 
 impl Heal {
@@ -174,305 +197,293 @@ impl Heal {
         reason = "other stages need transfers"
     )]
     pub(crate) fn drops_transfer(&mut self) -> bool {
-        match self.stage {
+        match &mut self.stage {
             Stage::AwaitLeader
             | Stage::Probe
             | Stage::Observe
             | Stage::BridgedPartition
             | Stage::HealRest => true,
-            Stage::FullDisk(_) => std::mem::take(&mut self.drops_next_transfer),
+            Stage::FullDisk(full) => std::mem::take(&mut full.drops_next_transfer),
             _ => false,
         }
     }
-}
 
-impl Simulation {
     /// Called when `node_index` receives a request. Shuts it down if the stage waits for that.
-    pub(crate) fn maybe_stop_on_request(&mut self, node_index: usize) -> Verdict {
-        let Some(mut heal) = self
-            .heal
-            .take_if(|heal| heal.stage == Stage::StopOnRequest(node_index))
-        else {
+    pub(super) fn on_request(&mut self, cluster: &mut Cluster<'_>, node_index: usize) -> Verdict {
+        if self.stage != Stage::StopOnRequest(node_index) {
             return Ok(());
-        };
-        let led_term = self.transferable_term(&heal.healthy, node_index);
-        let verdict = self.begin_shutdown(&mut heal, node_index, led_term);
-        self.heal = Some(heal);
-        verdict
+        }
+        let led_term = self.transferable_term(cluster, node_index);
+        self.begin_shutdown(cluster, node_index, led_term)
+    }
+
+    /// The extra latency (D1) of the WAL write that `node_index` starts now.
+    pub(super) fn extra_write_latency(&mut self, ctx: &Context, node_index: usize) -> Duration {
+        let scenario = self.scenario.as_ref();
+        if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(node_index)) {
+            until.since(ctx.now)
+        } else if self.slow_writer.take_if(|it| *it == node_index).is_some() {
+            ctx.options.config.election_timeout * 2 / 5
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Checks progress and advances the stage.
-    pub(crate) fn on_heal_tick(&mut self) -> Verdict {
-        let Some(mut heal) = self.heal.take() else {
-            return Ok(());
-        };
-        let timeout_max = self.options.election_timeout_max();
-        let waited = self.now.since(heal.since);
-        let verdict = match heal.stage {
-            Stage::FinishChange => self.finish_change(&mut heal, waited),
-            Stage::Replace(node_index) => self.replace(&mut heal, node_index, waited),
-            Stage::SlowLink(leader) => self.check_slow_link(&heal, leader, waited),
-            Stage::Scenario => self.continue_scenario(&mut heal),
-            Stage::AwaitLeader => self.await_leader(&mut heal, waited),
-            Stage::Probe => self.run_probes(&mut heal, waited),
-            Stage::Observe => self.observe_majority(&mut heal, waited),
-            Stage::BridgedPartition => self.check_bridged_partition(&mut heal, waited),
-            Stage::HealRest => self.check_rest_catches_up(&mut heal, waited),
+    pub(super) fn on_tick(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let timeout_max = cluster.ctx.timeout_max();
+        let waited = self.waited(cluster);
+        match self.stage {
+            Stage::FinishChange => self.finish_change(cluster),
+            Stage::Replace(node_index) => self.replace(cluster, node_index),
+            Stage::SlowLink(link) => self.check_slow_link(cluster, link),
+            Stage::Scenario => self.continue_scenario(cluster),
+            Stage::AwaitLeader => self.await_leader(cluster),
+            Stage::Probe => self.run_probes(cluster),
+            Stage::Observe => self.observe_majority(cluster),
+            Stage::BridgedPartition => self.check_bridged_partition(cluster),
+            Stage::HealRest => self.check_rest_catches_up(cluster),
             Stage::NoQuorum => {
                 // Only safety is checked here, not progress.
                 if waited >= timeout_max * 20 {
-                    self.finish();
+                    cluster.finish();
                 }
                 Ok(())
             }
-            Stage::CheckLatency => self.check_latency(&mut heal, waited),
-            Stage::TransferLeadership(target) => self.check_transfer(&mut heal, target, waited),
-            Stage::ForceSnapshot(node_index) => self.force_snapshot(&mut heal, node_index, waited),
-            Stage::LeaderIsolated(node_index) => {
-                self.isolate_with_writes(&mut heal, node_index, waited)
+            Stage::CheckLatency => self.check_latency(cluster),
+            Stage::TransferLeadership(target) => self.check_transfer(cluster, target),
+            Stage::ForceSnapshot { node_index, writes } => {
+                self.force_snapshot(cluster, node_index, writes)
             }
-            Stage::LeaderRejoined(node_index) => self.await_repair(&mut heal, node_index, waited),
-            Stage::TransferBack(node_index) => {
-                self.check_leads_again(&mut heal, node_index, waited)
+            Stage::GrantBeforeIsolation(leader) => {
+                self.isolate_with_writes(cluster, leader);
+                Ok(())
             }
-            Stage::AwaitExpiry(leader) => self.check_expiry(&mut heal, leader, waited),
-            Stage::AllIsolated(leader) => self.keep_all_isolated(&mut heal, leader, waited),
-            Stage::AwaitReelection(_) | Stage::AwaitResponses => {
-                self.await_responses(&mut heal, waited)
+            Stage::LeaderIsolated(node_index) => self.await_successor(cluster, node_index),
+            Stage::LeaderRejoined(node_index) => self.await_repair(cluster, node_index),
+            Stage::TransferBack(node_index) => self.check_leads_again(cluster, node_index),
+            Stage::AwaitExpiry(leader) => self.check_expiry(cluster, leader),
+            // The leader has stepped down after two election timeouts.
+            Stage::AllIsolated(_) if waited < timeout_max * 2 => Ok(()),
+            Stage::AllIsolated(leader) => {
+                self.reconnect_all(cluster, Stage::AwaitReelection(leader));
+                Ok(())
             }
-            Stage::FullDisk(node_index) => self.check_full_disk(&mut heal, node_index, waited),
-            Stage::FollowersFull(leader) => self.check_full_quorum(&mut heal, leader, waited),
-            Stage::SimultaneousElection => self.check_simultaneous_election(&heal, waited),
+            Stage::AwaitReelection(_) | Stage::AwaitResponses => self.await_responses(cluster),
+            Stage::FullDisk(full) => self.check_full_disk(cluster, full),
+            Stage::FollowersFull(leader, served) => {
+                self.await_full_followers(cluster, leader, served)
+            }
+            Stage::QuorumFull(served) => self.check_full_quorum(cluster, served),
+            Stage::SimultaneousElection => self.check_simultaneous_election(cluster),
             Stage::StopBesideDeadMember(_) if waited < timeout_max => Ok(()),
             Stage::StopBesideDeadMember(node_index) => {
-                let led_term = self.transferable_term(&heal.healthy, node_index);
-                self.begin_shutdown(&mut heal, node_index, led_term)
+                let led_term = self.transferable_term(cluster, node_index);
+                self.begin_shutdown(cluster, node_index, led_term)
             }
             Stage::StopOnRequest(_) if waited < timeout_max => Ok(()),
             Stage::StopOnRequest(node_index) | Stage::StopIsolated(node_index) => {
-                self.begin_shutdown(&mut heal, node_index, None)
+                self.begin_shutdown(cluster, node_index, None)
             }
             Stage::Stop {
                 node_index,
                 incarnation,
                 led_term,
-            } => self.check_shutdown(node_index, incarnation, led_term, waited),
-        };
-        self.heal = Some(heal);
-        self.queue.push(self.now + timeout_max / 4, Event::Tick);
-        verdict
+            } => check_shutdown(cluster, node_index, incarnation, led_term, waited),
+        }
     }
 
     /// Waits for the healthy members to elect a leader (V1), then starts the probes.
-    fn await_leader(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        let timeout_max = self.options.election_timeout_max();
-        let running = heal
-            .healthy
-            .iter()
-            .all(|&node_index| self.nodes[node_index].process().is_some());
+    fn await_leader(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let waited = self.waited(cluster);
+        let timeout_max = cluster.ctx.timeout_max();
         // A leader that was partitioned until now may be about to step down.
-        let settled = running && waited >= timeout_max;
-        let leader = self.nodes.leader_of(&heal.healthy).filter(|_| settled);
-        liveness::check_elected(&heal.healthy, leader, waited, timeout_max, || {
-            self.nodes.describe(&heal.healthy)
-        })?;
+        let settled = cluster.nodes.are_running(&self.healthy) && waited >= timeout_max;
+        let leader = cluster.nodes.leader_of(&self.healthy).filter(|_| settled);
+        self.check_elected(cluster, leader, waited, timeout_max)?;
         let Some(leader) = leader else {
             return Ok(());
         };
         let (_, leader_index) = leader;
-        heal.leader = Some(leader);
-        heal.expiry_window = Some(self.expiry_window(&heal.healthy));
-        heal.excluded = self.nodes.excluded_members(&heal.healthy);
-        self.enter_stage(heal, Stage::Probe);
-        self.send_next_probe(heal, leader_index);
+        self.leader = Some(leader);
+        self.expiry_window = Some(self.new_expiry_window(cluster));
+        self.excluded = cluster.nodes.excluded_members(&self.healthy);
+        self.enter_stage(cluster, Stage::Probe);
+        self.send_next_probe(cluster, leader_index);
         Ok(())
     }
 
-    /// Starts the period in which the expiry bound (T2) applies to the `healthy` members.
-    fn expiry_window(&self, healthy: &[usize]) -> HealthyPeriod {
-        let config = &self.options.config;
+    /// Starts the period in which the expiry bound (T2) applies to the healthy members.
+    fn new_expiry_window(&self, cluster: &Cluster<'_>) -> HealthyPeriod {
+        let config = &cluster.ctx.options.config;
         HealthyPeriod {
-            since: self.now,
-            clock: self.checks.model.clock(),
+            since: cluster.ctx.now,
+            clock: cluster.checks.model.clock(),
             // Two heartbeats, two election timeouts, the probe's first attempt and one commit, plus
             // the time by which a late response postpones expiry.
-            slack: self.options.election_timeout_max() * 3
+            slack: cluster.ctx.timeout_max() * 3
                 + config.election_timeout * 2
                 + config.expiry_interval * 2
-                + self.backlog_time(healthy),
+                + cluster.backlog_time(&self.healthy),
         }
     }
 
     /// Sends one probe after another, all of which must be served in time (V3).
-    fn run_probes(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        if heal.probes_done == PROBES {
-            self.enter_stage(heal, Stage::Observe);
-            return self.open_competing_watches(heal.healthy[0]);
+    fn run_probes(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let waited = self.waited(cluster);
+        if self.probes_done == PROBES {
+            self.enter_stage(cluster, Stage::Observe);
+            return cluster.open_competing_watches(self.healthy[0]);
         }
-        if self.clients[self.probe_client()].pending.is_none()
-            && let Some((_, leader)) = self.nodes.leader_of(&heal.healthy)
+        if !cluster.is_probe_pending()
+            && let Some((_, leader)) = cluster.nodes.leader_of(&self.healthy)
         {
-            self.send_next_probe(heal, leader);
+            self.send_next_probe(cluster, leader);
         }
-        let timeout_max = self.options.election_timeout_max();
+        let timeout_max = cluster.ctx.timeout_max();
+        let states = || {
+            let probe = cluster.clients[cluster.ctx.probe_client()].pending.as_ref();
+            let states = cluster.nodes.describe(&self.healthy);
+            format!("{probe:?} has no response: {states}")
+        };
         liveness::check_served(
-            &heal.healthy,
+            &self.healthy,
             waited,
             timeout_max,
-            heal.backlog_time,
-            || {
-                let probe = self.clients[self.probe_client()].pending.as_ref();
-                format!(
-                    "{probe:?} has no response: {}",
-                    self.nodes.describe(&heal.healthy)
-                )
-            },
+            self.backlog_time,
+            states,
         )
     }
 
     /// Checks that the leader stays (V2), the members converge (V4), and an idle cluster sends
     /// little (B6).
-    fn observe_majority(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        let timeout_max = self.options.election_timeout_max();
-        heal.has_converged |= self.nodes.have_converged(&heal.healthy);
-        liveness::check_leader_stable(
-            &heal.healthy,
-            heal.leader,
-            self.nodes.leader_of(&heal.healthy),
-        )?;
-        if waited >= timeout_max * 10 + heal.backlog_time && heal.idle_baseline.is_none() {
-            heal.idle_baseline = self.begin_idle_period(&heal.healthy);
+    fn observe_majority(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let waited = self.waited(cluster);
+        let timeout_max = cluster.ctx.timeout_max();
+        self.has_converged |= cluster.nodes.have_converged(&self.healthy);
+        self.check_leader_stable(cluster, self.leader)?;
+        // The idle period of the traffic bound (B6) begins once no client waits.
+        if waited >= timeout_max * 10 + self.backlog_time
+            && self.idle_baseline.is_none()
+            && cluster.checks.is_enabled()
+            && cluster.find_unanswered(&self.healthy).is_none()
+        {
+            self.idle_baseline = Some(cluster.checks.idle_baseline(cluster.ctx.now, &self.healthy));
         }
-        if waited < timeout_max * 20 + heal.backlog_time {
+        if waited < timeout_max * 20 + self.backlog_time {
             return Ok(());
         }
-        liveness::check_still_has_leader(&heal.healthy, self.nodes.leader_of(&heal.healthy))?;
-        let states = || self.nodes.describe(&heal.healthy);
-        liveness::check_converged("V4", &heal.healthy, heal.has_converged, states)?;
-        self.check_nothing_overdue(heal)?;
-        self.check_cluster_time(heal)?;
-        self.check_excluded_terms(heal)?;
-        self.check_idle_traffic(heal)?;
-        self.check_purges_finished(&heal.healthy)?;
-        if heal.healthy.len() == self.roster.voters().len() {
-            return if self.begin_bridged_partition(heal) {
+        liveness::check_still_has_leader(&self.healthy, cluster.nodes.leader_of(&self.healthy))?;
+        cluster.check_converged("V4", &self.healthy, self.has_converged)?;
+        self.check_nothing_overdue(cluster)?;
+        self.check_cluster_time(cluster)?;
+        self.check_excluded_terms(cluster)?;
+        if let Some(baseline) = &self.idle_baseline {
+            cluster
+                .checks
+                .check_idle_traffic(cluster.ctx.now, &self.healthy, baseline)?;
+        }
+        for &node_index in &self.healthy {
+            if let Some(process) = cluster.nodes[node_index].process() {
+                cluster
+                    .checks
+                    .check_purge_finished(node_index, &process.replica)?;
+            }
+        }
+        if self.healthy.len() == cluster.roster.voters().len() {
+            return if self.begin_bridged_partition(cluster) {
                 Ok(())
             } else {
-                self.begin_latency_check(heal)
+                self.begin_latency_check(cluster)
             };
         }
-        self.heal_rest(heal);
+        self.heal_rest(cluster);
         Ok(())
     }
 
     /// Checks that the members outside the healthy majority do not raise their terms.
-    fn check_excluded_terms(&self, heal: &Heal) -> Verdict {
-        let led_term = heal.leader.map_or(Term::default(), |(term, _)| term);
-        let excluded = self.nodes.excluded_members(&heal.healthy);
-        liveness::check_outsider_terms(&heal.excluded, &excluded, led_term)
+    fn check_excluded_terms(&self, cluster: &Cluster<'_>) -> Verdict {
+        let led_term = self.leader.map_or(Term::default(), |(term, _)| term);
+        let excluded = cluster.nodes.excluded_members(&self.healthy);
+        liveness::check_outsider_terms(&self.excluded, &excluded, led_term)
     }
 
     /// Sometimes partitions the leader from one up-to-date follower (N8), and returns whether it
     /// did. Members that still hear the leader must not help depose it (thesis §4.2.3).
-    fn begin_bridged_partition(&mut self, heal: &mut Heal) -> bool {
-        let mut draw = self.seed.draw(Purpose::Heal, 0, 1);
-        let is_chosen = self.roster.voters().len() > 2 && draw.percent(30);
-        let Some((_, leader)) = heal.leader.filter(|_| is_chosen) else {
+    fn begin_bridged_partition(&mut self, cluster: &mut Cluster<'_>) -> bool {
+        let mut draw = cluster.draw(Choice::BridgedPartition);
+        let is_chosen = cluster.roster.voters().len() > 2 && draw.percent(30);
+        let Some((_, leader)) = self.leader.filter(|_| is_chosen) else {
             return false;
         };
-        let other = self.roster.other_voter(leader, &mut draw);
-        self.network.cut_between(leader, other);
-        heal.healthy.retain(|&node_index| node_index != other);
-        heal.excluded = self.nodes.excluded_members(&heal.healthy);
-        self.enter_stage(heal, Stage::BridgedPartition);
+        let other = cluster.roster.other_voter(leader, &mut draw);
+        cluster.network_mut().cut_between(leader, other);
+        self.healthy.retain(|&node_index| node_index != other);
+        self.excluded = cluster.nodes.excluded_members(&self.healthy);
+        self.enter_stage(cluster, Stage::BridgedPartition);
         true
     }
 
     /// Checks that the partitioned follower does not depose the leader.
-    fn check_bridged_partition(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        liveness::check_leader_stable(
-            &heal.healthy,
-            heal.leader,
-            self.nodes.leader_of(&heal.healthy),
-        )?;
-        if waited >= self.options.election_timeout_max() * 10 {
-            liveness::check_still_has_leader(&heal.healthy, self.nodes.leader_of(&heal.healthy))?;
-            self.check_excluded_terms(heal)?;
-            self.heal_rest(heal);
+    fn check_bridged_partition(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        self.check_leader_stable(cluster, self.leader)?;
+        if self.waited(cluster) >= cluster.ctx.timeout_max() * 10 {
+            liveness::check_still_has_leader(
+                &self.healthy,
+                cluster.nodes.leader_of(&self.healthy),
+            )?;
+            self.check_excluded_terms(cluster)?;
+            self.heal_rest(cluster);
         }
         Ok(())
     }
 
     /// Heals the members outside the healthy majority.
-    fn heal_rest(&mut self, heal: &mut Heal) {
-        self.network.heal();
-        let all = self.roster.voters();
+    fn heal_rest(&mut self, cluster: &mut Cluster<'_>) {
+        cluster.network_mut().heal();
+        let all = cluster.roster.voters();
         for &node_index in &all {
-            self.nodes[node_index].dead = false;
-            if self.nodes[node_index].is_down() {
-                self.queue.push(self.now, Event::start(node_index));
+            cluster.node_mut(node_index).dead = false;
+            if cluster.nodes[node_index].is_down() {
+                cluster.start(node_index);
             }
         }
-        heal.healthy = all;
-        (heal.has_converged, heal.all_running) = (false, false);
-        self.enter_stage(heal, Stage::HealRest);
+        self.healthy = all;
+        (self.has_converged, self.all_running) = (false, false);
+        self.enter_stage(cluster, Stage::HealRest);
     }
 
     /// Checks that all members catch up and are repaired (V9).
-    fn check_rest_catches_up(&mut self, heal: &mut Heal, waited: Duration) -> Verdict {
-        heal.has_converged |= self.nodes.have_converged(&heal.healthy);
-        if !heal.all_running
-            && heal
-                .healthy
-                .iter()
-                .all(|&node_index| self.nodes[node_index].process().is_some())
-        {
+    fn check_rest_catches_up(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let waited = self.waited(cluster);
+        self.has_converged |= cluster.nodes.have_converged(&self.healthy);
+        if !self.all_running && cluster.nodes.are_running(&self.healthy) {
             // The last member's backlog was unknown while it was down.
-            heal.all_running = true;
-            heal.backlog_time = heal
+            self.all_running = true;
+            self.backlog_time = self
                 .backlog_time
-                .max(waited + self.backlog_time(&heal.healthy));
+                .max(waited + cluster.backlog_time(&self.healthy));
         }
-        if waited < self.options.election_timeout_max() * 20 + heal.backlog_time {
+        if waited < cluster.ctx.timeout_max() * 20 + self.backlog_time {
             return Ok(());
         }
-        let states = || self.nodes.describe(&heal.healthy);
-        liveness::check_converged("V9", &heal.healthy, heal.has_converged, states)?;
-        for (node_index, node) in self.nodes.iter().enumerate() {
+        cluster.check_converged("V9", &self.healthy, self.has_converged)?;
+        for (node_index, node) in cluster.nodes.iter().enumerate() {
             if let Some(process) = node.process() {
                 liveness::check_repaired(node_index, process.replica.raft().repairing())?;
             }
         }
-        self.begin_latency_check(heal)
-    }
-
-    /// The extra latency (D1) of the WAL write that `node_index` starts now.
-    pub(crate) fn extra_write_latency(&mut self, node_index: usize) -> Duration {
-        let scenario = self.heal.as_ref().and_then(|heal| heal.scenario.as_ref());
-        if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(node_index)) {
-            return until.since(self.now);
-        }
-        self.heal
-            .as_mut()
-            .and_then(|heal| heal.slow_writer.take_if(|slow| *slow == node_index))
-            .map_or(Duration::ZERO, |_| {
-                self.options.config.election_timeout * 2 / 5
-            })
-    }
-
-    /// Ends the run.
-    fn finish(&mut self) {
-        self.coverage.on_healed();
-        self.finished = true;
+        self.begin_latency_check(cluster)
     }
 
     /// Checks that no key has outlived its expiry bound (T2).
-    fn check_nothing_overdue(&self, heal: &Heal) -> Verdict {
-        match heal.expiry_window {
+    fn check_nothing_overdue(&self, cluster: &Cluster<'_>) -> Verdict {
+        match self.expiry_window {
             Some(window)
-                if self.checks.is_enabled() && !self.options.enables(Fault::EXCESSIVE_DRIFT) =>
+                if cluster.checks.is_enabled()
+                    && !cluster.ctx.options.enables(Fault::EXCESSIVE_DRIFT) =>
             {
-                crate::check::ttl::check_not_overdue(&self.checks.model, self.now, window)
+                ttl::check_not_overdue(&cluster.checks.model, cluster.ctx.now, window)
             }
             Some(_) | None => Ok(()),
         }
@@ -480,39 +491,46 @@ impl Simulation {
 
     /// Checks that the last entry is recent while any TTL exists, because a restart resumes cluster
     /// time from its timestamp (T5).
-    fn check_cluster_time(&self, heal: &Heal) -> Verdict {
-        let (ledger, model) = (&self.checks.ledger, &self.checks.model);
+    fn check_cluster_time(&self, cluster: &Cluster<'_>) -> Verdict {
+        let (ledger, model) = (&cluster.checks.ledger, &cluster.checks.model);
         let last = ledger.get(ledger.last());
-        match last.filter(|_| self.checks.is_enabled() && model.timers().next().is_some()) {
+        match last.filter(|_| cluster.checks.is_enabled() && model.timers().next().is_some()) {
             Some(last) => {
-                let idle_time = self.options.config.seal_after.saturating_mul(4);
-                let age_max = (self.options.election_timeout_max() * 3).saturating_add(idle_time);
-                crate::check::ttl::check_time_recorded(&heal.healthy, last, self.now, age_max)
+                let idle_time = cluster.ctx.options.config.seal_after.saturating_mul(4);
+                let age_max = (cluster.ctx.timeout_max() * 3).saturating_add(idle_time);
+                ttl::check_time_recorded(&self.healthy, last, cluster.ctx.now, age_max)
             }
             None => Ok(()),
         }
     }
 
-    /// Starts an idle period for the traffic bound (B6). Returns `None` if a client still waits.
-    fn begin_idle_period(&self, healthy: &[usize]) -> Option<IdleBaseline> {
-        let is_quiet = self.checks.is_enabled() && self.find_unanswered(healthy).is_none();
-        is_quiet.then(|| self.checks.idle_baseline(self.now, healthy))
-    }
-
-    fn check_idle_traffic(&self, heal: &Heal) -> Verdict {
-        match &heal.idle_baseline {
-            Some(idle_baseline) => {
-                self.checks
-                    .check_idle_traffic(self.now, &heal.healthy, idle_baseline)
-            }
-            None => Ok(()),
-        }
+    /// How long the stage has lasted.
+    fn waited(&self, cluster: &Cluster<'_>) -> Duration {
+        cluster.ctx.now.since(self.since)
     }
 
     /// Enters `stage`.
-    fn enter_stage(&self, heal: &mut Heal, stage: Stage) {
-        heal.stage = stage;
-        heal.since = self.now;
-        heal.backlog_time = self.backlog_time(&heal.healthy);
+    fn enter_stage(&mut self, cluster: &Cluster<'_>, stage: Stage) {
+        self.stage = stage;
+        self.since = cluster.ctx.now;
+        self.backlog_time = cluster.backlog_time(&self.healthy);
+    }
+
+    /// Checks that the healthy members have a `leader` if they have `waited` long enough (V1).
+    fn check_elected(
+        &self,
+        cluster: &Cluster<'_>,
+        leader: Option<Leader>,
+        waited: Duration,
+        timeout: Duration,
+    ) -> Verdict {
+        let states = || cluster.nodes.describe(&self.healthy);
+        liveness::check_elected(&self.healthy, leader, waited, timeout, states)
+    }
+
+    /// Checks that the healthy members still follow `leader` (V2).
+    fn check_leader_stable(&self, cluster: &Cluster<'_>, leader: Option<Leader>) -> Verdict {
+        let current = cluster.nodes.leader_of(&self.healthy);
+        liveness::check_leader_stable(&self.healthy, leader, current)
     }
 }

@@ -16,6 +16,7 @@ use quorate_core::replica::Input;
 use quorate_core::store::v3::{Reply, Request};
 use quorate_core::store::{Consistency, Delete, Operation, Path, Scope};
 
+use super::Cluster;
 use super::holder::{Holder, call, read_now, write};
 use crate::check::cluster_time::tick;
 use crate::check::linearizability::Invocation;
@@ -24,7 +25,6 @@ use crate::env::clock::Time;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
-use crate::world::Simulation;
 
 const HOLDERS_MAX: usize = 3;
 /// Separates the draws of each step from the other ones of the heal phase.
@@ -91,14 +91,12 @@ impl Outage {
             holder.on_success();
         }
     }
-}
 
-impl Simulation {
-    pub(super) fn plan_outage(&self, draw: &mut Draw) -> Option<Outage> {
+    pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
         // A tick is the longest interval between two entries of a healthy cluster that has TTLs.
         let (tick, timeout) = (
-            tick(&self.options.config),
-            self.options.config.election_timeout,
+            tick(&cluster.ctx.options.config),
+            cluster.ctx.options.config.election_timeout,
         );
         let spares_leader = draw.percent(50);
         let cause = *draw.pick(&[
@@ -109,9 +107,12 @@ impl Simulation {
             Cause::StalledDisks,
             Cause::Pause,
         ]);
-        let holders = (0..self.options.clients.min(HOLDERS_MAX)).map(|client| {
-            let (is_lease, ttl) = (self.options.uses_v3(client), tick * *draw.pick(&[8, 10]));
-            let timer = self.timer(client as u64, is_lease, ttl);
+        let holders = (0..cluster.ctx.options.clients.min(HOLDERS_MAX)).map(|client| {
+            let (is_lease, ttl) = (
+                cluster.ctx.options.uses_v3(client),
+                tick * *draw.pick(&[8, 10]),
+            );
+            let timer = cluster.timer(client as u64, is_lease, ttl);
             let pause_max = match cause {
                 _ if draw.one_in(4) => Duration::ZERO,
                 // A member that has just started cannot know how long the outage was.
@@ -127,9 +128,10 @@ impl Simulation {
         let ttl_max = timeout * *draw.pick(&[0, 0, 0, 36]);
         let ttls = holders.iter().map(|holder| holder.timer.ttl);
         let is_idle = draw.percent(50);
-        let outage = Outage {
+        let idle = draw.duration_below(timeout * 20);
+        let outage = Self {
             cause,
-            idle: draw.duration_below(timeout * 20) * u32::from(is_idle),
+            idle: if is_idle { idle } else { Duration::ZERO },
             before: draw.duration_below(tick * 8),
             length: {
                 let length_max = tick * *draw.pick(&[5, 10, 20, 40]);
@@ -138,103 +140,77 @@ impl Simulation {
             ttl_max: ttls.fold(ttl_max, Duration::max),
             holders,
             cleanup: is_idle
-                .then(|| self.cleanup_requests())
+                .then(|| cleanup_requests(cluster))
                 .flatten()
                 .unwrap_or_default(),
             phase: Phase::Idle,
-            since: self.now,
+            since: cluster.ctx.now,
             steps: 0,
             victims: Vec::new(),
             next_election: None,
         };
-        (!self.options.enables(Fault::EXCESSIVE_DRIFT)).then_some(outage)
+        (!cluster.ctx.options.enables(Fault::EXCESSIVE_DRIFT)).then_some(outage)
     }
 
-    /// Requests that revoke all leases, and remove the directories of the workload and the probe.
-    fn cleanup_requests(&self) -> Option<Vec<Invocation>> {
-        let store = self.nodes[self.nodes.leader()?].process()?.replica.store();
-        let mut requests = Vec::new();
-        if let Some(Reply::Leases(ids)) = read_now(store, Request::Leases) {
-            let revoke = |(id, serial)| call(Some(u64::MAX - serial), Request::Revoke(id));
-            requests.extend(ids.into_iter().zip(0..).map(revoke));
-        }
-        let paths = self
-            .clients
-            .paths
-            .iter()
-            .cloned()
-            .chain([super::probe::probe_key()]);
-        let paths =
-            paths.flat_map(|path| path.ancestors().chain([path.clone()]).collect::<Vec<_>>());
-        let is_top_level = |path: &Path| path.parent().is_some_and(|parent| parent.is_root());
-        for path in paths.filter(is_top_level).collect::<BTreeSet<_>>() {
-            let scope = Scope::Tree;
-            requests.push(write(Operation::Delete(Delete { path, scope })));
-        }
-        Some(requests)
-    }
-
-    pub(super) fn continue_outage(&mut self, outage: &mut Outage) -> Verdict {
-        outage.steps += 1;
-        let mut draw = self.seed.draw(Purpose::Heal, STREAM, outage.steps);
-        let (waited, timeout_max) = (
-            self.now.since(outage.since),
-            self.options.election_timeout_max(),
-        );
-        let next = match outage.phase {
-            Phase::Idle if !outage.cleanup.is_empty() => return self.send_cleanup_requests(outage),
-            Phase::Idle => (waited >= outage.idle).then_some(Phase::Grant),
+    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        self.steps += 1;
+        let mut draw = cluster.ctx.draw(Purpose::Heal, STREAM, self.steps);
+        let (waited, timeout_max) = (cluster.ctx.now.since(self.since), cluster.ctx.timeout_max());
+        let next = match self.phase {
+            Phase::Idle if !self.cleanup.is_empty() => return self.send_cleanup_requests(cluster),
+            Phase::Idle => (waited >= self.idle).then_some(Phase::Grant),
             Phase::Grant => {
-                let is_granted = outage.holders.iter().all(|holder| holder.is_granted);
+                let is_granted = self.holders.iter().all(|holder| holder.is_granted);
                 ensure(is_granted || waited <= timeout_max * 20, "V3", &[], || {
-                    format!("{:?} were not granted in {waited:?}", outage.holders)
+                    format!("{:?} were not granted in {waited:?}", self.holders)
                 })?;
                 is_granted.then_some(Phase::Before)
             }
-            Phase::Before => (waited >= outage.before).then_some(Phase::During),
-            Phase::During => (waited >= outage.length).then_some(Phase::After),
-            Phase::After => {
-                (waited >= outage.ttl_max + timeout_max * 3).then_some(Phase::Abandoned)
-            }
-            Phase::Abandoned => return self.change_leaders(outage, waited),
+            Phase::Before => (waited >= self.before).then_some(Phase::During),
+            Phase::During => (waited >= self.length).then_some(Phase::After),
+            Phase::After => (waited >= self.ttl_max + timeout_max * 3).then_some(Phase::Abandoned),
+            Phase::Abandoned => return self.change_leaders(cluster, waited),
         };
-        for holder in outage.holders.iter().filter(|holder| holder.is_granted) {
-            if self.checks.is_enabled() {
-                ttl::check_survived(&self.checks.model, &holder.timer.path(), outage.cause)?;
+        for holder in self.holders.iter().filter(|holder| holder.is_granted) {
+            if cluster.checks.is_enabled() {
+                ttl::check_survived(&cluster.checks.model, &holder.timer.path(), self.cause)?;
             }
         }
         if let Some(phase) = next {
-            (outage.phase, outage.since) = (phase, self.now);
+            (self.phase, self.since) = (phase, cluster.ctx.now);
             match phase {
-                Phase::During => self.begin_outage(outage, &mut draw),
+                Phase::During => self.begin(cluster, &mut draw),
                 Phase::After => {
-                    self.network.heal();
-                    let at = self.now + draw.duration_below(timeout_max * 4);
-                    outage.next_election = draw.percent(50).then_some(at);
+                    cluster.network_mut().heal();
+                    let at = cluster.ctx.now + draw.duration_below(timeout_max * 4);
+                    self.next_election = draw.percent(50).then_some(at);
                 }
-                Phase::Abandoned if draw.percent(60) => self.finish(),
+                Phase::Abandoned if draw.percent(60) => cluster.finish(),
                 Phase::Idle | Phase::Grant | Phase::Before | Phase::Abandoned => {}
             }
         }
-        self.disturb(outage, &mut draw)?;
-        self.observe_timers(outage, &mut draw)?;
-        if outage.phase == Phase::Idle {
+        self.disturb(cluster, &mut draw)?;
+        self.observe_timers(cluster, &mut draw)?;
+        if self.phase == Phase::Idle {
             return Ok(());
         }
         // A partition does not affect a lone member, so a refusal there is no reason to back off.
-        let is_unaffected = outage.cause == Cause::Partition && self.roster.voters().len() == 1;
-        let is_down = outage.phase == Phase::During && !is_unaffected;
-        let downtime = self.now.since(outage.since) * u32::from(is_down);
-        (outage.holders.iter_mut()).try_for_each(|holder| self.renew(holder, downtime))
+        let is_unaffected = self.cause == Cause::Partition && cluster.roster.voters().len() == 1;
+        let downtime = if self.phase == Phase::During && !is_unaffected {
+            cluster.ctx.now.since(self.since)
+        } else {
+            Duration::ZERO
+        };
+        (self.holders.iter_mut()).try_for_each(|holder| holder.renew(cluster, downtime))
     }
 
     /// Gives each idle client one of the requests that remove TTLs.
-    fn send_cleanup_requests(&mut self, outage: &mut Outage) -> Verdict {
-        outage.since = self.now;
-        for client in 0..self.options.clients {
-            self.abandon(client)?;
-            if let Some(request) = outage.cleanup.pop() {
-                self.send_request(client, request, self.roster.voters()[0]);
+    fn send_cleanup_requests(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        self.since = cluster.ctx.now;
+        for client in 0..cluster.ctx.options.clients {
+            cluster.abandon(client)?;
+            if let Some(request) = self.cleanup.pop() {
+                cluster.send_request(client, request, cluster.roster.voters()[0]);
             }
         }
         Ok(())
@@ -242,60 +218,65 @@ impl Simulation {
 
     /// Restarts members and moves leadership while the cluster is idle, and moves it at most once
     /// during the grace period.
-    fn disturb(&mut self, outage: &mut Outage, draw: &mut Draw) -> Verdict {
-        let node_index = *draw.pick(&self.roster.voters());
-        let is_due = match outage.phase {
+    fn disturb(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
+        let node_index = *draw.pick(&cluster.roster.voters());
+        let is_due = match self.phase {
             Phase::Idle if draw.one_in(6) => {
-                self.crash(node_index, Some(Duration::from_millis(1)));
+                cluster.restart(node_index);
                 false
             }
             Phase::Idle => draw.one_in(4),
-            Phase::During if matches!(outage.cause, Cause::Crash { .. }) => {
-                return self.report_crashes(&outage.victims);
+            Phase::During if matches!(self.cause, Cause::Crash { .. }) => {
+                return self.report_crashes(cluster);
             }
-            Phase::After => outage.next_election.is_some_and(|at| at <= self.now),
+            Phase::After => self.next_election.is_some_and(|at| at <= cluster.ctx.now),
             Phase::Grant | Phase::Before | Phase::During | Phase::Abandoned => false,
         };
-        let is_ready = is_due && self.is_unpaused(node_index) && self.nodes[node_index].may_lead();
-        let leader = self
+        let is_ready =
+            is_due && cluster.is_unpaused(node_index) && cluster.nodes[node_index].may_lead();
+        let leader = cluster
             .nodes
             .leader()
-            .filter(|&it| it != node_index && self.is_unpaused(it));
+            .filter(|&it| it != node_index && cluster.is_unpaused(it));
         let Some(leader) = leader.filter(|_| is_ready) else {
             return Ok(());
         };
-        outage.next_election = None;
-        self.transfer_leadership(leader, self.nodes[node_index].id)
+        self.next_election = None;
+        cluster.transfer_leadership(leader, node_index)
     }
 
     /// The probe client reads a remaining time at any member, or starts a TTL that it never renews.
-    fn observe_timers(&mut self, outage: &Outage, draw: &mut Draw) -> Verdict {
-        let request = if outage.phase == Phase::Before {
+    fn observe_timers(&self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
+        let request = if self.phase == Phase::Before {
             // Every second TTL is nearly the longest, so that it ends in a long grace period.
-            let spread = outage.ttl_max / *draw.pick(&[1, 8]);
-            let ttl = outage.ttl_max - draw.duration_below(spread);
-            let number = outage.steps + HOLDERS_MAX as u64;
-            let timer = self.timer(number, draw.percent(50), ttl);
+            let spread = self.ttl_max / *draw.pick(&[1, 8]);
+            let ttl = self.ttl_max - draw.duration_below(spread);
+            let number = self.steps + HOLDERS_MAX as u64;
+            let timer = cluster.timer(number, draw.percent(50), ttl);
             timer.write(true, (number << 8) + HOLDERS_MAX as u64)
         } else if draw.percent(40) {
             let at_least = V2Index::ZERO;
             let choices = [Consistency::Linearizable, Consistency::Local { at_least }];
-            draw.pick(&outage.holders).timer.read(*draw.pick(&choices))
+            draw.pick(&self.holders).timer.read(*draw.pick(&choices))
         } else {
             return Ok(());
         };
-        self.abandon(self.probe_client())?;
-        self.send_probe(request, *draw.pick(&self.roster.voters()));
+        cluster.abandon(cluster.ctx.probe_client())?;
+        cluster.send_probe(request, *draw.pick(&cluster.roster.voters()));
         Ok(())
     }
 
     /// Tells the survivors which members are down, as the server's probes do. No survivor may react
     /// by refusing requests and ending watches (stepping aside).
-    fn report_crashes(&mut self, victims: &[usize]) -> Verdict {
-        for node_index in self.roster.voters() {
-            let down_ids = victims.iter().map(|&it| self.nodes[it].id).collect();
-            self.step_replica(node_index, Input::PeersDown(down_ids))?;
-            let process = self.nodes[node_index].process();
+    fn report_crashes(&self, cluster: &mut Cluster<'_>) -> Verdict {
+        for node_index in cluster.roster.voters() {
+            let down_ids = self
+                .victims
+                .iter()
+                .map(|&it| cluster.nodes[it].id)
+                .collect();
+            cluster.step_replica(node_index, Input::PeersDown(down_ids))?;
+            let process = cluster.nodes[node_index].process();
             liveness::check_survivor_stays(
                 node_index,
                 process.and_then(|it| it.replica.impairment()),
@@ -304,12 +285,12 @@ impl Simulation {
         Ok(())
     }
 
-    fn begin_outage(&mut self, outage: &mut Outage, draw: &mut Draw) {
-        let (mut victims, leader) = (self.roster.voters(), self.nodes.leader());
+    fn begin(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) {
+        let (mut victims, leader) = (cluster.roster.voters(), cluster.nodes.leader());
         draw.shuffle(&mut victims);
         let quorum_blockers = victims.len().div_ceil(2);
         let leader_last = |&node_index: &usize| Some(node_index) == leader;
-        match outage.cause {
+        match self.cause {
             Cause::Crash {
                 spares_leader: true,
             }
@@ -317,58 +298,89 @@ impl Simulation {
             Cause::Crash { .. } => victims.sort_by_key(|it| !leader_last(it)),
             Cause::Restart | Cause::Partition | Cause::Pause => {}
         }
-        if matches!(outage.cause, Cause::Crash { .. } | Cause::StalledDisks) {
+        if matches!(self.cause, Cause::Crash { .. } | Cause::StalledDisks) {
             victims.truncate(quorum_blockers);
         }
         for (position, &node_index) in victims.iter().enumerate() {
             // The outage ends when one of the first `quorum_blockers` members returns.
             let offset = match position {
                 0 => Duration::ZERO,
-                _ if position < quorum_blockers => draw.duration_below(outage.ttl_max),
-                _ => outage.length,
+                _ if position < quorum_blockers => draw.duration_below(self.ttl_max),
+                _ => self.length,
             };
             let offset = *draw.pick(&[Duration::ZERO, offset / 2, offset]);
             let downtime = if position < quorum_blockers {
-                outage.length + offset
+                self.length + offset
             } else {
-                outage.length - offset
+                self.length - offset
             };
-            match outage.cause {
-                Cause::Crash { .. } | Cause::Restart => self.crash(node_index, Some(downtime)),
-                Cause::Partition => self.network.block(node_index, Direction::Both),
-                Cause::Pause => self.nodes[node_index].paused_until = self.now + downtime,
+            match self.cause {
+                Cause::Crash { .. } | Cause::Restart => cluster.crash(node_index, Some(downtime)),
+                Cause::Partition => cluster.network_mut().block(node_index, Direction::Both),
+                Cause::Pause => {
+                    cluster.node_mut(node_index).paused_until = cluster.ctx.now + downtime
+                }
                 Cause::StalledDisks => {}
             }
         }
-        outage.victims = victims;
+        self.victims = victims;
     }
 
     /// Replaces each leader soon after its election, until the dead holders' keys have expired.
-    fn change_leaders(&mut self, outage: &mut Outage, since_death: Duration) -> Verdict {
-        let (timeout_max, voters) = (self.options.election_timeout_max(), self.roster.voters());
-        let timers = || outage.holders.iter().map(|holder| holder.timer);
+    fn change_leaders(&mut self, cluster: &mut Cluster<'_>, since_death: Duration) -> Verdict {
+        let (timeout_max, voters) = (cluster.ctx.timeout_max(), cluster.roster.voters());
+        let timers = || self.holders.iter().map(|holder| holder.timer);
         let limit = timers().map(|timer| timer.ttl).max().unwrap_or_default() * 4 + timeout_max * 4;
-        for timer in timers().filter(|_| self.checks.is_enabled()) {
-            ttl::check_abandoned_expires(&self.checks.model, &timer.path(), since_death, limit)?;
+        for timer in timers().filter(|_| cluster.checks.is_enabled()) {
+            ttl::check_abandoned_expires(&cluster.checks.model, &timer.path(), since_death, limit)?;
         }
         let have_expired = voters.iter().all(|&node_index| {
-            self.nodes[node_index]
+            cluster.nodes[node_index]
                 .process()
                 .is_some_and(|it| timers().all(|timer| !timer.exists_in(it.replica.store())))
         });
         if have_expired || since_death > limit {
-            self.finish();
+            cluster.finish();
         }
-        let leader = self.nodes.leader_of(&voters).filter(|_| voters.len() > 1);
-        let Some((term, leader)) = leader.filter(|_| outage.next_election <= Some(self.now)) else {
+        let leader = cluster
+            .nodes
+            .leader_of(&voters)
+            .filter(|_| voters.len() > 1);
+        let Some((term, leader)) = leader.filter(|_| self.next_election <= Some(cluster.ctx.now))
+        else {
             return Ok(());
         };
-        outage.next_election = Some(self.now + timeout_max / 2);
+        self.next_election = Some(cluster.ctx.now + timeout_max / 2);
         if term.0.is_multiple_of(4) {
-            self.crash(leader, Some(Duration::from_millis(1)));
+            cluster.restart(leader);
             return Ok(());
         }
-        let to = self.nodes[self.roster.next_voter(leader)].id;
-        self.transfer_leadership(leader, to)
+        cluster.transfer_leadership(leader, cluster.roster.next_voter(leader))
     }
+}
+
+/// Requests that revoke all leases, and remove the directories of the workload and the probe.
+fn cleanup_requests(cluster: &Cluster<'_>) -> Option<Vec<Invocation>> {
+    let store = cluster.nodes[cluster.nodes.leader()?]
+        .process()?
+        .replica
+        .store();
+    let mut requests = Vec::new();
+    if let Some(Reply::Leases(ids)) = read_now(store, Request::Leases) {
+        let revoke = |(id, serial)| call(Some(u64::MAX - serial), Request::Revoke(id));
+        requests.extend(ids.into_iter().zip(0..).map(revoke));
+    }
+    let paths = cluster
+        .clients
+        .paths
+        .iter()
+        .cloned()
+        .chain([super::probe::probe_key()]);
+    let paths = paths.flat_map(|path| path.ancestors().chain([path.clone()]).collect::<Vec<_>>());
+    let is_top_level = |path: &Path| path.parent().is_some_and(|parent| parent.is_root());
+    for path in paths.filter(is_top_level).collect::<BTreeSet<_>>() {
+        let scope = Scope::Tree;
+        requests.push(write(Operation::Delete(Delete { path, scope })));
+    }
+    Some(requests)
 }

@@ -7,9 +7,10 @@ use quorate_core::store::{
     ClientRequest, Command, Consistency, Content, Operation, Path, Put, Query, Value, When,
 };
 
-use super::{Heal, Stage};
+use super::full_disk::FullDisk;
+use super::{Cluster, Heal, Stage};
 use crate::check::linearizability::Invocation;
-use crate::world::Simulation;
+use crate::env::clock::Time;
 
 /// The number of probes: a write and a read at the leader, then a write and two reads at followers.
 pub(super) const PROBES: u64 = 5;
@@ -19,121 +20,120 @@ pub(super) fn probe_key() -> Path {
     Path::root().child(b"_probe")
 }
 
-impl Simulation {
+/// A read of `path` alone.
+pub(super) const fn read(path: Path, consistency: Consistency) -> Invocation {
+    Invocation::Read(Query {
+        path,
+        recursive: false,
+        consistency,
+    })
+}
+
+impl Heal {
+    /// Records the response to a probe or a setup operation.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the others count no probes")]
+    pub(in crate::world) fn on_probe_response(&mut self, now: Time, is_read: bool) {
+        match &mut self.stage {
+            Stage::Probe | Stage::CheckLatency => self.probes_done += 1,
+            Stage::SlowLink(link) => link.writes_done += 1,
+            Stage::FullDisk(FullDisk { served, .. })
+            | Stage::FollowersFull(_, served)
+            | Stage::QuorumFull(served) => {
+                if !served.on_response(is_read) {
+                    return;
+                }
+            }
+            _ => return,
+        }
+        self.probe_latency = now.since(self.since);
+        self.since = now;
+    }
+
     /// Sends the next probe.
-    pub(super) fn send_next_probe(&mut self, heal: &Heal, leader: usize) {
-        let others = heal
+    pub(super) fn send_next_probe(&self, cluster: &mut Cluster<'_>, leader: usize) {
+        let others = self
             .healthy
             .iter()
             .copied()
             .filter(|&node_index| node_index != leader);
-        let other = others.cycle().nth(usize::from(heal.probes_done == 2));
-        let node_index = match heal.probes_done {
+        let other = others.cycle().nth(usize::from(self.probes_done == 2));
+        let node_index = match self.probes_done {
             0 | 1 => leader,
             _ => other.unwrap_or(leader),
         };
         // A member that has reached this index must serve the local read without waiting.
-        let at_least = self.clients[self.probe_client()].memory.revision;
-        let invocation = match heal.probes_done {
-            0 => self.unique_write(self.probe_client()),
+        let at_least = cluster.clients[cluster.ctx.probe_client()].memory.revision;
+        let invocation = match self.probes_done {
+            0 => cluster.unique_write(cluster.ctx.probe_client()),
             // Keep a TTL alive while the healthy majority is observed.
-            2 => self.long_ttl_write(),
-            probe => Invocation::Read(Query {
-                path: probe_key(),
-                recursive: false,
-                consistency: match probe {
-                    4 => Consistency::Local { at_least },
-                    _ => Consistency::Linearizable,
-                },
-            }),
+            2 => cluster.long_ttl_write(),
+            4 => read(probe_key(), Consistency::Local { at_least }),
+            _ => read(probe_key(), Consistency::Linearizable),
         };
-        self.send_probe(invocation, node_index);
+        cluster.send_probe(invocation, node_index);
     }
+}
 
+impl Cluster<'_> {
     /// A unique write by `client`. Every second client adds a request ID. A probe has none, so that
     /// it is not retried at another member.
     pub(super) fn unique_write(&self, client: usize) -> Invocation {
         let value = format!("fresh {} of {client}", self.clients[client].begun);
-        let has_id = client % 2 == 1 && client < self.options.clients;
+        let has_id = client % 2 == 1 && client < self.ctx.options.clients;
         let id = has_id.then(|| ClientRequest::Opaque(value.as_str().into()));
-        self.probe_write(id, &value, None)
+        probe_write(id, &value, None)
     }
 
     /// A write whose TTL outlasts the run.
     pub(super) fn long_ttl_write(&self) -> Invocation {
-        self.probe_write(
-            None,
-            "long-lived",
-            Some(self.options.election_timeout_max() * 100),
-        )
+        probe_write(None, "long-lived", Some(self.ctx.timeout_max() * 100))
     }
 
     /// A write that expires before a partitioned leader steps down.
     pub(super) fn short_ttl_write(&self) -> Invocation {
-        self.probe_write(
-            None,
-            "short-lived",
-            Some(self.options.election_timeout_max() * 3 / 8),
-        )
+        probe_write(None, "short-lived", Some(self.ctx.timeout_max() * 3 / 8))
     }
 
     /// A write as large as about fifty ordinary ones.
     pub(super) fn large_write(&self) -> Invocation {
-        self.probe_write(None, &"large ".repeat(1_000), None)
-    }
-
-    pub(super) fn probe_write(
-        &self,
-        client: Option<ClientRequest>,
-        value: &str,
-        ttl: Option<Duration>,
-    ) -> Invocation {
-        let put = Put {
-            path: probe_key(),
-            content: Content::Value(Value::from(value)),
-            when: When::Always,
-            ttl,
-        };
-        let command = Command {
-            client,
-            admitted: None,
-            operation: Operation::Put(put),
-        };
-        Invocation::Write(command.into())
+        probe_write(None, &"large ".repeat(1_000), None)
     }
 
     /// A local read that `node_index` can serve only after one more event.
     pub(super) fn read_of_next_index(&self, node_index: usize) -> Invocation {
         let process = self.nodes[node_index].process();
         let revision = process.map(|process| process.replica.store().revision());
-        Invocation::Read(Query {
-            path: probe_key(),
-            recursive: false,
-            consistency: Consistency::Local {
-                at_least: revision.unwrap_or_default().next(),
-            },
-        })
+        let at_least = revision.unwrap_or_default().next();
+        read(probe_key(), Consistency::Local { at_least })
     }
 
-    /// Records the response to a probe or a setup operation. In the full-disk stages the first
-    /// counted response must be to a read, since an earlier write may still be pending.
-    pub(crate) fn on_probe_response(&mut self, is_read: bool) {
-        if let Some(heal) = &mut self.heal
-            && matches!(
-                heal.stage,
-                Stage::Probe
-                    | Stage::CheckLatency
-                    | Stage::FullDisk(_)
-                    | Stage::FollowersFull(_)
-                    | Stage::SlowLink(_)
-            )
-            && (is_read
-                || heal.probes_done > 0
-                || !matches!(heal.stage, Stage::FullDisk(_) | Stage::FollowersFull(_)))
-        {
-            heal.probe_latency = self.now.since(heal.since);
-            heal.probes_done += 1;
-            heal.since = self.now;
+    /// Sends a read to `node_index`, unless a probe is pending.
+    pub(super) fn send_read_probe(&mut self, node_index: usize) {
+        if !self.is_probe_pending() {
+            self.send_probe(read(Path::root(), Consistency::Linearizable), node_index);
         }
     }
+
+    pub(super) fn send_write_probe(&mut self, node_index: usize) {
+        self.send_probe(self.unique_write(self.ctx.probe_client()), node_index);
+    }
+}
+
+pub(super) fn probe_write(
+    client: Option<ClientRequest>,
+    value: &str,
+    ttl: Option<Duration>,
+) -> Invocation {
+    let put = Put {
+        path: probe_key(),
+        content: Content::Value(Value::from(value)),
+        when: When::Always,
+        ttl,
+    };
+    let command = Command {
+        client,
+        admitted: None,
+        operation: Operation::Put(put),
+    };
+    Invocation::Write(command.into())
 }

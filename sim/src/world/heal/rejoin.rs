@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::space::SpaceLimits;
-use quorate_core::store::{Command, Content, Operation, Path, Put, Value, When};
+use quorate_core::store::{Content, Operation, Path, Put, Value, When};
 
+use super::Cluster;
+use super::holder::write;
 use crate::check::linearizability::Invocation;
-use crate::check::{Verdict, ensure, liveness};
+use crate::check::{Verdict, ensure};
 use crate::env::clock::Time;
 use crate::env::file_system::AMPLE_BYTES;
 use crate::env::network::Direction;
 use crate::marks::CoverageMark;
 use crate::rng::Draw;
-use crate::world::Simulation;
 
 const KEYS: u64 = 16;
 const VALUE_BYTES: u64 = 12_000;
@@ -52,25 +53,23 @@ impl Rejoin {
     pub(super) const fn take_duration(&mut self) -> Option<Duration> {
         self.duration.take()
     }
-}
 
-impl Simulation {
-    pub(super) fn plan_rejoin(&self, draw: &mut Draw) -> Option<Rejoin> {
-        let leader = self.nodes.leader()?;
-        let is_possible = self.storages.are_used()
-            && self.roster.voters().len() > 2
-            && self.roster.committed.format() >= ClusterFormat::V5
-            && self.options.settings.history_bytes <= HISTORY_BYTES_MAX
-            && self.options.config.log_bytes_max <= LOG_BYTES_MAX
-            && self
+    pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
+        let leader = cluster.nodes.leader()?;
+        let is_possible = cluster.storages.are_used()
+            && cluster.roster.voters().len() > 2
+            && cluster.roster.committed.format() >= ClusterFormat::V5
+            && cluster.ctx.options.settings.history_bytes <= HISTORY_BYTES_MAX
+            && cluster.ctx.options.config.log_bytes_max <= LOG_BYTES_MAX
+            && cluster
                 .roster
                 .voters()
                 .iter()
-                .all(|&it| self.checks.has_checkpoints(it));
-        is_possible.then(|| Rejoin {
+                .all(|&it| cluster.checks.has_checkpoints(it));
+        is_possible.then(|| Self {
             leader,
-            member: self.roster.other_voter(leader, draw),
-            since: self.now,
+            member: cluster.roster.other_voter(leader, draw),
+            since: cluster.ctx.now,
             writes: 0,
             duration: None,
             snapshots: Vec::new(),
@@ -79,55 +78,54 @@ impl Simulation {
         })
     }
 
-    pub(super) fn continue_rejoin(&mut self, rejoin: &mut Rejoin) -> Verdict {
-        let (leader, member, voters) = (rejoin.leader, rejoin.member, self.roster.voters());
-        let timeout_max = self.options.election_timeout_max();
-        let is_full = self.nodes[leader].running().disk_full;
+    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let (leader, member, voters) = (self.leader, self.member, cluster.roster.voters());
+        let timeout_max = cluster.ctx.timeout_max();
+        let is_full = cluster.nodes[leader].running().disk_full;
         // The member refuses the second one while it is installing the first.
         let is_steady = [&[true, true][..], &[true, false, true]]
             .iter()
-            .any(|allowed| allowed.starts_with(&rejoin.snapshots));
+            .any(|allowed| allowed.starts_with(&self.snapshots));
         // History may fill the disk up to the headroom, which in production holds several writes.
-        let headroom = SpaceLimits::new(&self.options.config, &self.limits, 0).headroom_bytes;
+        let headroom =
+            SpaceLimits::new(&cluster.ctx.options.config, &cluster.ctx.limits, 0).headroom_bytes;
         let is_right = is_steady && !is_full || headroom < 2 * VALUE_BYTES;
         ensure(is_right, "V13", &[leader, member], || {
             format!(
                 "n{member} does not catch up under writes: snapshots delivered: {:?}; the disk of \
                  the leader n{leader} is full: {is_full}",
-                rejoin.snapshots
+                self.snapshots
             )
         })?;
-        let is_in_time = self.now.since(rejoin.since) < timeout_max * (100 + TRANSFER_TIMEOUTS);
-        liveness::check_converged("V13", &voters, is_in_time, || self.nodes.describe(&voters))?;
-        if rejoin.has_returned && self.nodes.have_converged(&voters) || !rejoin.snapshots.is_empty()
+        let is_in_time =
+            cluster.ctx.now.since(self.since) < timeout_max * (100 + TRANSFER_TIMEOUTS);
+        cluster.check_converged("V13", &voters, is_in_time)?;
+        if self.has_returned && cluster.nodes.have_converged(&voters) || !self.snapshots.is_empty()
         {
-            self.storages[leader].files.set_capacity(AMPLE_BYTES);
-            let has_arrived = !rejoin.snapshots.is_empty();
-            self.checks
-                .model
-                .marks
-                .add_if(has_arrived, CoverageMark::RejoinedUnderLoad);
-            if self.nodes.have_converged(&voters) {
-                self.finish();
+            cluster.storages[leader].files.set_capacity(AMPLE_BYTES);
+            let has_arrived = !self.snapshots.is_empty();
+            cluster.mark_if(has_arrived, CoverageMark::RejoinedUnderLoad);
+            if cluster.nodes.have_converged(&voters) {
+                cluster.finish();
             }
             return Ok(());
         }
-        if self.clients[self.probe_client()].pending.is_some() {
+        if cluster.is_probe_pending() {
             return Ok(());
         }
-        if rejoin.writes == 0 {
-            self.network.block(member, Direction::Both);
-        } else if rejoin.writes == 2 * KEYS {
+        if self.writes == 0 {
+            cluster.network_mut().block(member, Direction::Both);
+        } else if self.writes == 2 * KEYS {
             // Room for three more copies of the data, while six are written.
-            let spare = KEYS * VALUE_BYTES * 3 + 4 * self.limits.segment_bytes;
-            let files = &self.storages[leader].files;
+            let spare = KEYS * VALUE_BYTES * 3 + 4 * cluster.ctx.limits.segment_bytes;
+            let files = &cluster.storages[leader].files;
             files.set_capacity(files.used() + spare);
-            rejoin.duration = Some(timeout_max * TRANSFER_TIMEOUTS);
-            rejoin.has_returned = true;
-            self.network.heal();
+            self.duration = Some(timeout_max * TRANSFER_TIMEOUTS);
+            self.has_returned = true;
+            cluster.network_mut().heal();
         }
-        rejoin.writes += 1;
-        self.send_probe(overwrite(rejoin.writes), leader);
+        self.writes += 1;
+        cluster.send_probe(overwrite(self.writes), leader);
         Ok(())
     }
 }
@@ -140,10 +138,5 @@ fn overwrite(number: u64) -> Invocation {
         when: When::Always,
         ttl: None,
     };
-    let command = Command {
-        client: None,
-        admitted: None,
-        operation: Operation::Put(put),
-    };
-    Invocation::Write(command.into())
+    write(Operation::Put(put))
 }

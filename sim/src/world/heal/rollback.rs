@@ -6,25 +6,29 @@
 //!
 //! The member is *repaired* once the leader has sent it the log entries that the copy lacks.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
 use quorate_core::Index;
 use quorate_core::membership::ClusterFormat;
 
-use crate::check::{Verdict, ensure, liveness};
+use super::Cluster;
+use crate::check::{Checks, Verdict, ensure, liveness};
 use crate::env::clock::Time;
 use crate::env::disk::Disk;
+use crate::env::network::Network;
 use crate::env::tables::Tables;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
-use crate::world::Simulation;
+use crate::world::context::Context;
 use crate::world::nodes::Nodes;
+use crate::world::storage::Storages;
 
-const SHORT_DOWNTIME: Option<Duration> = Some(Duration::from_millis(1));
+/// The copies of members' disks, by node index.
+#[derive(Debug, Default)]
+pub(crate) struct DiskCopies(pub(super) BTreeMap<usize, DiskCopy>);
 
-/// A copy of a member's disk.
 #[derive(Debug)]
-pub(crate) enum DiskCopy {
+pub(super) enum DiskCopy {
     Taken(Box<(Disk, Tables)>),
     /// The copy has been restored. Before that, the member had acknowledged the log through this
     /// index.
@@ -50,103 +54,122 @@ enum Phase {
     Repair,
 }
 
-impl Simulation {
+impl DiskCopies {
     /// Copies the disk of a member that has just stopped, at some of its crashes.
-    pub(crate) fn maybe_copy_disk(&mut self, node_index: usize, incarnation: u64) {
-        let mut draw = self
-            .seed
-            .draw(Purpose::Heal, 1 + node_index as u64, incarnation);
-        let is_wanted = self.options.enables(Fault::DISK_ROLLBACK) && draw.one_in(4);
+    pub(in crate::world) fn on_crash(
+        &mut self,
+        ctx: &Context,
+        nodes: &Nodes,
+        storages: &mut Storages,
+        node_index: usize,
+    ) {
+        // The process that has stopped is the previous one.
+        let incarnation = nodes[node_index].incarnation - 1;
+        let mut draw = ctx.draw(Purpose::Heal, 1 + node_index as u64, incarnation);
+        let is_wanted = ctx.options.enables(Fault::DISK_ROLLBACK) && draw.one_in(4);
         // The node index of a replaced member may hold another member's disk later.
-        if is_wanted && self.is_fault_phase() && !self.options.has_churn() {
-            self.copy_disk(node_index);
+        if is_wanted && ctx.is_fault_phase() && !ctx.options.has_churn() {
+            self.take(nodes, storages, node_index);
         }
     }
 
-    fn copy_disk(&mut self, node_index: usize) {
-        let node = &self.nodes[node_index];
+    pub(in crate::world) fn take(
+        &mut self,
+        nodes: &Nodes,
+        storages: &mut Storages,
+        node_index: usize,
+    ) {
+        let node = &nodes[node_index];
         if !node.impaired {
             let copy = Box::new((node.disk.borrow().clone(), node.tables.clone()));
-            self.disk_copies.insert(node_index, DiskCopy::Taken(copy));
-            self.storages.copy_volume(node_index);
+            self.0.insert(node_index, DiskCopy::Taken(copy));
+            storages.copy_volume(node_index);
         }
     }
 
     /// Tells the checkers which entries a starting member had acknowledged, if its disk was rolled
     /// back.
-    pub(crate) fn on_start_after_rollback(&mut self, node_index: usize) {
-        if let Some(&DiskCopy::Restored(acknowledged)) = self.disk_copies.get(&node_index) {
-            self.disk_copies.remove(&node_index);
-            self.checks.require_repair(node_index, acknowledged);
+    pub(in crate::world) fn on_start(
+        &mut self,
+        ctx: &Context,
+        network: &mut Network,
+        checks: &mut Checks,
+        node_index: usize,
+    ) {
+        if let Some(&DiskCopy::Restored(acknowledged)) = self.0.get(&node_index) {
+            self.0.remove(&node_index);
+            checks.require_repair(node_index, acknowledged);
             // Nothing that was sent to the previous process reaches this one.
-            self.network.reset_all(self.now);
+            network.reset_all(ctx.now);
         }
     }
+}
 
-    pub(super) fn plan_rollback(&self, draw: &mut Draw) -> Option<Rollback> {
-        let voters = self.roster.voters();
-        let is_possible = self.options.enables(Fault::DISK_ROLLBACK)
+impl Rollback {
+    pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
+        let voters = cluster.roster.voters();
+        let is_possible = cluster.ctx.options.enables(Fault::DISK_ROLLBACK)
             && voters.len() > 2
-            && self.roster.committed.format() >= ClusterFormat::V2;
+            && cluster.roster.committed.format() >= ClusterFormat::V2;
         let node_index = *draw.pick(&voters);
-        let reports_syncs = self.roster.committed.format() >= ClusterFormat::V5;
-        let leader = self
+        let reports_syncs = cluster.roster.committed.format() >= ClusterFormat::V5;
+        let leader = cluster
             .nodes
             .leader()
             .filter(|_| reports_syncs && draw.percent(60));
-        is_possible.then(|| Rollback {
+        is_possible.then(|| Self {
             node_index: leader.unwrap_or(node_index),
             is_same_term: leader.is_some(),
             phase: Phase::Copy,
-            since: self.now,
+            since: cluster.ctx.now,
         })
     }
 
-    pub(super) fn continue_rollback(&mut self, rollback: &mut Rollback) -> Verdict {
-        let (node_index, voters) = (rollback.node_index, self.roster.voters());
-        let timeout = self.options.election_timeout_max() * 20 + self.backlog_time(&voters);
-        let is_in_time = self.now.since(rollback.since) <= timeout;
-        liveness::check_converged("V9", &voters, is_in_time, || self.nodes.describe(&voters))?;
+    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let (node_index, voters) = (self.node_index, cluster.roster.voters());
+        let timeout = cluster.ctx.timeout_max() * 20 + cluster.backlog_time(&voters);
+        let is_in_time = cluster.ctx.now.since(self.since) <= timeout;
+        cluster.check_converged("V9", &voters, is_in_time)?;
         let is_settled =
-            self.nodes.have_converged(&voters) && self.find_unanswered(&voters).is_none();
-        let leader = self.nodes.leader_of(&voters).filter(|_| is_settled);
+            cluster.nodes.have_converged(&voters) && cluster.find_unanswered(&voters).is_none();
+        let leader = cluster.nodes.leader_of(&voters).filter(|_| is_settled);
         let Some((_, leader)) = leader else {
             return Ok(());
         };
-        let raft = self.nodes[node_index].running().replica.raft();
+        let raft = cluster.nodes.replica(node_index).raft();
         if raft.persisted_index() < raft.last().index {
             return Ok(());
         }
-        let is_ready = match rollback.phase {
-            Phase::Copy if rollback.is_same_term => self.nodes.is_disk_idle(node_index),
+        let is_ready = match self.phase {
+            Phase::Copy if self.is_same_term => cluster.nodes.is_disk_idle(node_index),
             // The followers learn with the next heartbeat that their leader has synced the write.
-            Phase::Restore if rollback.is_same_term => {
-                self.now.since(rollback.since) >= self.options.election_timeout_max() * 2
+            Phase::Restore if self.is_same_term => {
+                cluster.ctx.now.since(self.since) >= cluster.ctx.timeout_max() * 2
             }
             Phase::Copy | Phase::Write | Phase::Restore | Phase::Repair => true,
         };
         if !is_ready {
             return Ok(());
         }
-        rollback.since = self.now;
-        rollback.phase = match rollback.phase {
-            Phase::Copy if rollback.is_same_term => {
-                self.copy_disk(node_index);
+        self.since = cluster.ctx.now;
+        self.phase = match self.phase {
+            Phase::Copy if self.is_same_term => {
+                cluster.copy_disk(node_index);
                 Phase::Write
             }
             Phase::Copy => {
-                if !self.disk_copies.contains_key(&node_index) {
-                    self.crash(node_index, SHORT_DOWNTIME);
-                    self.copy_disk(node_index);
+                if !cluster.disk_copies.0.contains_key(&node_index) {
+                    cluster.restart(node_index);
+                    cluster.copy_disk(node_index);
                 }
                 Phase::Write
             }
             Phase::Write => {
-                self.send_probe(self.unique_write(self.probe_client()), leader);
+                cluster.send_write_probe(leader);
                 Phase::Restore
             }
             Phase::Restore => {
-                self.restore_copy(node_index);
+                cluster.restore_copy(node_index);
                 Phase::Repair
             }
             Phase::Repair => {
@@ -154,28 +177,11 @@ impl Simulation {
                     format!("n{node_index} did not notice that it started on an older disk")
                 })?;
                 liveness::check_repaired(node_index, raft.repairing())?;
-                self.finish();
+                cluster.finish();
                 Phase::Repair
             }
         };
         Ok(())
-    }
-
-    fn restore_copy(&mut self, node_index: usize) {
-        let raft = self.nodes[node_index].running().replica.raft();
-        let restored = DiskCopy::Restored(raft.committed());
-        let Some(DiskCopy::Taken(copy)) = self.disk_copies.insert(node_index, restored) else {
-            return self.finish();
-        };
-        self.crash(node_index, SHORT_DOWNTIME);
-        let node = &mut self.nodes[node_index];
-        (*node.disk.borrow_mut(), node.tables) = *copy;
-        self.storages.restore_volume(node_index);
-        self.markers[node_index].purged = None;
-        self.faults.count(Fault::DISK_ROLLBACK);
-        self.checks.on_disk_rollback(node_index);
-        // Messages arrive in order, as on a QUIC stream.
-        self.network.set_latency(Duration::from_micros(200));
     }
 }
 

@@ -6,11 +6,9 @@ use super::outage::Outage;
 use super::rejoin::Rejoin;
 use super::rollback::Rollback;
 use super::step_aside::StepAside;
-use super::{Heal, Stage};
+use super::{Choice, Cluster, Heal, Stage};
 use crate::check::Verdict;
 use crate::env::clock::Time;
-use crate::rng::Purpose;
-use crate::world::Simulation;
 
 #[derive(Clone, Debug)]
 pub(super) enum Scenario {
@@ -32,31 +30,10 @@ impl Scenario {
     }
 }
 
-impl Simulation {
-    /// Starts a scenario in some runs, and returns whether it did.
-    pub(super) fn begin_scenario(&self, heal: &mut Heal) -> bool {
-        let voters = self.roster.voters();
-        if heal.healthy != voters || !self.all_may_lead() || self.nodes.leader_of(&voters).is_none()
-        {
-            return false;
-        }
-        let mut draw = self.seed.draw(Purpose::Heal, 0, 11);
-        heal.scenario = match draw.below(100) {
-            0..14 | 88.. => self.plan_outage(&mut draw).map(Scenario::Outage),
-            14..28 => self.plan_rollback(&mut draw).map(Scenario::Rollback),
-            28..56 => self.plan_step_aside(&mut draw).map(Scenario::StepAside),
-            _ => self.plan_rejoin(&mut draw).map(Scenario::Rejoin),
-        };
-        if heal.scenario.is_some() {
-            self.enter_stage(heal, Stage::Scenario);
-        }
-        heal.scenario.is_some()
-    }
-
+impl Heal {
     /// Called when a request of `client` has succeeded.
-    pub(crate) fn on_scenario_response(&mut self, client: usize) {
-        let scenario = self.heal.as_mut().and_then(|heal| heal.scenario.as_mut());
-        match scenario {
+    pub(crate) fn on_success(&mut self, client: usize) {
+        match &mut self.scenario {
             Some(Scenario::Outage(outage)) => outage.on_success(client),
             Some(Scenario::StepAside(scenario)) => scenario.on_success(client),
             Some(Scenario::Rejoin(_) | Scenario::Rollback(_)) | None => {}
@@ -64,7 +41,7 @@ impl Simulation {
     }
 
     /// Called when a snapshot transfer has ended.
-    pub(crate) fn on_scenario_snapshot(&mut self, is_delivered: bool) {
+    pub(crate) fn on_snapshot(&mut self, is_delivered: bool) {
         if let Some(rejoin) = self.rejoin() {
             rejoin.on_snapshot(is_delivered);
         }
@@ -77,23 +54,44 @@ impl Simulation {
 
     /// Whether a collection makes hardly any progress unless a checkpoint waits for it.
     pub(in crate::world) fn starves_collections(&self) -> bool {
-        let scenario = self.heal.as_ref().and_then(|heal| heal.scenario.as_ref());
-        matches!(scenario, Some(Scenario::Rejoin(rejoin)) if rejoin.starves_collections)
+        matches!(&self.scenario, Some(Scenario::Rejoin(rejoin)) if rejoin.starves_collections)
     }
 
     fn rejoin(&mut self) -> Option<&mut Rejoin> {
-        let Scenario::Rejoin(rejoin) = self.heal.as_mut()?.scenario.as_mut()? else {
+        let Scenario::Rejoin(rejoin) = self.scenario.as_mut()? else {
             return None;
         };
         Some(rejoin)
     }
 
-    pub(super) fn continue_scenario(&mut self, heal: &mut Heal) -> Verdict {
-        match heal.scenario.as_mut().expect("the stage has a scenario") {
-            Scenario::Outage(outage) => self.continue_outage(outage),
-            Scenario::Rejoin(rejoin) => self.continue_rejoin(rejoin),
-            Scenario::Rollback(rollback) => self.continue_rollback(rollback),
-            Scenario::StepAside(scenario) => self.continue_step_aside(scenario),
+    /// Starts a scenario in some runs, and returns whether it did.
+    pub(super) fn begin_scenario(&mut self, cluster: &Cluster<'_>) -> bool {
+        let voters = cluster.roster.voters();
+        if self.healthy != voters
+            || !cluster.all_may_lead()
+            || cluster.nodes.leader_of(&voters).is_none()
+        {
+            return false;
+        }
+        let mut draw = cluster.draw(Choice::Scenario);
+        self.scenario = match draw.below(100) {
+            0..14 | 88.. => Outage::plan(cluster, &mut draw).map(Scenario::Outage),
+            14..28 => Rollback::plan(cluster, &mut draw).map(Scenario::Rollback),
+            28..56 => StepAside::plan(cluster, &mut draw).map(Scenario::StepAside),
+            _ => Rejoin::plan(cluster, &mut draw).map(Scenario::Rejoin),
+        };
+        if self.scenario.is_some() {
+            self.enter_stage(cluster, Stage::Scenario);
+        }
+        self.scenario.is_some()
+    }
+
+    pub(super) fn continue_scenario(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        match self.scenario.as_mut().expect("the stage has a scenario") {
+            Scenario::Outage(outage) => outage.step(cluster),
+            Scenario::Rejoin(rejoin) => rejoin.step(cluster),
+            Scenario::Rollback(rollback) => rollback.step(cluster),
+            Scenario::StepAside(scenario) => scenario.step(cluster),
         }
     }
 }

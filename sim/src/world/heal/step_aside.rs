@@ -10,6 +10,7 @@ use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;
 use quorate_core::{Failover, V2Index};
 
+use super::Cluster;
 use super::checkpoints::{Backlog, Turn};
 use super::full_disk::MANY_ELECTIONS_SEGMENTS;
 use crate::check::liveness::{self, Service};
@@ -18,10 +19,12 @@ use crate::env::clock::Time;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
-use crate::world::Simulation;
 
 /// The longest pause before a member repeats a failed checkpoint.
 const CHECKPOINT_RETRY_MAX: Duration = Duration::from_secs(32);
+
+/// A watch from this index gets no event.
+const NEVER_REACHED: V2Index = V2Index(u64::MAX >> 2);
 
 #[derive(Clone, Debug)]
 pub(super) struct StepAside {
@@ -76,15 +79,13 @@ impl StepAside {
             backlog.holder.on_success();
         }
     }
-}
 
-impl Simulation {
-    pub(super) fn plan_step_aside(&self, draw: &mut Draw) -> Option<StepAside> {
-        let voters = self.roster.voters();
-        let timeout_max = self.options.election_timeout_max();
+    pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
+        let voters = cluster.roster.voters();
+        let timeout_max = cluster.ctx.timeout_max();
         let is_possible = voters.len() > 2
-            && self.roster.committed.format() >= ClusterFormat::V2
-            && !self.options.enables(Fault::EXCESSIVE_DRIFT);
+            && cluster.roster.committed.format() >= ClusterFormat::V2
+            && !cluster.ctx.options.enables(Fault::EXCESSIVE_DRIFT);
         let is_checkpoint = draw.percent(50);
         let causes: &[Cause] = if is_checkpoint {
             &[Cause::CheckpointsFail, Cause::CheckpointHangs]
@@ -98,16 +99,16 @@ impl Simulation {
             ]
         };
         let (cause, victim) = (*draw.pick(causes), *draw.pick(&voters));
-        let backlog = is_checkpoint.then(|| self.plan_backlog(victim, draw));
+        let backlog = is_checkpoint.then(|| Backlog::plan(cluster, victim, draw));
         // This allows for an election, and for the member to notice.
-        let settled = self.now + timeout_max * 8 + Duration::from_secs(4);
+        let settled = cluster.ctx.now + timeout_max * 8 + Duration::from_secs(4);
         let ttl = backlog
             .as_ref()
             .map_or(Duration::ZERO, |it| it.holder.timer.ttl);
-        is_possible.then(|| StepAside {
+        is_possible.then(|| Self {
             cause,
             victim: backlog.as_ref().map_or(victim, |it| it.victims[0]),
-            start: self.now,
+            start: cluster.ctx.now,
             settled,
             end: settled + ttl.max(timeout_max * 8),
             is_injected: false,
@@ -117,141 +118,135 @@ impl Simulation {
         })
     }
 
-    pub(super) fn continue_step_aside(&mut self, scenario: &mut StepAside) -> Verdict {
-        if !std::mem::replace(&mut scenario.is_injected, true) {
-            self.inject_step_aside_fault(scenario)?;
+    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        if !std::mem::replace(&mut self.is_injected, true) {
+            self.inject_fault(cluster)?;
         }
-        if let Some(backlog) = &mut scenario.backlog {
-            match self.continue_backlog(backlog)? {
+        if let Some(backlog) = &mut self.backlog {
+            match backlog.step(cluster)? {
                 Turn::Taken => return Ok(()),
                 Turn::Begin => {
-                    let delay = self.now.since(scenario.start);
-                    (scenario.settled, scenario.end) =
-                        (scenario.settled + delay, scenario.end + delay);
+                    let delay = cluster.ctx.now.since(self.start);
+                    (self.settled, self.end) = (self.settled + delay, self.end + delay);
                 }
                 Turn::Continue => {}
-                Turn::End => scenario.end = self.now,
+                Turn::End => self.end = cluster.ctx.now,
             }
         }
-        if self.now >= scenario.end {
-            return self.await_victim_recovery(scenario);
+        if cluster.ctx.now >= self.end {
+            return self.await_victim_recovery(cluster);
         }
-        match scenario.backlog.as_mut().filter(|it| it.victims.len() > 1) {
-            Some(_) if self.now < scenario.settled => Ok(()),
-            Some(backlog) => self.check_leader_stays(backlog),
-            None => self.probe_next_member(scenario),
+        match self.backlog.as_mut().filter(|it| it.victims.len() > 1) {
+            Some(_) if cluster.ctx.now < self.settled => Ok(()),
+            Some(backlog) => backlog.check_leader_stays(cluster),
+            None => self.probe_next_member(cluster),
         }
     }
 
     /// Checks the outcome of the last probe, and sends the next one to another member.
-    fn probe_next_member(&mut self, scenario: &mut StepAside) -> Verdict {
-        let (voters, timeout_max) = (self.roster.voters(), self.options.election_timeout_max());
-        let client = self.probe_client();
-        let is_pending = self.clients[client].pending.is_some();
-        if let Some(probe) = scenario.last {
-            if is_pending && self.now.since(probe.sent) < timeout_max {
+    fn probe_next_member(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let (voters, timeout_max) = (cluster.roster.voters(), cluster.ctx.timeout_max());
+        let client = cluster.ctx.probe_client();
+        let is_pending = cluster.clients[client].pending.is_some();
+        if let Some(probe) = self.last {
+            if is_pending && cluster.ctx.now.since(probe.sent) < timeout_max {
                 return Ok(());
             }
-            let replica = &self.nodes[probe.node_index].running().replica;
+            let replica = cluster.nodes.replica(probe.node_index);
             let watches = replica.watches().failovers();
             let service = Service {
-                is_healthy: probe.node_index != scenario.victim,
+                is_healthy: probe.node_index != self.victim,
                 has_responded: !is_pending,
                 has_written: replica.store().revision() > probe.revision,
                 is_current: replica.store().revision() >= probe.revision,
                 impairment: replica.impairment(),
-                may_wait: self.may_wait(probe),
+                may_wait: probe.may_wait(cluster),
                 watches: watches.filter(|&it| it == Failover::Immediate).count(),
             };
-            if probe.sent >= scenario.settled {
+            if probe.sent >= self.settled {
                 liveness::check_serves_or_steps_aside(probe.node_index, &service)?;
             }
-            self.abandon(client)?;
+            cluster.abandon(client)?;
         }
-        let stores = self.nodes.iter().filter_map(|node| node.process());
+        let stores = cluster.nodes.iter().filter_map(|node| node.process());
         let latest = stores.map(|it| it.replica.store().revision()).max();
-        scenario.writes += 1;
-        let node_index = voters[scenario.writes % voters.len()];
-        let replica = &self.nodes[node_index].running().replica;
+        self.writes += 1;
+        let node_index = voters[self.writes % voters.len()];
+        let replica = cluster.nodes.replica(node_index);
         let mut classes = Failover::ALL.iter().copied();
-        scenario.last = Some(Probe {
+        self.last = Some(Probe {
             node_index,
-            sent: self.now,
+            sent: cluster.ctx.now,
             revision: latest.unwrap_or_default(),
             sent_away: classes.rfind(|&it| replica.sends_away(it)),
         });
-        self.send_probe(self.unique_write(client), node_index);
+        cluster.send_probe(cluster.unique_write(client), node_index);
         Ok(())
-    }
-
-    /// Whether a member that steps aside may leave `probe` unanswered: it does not send that client
-    /// away, or began to only after it had forwarded the write, which may therefore still succeed.
-    fn may_wait(&self, probe: Probe) -> bool {
-        let process = self.nodes[probe.node_index].running();
-        let mut requests = process.requests.iter();
-        let own = requests.rfind(|(_, it)| it.attempt().client == self.probe_client());
-        own.is_some_and(|(&request, _)| {
-            let failover = failover_of(request.0);
-            let was_accepted = probe.sent_away.is_some_and(|last| last < failover);
-            let is_forwarded = self.checks.may_be_forwarded(probe.node_index, request);
-            !process.replica.sends_away(failover) || was_accepted && is_forwarded
-        })
     }
 
     /// Gives all members production's policy, opens a watch at the victim, and injects the fault.
-    fn inject_step_aside_fault(&mut self, scenario: &mut StepAside) -> Verdict {
-        self.enable_stepping_aside()?;
-        let leader = self
+    fn inject_fault(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        for node_index in cluster.roster.voters() {
+            let replica = cluster.nodes.replica(node_index);
+            let mut policy = replica.policy().clone();
+            policy.steps_aside = true;
+            cluster.step_replica(node_index, Input::SetPolicy(policy))?;
+        }
+        let leader = cluster
             .nodes
             .leader()
             .expect("a scenario begins with a leader");
-        if scenario.cause == Cause::CutFromLeader && scenario.victim == leader {
-            scenario.victim = self.roster.next_voter(leader);
+        if self.cause == Cause::CutFromLeader && self.victim == leader {
+            self.victim = cluster.roster.next_voter(leader);
         }
-        let (victim, client) = (scenario.victim, self.probe_client());
-        let stream = self.clients[client].add_history_watch(V2Index(u64::MAX >> 2));
-        self.open_stream(client, stream, Some(victim))?;
-        match scenario.cause {
-            Cause::FullDisk => return self.fill_member_disk(victim, MANY_ELECTIONS_SEGMENTS),
+        let victim = self.victim;
+        cluster.open_watch(victim, NEVER_REACHED)?;
+        match self.cause {
+            Cause::FullDisk => return cluster.fill_member_disk(victim, MANY_ELECTIONS_SEGMENTS),
             Cause::StalledDisk => {}
-            Cause::Isolated => self.network.block(victim, Direction::Both),
-            Cause::CannotSend => self.network.block(victim, Direction::Outgoing),
-            Cause::CutFromLeader => self.network.cut_between(victim, leader),
+            Cause::Isolated => cluster.network_mut().block(victim, Direction::Both),
+            Cause::CannotSend => cluster.network_mut().block(victim, Direction::Outgoing),
+            Cause::CutFromLeader => cluster.network_mut().cut_between(victim, leader),
             Cause::CheckpointsFail | Cause::CheckpointHangs => {
-                let backlog = scenario.backlog.as_ref().expect("planned with the cause");
-                self.obstruct_checkpoints(backlog, scenario.cause == Cause::CheckpointHangs);
+                let backlog = self.backlog.as_ref().expect("planned with the cause");
+                backlog.obstruct_checkpoints(cluster, self.cause == Cause::CheckpointHangs);
             }
-        }
-        Ok(())
-    }
-
-    fn enable_stepping_aside(&mut self) -> Verdict {
-        for node_index in self.roster.voters() {
-            let replica = &self.nodes[node_index].running().replica;
-            let mut policy = replica.policy().clone();
-            policy.steps_aside = true;
-            self.step_replica(node_index, Input::SetPolicy(policy))?;
         }
         Ok(())
     }
 
     /// Ends the fault. The member must serve again.
-    fn await_victim_recovery(&mut self, scenario: &mut StepAside) -> Verdict {
-        let (victim, voters) = (scenario.victim, self.roster.voters());
-        self.network.heal();
-        self.nodes[victim].disk.borrow_mut().set_full(false);
-        let mut timeout =
-            scenario.end.since(scenario.start) + self.options.election_timeout_max() * 20;
-        let is_recovered = if let Some(backlog) = &mut scenario.backlog {
+    fn await_victim_recovery(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let (victim, voters) = (self.victim, cluster.roster.voters());
+        cluster.network_mut().heal();
+        cluster.nodes[victim].disk.borrow_mut().set_full(false);
+        let mut timeout = self.end.since(self.start) + cluster.ctx.timeout_max() * 20;
+        let is_recovered = if let Some(backlog) = &mut self.backlog {
             timeout += CHECKPOINT_RETRY_MAX;
-            self.end_backlog(backlog)?
+            backlog.end(cluster)?
         } else {
-            self.nodes[victim].running().replica.impairment().is_none()
+            cluster.nodes.replica(victim).impairment().is_none()
         };
         if is_recovered {
-            self.finish();
+            cluster.finish();
         }
-        let is_in_time = self.finished || self.now.since(scenario.end) <= timeout;
-        liveness::check_converged("V11", &voters, is_in_time, || self.nodes.describe(&voters))
+        let is_in_time = cluster.finished || cluster.ctx.now.since(self.end) <= timeout;
+        cluster.check_converged("V11", &voters, is_in_time)
+    }
+}
+
+impl Probe {
+    /// Whether a member that steps aside may leave the probe unanswered: it does not send its
+    /// client away, or began to only after it had forwarded the write, which may still succeed.
+    fn may_wait(&self, cluster: &Cluster<'_>) -> bool {
+        let process = cluster.nodes[self.node_index].running();
+        let mut requests = process.requests.iter();
+        let own = requests.rfind(|(_, it)| it.attempt().client == cluster.ctx.probe_client());
+        own.is_some_and(|(&request, _)| {
+            let failover = failover_of(request.0);
+            let was_accepted = self.sent_away.is_some_and(|last| last < failover);
+            let is_forwarded = cluster.checks.may_be_forwarded(self.node_index, request);
+            !process.replica.sends_away(failover) || was_accepted && is_forwarded
+        })
     }
 }

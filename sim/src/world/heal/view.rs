@@ -5,13 +5,13 @@ use std::time::Duration;
 use quorate_core::Term;
 use quorate_core::raft::Raft;
 
-use crate::check::liveness;
-use crate::check::without_backlog;
+use super::{Choice, Cluster};
+use crate::check::{Verdict, liveness, without_backlog};
 use crate::options::Options;
-use crate::world::Simulation;
+use crate::rng::{Draw, Purpose};
 use crate::world::nodes::Nodes;
 
-impl Simulation {
+impl Cluster<'_> {
     /// Whether every voter is running with an intact log.
     pub(super) fn all_may_lead(&self) -> bool {
         self.roster
@@ -63,25 +63,47 @@ impl Simulation {
         let entries = last.max().unwrap_or(0) - done.min().unwrap_or(0);
         let steps = entries + leases.max().unwrap_or(0);
         Duration::from_millis(20) * u32::try_from(steps).unwrap_or(u32::MAX)
-            + self.nodes.snapshot_allowance(&self.options, healthy)
+            + self.nodes.snapshot_allowance(&self.ctx.options, healthy)
+    }
+
+    /// The size of this many WAL segments in bytes.
+    pub(super) fn segments_to_bytes(&self, segments: usize) -> usize {
+        segments * usize::try_from(self.ctx.options.segment_bytes).expect("a small segment")
+    }
+
+    pub(super) fn draw(&self, choice: Choice) -> Draw {
+        self.ctx.draw(Purpose::Heal, 0, choice as u64)
+    }
+
+    pub(super) fn is_probe_pending(&self) -> bool {
+        self.clients[self.ctx.probe_client()].pending.is_some()
+    }
+
+    /// Fails with the property `id` and the states of `node_indexes`, unless `holds`.
+    pub(super) fn check_converged(
+        &self,
+        id: &'static str,
+        node_indexes: &[usize],
+        holds: bool,
+    ) -> Verdict {
+        liveness::check_converged(id, node_indexes, holds, || {
+            self.nodes.describe(node_indexes)
+        })
+    }
+
+    pub(super) fn can_progress_without(&self, excluded: &[usize]) -> bool {
+        self.roster.can_progress_without(&self.nodes, excluded)
     }
 }
 
 impl Nodes {
     /// The leader that all of `healthy` follow.
     pub(super) fn leader_of(&self, healthy: &[usize]) -> Option<(Term, usize)> {
-        let leader = healthy.iter().copied().find(|&node_index| {
-            let process = self[node_index].process();
-            process.is_some_and(|process| process.replica.raft().is_leader())
-        })?;
-        let id = self[leader].id;
-        let term = self[leader].process()?.replica.raft().hard_state().term;
-        let all = healthy.iter().all(|&node_index| {
-            self[node_index].process().is_some_and(|process| {
-                let raft = process.replica.raft();
-                raft.leader() == Some(id) && raft.hard_state().term == term
-            })
-        });
+        let leads = |&it: &usize| self.raft(it).is_some_and(Raft::is_leader);
+        let leader = healthy.iter().copied().find(leads)?;
+        let (id, term) = (self[leader].id, self.raft(leader)?.hard_state().term);
+        let follows = |raft: &Raft| raft.leader() == Some(id) && raft.hard_state().term == term;
+        let all = healthy.iter().all(|&it| self.raft(it).is_some_and(follows));
         all.then_some((term, leader))
     }
 
@@ -100,27 +122,15 @@ impl Nodes {
 
     /// The running members outside the healthy majority, with their incarnations and terms.
     pub(super) fn excluded_members(&self, healthy: &[usize]) -> Vec<(usize, u64, Term)> {
-        let excluded = self
-            .iter()
-            .enumerate()
-            .filter(|(node_index, _)| !healthy.contains(node_index));
-        excluded
-            .filter_map(|(node_index, node)| {
-                let raft = node.process()?.replica.raft();
-                Some((node_index, node.incarnation, raft.hard_state().term))
-            })
-            .collect()
+        let excluded = (0..self.len()).filter(|it| !healthy.contains(it));
+        let state = |it: usize| Some((it, self[it].incarnation, self.raft(it)?.hard_state().term));
+        excluded.filter_map(state).collect()
     }
 
     /// The time to allow for a snapshot, if one may be needed. A transfer in progress may have to
     /// time out first.
     fn snapshot_allowance(&self, options: &Options, healthy: &[usize]) -> Duration {
-        let rafts = || {
-            healthy
-                .iter()
-                .map(|&node_index| self[node_index].process())
-                .map(|process| process.map(|process| process.replica.raft()))
-        };
+        let rafts = || healthy.iter().map(|&node_index| self.raft(node_index));
         let starts = rafts().flatten().map(Raft::log_start);
         let start = starts.max_by_key(|start| start.index).unwrap_or_default();
         // A log can be long enough and still conflict.
@@ -138,17 +148,15 @@ impl Nodes {
 
     /// Describes these nodes for a failure report.
     pub(super) fn describe(&self, node_indexes: &[usize]) -> String {
-        let states: Vec<_> = node_indexes
-            .iter()
-            .map(|&node_index| self.describe_node(node_index))
-            .collect();
+        let describe = |&node_index| match self.raft(node_index) {
+            None => format!("n{node_index} down"),
+            Some(raft) => format!("n{node_index}: {raft}"),
+        };
+        let states: Vec<_> = node_indexes.iter().map(describe).collect();
         format!("{states:?}")
     }
 
-    fn describe_node(&self, node_index: usize) -> String {
-        match self[node_index].process() {
-            None => format!("n{node_index} down"),
-            Some(process) => format!("n{node_index}: {}", process.replica.raft()),
-        }
+    pub(super) fn are_running(&self, node_indexes: &[usize]) -> bool {
+        node_indexes.iter().all(|&it| self.is_running(it))
     }
 }

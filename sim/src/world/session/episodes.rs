@@ -8,20 +8,17 @@ use std::time::Duration;
 
 use quorate_core::session::{Queue, Ticket};
 use quorate_core::store::v3::Request;
-use quorate_core::store::{ClientRequest, Command, Operation, Value};
+use quorate_core::store::{ClientRequest, Value};
 
-use super::SessionEvent;
 use super::link::Link;
 use super::queue::{Contend, Observe};
 use super::streams::Stream;
 use super::task::{Job, Task};
-use crate::check::Verdict;
-use crate::check::linearizability::Invocation;
+use super::{SessionEvent, Tasks};
 use crate::check::session::{Intent, Login, TicketUse};
 use crate::env::clock::nanos;
 use crate::rng::Draw;
 use crate::workload::session::{self as workload, ADMIN, LEASES, QUEUES};
-use crate::world::Simulation;
 
 /// The episodes of a run, and the actions of each.
 const EPISODES: u64 = 10;
@@ -58,6 +55,9 @@ pub(crate) enum Action {
     Observe,
 }
 
+/// The topic of episodes about locks, which is their position in `WEIGHTS`.
+pub(super) const LOCKS: usize = 2;
+
 /// The weight of each action in episodes about permissions, about streams, and about locks.
 const WEIGHTS: [(Action, [u64; 3]); 17] = [
     (Action::Edit, [14, 12, 5]),
@@ -93,59 +93,11 @@ fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
     (!recent.is_empty()).then(|| draw.pick(recent).clone())
 }
 
-impl Simulation {
-    pub(super) fn begin_episode(&mut self, number: u64) -> Verdict {
-        let mut draw = self.sessions.draw();
-        let node_index = self.session_member(&mut draw);
-        // An episode that finds no member that serves v3 is postponed.
-        let next = number + u64::from(node_index.is_some());
-        if next < EPISODES {
-            let pause = Duration::from_millis(draw.between(500, 4_000));
-            self.schedule_session(self.now + pause, SessionEvent::Episode(next));
-        }
-        let Some(node_index) = node_index else {
-            return Ok(());
-        };
-        let (topic, start) = (
-            draw.weighted(&[4, 3, 3]),
-            self.now + Duration::from_millis(30),
-        );
-        let window = *draw.pick(&[
-            5_000_000,
-            40_000_000,
-            200_000_000,
-            nanos(self.options.election_timeout_max()),
-        ]);
-        for _ in 0..ACTIONS {
-            let action = WEIGHTS[draw.weighted(&WEIGHTS.map(|(_, weights)| weights[topic]))].0;
-            let at = start + Duration::from_nanos(draw.below(window));
-            self.schedule_session(at, SessionEvent::Act(action));
-        }
-        let auth = self.nodes.auth(node_index);
-        if topic < 2 {
-            self.start_action(Action::Grant)?;
-        }
-        if auth.is_enabled() && auth.users().contains_key(ADMIN)
-            || !self.serves_sessions(node_index)
-        {
-            return Ok(());
-        }
-        // The other clients turn authentication on and off too, so this needs no permission.
-        let setup = Command {
-            client: None,
-            admitted: None,
-            operation: Operation::Authorize(workload::setup(&mut draw)),
-        };
-        let operation = self.new_link(node_index, &mut draw).1.next_id();
-        self.submit_request(node_index, operation, Invocation::Write(setup.into()))
-    }
-
-    /// Starts a task for `action` at a random member.
-    pub(super) fn start_action(&mut self, action: Action) -> Verdict {
+impl Tasks<'_> {
+    /// Starts a task for `action` at a random member. Returns the task that it replaces, if any.
+    pub(super) fn spawn_action(&mut self, action: Action) -> Option<u64> {
         let draw = &mut self.sessions.draw();
-        let Some(node_index) = self.session_member(draw) else {
-            return Ok(());
-        };
+        let node_index = self.session_member(draw)?;
         let (id, link) = self.new_link(node_index, draw);
         let value = Value::from(format!("s{id}").as_str());
         let admin_percent = match action {
@@ -162,35 +114,18 @@ impl Simulation {
             | Action::Abandon => 4,
         };
         let mut login = workload::login(&link.auth, admin_percent, draw);
-        let Some(job) = self.job_for(action, &link, &mut login, value, draw) else {
-            return Ok(());
-        };
+        let job = self.job_for(action, &link, &mut login, value, draw)?;
         let is_stream = matches!(job, Job::Stream(_));
         let is_lasting =
             |job: &Job| matches!(job, Job::Stream(_) | Job::V2Watch(_) | Job::Observe(_));
-        let lasting = self
-            .sessions
-            .tasks_where(|task| is_lasting(&task.job) && self.is_unpaused(task.node_index));
-        self.spawn(
-            id,
-            Task {
-                node_index,
-                login,
-                link,
-                job,
-                request: None,
-                answer: None,
-                is_scheduled: false,
-            },
-        );
+        let lasting = self.sessions.tasks_where(|task| {
+            is_lasting(&task.job) && self.nodes.is_unpaused(self.ctx.now, task.node_index)
+        });
+        self.spawn(id, Task::new(node_index, login, link, job));
         if is_stream {
             self.send_stream_requests(id, draw);
         }
-        if lasting.len() > STREAMS_MAX {
-            self.close_task(lasting[0])
-        } else {
-            Ok(())
-        }
+        (lasting.len() > STREAMS_MAX).then(|| lasting[0])
     }
 
     /// Remembers an acquired lock, and usually schedules its release.
@@ -198,7 +133,7 @@ impl Simulation {
         self.sessions.memory.tickets.push(ticket.clone());
         if draw.percent(85) {
             let held = Duration::from_nanos(draw.skewed(40_000_000));
-            self.schedule_session(self.now + held, SessionEvent::Release(ticket));
+            self.schedule_session(self.ctx.now + held, SessionEvent::Release(ticket));
         }
     }
 
@@ -206,20 +141,13 @@ impl Simulation {
         let draw = &mut self.sessions.draw();
         if let Some(node_index) = self.session_member(draw) {
             let (id, link) = self.new_link(node_index, draw);
+            let job = Job::Start(
+                Intent::Call(ticket.delete()),
+                Some(TicketUse::Resign(ticket)),
+            );
             self.spawn(
                 id,
-                Task {
-                    node_index,
-                    login: Login::Certificate(ADMIN),
-                    link,
-                    job: Job::Start(
-                        Intent::Call(ticket.delete()),
-                        Some(TicketUse::Resign(ticket)),
-                    ),
-                    request: None,
-                    answer: None,
-                    is_scheduled: false,
-                },
+                Task::new(node_index, Login::Certificate(ADMIN), link, job),
             );
         }
     }
@@ -350,5 +278,33 @@ impl Simulation {
             stream.requests.extend(requests);
             self.wake(id);
         }
+    }
+
+    /// Schedules the actions of an episode, and the next episode. Returns a member and the topic.
+    pub(super) fn plan_episode(&mut self, number: u64, draw: &mut Draw) -> Option<(usize, usize)> {
+        let node_index = self.session_member(draw);
+        // An episode that finds no member that serves v3 is postponed.
+        let next = number + u64::from(node_index.is_some());
+        if next < EPISODES {
+            let pause = Duration::from_millis(draw.between(500, 4_000));
+            self.schedule_session(self.ctx.now + pause, SessionEvent::Episode(next));
+        }
+        let node_index = node_index?;
+        let (topic, start) = (
+            draw.weighted(&[4, 3, 3]),
+            self.ctx.now + Duration::from_millis(30),
+        );
+        let window = *draw.pick(&[
+            5_000_000,
+            40_000_000,
+            200_000_000,
+            nanos(self.ctx.timeout_max()),
+        ]);
+        for _ in 0..ACTIONS {
+            let action = WEIGHTS[draw.weighted(&WEIGHTS.map(|(_, weights)| weights[topic]))].0;
+            let at = start + Duration::from_nanos(draw.below(window));
+            self.schedule_session(at, SessionEvent::Act(action));
+        }
+        Some((node_index, topic))
     }
 }

@@ -1,29 +1,25 @@
-//! Carries requests and watch updates between tasks and their members.
+//! Carries responses and watch updates from members to their tasks.
 //!
 //! A *task* simulates the server code that handles one call or stream of a client with permissions.
 //! Its requests take the path of all other clients, so the checkers of responses, queues and
 //! watches see them too. They use the probe client's number, because the quota never refuses that
 //! client's requests.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
-use quorate_core::replica::{Input, Reply, ReplyBody};
-use quorate_core::session::WatchControl;
+use quorate_core::replica::{Reply, ReplyBody};
 use quorate_core::store::v3::{Error, Notification, WatchUpdate};
 use quorate_core::store::{self, HistoryLost, Refusal};
 use quorate_core::{Instant, RequestError, RequestId, WatchId};
 
-use super::link::{Outgoing, V2_CREDIT, task_of};
-use super::{SessionEvent, task::Task};
+use super::link::{V2_CREDIT, task_of};
+use super::task::Task;
+use super::{SessionEvent, Tasks};
 use crate::check::Verdict;
 use crate::check::linearizability::Invocation;
 use crate::check::session::{RequestCheck, Submission, lease_checked};
 use crate::env::clock::Time;
-use crate::trace::event::Event;
-use crate::workload::client::{Attempt, Pending};
-use crate::world::Simulation;
-use crate::world::node::PendingRequest;
+use crate::workload::client::Attempt;
 
 /// Whether this is a task's write with an ID. Such a write may get the stored response of an
 /// earlier request, which was a different command if it was authorized under other permissions.
@@ -41,122 +37,10 @@ fn digest(notification: &Notification) -> u64 {
     notification.watch.unwrap_or_default().0 ^ (position.cast_unsigned() << 20)
 }
 
-impl Simulation {
-    /// Passes a task's messages to its member.
-    pub(super) fn flush(
-        &mut self,
-        node_index: usize,
-        stream: u64,
-        messages: Vec<Outgoing>,
-    ) -> Verdict {
-        let incarnation = self.nodes[node_index].incarnation;
-        let mut needs_poll = false;
-        for message in messages {
-            let Some(process) = self.nodes[node_index]
-                .process()
-                .filter(|_| self.nodes.is_current_process(node_index, incarnation))
-            else {
-                return Ok(());
-            };
-            let (replica, checks) = (&process.replica, &mut self.checks);
-            let input = match message {
-                Outgoing::Submit(operation, invocation) => {
-                    self.submit_request(node_index, operation, invocation)?;
-                    continue;
-                }
-                Outgoing::Open(watch, filter, credit) => {
-                    checks.on_v3_watch_open(node_index, stream, watch, &filter, credit, replica);
-                    Input::WatchV3 {
-                        stream,
-                        watch,
-                        filter,
-                        credit,
-                    }
-                }
-                Outgoing::Control(control) => {
-                    if control == WatchControl::StreamProgress {
-                        checks.on_v3_progress_request(
-                            node_index,
-                            stream,
-                            replica.store().v3_revision(),
-                        );
-                    }
-                    Input::control(stream, control)
-                }
-                Outgoing::OpenV2(watch, filter) => {
-                    checks
-                        .streams
-                        .on_open(watch.0, watch, node_index, &filter, None, false);
-                    Input::Watch {
-                        watch,
-                        filter,
-                        since: None,
-                        credit: V2_CREDIT,
-                    }
-                }
-                Outgoing::CloseV2(watch) => {
-                    self.forget_v2_watch(watch);
-                    Input::Unwatch { watch }
-                }
-            };
-            self.feed_input(node_index, input);
-            needs_poll = true;
-        }
-        if needs_poll {
-            self.request_poll(node_index)
-        } else {
-            Ok(())
-        }
-    }
-
+impl Tasks<'_> {
     pub(super) fn forget_v2_watch(&mut self, watch: WatchId) {
         self.checks.streams.on_disconnect(watch);
         self.checks.streams.remove_stream(watch.0);
-    }
-
-    pub(super) fn submit_request(
-        &mut self,
-        node_index: usize,
-        operation: u64,
-        invocation: Invocation,
-    ) -> Verdict {
-        let incarnation = self.nodes[node_index].incarnation;
-        let process = self.nodes[node_index].running_mut();
-        let request = RequestId(process.last_request_id().0 + 1);
-        let timeout = Event::cancel(node_index, incarnation, request);
-        self.queue
-            .push(self.now + self.options.client_timeout(), timeout);
-        self.checks.witness.on_invoke(operation, invocation.clone());
-        let pending = Pending::new(operation, invocation, node_index);
-        let attempt = Rc::new(pending.current_attempt(self.options.clients, false));
-        let (Some(call), Invocation::Write(command)) =
-            (lease_checked(attempt.request()), attempt.request())
-        else {
-            return self.on_request(&attempt);
-        };
-        // The member first checks this call's leases with a read, so the limits of writes do not
-        // apply on arrival.
-        process.next_request_id();
-        process
-            .requests
-            .insert(request, PendingRequest::new(Rc::clone(&attempt), None));
-        self.checks.witness.on_submit(command);
-        self.checks.before_request(
-            self.now,
-            node_index,
-            request,
-            attempt.request(),
-            &process.replica,
-        );
-        let (call, admitted) = (call.clone(), command.admitted);
-        self.step_replica(
-            node_index,
-            Input::Call {
-                request,
-                call,
-                admitted,
-            },
-        )
     }
 
     /// Handles a refusal that may come from the check of a transaction's leases, and so may have
@@ -242,11 +126,12 @@ impl Simulation {
             link.check
                 .on_charge(node_index, watch, batch.credit(), link.limits.credit_bytes)?;
         }
-        link.check.on_queued(self.now, digest(notification));
-        let due =
-            sessions
-                .pacer
-                .push_v3(Instant(self.now.0), &mut link.outbox, notification.clone());
+        link.check.on_queued(self.ctx.now, digest(notification));
+        let due = sessions.pacer.push_v3(
+            Instant(self.ctx.now.0),
+            &mut link.outbox,
+            notification.clone(),
+        );
         let due = due.into_iter().flatten().collect();
         self.deliver_to_task(stream, due, Vec::new())
     }
@@ -263,8 +148,8 @@ impl Simulation {
         };
         let (link, item) = (&mut task.link, (watch, Arc::clone(event)));
         link.check.on_charge(task.node_index, watch, 1, V2_CREDIT)?;
-        link.check.on_queued(self.now, event.id.index().0);
-        let now = Instant(self.now.0);
+        link.check.on_queued(self.ctx.now, event.id.index().0);
+        let now = Instant(self.ctx.now.0);
         sessions.pacer.on_change(now, event.id.index().0, 1);
         let due = sessions
             .pacer
@@ -289,7 +174,7 @@ impl Simulation {
         let streams: Vec<_> = self
             .sessions
             .pacer
-            .poll(Instant(self.now.0))
+            .poll(Instant(self.ctx.now.0))
             .into_iter()
             .flatten()
             .collect();
@@ -308,7 +193,7 @@ impl Simulation {
         if let Some(at) = self.sessions.pacer.deadline()
             && !std::mem::replace(&mut self.sessions.is_delivery_scheduled, true)
         {
-            self.schedule_session(Time(at.0).max(self.now), SessionEvent::Deliver);
+            self.schedule_session(Time(at.0).max(self.ctx.now), SessionEvent::Deliver);
         }
     }
 
@@ -325,7 +210,7 @@ impl Simulation {
                 link, node_index, ..
             },
         ) = self.sessions.owner(id).expect("the task exists");
-        link.check.check_delay(*node_index, self.now)?;
+        link.check.check_delay(*node_index, self.ctx.now)?;
         let mut digests = notifications
             .iter()
             .map(digest)

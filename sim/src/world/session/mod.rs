@@ -6,6 +6,7 @@
 //! little after the event that wakes it, so the member moves on in between. Tasks exist only during
 //! the fault phase. Their progress is checked whenever their member is idle.
 
+mod driver;
 mod episodes;
 mod link;
 mod member;
@@ -18,24 +19,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::replica::Input;
 use quorate_core::session::{Pacer, StreamLimits, Ticket};
 use quorate_core::store::Auth;
 
-pub(super) use link::task_of;
-pub(super) use member::may_share_id;
-
-use super::Simulation;
 use super::agenda::Scheduled;
-use crate::check::Verdict;
+use super::churn::pick;
 use crate::check::session::TrueState;
+use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{Time, nanos};
 use crate::rng::{Draw, Purpose, Seed};
-use crate::trace;
+use crate::world::context::Context;
 use crate::world::nodes::Nodes;
 use episodes::{Action, Memory};
 use link::{Link, Outgoing};
 use task::{Flow, Job, Task};
+
+pub(super) use link::task_of;
+pub(super) use member::may_share_id;
 
 /// Separates these draws from those of the other clients.
 const STREAM: u64 = 1 << 59;
@@ -66,6 +66,14 @@ pub(crate) enum SessionEvent {
     Run(u64),
     /// The pacer's deadline is reached.
     Deliver,
+}
+
+/// The result of running a task.
+struct Turn {
+    node_index: usize,
+    stream: u64,
+    messages: Vec<Outgoing>,
+    flow: Flow,
 }
 
 impl Sessions {
@@ -101,46 +109,19 @@ impl Sessions {
     }
 }
 
-impl Simulation {
+/// Runs the tasks, up to the messages that they send to their members.
+pub(super) struct Tasks<'a> {
+    pub(super) ctx: &'a mut Context,
+    pub(super) sessions: &'a mut Sessions,
+    pub(super) nodes: &'a Nodes,
+    pub(super) checks: &'a mut Checks,
+}
+
+impl Tasks<'_> {
     pub(super) fn begin_sessions(&mut self) {
-        if self.options.run.has_v3() {
-            self.schedule_session(
-                Time(0) + self.options.election_timeout_max(),
-                SessionEvent::Episode(0),
-            );
+        if self.ctx.options.run.has_v3() {
+            self.schedule_session(Time(0) + self.ctx.timeout_max(), SessionEvent::Episode(0));
         }
-    }
-
-    pub(super) fn on_session_event(&mut self, event: SessionEvent) -> Verdict {
-        if !self.is_fault_phase() {
-            return Ok(());
-        }
-        let draws = self.sessions.draws;
-        self.trace.event(self.now, trace::SESSION, 0, draws);
-        match event {
-            SessionEvent::Episode(number) => {
-                self.inspect_tasks()?;
-                self.begin_episode(number)
-            }
-            SessionEvent::Act(action) => {
-                self.inspect_tasks()?;
-                self.start_action(action)
-            }
-            SessionEvent::Release(ticket) => {
-                self.release_lock(ticket);
-                Ok(())
-            }
-            SessionEvent::Run(id) => self.run_task(id),
-            SessionEvent::Deliver => self.deliver_due(),
-        }
-    }
-
-    /// Disconnects all restricted clients when the fault phase ends.
-    pub(super) fn end_sessions(&mut self) -> Verdict {
-        self.sessions
-            .tasks_where(|_| true)
-            .into_iter()
-            .try_for_each(|id| self.close_task(id))
     }
 
     /// Drops the tasks of a process that has ended.
@@ -156,21 +137,19 @@ impl Simulation {
     }
 
     fn schedule_session(&mut self, at: Time, event: SessionEvent) {
-        self.queue.push(at, Scheduled::Session(event));
+        self.ctx.queue.push(at, Scheduled::Session(event));
     }
 
     fn serves_sessions(&self, node_index: usize) -> bool {
         let process = self.nodes[node_index].process();
-        self.is_unpaused(node_index)
+        self.nodes.is_unpaused(self.ctx.now, node_index)
             && process.is_some_and(|it| it.replica.store().v3_revision() > 0)
     }
 
     /// A random member that serves v3.
     fn session_member(&self, draw: &mut Draw) -> Option<usize> {
-        let node_indexes = self
-            .nodes
-            .indexes_where(|node_index| self.serves_sessions(node_index));
-        (!node_indexes.is_empty()).then(|| *draw.pick(&node_indexes))
+        let members = self.nodes.indexes_where(|it| self.serves_sessions(it));
+        pick(&members, draw)
     }
 
     /// Allocates the ID and the link of a new task, with randomly lowered stream limits.
@@ -186,13 +165,12 @@ impl Simulation {
     }
 
     fn spawn(&mut self, id: u64, task: Task) {
-        self.log
-            .line(self.now, self.trace.steps(), &[task.node_index], || {
-                format!(
-                    "n{} starts task {id} of {:?}: {:?}",
-                    task.node_index, task.login, task.job
-                )
-            });
+        self.ctx.log(&[task.node_index], || {
+            format!(
+                "n{} starts task {id} of {:?}: {:?}",
+                task.node_index, task.login, task.job
+            )
+        });
         self.sessions.tasks.insert(id, task);
         self.wake(id);
     }
@@ -204,25 +182,22 @@ impl Simulation {
             return;
         }
         let mut draw = self.sessions.draw();
-        let delays_max = [
-            100_000,
-            5_000_000,
-            nanos(self.options.election_timeout_max()) / 4,
-        ];
+        let delays_max = [100_000, 5_000_000, nanos(self.ctx.timeout_max()) / 4];
         let delay_max = delays_max[draw.weighted(&[75, 21, 4])];
-        let at = self.now + Duration::from_nanos(1 + draw.below(delay_max));
+        let at = self.ctx.now + Duration::from_nanos(1 + draw.below(delay_max));
         self.schedule_session(at, SessionEvent::Run(id));
     }
 
-    fn run_task(&mut self, id: u64) -> Verdict {
+    /// Runs a task, unless it has ended or its member is paused.
+    fn run(&mut self, id: u64) -> Result<Option<Turn>, Violation> {
         let Some(mut task) = self.sessions.tasks.remove(&id) else {
-            return Ok(());
+            return Ok(None);
         };
         let (node_index, stream) = (task.node_index, task.link.stream);
-        if !self.is_unpaused(node_index) {
+        if !self.nodes.is_unpaused(self.ctx.now, node_index) {
             self.schedule_session(self.nodes[node_index].paused_until, SessionEvent::Run(id));
             self.sessions.tasks.insert(id, task);
-            return Ok(());
+            return Ok(None);
         }
         let (mut draw, mut marks) = (self.sessions.draw(), Vec::new());
         task.is_scheduled = false;
@@ -244,27 +219,12 @@ impl Simulation {
         }
         let messages = task.link.outgoing.take();
         self.sessions.tasks.insert(id, task);
-        self.flush(node_index, stream, messages)?;
-        match flow {
-            Flow::Done => return self.close_task(id),
-            Flow::Yield => self.wake(id),
-            Flow::Continue | Flow::Wait => {}
-        }
-        Ok(())
-    }
-
-    fn close_task(&mut self, id: u64) -> Verdict {
-        let Some(task) = self.sessions.tasks.remove(&id) else {
-            return Ok(());
-        };
-        let (node_index, stream) = (task.node_index, task.link.stream);
-        if let Some(watch) = task.v2_watch() {
-            self.flush(node_index, stream, vec![Outgoing::CloseV2(watch)])
-        } else if matches!(task.job, Job::Start(..) | Job::Single(_)) {
-            Ok(())
-        } else {
-            self.step_replica(node_index, Input::CloseStream { stream })
-        }
+        Ok(Some(Turn {
+            node_index,
+            stream,
+            messages,
+            flow,
+        }))
     }
 
     /// Signals changed users and roles to the tasks, and checks those that are idle.
@@ -272,8 +232,8 @@ impl Simulation {
         let mut tasks = std::mem::take(&mut self.sessions.tasks);
         let mut outdated = Vec::new();
         let verdict = tasks.iter_mut().try_for_each(|(&id, task)| {
-            task.link.check.check_delay(task.node_index, self.now)?;
-            let replica = &self.nodes[task.node_index].running().replica;
+            task.link.check.check_delay(task.node_index, self.ctx.now)?;
+            let replica = self.nodes.replica(task.node_index);
             if task.link.auth.changed() != replica.store().auth().changed() {
                 outdated.push(id);
                 return Ok(());

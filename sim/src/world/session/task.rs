@@ -92,6 +92,18 @@ impl<'a> Context<'a> {
 }
 
 impl Task {
+    pub(super) const fn new(node_index: usize, login: Login, link: Link, job: Job) -> Self {
+        Self {
+            node_index,
+            login,
+            link,
+            job,
+            request: None,
+            answer: None,
+            is_scheduled: false,
+        }
+    }
+
     /// Steps the task until it yields, waits or ends.
     pub(super) fn run(
         &mut self,

@@ -265,11 +265,10 @@ impl Storages {
 impl Auditor<'_> {
     /// In `percent` of the calls, checks a power cut at a node that has just changed its files.
     pub(super) fn maybe_audit(&mut self, node_index: usize, percent: u64) -> Verdict {
-        let mut draw = self.seed.draw(
-            Purpose::POWER_CUT_CHECK,
-            STREAM | node_index as u64,
-            self.now.0,
-        );
+        let stream = STREAM | node_index as u64;
+        let mut draw = self
+            .ctx
+            .draw(Purpose::POWER_CUT_CHECK, stream, self.ctx.now.0);
         if !self.checks.is_enabled() || !draw.percent(percent) {
             return Ok(());
         }
@@ -281,7 +280,9 @@ impl Auditor<'_> {
     /// In some steps that write a checkpoint, prepares to check a power cut in the middle.
     pub(super) fn plan_midway_audit(&self, node_index: usize) -> Draw {
         let stream = STREAM | 2 << 32 | node_index as u64;
-        let mut draw = self.seed.draw(Purpose::POWER_CUT_CHECK, stream, self.now.0);
+        let mut draw = self
+            .ctx
+            .draw(Purpose::POWER_CUT_CHECK, stream, self.ctx.now.0);
         let node = &self.nodes[node_index];
         if let Some(checkpoint) = node
             .running()
@@ -433,8 +434,8 @@ impl Auditor<'_> {
         start: &PurgeStart,
     ) -> Verdict {
         let mut draw = self
-            .seed
-            .draw(Purpose::POWER_CUT_CHECK, STREAM | 1 << 32, self.now.0);
+            .ctx
+            .draw(Purpose::POWER_CUT_CHECK, STREAM | 1 << 32, self.ctx.now.0);
         let (mut volume, copy) = (
             self.storages[node_index].files.copy(),
             self.storages.recover_copy(node_index, None)?,
@@ -472,7 +473,7 @@ impl Auditor<'_> {
             applied: copy.state.store.applied(),
             slices: BTreeSet::new(),
         };
-        let replica = &self.nodes[node_index].running().replica;
+        let replica = self.nodes.replica(node_index);
         self.checks
             .check_purged(node_index, index, replica, &tables, &logs)
     }

@@ -11,7 +11,8 @@ use crate::env::clock::Time;
 use crate::env::file_system::{AMPLE_BYTES, Failure, FileKind, Operation, SimFileSystem};
 use crate::faults::id::FaultId;
 use crate::rng::Draw;
-use crate::world::Simulation;
+use crate::world::context::Context;
+use crate::world::nodes::Nodes;
 
 /// A file that was corrupted or deleted.
 #[derive(Clone, Debug)]
@@ -32,76 +33,6 @@ impl Damage {
         if found.map(|(_, bytes)| bytes) == self.corrupt {
             files.overwrite(&self.path, Some(Arc::clone(&self.intact)));
         }
-    }
-}
-
-impl Simulation {
-    /// Makes one kind of operation on one kind of file fail, or all of them hang, for a while.
-    pub(in crate::world) fn fail_files(&mut self, node_index: usize, draw: &mut Draw) {
-        if !self.storages.are_used() || self.nodes[node_index].process().is_none() {
-            return;
-        }
-        let kind = *draw.pick(&FileKind::ALL);
-        let until = self.now + draw.duration_around(self.options.election_timeout_max() * 2);
-        let operations = [Operation::Write, Operation::Sync, Operation::Name];
-        let mut failure = Failure {
-            kind,
-            operation: *draw.pick(&operations),
-            percent: *draw.pick(&[10, 50, 100]),
-        };
-        // A member takes an unreadable sector for a lost one.
-        let may_corrupt = self.options.intensities().level(FaultId::CORRUPT_FILE) > 0;
-        if may_corrupt && draw.one_in(4) {
-            (failure.operation, self.storages.may_lose_history) = (Operation::Read, true);
-        }
-        let hangs = draw.one_in(4);
-        let storage = &mut self.storages[node_index];
-        storage.trouble = Some((until, hangs.then_some(kind)));
-        storage.files.set_failure((!hangs).then_some(failure));
-    }
-
-    /// Flips a bit in a value file or a history slice, or deletes the file. New files are likelier,
-    /// since the open slice and the live keys need their values.
-    pub(in crate::world) fn corrupt_file(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
-        let Some(storage) = self.storages.get_mut(node_index) else {
-            return Ok(());
-        };
-        let kind = *draw.pick(&[FileKind::Values, FileKind::Values, FileKind::History]);
-        let mut files = storage.files.contents(kind);
-        let is_damaged = |path: &PathBuf| storage.damage.iter().any(|it| it.path == *path);
-        files.retain(|(path, bytes)| bytes.len() > 1 && !is_damaged(path));
-        // The files of a snapshot are verified once, between their arrival and their installation.
-        let current = storage
-            .layout()
-            .generation()
-            .map(|it| storage.layout().tables(it));
-        files.retain(|(path, _)| {
-            kind == FileKind::History || current.as_ref().is_ok_and(|it| path.starts_with(it))
-        });
-        let newest = files.len().min(*draw.pick(&[2, usize::MAX]));
-        if newest == 0 {
-            return Ok(());
-        }
-        let (path, intact) = files.swap_remove(files.len() - 1 - draw.index(newest));
-        let offset = (!draw.one_in(4)).then(|| draw.index(intact.len()));
-        let corrupt = offset.map(|offset| {
-            let mut bytes = intact.to_vec();
-            bytes[offset] ^= 1 << draw.below(8);
-            Arc::new(bytes)
-        });
-        self.log
-            .line(self.now, self.trace.steps(), &[node_index], || {
-                format!("n{node_index} loses {} at {offset:?}", path.display())
-            });
-        storage.files.overwrite(&path, corrupt.clone());
-        storage.damage.push(Damage {
-            path,
-            intact,
-            corrupt,
-            offset,
-        });
-        self.storages.may_lose_history = true;
-        self.storages.check_start_after_damage(node_index)
     }
 }
 
@@ -142,5 +73,83 @@ impl Storages {
         {
             (storage.files, storage.damage) = copy;
         }
+    }
+
+    /// Makes one kind of operation on one kind of file fail, or all of them hang, for a while.
+    pub(in crate::world) fn fail_files(
+        &mut self,
+        ctx: &Context,
+        nodes: &Nodes,
+        node_index: usize,
+        draw: &mut Draw,
+    ) {
+        if !self.are_used() || !nodes.is_running(node_index) {
+            return;
+        }
+        let kind = *draw.pick(&FileKind::ALL);
+        let until = ctx.now + draw.duration_around(ctx.timeout_max() * 2);
+        let operations = [Operation::Write, Operation::Sync, Operation::Name];
+        let mut failure = Failure {
+            kind,
+            operation: *draw.pick(&operations),
+            percent: *draw.pick(&[10, 50, 100]),
+        };
+        // A member takes an unreadable sector for a lost one.
+        let may_corrupt = ctx.options.intensities().level(FaultId::CORRUPT_FILE) > 0;
+        if may_corrupt && draw.one_in(4) {
+            (failure.operation, self.may_lose_history) = (Operation::Read, true);
+        }
+        let hangs = draw.one_in(4);
+        let storage = &mut self[node_index];
+        storage.trouble = Some((until, hangs.then_some(kind)));
+        storage.files.set_failure((!hangs).then_some(failure));
+    }
+
+    /// Flips a bit in a value file or a history slice, or deletes the file. New files are likelier,
+    /// since the open slice and the live keys need their values.
+    pub(in crate::world) fn corrupt_file(
+        &mut self,
+        ctx: &mut Context,
+        node_index: usize,
+        draw: &mut Draw,
+    ) -> Verdict {
+        let Some(storage) = self.get_mut(node_index) else {
+            return Ok(());
+        };
+        let kind = *draw.pick(&[FileKind::Values, FileKind::Values, FileKind::History]);
+        let mut files = storage.files.contents(kind);
+        let is_damaged = |path: &PathBuf| storage.damage.iter().any(|it| it.path == *path);
+        files.retain(|(path, bytes)| bytes.len() > 1 && !is_damaged(path));
+        // The files of a snapshot are verified once, between their arrival and their installation.
+        let current = storage
+            .layout()
+            .generation()
+            .map(|it| storage.layout().tables(it));
+        files.retain(|(path, _)| {
+            kind == FileKind::History || current.as_ref().is_ok_and(|it| path.starts_with(it))
+        });
+        let newest = files.len().min(*draw.pick(&[2, usize::MAX]));
+        if newest == 0 {
+            return Ok(());
+        }
+        let (path, intact) = files.swap_remove(files.len() - 1 - draw.index(newest));
+        let offset = (!draw.one_in(4)).then(|| draw.index(intact.len()));
+        let corrupt = offset.map(|offset| {
+            let mut bytes = intact.to_vec();
+            bytes[offset] ^= 1 << draw.below(8);
+            Arc::new(bytes)
+        });
+        ctx.log(&[node_index], || {
+            format!("n{node_index} loses {} at {offset:?}", path.display())
+        });
+        storage.files.overwrite(&path, corrupt.clone());
+        storage.damage.push(Damage {
+            path,
+            intact,
+            corrupt,
+            offset,
+        });
+        self.may_lose_history = true;
+        self.check_start_after_damage(node_index)
     }
 }

@@ -7,11 +7,14 @@ use quorate_core::store::v3::{Error, KeyRange, Outcome, Reply, View};
 use quorate_core::store::{HistoryLost, Outline, SliceId, SliceReader, Value};
 use quorate_storage::history;
 
+use super::Storages;
+use crate::check::Checks;
 use crate::env::disk::SimFiles;
 use crate::env::tables::read_slice;
 use crate::marks::CoverageMark;
 use crate::rng::Purpose;
-use crate::world::Simulation;
+use crate::world::context::Context;
+use crate::world::nodes::Nodes;
 
 /// The result of a v3 request.
 pub(in crate::world) struct Evaluated {
@@ -54,19 +57,20 @@ impl<R: SliceReader> SliceReader for Observed<R> {
     }
 }
 
-impl Simulation {
+impl Storages {
     /// Evaluates the outcome of a v3 request at a running node.
     pub(in crate::world) fn evaluate_outcome(
-        &mut self,
+        &self,
+        ctx: &Context,
+        nodes: &Nodes,
+        checks: &mut Checks,
         node_index: usize,
         outcome: Outcome,
     ) -> Evaluated {
         let mut usage = Usage::default();
-        let (reply, view) = if let Some(storage) = self.storages.get(node_index) {
+        let (reply, view) = if let Some(storage) = self.get(node_index) {
             let files = &storage.running().shared.history;
-            let mut draw = self
-                .seed
-                .draw(Purpose::Checkpoint, super::STREAM | 2 << 32, self.now.0);
+            let mut draw = ctx.draw(Purpose::Checkpoint, super::STREAM | 2 << 32, ctx.now.0);
             // Another client sends the same request, and gives up halfway.
             let reads_left = Cell::new(draw.below(3));
             let is_wanted = || reads_left.replace(reads_left.get().saturating_sub(1)) > 0;
@@ -84,17 +88,17 @@ impl Simulation {
             usage = reader.usage;
             (reply, abandoned.unwrap_or(view))
         } else {
-            let files = SimFiles::new(self.nodes[node_index].disk.clone());
+            let files = SimFiles::new(nodes[node_index].disk.clone());
             outcome.evaluate(|slice| {
                 usage.has_read = true;
                 read_slice(&files, slice).inspect_err(|_| usage.has_failed = true)
             })
         };
-        let marks = &mut self.checks.model.marks;
+        let marks = &mut checks.model.marks;
         marks.add_if(usage.has_read, CoverageMark::ColdRead);
         marks.add_if(usage.has_skipped, CoverageMark::SliceSkipped);
         marks.add_if(usage.has_resolved, CoverageMark::ValueResolved);
-        let is_lost = usage.has_failed && self.storages.may_lose_history;
+        let is_lost = usage.has_failed && self.may_lose_history;
         Evaluated {
             reply,
             view,
@@ -105,11 +109,12 @@ impl Simulation {
     /// Reads a slice for the watches of a running node. Returns `None` if that fails.
     pub(in crate::world) fn read_history(
         &self,
+        nodes: &Nodes,
         node_index: usize,
         slice: SliceId,
     ) -> Option<Input> {
-        let Some(storage) = self.storages.get(node_index) else {
-            let files = SimFiles::new(self.nodes[node_index].disk.clone());
+        let Some(storage) = self.get(node_index) else {
+            let files = SimFiles::new(nodes[node_index].disk.clone());
             let events = Ok(read_slice(&files, slice).ok()?);
             return Some(Input::HistoryRead { slice, events });
         };

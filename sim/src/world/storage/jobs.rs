@@ -1,27 +1,26 @@
 //! Steps the WAL writer, the checkpointer and its collections, and delivers what they report.
 
 use std::mem;
+use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_core::replica::Input;
+use quorate_core::Write;
+use quorate_core::replica::{Input, Output};
 use quorate_core::store::{Changes, Store, Value};
 use quorate_core::wal::LogPurge;
-use quorate_core::{LogId, Write};
 use quorate_storage::rows::Bytes;
 use quorate_storage::shared::{CheckpointMail, LogMail, Report};
 
-use crate::check::{Verdict, ensure};
-use crate::env::disk::LatencyModel;
+use crate::check::{Verdict, Violation, ensure};
 use crate::env::file_system::FileKind;
 use crate::faults::kind::Fault;
-use crate::faults::schedule::Place;
 use crate::marks::CoverageMark;
-use crate::rng::{Draw, Purpose};
+use crate::rng::Purpose;
 use crate::trace;
-use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
 use crate::world::agenda::Scheduled;
+use crate::world::heal::Heal;
 use crate::world::node::{Checkpointing, LogTask, Retry, WalJob};
 use crate::world::{Simulation, streams};
 
@@ -51,7 +50,7 @@ impl Simulation {
     /// Gives the idle WAL thread its mail. Returns whether it has a job now.
     pub(in crate::world) fn begin_log_step(&mut self, node_index: usize, number: u64) -> bool {
         let purge = self.hosts[node_index].log_purge.request.take();
-        let is_fault_phase = self.is_fault_phase();
+        let is_fault_phase = self.ctx.is_fault_phase();
         let process = self.nodes[node_index].running_mut();
         let running = self.storages[node_index].running_mut();
         let (batch, mut trims) = (&mut running.log_batch, 0);
@@ -97,12 +96,12 @@ impl Simulation {
         let incarnation = self.nodes[node_index].incarnation;
         // A snapshot has just taken much space, so the log is likely to find none.
         let mut draw = self
-            .seed
-            .draw(Purpose::Fault, super::STREAM | 3 << 32, self.now.0);
+            .ctx
+            .draw(Purpose::Fault, super::STREAM | 3 << 32, self.ctx.now.0);
         let is_filled = job.writes.iter().any(|write| write.install.is_some())
-            && self.is_fault_phase()
-            && draw.percent(self.faults.scale(Fault::FULL_DISK, 60));
-        let storage = self.storage_now(node_index);
+            && self.ctx.is_fault_phase()
+            && draw.percent(self.ctx.faults.scale(Fault::FULL_DISK, 60));
+        let storage = self.storages.current(&self.ctx, &self.nodes, node_index);
         if is_filled {
             storage.files.fill_log();
         }
@@ -140,20 +139,30 @@ impl Simulation {
             changes,
             fails: false,
         });
-        let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 4
+        let latency = self.nodes.sync_latency(&mut self.ctx, node_index) * 4
             + self
                 .storages
-                .hang_left(self.now, node_index, &CHECKPOINT_FILES);
-        self.arm_crash_within(node_index, latency, 3, streams::CRASH_IN_SNAPSHOT_WRITE);
-        let incarnation = self.nodes[node_index].incarnation;
-        self.queue.push(
-            self.now + latency,
-            Event::checkpoint_done(node_index, incarnation),
+                .hang_left(self.ctx.now, node_index, &CHECKPOINT_FILES);
+        self.nodes.arm_crash_within(
+            &mut self.ctx,
+            node_index,
+            latency,
+            3,
+            streams::CRASH_IN_SNAPSHOT_WRITE,
         );
+        let incarnation = self.nodes[node_index].incarnation;
+        self.ctx
+            .schedule(latency, Event::checkpoint_done(node_index, incarnation));
+    }
+
+    fn mail_checkpointer(&mut self, node_index: usize, mail: CheckpointMail) {
+        let running = self.storages[node_index].running_mut();
+        running.checkpoint_mail.push(mail);
+        self.wake_checkpointer(node_index, Duration::ZERO);
     }
 
     /// Schedules the next step of the checkpoint thread, instead of any other.
-    pub(super) fn wake_checkpointer(&mut self, node_index: usize, after: Duration) {
+    pub(in crate::world) fn wake_checkpointer(&mut self, node_index: usize, after: Duration) {
         let running = self.storages[node_index].running_mut();
         running.wake_up += 1;
         let wake_up = Some(running.wake_up);
@@ -166,20 +175,17 @@ impl Simulation {
             incarnation: self.nodes[node_index].incarnation,
             wake_up,
         };
-        let mut draw = self.seed.draw(
-            Purpose::Checkpoint,
-            super::STREAM | node_index as u64,
-            self.now.0,
-        );
+        let stream = super::STREAM | node_index as u64;
+        let mut draw = self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0);
         // Slow collections let checkpoints and snapshots come in between.
-        let timeout_max = self.options.election_timeout_max();
+        let timeout_max = self.ctx.timeout_max();
         let mean = match wake_up {
-            None if self.is_fault_phase() && draw.one_in(8) => timeout_max / 4,
-            None if self.starves_collections() => timeout_max * 100,
+            None if self.ctx.is_fault_phase() && draw.one_in(8) => timeout_max / 4,
+            None if self.heal.as_ref().is_some_and(Heal::starves_collections) => timeout_max * 100,
             None | Some(_) => Duration::from_micros(200),
         };
-        let at = self.now + after + draw.duration_around(mean);
-        self.queue.push(at, Scheduled::Storage(event));
+        let delay = after + draw.duration_around(mean);
+        self.ctx.schedule(delay, Scheduled::Storage(event));
     }
 
     pub(in crate::world) fn on_storage_event(&mut self, event: StorageEvent) -> Verdict {
@@ -195,15 +201,14 @@ impl Simulation {
         }
         let is_hung = !self
             .storages
-            .hang_left(self.now, node_index, &CHECKPOINT_FILES)
+            .hang_left(self.ctx.now, node_index, &CHECKPOINT_FILES)
             .is_zero();
         if is_hung || !self.is_unpaused(node_index) {
-            self.schedule_storage(node_index, wake_up, self.options.election_timeout_max() / 4);
+            self.schedule_storage(node_index, wake_up, self.ctx.timeout_max() / 4);
             return Ok(());
         }
         let used = self.storages[node_index].files.used();
-        self.trace
-            .event(self.now, trace::STORAGE, node_index as u64, used);
+        self.ctx.trace(trace::STORAGE, node_index, used);
         match wake_up {
             None => self.step_collection(node_index),
             // The step that writes the checkpoint takes all mail.
@@ -218,22 +223,20 @@ impl Simulation {
     /// Now and then, does what the runtime does for an operator's `defrag`.
     fn maybe_defragment(&mut self, node_index: usize, incarnation: u64) -> Verdict {
         let stream = super::STREAM | 1 << 32 | node_index as u64;
-        let is_due = (self.seed.draw(Purpose::Checkpoint, stream, self.now.0)).one_in(60);
+        let is_due = (self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0)).one_in(60);
         if !is_due
-            || !self.is_fault_phase()
+            || !self.ctx.is_fault_phase()
             || !self.nodes.is_current_process(node_index, incarnation)
         {
             return Ok(());
         }
         let (store, running) = (
-            self.nodes[node_index].running().replica.store(),
+            self.nodes.replica(node_index).store(),
             self.storages[node_index].running(),
         );
         let has_finished_one = matches!(**running.shared.defragmented.load(), (1.., Ok(())));
         self.checks
-            .model
-            .marks
-            .add_if(has_finished_one, CoverageMark::Defragmented);
+            .cover_if(has_finished_one, CoverageMark::Defragmented);
         running.shared.defragment(store);
         running.reports().push(Report::Input(Input::CheckpointNow));
         self.deliver_reports(node_index)?;
@@ -241,9 +244,12 @@ impl Simulation {
     }
 
     pub(in crate::world) fn step_checkpointer(&mut self, node_index: usize) -> Verdict {
-        let now = self.nodes[node_index].clock.read(self.now);
+        let now = self.nodes[node_index].clock.read(self.ctx.now);
         let mut draw = self.auditor().plan_midway_audit(node_index);
-        let running = self.storage_now(node_index).running_mut();
+        let running = self
+            .storages
+            .current(&self.ctx, &self.nodes, node_index)
+            .running_mut();
         let (checkpointer, repairs) = (
             &mut running.workers.checkpoints,
             &running.metrics.files.repairs,
@@ -257,16 +263,14 @@ impl Simulation {
             self.schedule_storage(node_index, None, Duration::ZERO);
         }
         self.checks
-            .model
-            .marks
-            .add_if(has_repaired, CoverageMark::ValuesRepaired);
+            .cover_if(has_repaired, CoverageMark::ValuesRepaired);
         if let Some(midway) = self.storages[node_index].files.take_copy() {
             self.auditor().audit(node_index, &midway, &mut draw)?;
         }
         self.wake_checkpointer(node_index, interval);
         let incarnation = self.nodes[node_index].incarnation;
         let has_reports = !self.storages[node_index].running().reports().is_empty();
-        self.abort_transfers(node_index);
+        self.snapshots().abort_transfers(node_index);
         if !has_reports {
             return Ok(());
         }
@@ -279,8 +283,8 @@ impl Simulation {
     }
 
     fn step_collection(&mut self, node_index: usize) -> Verdict {
-        self.storage_now(node_index);
-        let store = self.nodes[node_index].running().replica.store();
+        self.storages.current(&self.ctx, &self.nodes, node_index);
+        let store = self.nodes.replica(node_index).store();
         let storage = &mut self.storages[node_index];
         let used = storage.files.used();
         let running = storage.running_mut();
@@ -299,34 +303,8 @@ impl Simulation {
         self.auditor().maybe_audit(node_index, 10)
     }
 
-    /// Runs one of the jobs in progress until the process dies.
-    pub(super) fn run_unfinished_job(&mut self, node_index: usize, draw: &mut Draw) {
-        let node = &mut self.nodes[node_index];
-        let now = node.clock.read(self.now);
-        let (Some(process), Some(running)) =
-            (node.process_mut(), &mut self.storages[node_index].running)
-        else {
-            return;
-        };
-        process.checkpoint = None;
-        let mut jobs = [0, 1, 2, 3];
-        draw.shuffle(&mut jobs);
-        for job in jobs {
-            let workers = &mut running.workers;
-            match job {
-                0 if process.writing.is_some() => drop(workers.log.step(&mut running.log_batch)),
-                1 => workers.checkpoints.step(now, &mut running.checkpoint_mail),
-                2 => workers
-                    .checkpoints
-                    .step_collection(&lookup(process.replica.store())),
-                3 => running.build_unfinished(),
-                _ => {}
-            }
-        }
-    }
-
     /// Passes on what the workers have reported, without polling the replica.
-    pub(super) fn deliver_reports(&mut self, node_index: usize) -> Verdict {
+    pub(in crate::world) fn deliver_reports(&mut self, node_index: usize) -> Verdict {
         let reports = mem::take(&mut *self.storages[node_index].running().reports());
         let mut pinned = Vec::new();
         for report in reports {
@@ -341,22 +319,22 @@ impl Simulation {
                     if let CheckpointMail::Replace(installed) = &mail {
                         let slices = installed.summary.slices().iter().map(|it| it.id);
                         self.nodes[node_index].tables.slices = slices.collect();
+                        self.nodes[node_index].tables.applied = installed.summary.last();
+                        let running = self.storages[node_index].running_mut();
+                        (running.has_refused_snapshot, running.purge) = (false, None);
                         self.on_installed(node_index, installed.summary.last());
                     }
-                    self.storages[node_index]
-                        .running_mut()
-                        .checkpoint_mail
-                        .push(mail);
-                    self.wake_checkpointer(node_index, Duration::ZERO);
+                    self.mail_checkpointer(node_index, mail);
                 }
             }
         }
         if self.nodes[node_index].running().disk_full {
-            self.faults.count(Fault::FULL_DISK);
+            self.ctx.faults.count(Fault::FULL_DISK);
             self.schedule_wal_retry(node_index);
         }
         for (to, source) in pinned {
-            self.send_pinned_snapshot(node_index, to, source);
+            self.snapshots()
+                .send_pinned_snapshot(node_index, to, source);
         }
         Ok(())
     }
@@ -383,7 +361,7 @@ impl Simulation {
                 ..
             } => {
                 self.checks
-                    .on_log_rotated(node_index, *last, self.limits.segment_bytes);
+                    .on_log_rotated(node_index, *last, self.ctx.limits.segment_bytes);
             }
             Input::Checkpointed { applied } => {
                 let written = node.running_mut().checkpoint.take();
@@ -414,32 +392,51 @@ impl Simulation {
     pub(in crate::world) fn on_install_submitted(&mut self, node_index: usize) {
         self.storages[node_index].running_mut().has_snapshot = false;
         self.nodes[node_index].running_mut().hide_outcomes();
-        let jobs = self.nodes[node_index].jobs;
-        let stream = streams::CRASH_AFTER_SWITCH | node_index as u64;
-        let crashes = (self.seed.draw(Purpose::Fault, stream, jobs))
-            .percent(self.faults.scale(Fault::CRASH_MID_STEP, 40));
-        let (place, count) = (Place::Node(node_index), streams::CRASH_AFTER_SWITCH | jobs);
-        if self
-            .faults
-            .try_arm(Fault::CRASH_MID_STEP, place, count, crashes)
-        {
-            self.nodes[node_index].running_mut().arm_wal_write_crash();
-        }
+        self.arm_crash_after_switch(node_index);
     }
 
-    fn on_installed(&mut self, node_index: usize, last: LogId) {
-        let running = self.storages[node_index].running_mut();
-        (running.has_refused_snapshot, running.purge) = (false, None);
-        let node = &mut self.nodes[node_index];
-        node.tables.applied = last;
-        self.coverage.on_install(node_index, node.running());
-        let is_changing = self.roster.is_changing();
-        self.coverage
-            .marks
-            .add_if(is_changing, Mark::InstalledInConfiguration);
-        self.transfers.installed += 1;
-        self.checks.on_snapshot_installed(node_index, last);
-        self.recorder().record_install(node_index, last);
+    /// Does what the runtime's driver does for the storage before it carries out `output`. Returns
+    /// the output unless that is all.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
+    pub(in crate::world) fn route_to_storage(
+        &mut self,
+        node_index: usize,
+        output: Output,
+    ) -> Result<Option<Output>, Violation> {
+        if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
+            let replica = self.nodes.replica(node_index);
+            let shared = &self.storages[node_index].running().shared;
+            shared.format_gate.require(replica.required_format());
+            if matches!(output, Output::Checkpoint(_)) {
+                shared
+                    .row_bytes
+                    .store(replica.store().row_bytes(), Ordering::Relaxed);
+                self.storages
+                    .retain_applied(&self.ctx, &self.nodes, node_index);
+            }
+        }
+        if let Output::ReadHistory { slice } = output {
+            let watches = self.nodes.replica(node_index).watches();
+            let requested = &mut self.storages[node_index].running_mut().watched_keys;
+            requested.remove(&slice);
+            requested.extend(watches.watched_keys(slice).map(|keys| (slice, keys)));
+        }
+        let mail = match output {
+            Output::SendSnapshot { to } => CheckpointMail::PinSnapshot(to),
+            Output::DropSnapshot { last } => {
+                self.storages[node_index].running_mut().has_snapshot = false;
+                CheckpointMail::Discard(last)
+            }
+            Output::PurgeTables { index } => {
+                if self.checks.is_enabled() {
+                    self.storages.note_purge_start(node_index)?;
+                }
+                CheckpointMail::Purge(index)
+            }
+            other => return Ok(Some(other)),
+        };
+        self.mail_checkpointer(node_index, mail);
+        Ok(None)
     }
 }
 

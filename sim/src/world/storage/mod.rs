@@ -17,9 +17,7 @@ use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
-use quorate_core::replica::Output;
 use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_core::store::SliceId;
 use quorate_core::store::v3::KeyRange;
@@ -34,8 +32,8 @@ use quorate_storage::recovery::{self, OpenFiles};
 use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report, Shared};
 use quorate_storage::workers::{Policies, Workers};
 
-use super::Simulation;
-use crate::check::{Verdict, Violation};
+use super::transfers::transfer_limits;
+use crate::check::{Checks, Violation};
 use crate::env::clock::Time;
 use crate::env::disk::SimFiles;
 use crate::env::file_system::{AMPLE_BYTES, FileKind, SimFileSystem};
@@ -45,11 +43,15 @@ use crate::faults::kind::Fault;
 use crate::marks::CoverageMark;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
+use crate::world::context::Context;
+use crate::world::host::Hosts;
+use crate::world::nodes::Nodes;
 use faults::Damage;
+use snapshots::Receiving;
+
 pub(super) use history::Evaluated;
 pub(crate) use jobs::StorageEvent;
 pub(super) use jobs::lookup;
-use snapshots::Receiving;
 
 /// Separates these draws from those of the other options.
 const STREAM: u64 = 1 << 54;
@@ -207,6 +209,205 @@ impl Storages {
     pub(super) fn snapshot_in_build(&self, node_index: usize) -> Option<u64> {
         Some(self.get(node_index)?.running.as_ref()?.building.as_ref()?.0)
     }
+
+    /// Brings a node's volume up to date with the time and the injected faults.
+    pub(super) fn current(
+        &mut self,
+        ctx: &Context,
+        nodes: &Nodes,
+        node_index: usize,
+    ) -> &mut Storage {
+        let storage = &mut self[node_index];
+        storage.files.set_time(ctx.now);
+        let fullness = nodes[node_index].disk.borrow_mut().fullness();
+        storage.files.set_fullness(fullness);
+        if storage
+            .trouble
+            .take_if(|(until, _)| *until <= ctx.now)
+            .is_some()
+        {
+            storage.files.set_failure(None);
+        }
+        storage
+    }
+
+    /// Recovers a starting node. The log that this returns is an unused one, on its other disk.
+    pub(super) fn recover(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &mut Nodes,
+        hosts: &mut Hosts,
+        checks: &mut Checks,
+        node_index: usize,
+        draw: &mut Draw,
+        seed: u64,
+    ) -> Result<Result<(RecoveredState, Wal<SimFiles>), Refusal>, Violation> {
+        ctx.faults.counters.record(FaultId::REAL_STORAGE);
+        self.current(ctx, nodes, node_index);
+        if draw.percent(ctx.faults.scale(Fault::CRASH_IN_RECOVERY, 60)) {
+            self[node_index].files.die_after(draw.skewed(5));
+            drop(self.recover_from(node_index, &self[node_index].files, seed));
+            let loses_power = draw.percent(50);
+            (self[node_index].files).end_process(loses_power.then_some(draw));
+        }
+        if !self[node_index].damage.is_empty() {
+            let storage = &self[node_index];
+            let has_lost = self.undo_fatal_damage(node_index, &storage.files, &storage.damage)?;
+            checks.cover_if(has_lost, CoverageMark::StartedWithoutHistory);
+        }
+        let full = std::io::ErrorKind::StorageFull;
+        let (state, files) = match self.recover_from(node_index, &self[node_index].files, seed) {
+            Ok(recovered) => recovered,
+            Err(error) if error.to_string().ends_with(&full.to_string()) => {
+                // The operator enlarges the volume.
+                self[node_index].files.set_capacity(AMPLE_BYTES);
+                return Ok(Err(Refusal::Full));
+            }
+            Err(error) => return Ok(Err(Refusal::Broken(error.to_string()))),
+        };
+        self.check_nothing_lost(node_index, &files)?;
+        let (storage, node) = (&mut self[node_index], &mut nodes[node_index]);
+        storage.recovered = Some(files);
+        hosts.markers[node_index].purged = storage.layout().purged();
+        node.tables = Default::default();
+        node.tables.applied = state.store.applied();
+        node.tables.slices = state.store.slices().map(|slice| slice.id).collect();
+        let unused = SimFiles::new(Default::default());
+        let unused = Wal::create(unused, ctx.limits, 0).expect("an empty disk takes a new log");
+        Ok(Ok((state, unused)))
+    }
+
+    /// Starts the workers of a process whose replica has just been created.
+    pub(super) fn start(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) {
+        let mut draw = ctx.draw(Purpose::Options, STREAM | 1, node_index as u64);
+        let (config, transfer) = (&ctx.options.config, transfer_limits(ctx));
+        let mut space = SpaceLimits::new(config, &ctx.limits, RESERVE_BYTES);
+        space.compaction_bytes_max = *draw.pick(&[5_000, space.compaction_bytes_max]);
+        let policies = Policies {
+            space,
+            merges: MergePolicy::new(config).with_scaled_checkpoints(true),
+            transfer,
+        };
+        let storage = &mut self[node_index];
+        let files = storage.recovered.take().expect("the node has recovered");
+        let reports = Arc::<Mutex<Vec<Report>>>::default();
+        let (sent, metrics) = (
+            Arc::clone(&reports),
+            Metrics::registered(&mut Registry::default()),
+        );
+        let metrics = Arc::new(metrics);
+        let links = Links {
+            send: Box::new(move |it| sent.lock().unwrap_or_else(PoisonError::into_inner).push(it)),
+            lookup: None,
+            metrics: Arc::clone(&metrics),
+        };
+        let (cluster, retained) = (ctx.bootstrap.cluster_id(), *draw.pick(&[Some(8_000), None]));
+        let shared = Arc::new(Shared::new(
+            storage.layout(),
+            &files.tables,
+            cluster,
+            retained,
+            links,
+        ));
+        if draw.percent(50) {
+            // On a full disk, the next start tries again.
+            let _ = shared.backup_log.request();
+        }
+        let replica = nodes.replica(node_index);
+        shared
+            .row_bytes
+            .store(replica.store().row_bytes(), Ordering::Relaxed);
+        let mut workers = Workers::new(files, replica.store(), &shared, policies);
+        workers.log.start();
+        storage.running = Some(Running {
+            workers,
+            shared,
+            metrics,
+            reports,
+            log_mail: Vec::new(),
+            log_batch: Vec::new(),
+            unsynced: VecDeque::new(),
+            checkpoint_mail: Vec::new(),
+            wake_up: 0,
+            is_collection_scheduled: false,
+            backup_cursor: Cursor::new(replica),
+            receiving: None,
+            building: None,
+            has_snapshot: false,
+            has_refused_snapshot: false,
+            purge: None,
+            watched_keys: BTreeMap::new(),
+        });
+    }
+
+    /// Ends a node's process in the middle of one of its jobs, if it has any.
+    pub(super) fn end_process(
+        &mut self,
+        ctx: &Context,
+        nodes: &mut Nodes,
+        node_index: usize,
+        loses_power: bool,
+        draw: &mut Draw,
+    ) {
+        self.current(ctx, nodes, node_index);
+        self[node_index].files.die_after(draw.skewed(8));
+        self.run_unfinished_job(ctx, nodes, node_index, draw);
+        let storage = &mut self[node_index];
+        // The destructors of a dead process do not run.
+        storage.files.die_after(0);
+        (storage.running, storage.recovered, storage.trouble) = (None, None, None);
+        storage.files.end_process(loses_power.then_some(draw));
+    }
+
+    /// Runs one of the jobs in progress until the process dies.
+    fn run_unfinished_job(
+        &mut self,
+        ctx: &Context,
+        nodes: &mut Nodes,
+        node_index: usize,
+        draw: &mut Draw,
+    ) {
+        let node = &mut nodes[node_index];
+        let now = node.clock.read(ctx.now);
+        let (Some(process), Some(running)) = (node.process_mut(), &mut self[node_index].running)
+        else {
+            return;
+        };
+        process.checkpoint = None;
+        let mut jobs = [0, 1, 2, 3];
+        draw.shuffle(&mut jobs);
+        for job in jobs {
+            let workers = &mut running.workers;
+            match job {
+                0 if process.writing.is_some() => drop(workers.log.step(&mut running.log_batch)),
+                1 => workers.checkpoints.step(now, &mut running.checkpoint_mail),
+                2 => workers
+                    .checkpoints
+                    .step_collection(&lookup(process.replica.store())),
+                3 => running.build_unfinished(),
+                _ => {}
+            }
+        }
+    }
+
+    /// Queues the applied entries for the log that a continuous backup reads.
+    pub(super) fn retain_applied(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) {
+        let running = self.get_mut(node_index).and_then(|it| it.running.as_mut());
+        let node = &nodes[node_index];
+        if let (Some(running), Some(process)) = (running, node.process()) {
+            let (log, now) = (&running.shared.backup_log, node.clock.read(ctx.now));
+            if let Some(batch) = running.backup_cursor.advance(log, &process.replica, now) {
+                log.push(batch);
+            }
+        }
+    }
+
+    /// The number of received snapshots that a node's replica has neither installed nor dropped.
+    pub(super) fn held_snapshots(&self, nodes: &Nodes, node_index: usize) -> usize {
+        let running = self.get(node_index).and_then(|it| it.running.as_ref());
+        let modeled = nodes[node_index].running().received.len();
+        running.map_or(modeled, |it| it.has_snapshot.into())
+    }
 }
 
 impl Deref for Storages {
@@ -246,239 +447,5 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
         purge_grace: usual.purge_grace.min(timeout_max),
         scrub_step_bytes: usual.scrub_step_bytes,
         scrub_interval: timeout_max * if has_damage { 6 } else { 100 },
-    }
-}
-
-impl Simulation {
-    /// Brings a node's volume up to date with the time and the injected faults.
-    fn storage_now(&mut self, node_index: usize) -> &mut Storage {
-        let storage = &mut self.storages[node_index];
-        storage.files.set_time(self.now);
-        let fullness = self.nodes[node_index].disk.borrow_mut().fullness();
-        storage.files.set_fullness(fullness);
-        if storage
-            .trouble
-            .take_if(|(until, _)| *until <= self.now)
-            .is_some()
-        {
-            storage.files.set_failure(None);
-        }
-        storage
-    }
-
-    /// Recovers a starting node. The log that this returns is an unused one, on its other disk.
-    pub(super) fn recover_storage(
-        &mut self,
-        node_index: usize,
-        draw: &mut Draw,
-        seed: u64,
-    ) -> Result<Result<(RecoveredState, Wal<SimFiles>), Refusal>, Violation> {
-        self.faults.counters.record(FaultId::REAL_STORAGE);
-        self.storage_now(node_index);
-        if draw.percent(self.faults.scale(Fault::CRASH_IN_RECOVERY, 60)) {
-            self.storages[node_index].files.die_after(draw.skewed(5));
-            drop(
-                self.storages
-                    .recover_from(node_index, &self.storages[node_index].files, seed),
-            );
-            let loses_power = draw.percent(50);
-            (self.storages[node_index].files).end_process(loses_power.then_some(draw));
-        }
-        if !self.storages[node_index].damage.is_empty() {
-            let storage = &self.storages[node_index];
-            let has_lost =
-                self.storages
-                    .undo_fatal_damage(node_index, &storage.files, &storage.damage)?;
-            let marks = &mut self.checks.model.marks;
-            marks.add_if(has_lost, CoverageMark::StartedWithoutHistory);
-        }
-        let full = std::io::ErrorKind::StorageFull;
-        let (state, files) =
-            match self
-                .storages
-                .recover_from(node_index, &self.storages[node_index].files, seed)
-            {
-                Ok(recovered) => recovered,
-                Err(error) if error.to_string().ends_with(&full.to_string()) => {
-                    // The operator enlarges the volume.
-                    self.storages[node_index].files.set_capacity(AMPLE_BYTES);
-                    return Ok(Err(Refusal::Full));
-                }
-                Err(error) => return Ok(Err(Refusal::Broken(error.to_string()))),
-            };
-        self.storages.check_nothing_lost(node_index, &files)?;
-        let (storage, node) = (&mut self.storages[node_index], &mut self.nodes[node_index]);
-        storage.recovered = Some(files);
-        self.markers[node_index].purged = storage.layout().purged();
-        node.tables = Default::default();
-        node.tables.applied = state.store.applied();
-        node.tables.slices = state.store.slices().map(|slice| slice.id).collect();
-        let unused = SimFiles::new(Default::default());
-        let unused = Wal::create(unused, self.limits, 0).expect("an empty disk takes a new log");
-        Ok(Ok((state, unused)))
-    }
-
-    /// Starts the workers of a process whose replica has just been created.
-    pub(super) fn start_storage(&mut self, node_index: usize) -> Verdict {
-        let mut draw = self
-            .seed
-            .draw(Purpose::Options, STREAM | 1, node_index as u64);
-        let (config, transfer) = (&self.options.config, self.transfer_limits());
-        let mut space = SpaceLimits::new(config, &self.limits, RESERVE_BYTES);
-        space.compaction_bytes_max = *draw.pick(&[5_000, space.compaction_bytes_max]);
-        let policies = Policies {
-            space,
-            merges: MergePolicy::new(config).with_scaled_checkpoints(true),
-            transfer,
-        };
-        let storage = &mut self.storages[node_index];
-        let files = storage.recovered.take().expect("the node has recovered");
-        let reports = Arc::<Mutex<Vec<Report>>>::default();
-        let (sent, metrics) = (
-            Arc::clone(&reports),
-            Metrics::registered(&mut Registry::default()),
-        );
-        let metrics = Arc::new(metrics);
-        let links = Links {
-            send: Box::new(move |it| sent.lock().unwrap_or_else(PoisonError::into_inner).push(it)),
-            lookup: None,
-            metrics: Arc::clone(&metrics),
-        };
-        let (cluster, retained) = (
-            self.bootstrap.cluster_id(),
-            *draw.pick(&[Some(8_000), None]),
-        );
-        let shared = Arc::new(Shared::new(
-            storage.layout(),
-            &files.tables,
-            cluster,
-            retained,
-            links,
-        ));
-        if draw.percent(50) {
-            // On a full disk, the next start tries again.
-            let _ = shared.backup_log.request();
-        }
-        let replica = &self.nodes[node_index].running().replica;
-        shared
-            .row_bytes
-            .store(replica.store().row_bytes(), Ordering::Relaxed);
-        let mut workers = Workers::new(files, replica.store(), &shared, policies);
-        workers.log.start();
-        storage.running = Some(Running {
-            workers,
-            shared,
-            metrics,
-            reports,
-            log_mail: Vec::new(),
-            log_batch: Vec::new(),
-            unsynced: VecDeque::new(),
-            checkpoint_mail: Vec::new(),
-            wake_up: 0,
-            is_collection_scheduled: false,
-            backup_cursor: Cursor::new(replica),
-            receiving: None,
-            building: None,
-            has_snapshot: false,
-            has_refused_snapshot: false,
-            purge: None,
-            watched_keys: BTreeMap::new(),
-        });
-        self.wake_checkpointer(node_index, Duration::ZERO);
-        self.deliver_reports(node_index)
-    }
-
-    /// Ends a node's process in the middle of one of its jobs, if it has any.
-    pub(super) fn end_storage(&mut self, node_index: usize, loses_power: bool, draw: &mut Draw) {
-        self.storage_now(node_index);
-        self.storages[node_index].files.die_after(draw.skewed(8));
-        self.run_unfinished_job(node_index, draw);
-        let storage = &mut self.storages[node_index];
-        // The destructors of a dead process do not run.
-        storage.files.die_after(0);
-        (storage.running, storage.recovered, storage.trouble) = (None, None, None);
-        storage.files.end_process(loses_power.then_some(draw));
-    }
-
-    /// Does what the runtime's driver does for the storage before it carries out `output`. Returns
-    /// the output unless that is all.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
-    pub(super) fn route_to_storage(
-        &mut self,
-        node_index: usize,
-        output: Output,
-    ) -> Result<Option<Output>, Violation> {
-        if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
-            let replica = &self.nodes[node_index].running().replica;
-            let shared = &self.storages[node_index].running().shared;
-            shared.format_gate.require(replica.required_format());
-            if matches!(output, Output::Checkpoint(_)) {
-                shared
-                    .row_bytes
-                    .store(replica.store().row_bytes(), Ordering::Relaxed);
-                self.retain_applied(node_index);
-            }
-        }
-        if let Output::ReadHistory { slice } = output {
-            let watches = self.nodes[node_index].running().replica.watches();
-            let requested = &mut self.storages[node_index].running_mut().watched_keys;
-            requested.remove(&slice);
-            requested.extend(watches.watched_keys(slice).map(|keys| (slice, keys)));
-        }
-        let mail = match output {
-            Output::SendSnapshot { to } => {
-                let term = self.nodes[node_index]
-                    .running()
-                    .replica
-                    .raft()
-                    .hard_state()
-                    .term;
-                self.checks
-                    .on_snapshot_request(self.now, node_index, to, term)?;
-                CheckpointMail::PinSnapshot(to)
-            }
-            Output::DropSnapshot { last } => {
-                self.storages[node_index].running_mut().has_snapshot = false;
-                CheckpointMail::Discard(last)
-            }
-            Output::PurgeTables { index } => {
-                if self.checks.is_enabled() {
-                    self.storages.note_purge_start(node_index)?;
-                }
-                CheckpointMail::Purge(index)
-            }
-            other => return Ok(Some(other)),
-        };
-        self.storages[node_index]
-            .running_mut()
-            .checkpoint_mail
-            .push(mail);
-        self.wake_checkpointer(node_index, Duration::ZERO);
-        Ok(None)
-    }
-
-    /// Queues the applied entries for the log that a continuous backup reads.
-    pub(super) fn retain_applied(&mut self, node_index: usize) {
-        let running = self
-            .storages
-            .get_mut(node_index)
-            .and_then(|it| it.running.as_mut());
-        let node = &self.nodes[node_index];
-        if let (Some(running), Some(process)) = (running, node.process()) {
-            let (log, now) = (&running.shared.backup_log, node.clock.read(self.now));
-            if let Some(batch) = running.backup_cursor.advance(log, &process.replica, now) {
-                log.push(batch);
-            }
-        }
-    }
-
-    /// The number of received snapshots that a node's replica has neither installed nor dropped.
-    pub(super) fn held_snapshots(&self, node_index: usize) -> usize {
-        let running = self
-            .storages
-            .get(node_index)
-            .and_then(|it| it.running.as_ref());
-        let modeled = self.nodes[node_index].running().received.len();
-        running.map_or(modeled, |it| it.has_snapshot.into())
     }
 }

@@ -10,9 +10,8 @@ use quorate_storage::disk::FileSystem as _;
 use quorate_storage::history;
 use quorate_storage::snapshot::Next;
 
-use super::Running;
+use super::{Running, Storages};
 use crate::check::{Verdict, Violation, ensure};
-use crate::env::disk::LatencyModel;
 use crate::env::file_system::FileKind;
 use crate::env::tables::Rows;
 use crate::faults::kind::Fault;
@@ -20,7 +19,10 @@ use crate::faults::schedule::Place;
 use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
 use crate::trace::event::Event;
-use crate::world::{Simulation, streams};
+use crate::world::context::Context;
+use crate::world::nodes::Nodes;
+use crate::world::streams;
+use crate::world::transfers::SnapshotIo;
 
 /// The parts of a snapshot that have arrived. The builder takes them all in one step.
 #[derive(Debug)]
@@ -70,15 +72,74 @@ impl Running {
     }
 }
 
-impl Simulation {
+impl Storages {
+    /// Drops an interrupted snapshot whose time is up.
+    pub(in crate::world) fn expire_interrupted(
+        &self,
+        ctx: &Context,
+        nodes: &Nodes,
+        node_index: usize,
+    ) {
+        if let Some(running) = &self[node_index].running {
+            running
+                .workers
+                .incoming
+                .on_deadline(nodes[node_index].clock.read(ctx.now));
+        }
+    }
+
+    pub(in crate::world) fn interrupt_receiver(
+        &mut self,
+        ctx: &Context,
+        nodes: &Nodes,
+        node_index: usize,
+    ) {
+        let running = self[node_index].running_mut();
+        let receiving = running
+            .receiving
+            .take()
+            .expect("a snapshot is being received");
+        let now = nodes[node_index].clock.read(ctx.now);
+        running
+            .workers
+            .incoming
+            .on_interrupted(now, Box::new(receiving));
+    }
+
+    /// Passes a frame to the receiver, and returns whether it was the last one.
+    pub(in crate::world) fn receive_frame(
+        &mut self,
+        node_index: usize,
+        frame: SnapshotFrame,
+    ) -> Result<bool, Violation> {
+        let running = self[node_index].running_mut();
+        let part = running.workers.incoming.on_frame(frame).map_err(|what| {
+            let description = format!("n{node_index} rejects a valid snapshot frame: {what}");
+            Violation::new("R15", &[node_index], description)
+        })?;
+        let is_end = part == Part::End;
+        let receiving = running
+            .receiving
+            .as_mut()
+            .expect("a snapshot is being received");
+        receiving.parts.push(part);
+        Ok(is_end)
+    }
+}
+
+impl SnapshotIo<'_> {
     /// Gives a header to the receiver, and checks that it declines the slices that it has (H2).
     pub(in crate::world) fn offer_to_storage(
         &mut self,
         node_index: usize,
         header: &SnapshotHeader,
     ) -> Result<SnapshotReply, Violation> {
-        self.expire_interrupted(node_index);
-        let running = self.storage_now(node_index).running_mut();
+        self.storages
+            .expire_interrupted(self.ctx, self.nodes, node_index);
+        let running = self
+            .storages
+            .current(self.ctx, self.nodes, node_index)
+            .running_mut();
         let (reply, next) = running.workers.incoming.on_header(header.clone());
         let is_new = matches!(next, Next::Build(_));
         let receiving = match next {
@@ -130,54 +191,11 @@ impl Simulation {
                 ensure(skipped.contains(&position), "H2", &[node_index], || {
                     format!("n{node_index} is sent the slice {}, which it has", file.id)
                 })?;
-                let marks = &mut self.checks.model.marks;
-                marks.add_if(length != file.bytes, CoverageMark::PackedSliceReused);
+                self.checks
+                    .cover_if(length != file.bytes, CoverageMark::PackedSliceReused);
             }
         }
         Ok(())
-    }
-
-    /// Drops an interrupted snapshot whose time is up.
-    pub(in crate::world) fn expire_interrupted(&self, node_index: usize) {
-        if let Some(running) = &self.storages[node_index].running {
-            running
-                .workers
-                .incoming
-                .on_deadline(self.nodes[node_index].clock.read(self.now));
-        }
-    }
-
-    pub(in crate::world) fn interrupt_receiver(&mut self, node_index: usize) {
-        let running = self.storages[node_index].running_mut();
-        let receiving = running
-            .receiving
-            .take()
-            .expect("a snapshot is being received");
-        let now = self.nodes[node_index].clock.read(self.now);
-        running
-            .workers
-            .incoming
-            .on_interrupted(now, Box::new(receiving));
-    }
-
-    /// Passes a frame to the receiver, and returns whether it was the last one.
-    pub(in crate::world) fn receive_frame(
-        &mut self,
-        node_index: usize,
-        frame: SnapshotFrame,
-    ) -> Result<bool, Violation> {
-        let running = self.storages[node_index].running_mut();
-        let part = running.workers.incoming.on_frame(frame).map_err(|what| {
-            let description = format!("n{node_index} rejects a valid snapshot frame: {what}");
-            Violation::new("R15", &[node_index], description)
-        })?;
-        let is_end = part == Part::End;
-        let receiving = running
-            .receiving
-            .as_mut()
-            .expect("a snapshot is being received");
-        receiving.parts.push(part);
-        Ok(is_end)
     }
 
     /// Schedules the building of a snapshot whose frames have all arrived, perhaps corrupted (D14).
@@ -187,34 +205,38 @@ impl Simulation {
             .receiving
             .take()
             .expect("a snapshot is being received");
-        let mut draw = self.seed.draw(Purpose::Snapshot, number, 1);
-        let corrupts = draw.percent(self.faults.scale(Fault::CORRUPT_SNAPSHOT, 80));
-        if self.faults.try_inject(
-            Fault::CORRUPT_SNAPSHOT,
-            Place::Snapshot(number),
-            0,
-            corrupts,
-        ) {
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 1);
+        let (fault, site) = (Fault::CORRUPT_SNAPSHOT, (Place::Snapshot(number), 0));
+        if self.ctx.injects(fault, 80, site, &mut draw) {
             receiving.corrupt(&mut draw);
         }
         running.building = Some((number, receiving));
-        let latency = self.disk_latency(node_index, LatencyModel::sync_latency) * 4
+        let latency = self.nodes.sync_latency(self.ctx, node_index) * 4
             + self.storages.hang_left(
-                self.now,
+                self.ctx.now,
                 node_index,
                 &[FileKind::Incoming, FileKind::Tables, FileKind::Values],
             );
-        self.arm_crash_within(node_index, latency, 20, streams::CRASH_IN_SNAPSHOT_WRITE);
+        self.nodes.arm_crash_within(
+            self.ctx,
+            node_index,
+            latency,
+            20,
+            streams::CRASH_IN_SNAPSHOT_WRITE,
+        );
         let incarnation = self.nodes[node_index].incarnation;
-        self.queue.push(
-            self.now + latency,
+        self.ctx.schedule(
+            latency,
             Event::snapshot_stored(node_index, incarnation, number),
         );
     }
 
     /// Builds and verifies a snapshot, and passes it to the replica.
     pub(in crate::world) fn build_snapshot(&mut self, node_index: usize, number: u64) -> Verdict {
-        let running = self.storage_now(node_index).running_mut();
+        let running = self
+            .storages
+            .current(self.ctx, self.nodes, node_index)
+            .running_mut();
         let Some((_, receiving)) = running.building.take_if(|(it, _)| *it == number) else {
             return Ok(());
         };
@@ -247,7 +269,8 @@ impl Simulation {
             .on_snapshot_received(node_index, &store, &rows)?;
         // Check the watches now, before the snapshot replaces the history.
         let process = self.nodes[node_index].running();
-        (self.checks).check_idle_watches(node_index, &process.replica, process.reads_history())?;
-        self.step_replica(node_index, Input::SnapshotReceived { store })
+        process.check_idle_watches(self.checks, node_index)?;
+        self.feed_and_wake(node_index, Input::SnapshotReceived { store });
+        Ok(())
     }
 }

@@ -2,18 +2,18 @@
 
 use quorate_core::replica::Input;
 use quorate_core::session::Renewal;
-use quorate_core::store::v3::{self, Call, Compare, KeyRange, Op, Relation, Request, Target, Txn};
-use quorate_core::store::{
-    AuthEdit, Command, Delete, Filter, Grant, Operation, Path, Role, Scope, User,
-};
+use quorate_core::store::v3::{self, Call, KeyRange, Op, Request};
+use quorate_core::store::{Delete, Filter, Operation, Scope};
 use quorate_core::{RequestId, V2Index, WatchId};
+
+use crate::world::command;
+use crate::world::drills::requests::{USER, call, compare, delete, path, put, restrict_user};
 
 /// The number of keys, watches or requests in a load.
 const SIZE: u64 = 1_000;
 const HOT_PUTS: u64 = 30;
 const LEASE: i64 = 1;
 const STREAM: u64 = 1;
-pub(in crate::world::drills) const USER: &str = "greedy";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Load {
@@ -89,7 +89,7 @@ impl Load {
                         path: path("/k"),
                         scope: Scope::Tree,
                     })),
-                    Api::V3 => script.add_calls(None, [delete_all()]),
+                    Api::V3 => script.add_calls(None, [Request::Kv(delete(all_keys()))]),
                 }
                 script.events = SIZE;
             }
@@ -128,7 +128,7 @@ impl Load {
             Self::Comparisons => {
                 script.add_puts(0);
                 let counts = [200].into_iter().chain([6; 40]);
-                script.add_calls(None, counts.map(compare_all));
+                script.add_calls(None, counts.map(|it| compare(all_keys(), it)));
                 script.is_excessive = true;
             }
         }
@@ -143,27 +143,16 @@ impl Script {
     }
 
     fn add_calls(&mut self, user: Option<&str>, requests: impl IntoIterator<Item = Request>) {
-        let calls = requests
-            .into_iter()
-            .map(|request| Input::Call {
-                request: self.next_request(),
-                call: Call {
-                    user: user.map(str::to_owned),
-                    request,
-                },
-                admitted: None,
-            })
-            .collect();
+        let calls = requests.into_iter().map(|request| {
+            let user = user.map(str::to_owned);
+            call(self.next_request(), Call { user, request })
+        });
+        let calls = calls.collect();
         self.phases.push(calls);
     }
 
     fn add_proposal(&mut self, operation: Operation) {
-        let command = Command {
-            client: None,
-            admitted: None,
-            operation,
-        };
-        let request = self.next_request();
+        let (request, command) = (self.next_request(), command(operation));
         self.phases.push(vec![Input::Propose { request, command }]);
     }
 
@@ -189,12 +178,7 @@ impl Script {
     }
 }
 
-pub(in crate::world::drills) fn watch(
-    stream: u64,
-    watch: WatchId,
-    key: &str,
-    from_start: bool,
-) -> Input {
+pub(super) fn watch(stream: u64, watch: WatchId, key: &str, from_start: bool) -> Input {
     Input::WatchV3 {
         stream,
         watch,
@@ -207,66 +191,11 @@ pub(in crate::world::drills) fn watch(
     }
 }
 
-pub(in crate::world::drills) fn put(key: &str, lease: i64) -> Request {
-    Request::Kv(Op::Put(v3::Put {
-        key: key.into(),
-        lease,
-        ..v3::Put::default()
-    }))
-}
-
 /// Half of the keys are in each of two directories.
 fn key(n: u64) -> String {
     format!("/k/{}/{n}", ["a", "c"][usize::from(n % 2 == 1)])
 }
 
-pub(in crate::world::drills) fn path(key: &str) -> Path {
-    Path::new(key.as_bytes()).expect("the key is a valid path")
-}
-
 fn all_keys() -> KeyRange {
     KeyRange::new(b"/k/", b"/k0")
-}
-
-fn delete_all() -> Request {
-    Request::Kv(Op::Delete(v3::Delete {
-        keys: all_keys(),
-        prev_kv: false,
-    }))
-}
-
-fn compare_all(times: usize) -> Request {
-    let compare = Compare {
-        keys: all_keys(),
-        relation: Relation::Greater,
-        target: Target::Version(0),
-    };
-    Request::Kv(Op::Txn(Txn {
-        compare: vec![compare; times],
-        success: vec![Op::Delete(v3::Delete {
-            keys: KeyRange::new(b"/missing", b""),
-            prev_kv: false,
-        })],
-        failure: Vec::new(),
-    }))
-}
-
-/// Grants the user both directories, but not the keys between them.
-pub(in crate::world::drills) fn restrict_user() -> Operation {
-    let user = User {
-        password: String::new(),
-        roles: Some(vec![USER.to_owned()]),
-    };
-    let role = Role {
-        read: None,
-        write: None,
-    };
-    let grants = [(b"/k/a/", b"/k/a0"), (b"/k/c/", b"/k/c0")];
-    let grants = grants.map(|(key, end)| Grant::new(key, end, true, true));
-    Operation::Authorize(vec![
-        AuthEdit::User(USER.to_owned(), Some(user)),
-        AuthEdit::Role(USER.to_owned(), Some(role)),
-        AuthEdit::Grants(USER.to_owned(), grants.to_vec()),
-        AuthEdit::Enabled(true),
-    ])
 }

@@ -3,7 +3,7 @@
 //! No step may exceed its bound of work (B8). The load may cause no election and no long wait for
 //! the other client, and must itself be served (B9).
 
-pub(super) mod loads;
+mod loads;
 
 use quorate_core::replica::{Input, Output, ReplyBody};
 use quorate_core::store::HistoryLost;
@@ -13,10 +13,9 @@ use quorate_core::{Duration, Instant, RequestId, Term, WatchId};
 use super::cluster::{Cluster, LATENCY, MEMBERS};
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
+use crate::world::drills::requests::{call, put};
 use loads::{LOADS, Load};
 
-/// One seed in this many runs the drill, which takes about as long as the rest of a seed.
-const SEEDS_PER_RUN: u64 = 4;
 /// The time within which each phase of a load must be served.
 const PHASE_MAX: Duration = Duration::from_secs(30);
 /// The pause between the puts of the well-behaved client.
@@ -26,12 +25,9 @@ const PUT_INTERVAL: Duration = Duration::from_millis(20);
 const OWN_ID: u64 = 1 << 32;
 const OWN_KEY: &str = "/own";
 
-pub(super) fn run(draw: &mut Draw) -> Verdict {
-    if !draw.one_in(SEEDS_PER_RUN) {
-        return Ok(());
-    }
+pub(super) fn run(mut draw: Draw) -> Verdict {
     let load = *draw.pick(&LOADS);
-    Drill::new(load, draw).run()
+    Drill::new(load, &mut draw).run()
 }
 
 struct Drill {
@@ -123,12 +119,8 @@ impl Drill {
     fn maybe_put(&mut self) {
         if !self.is_waiting() && self.cluster.now >= self.last_put + PUT_INTERVAL {
             (self.puts, self.last_put) = (self.puts + 1, self.cluster.now);
-            let put = Input::Call {
-                request: RequestId(OWN_ID + self.puts),
-                call: loads::put(OWN_KEY, 0).into(),
-                admitted: None,
-            };
-            self.cluster.send(self.member, put);
+            let write = call(RequestId(OWN_ID + self.puts), put(OWN_KEY, 0));
+            self.cluster.send(self.member, write);
         }
     }
 

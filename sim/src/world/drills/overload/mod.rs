@@ -18,14 +18,12 @@ use quorate_core::store::{Command, HistoryLost};
 use quorate_core::{Config, Duration, Instant, RequestError, RequestId, WatchId};
 
 use super::cluster::{Cluster, LATENCY, MEMBERS, Member};
-use super::greedy::loads::USER;
 use crate::check::{Verdict, Violation, ensure};
 use crate::rng::Draw;
+use crate::world::drills::requests::{USER, call};
 use backlogs::{Backlogs, LOG_BOUND, UNAPPLIED_MAX, UNCOMMITTED_MAX, UNSAVED_MAX};
 use workload::{Large, PRIVATE_LEASE, ROW_BYTES, Write};
 
-/// One seed in this many runs the drill.
-const SEEDS_PER_RUN: u64 = 3;
 /// The bytes by which a load makes the log grow.
 const LOAD_BYTES: usize = 3 * LOG_BOUND;
 const LARGE_OPERATIONS: usize = 2;
@@ -43,11 +41,8 @@ const PHASE_MAX: Duration = Duration::from_secs(120);
 /// The time to become idle once everything is applied, which includes two slow checkpoints.
 const SETTLING_MAX: Duration = Duration::from_secs(4);
 
-pub(super) fn run(draw: &mut Draw) -> Verdict {
-    if !draw.one_in(SEEDS_PER_RUN) {
-        return Ok(());
-    }
-    Drill::new(draw)?.run()
+pub(super) fn run(mut draw: Draw) -> Verdict {
+    Drill::new(&mut draw)?.run()
 }
 
 /// The workload and the slow members, as the seed has chosen them.
@@ -445,7 +440,8 @@ impl<'a> Drill<'a> {
             _ => return (0..self.draw.between(1, 6)).for_each(|_| self.keep_alive(member)),
         };
         let request = self.track_probe(member, name);
-        self.send_call(member, request, Request::Kv(Op::Range(page)).into());
+        let read = call(request, Request::Kv(Op::Range(page)));
+        self.cluster.send(member, read);
     }
 
     /// Renews a lease that exists, is missing, or is forbidden to its user.
@@ -463,11 +459,11 @@ impl<'a> Drill<'a> {
             is_cancelled,
         };
         let request = self.track_request(member, pending);
-        let call = Call {
+        let renewal = Call {
             user,
             request: Renewal::new(vec![id]).request(),
         };
-        self.send_call(member, request, call);
+        self.cluster.send(member, call(request, renewal));
         if is_cancelled {
             let at = self.cluster.now + LATENCY + Duration::from_micros(self.draw.skewed(15_000));
             self.cluster.deliver(member, at, Input::Cancel { request });
@@ -483,15 +479,6 @@ impl<'a> Drill<'a> {
         let request = self.track_request(member, Pending::Required(command.clone()));
         self.cluster
             .send(member, Input::Propose { request, command });
-    }
-
-    fn send_call(&mut self, member: usize, request: RequestId, call: Call) {
-        let input = Input::Call {
-            request,
-            call,
-            admitted: None,
-        };
-        self.cluster.send(member, input);
     }
 
     fn track_probe(&mut self, member: usize, name: &'static str) -> RequestId {

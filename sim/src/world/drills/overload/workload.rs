@@ -1,11 +1,12 @@
 //! The requests that overload a cluster: a stream of writes, and large operations.
 
 use quorate_core::Duration;
-use quorate_core::store::v3::{self, Compare, KeyRange, Op, Relation, Request, Target, Txn};
+use quorate_core::store::v3::{self, KeyRange, Op, Request, Txn};
 use quorate_core::store::{Command, Content, Delete, Operation, Put, Scope, Value, When};
 
 use crate::rng::Draw;
-use crate::world::drills::greedy::loads::{path, put, restrict_user};
+use crate::world::command;
+use crate::world::drills::requests::{compare, delete, path, put, restrict_user};
 
 /// About the weight of one change in a write. Limits and bounds are multiples of it.
 pub(super) const ROW_BYTES: usize = 300;
@@ -111,18 +112,7 @@ impl Large {
             Self::DeleteRange => txn(vec![delete(keys)]),
             Self::RevokeLease => call(Request::Revoke(id)),
             Self::ExpireLease => return None,
-            Self::CompareRange => {
-                let compare = Compare {
-                    keys,
-                    relation: Relation::Greater,
-                    target: Target::Version(0),
-                };
-                call(Request::Kv(Op::Txn(Txn {
-                    compare: vec![compare; 6],
-                    success: vec![nothing],
-                    failure: Vec::new(),
-                })))
-            }
+            Self::CompareRange => call(compare(keys, 6)),
             Self::ReadPastAndWrite => {
                 let range = v3::Range {
                     revision,
@@ -160,14 +150,6 @@ pub(super) fn setup() -> Vec<Command> {
         .collect()
 }
 
-const fn command(operation: Operation) -> Command {
-    Command {
-        client: None,
-        admitted: None,
-        operation,
-    }
-}
-
 fn call(request: Request) -> Command {
     command(Operation::V3(Box::new(request.into())))
 }
@@ -190,13 +172,6 @@ fn puts(directory: &str, numbers: std::ops::Range<usize>, lease: i64) -> Command
         })
     });
     txn(puts.collect())
-}
-
-const fn delete(keys: KeyRange) -> Op {
-    Op::Delete(v3::Delete {
-        keys,
-        prev_kv: false,
-    })
 }
 
 fn remove(directory: &str) -> Command {

@@ -1,0 +1,217 @@
+//! What the heal phase can do to the cluster.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::time::Duration;
+
+use quorate_core::membership::MembershipChange;
+use quorate_core::replica::Input;
+use quorate_core::store::Changes;
+use quorate_core::{Policy, V2Index};
+
+use super::checkpoints::Obstruction;
+use super::rollback::DiskCopy;
+use crate::check::leadership::check_fresh;
+use crate::check::linearizability::Invocation;
+use crate::check::{Verdict, idle, space};
+use crate::env::network::Network;
+use crate::faults::kind::Fault;
+use crate::marks::CoverageMark;
+use crate::rng::Draw;
+use crate::trace::event::Event;
+use crate::world::Simulation;
+use crate::world::coverage::CoverageTracker;
+use crate::world::node::{LogTask, Node};
+
+/// The cluster as a scenario sees it. A scenario can read the whole run. Apart from the simulated
+/// disks, which are shared handles, it changes the run only through the methods in this file.
+pub(in crate::world) struct Cluster<'a>(&'a mut Simulation);
+
+impl Deref for Cluster<'_> {
+    type Target = Simulation;
+
+    fn deref(&self) -> &Simulation {
+        self.0
+    }
+}
+
+impl<'a> Cluster<'a> {
+    pub(in crate::world) const fn new(simulation: &'a mut Simulation) -> Self {
+        Self(simulation)
+    }
+
+    pub(super) const fn network_mut(&mut self) -> &mut Network {
+        &mut self.0.network
+    }
+
+    pub(super) fn node_mut(&mut self, node_index: usize) -> &mut Node {
+        &mut self.0.nodes[node_index]
+    }
+
+    pub(super) const fn coverage_mut(&mut self) -> &mut CoverageTracker {
+        &mut self.0.coverage
+    }
+
+    pub(super) fn mark_if(&mut self, is_reached: bool, mark: CoverageMark) {
+        self.0.checks.cover_if(is_reached, mark);
+    }
+
+    /// Starts a node, unless it runs or is dead.
+    pub(super) fn start(&mut self, node_index: usize) {
+        self.0.ctx.schedule_now(Event::start(node_index));
+    }
+
+    pub(super) fn transfer_leadership(&mut self, leader: usize, to: usize) -> Verdict {
+        self.0.transfer_leadership(leader, self.nodes[to].id)
+    }
+
+    /// Submits a request to add a machine.
+    pub(super) fn add_member(
+        &mut self,
+        node_index: usize,
+        is_learner: bool,
+        draw: &mut Draw,
+    ) -> Verdict {
+        let (operator, roster) = (&mut self.0.operator, &self.0.roster);
+        let change = operator.addition(roster, node_index, is_learner);
+        self.0.submit(change, draw)
+    }
+
+    /// Has the probe client open a watch from `since`.
+    pub(super) fn open_watch(&mut self, node_index: usize, since: V2Index) -> Verdict {
+        let client = self.ctx.probe_client();
+        let stream = self.0.clients[client].add_history_watch(since);
+        self.0.open_stream(client, stream, Some(node_index))
+    }
+
+    pub(super) fn obstruct_checkpoints(&mut self, node_index: usize, obstruction: Obstruction) {
+        self.0.hosts.obstructions.insert(node_index, obstruction);
+    }
+
+    pub(super) fn take_obstructions(&mut self) -> BTreeMap<usize, Obstruction> {
+        std::mem::take(&mut self.0.hosts.obstructions)
+    }
+
+    pub(super) fn copy_disk(&mut self, node_index: usize) {
+        self.0
+            .disk_copies
+            .take(&self.0.nodes, &mut self.0.storages, node_index);
+    }
+
+    pub(super) fn crash(&mut self, node_index: usize, downtime: Option<Duration>) {
+        self.0.crash(node_index, downtime);
+    }
+
+    pub(super) fn restart(&mut self, node_index: usize) {
+        self.0.restart(node_index);
+    }
+
+    pub(super) fn decommission(&mut self, node_index: usize) {
+        self.0.decommission(node_index);
+    }
+
+    pub(super) fn connect(&mut self, node_index: usize) -> Verdict {
+        self.0.transport().connect(node_index)
+    }
+
+    pub(super) fn step_replica(&mut self, node_index: usize, input: Input) -> Verdict {
+        self.0.step_replica(node_index, input)
+    }
+
+    pub(super) fn request_poll(&mut self, node_index: usize) -> Verdict {
+        self.0.request_poll(node_index)
+    }
+
+    pub(super) fn write_checkpoint(&mut self, node_index: usize, changes: Changes) -> Verdict {
+        self.0.write_checkpoint(node_index, changes)
+    }
+
+    pub(super) fn send_probe(&mut self, request: Invocation, node_index: usize) {
+        self.0.send_probe(request, node_index);
+    }
+
+    pub(super) fn send_request(&mut self, client: usize, request: Invocation, node_index: usize) {
+        self.0.send_request(client, request, node_index);
+    }
+
+    pub(super) fn send_duplicate(&mut self, client: usize) {
+        self.0.send_duplicate(client);
+    }
+
+    pub(super) fn abandon(&mut self, client: usize) -> Verdict {
+        self.0.abandon(client)
+    }
+
+    pub(super) fn open_competing_watches(&mut self, node_index: usize) -> Verdict {
+        self.0.open_competing_watches(node_index)
+    }
+
+    pub(super) fn submit(&mut self, change: MembershipChange, draw: &mut Draw) -> Verdict {
+        self.0.submit(change, draw)
+    }
+
+    pub(super) fn run_operator(&mut self) -> Verdict {
+        self.0.run_operator()
+    }
+
+    /// Ends the run.
+    pub(super) fn finish(&mut self) {
+        self.0.coverage.on_healed();
+        self.0.finished = true;
+    }
+
+    /// Fills the disk of `node_index`, leaving `segments` for votes. In a two-member cluster,
+    /// neither can lead without the other's vote.
+    pub(super) fn fill_member_disk(&mut self, node_index: usize, segments: usize) -> Verdict {
+        let capacity = self.segments_to_bytes(segments);
+        let node = &mut self.0.nodes[node_index];
+        node.disk.borrow_mut().fill(capacity);
+        if let Some(process) = node.process_mut() {
+            process.backlog.push_back(LogTask::NoRoom);
+        }
+        self.0.start_wal_job(node_index)
+    }
+
+    /// Restarts a member on the older copy of its disk, or ends the run if there is none.
+    pub(super) fn restore_copy(&mut self, node_index: usize) {
+        let raft = self.0.nodes.replica(node_index).raft();
+        let restored = DiskCopy::Restored(raft.committed());
+        let Some(DiskCopy::Taken(copy)) = self.0.disk_copies.0.insert(node_index, restored) else {
+            return self.finish();
+        };
+        self.0.restart(node_index);
+        let node = &mut self.0.nodes[node_index];
+        (*node.disk.borrow_mut(), node.tables) = *copy;
+        self.0.storages.restore_volume(node_index);
+        self.0.hosts.markers[node_index].purged = None;
+        self.0.ctx.faults.count(Fault::DISK_ROLLBACK);
+        self.0.checks.on_disk_rollback(node_index);
+        // Messages arrive in order, as on a QUIC stream.
+        self.0.network.set_latency(Duration::from_micros(200));
+    }
+
+    pub(super) fn change_policy(&mut self, node_index: usize, change: impl FnOnce(&mut Policy)) {
+        let mut policy = self.0.nodes.replica(node_index).policy().clone();
+        change(&mut policy);
+        self.0.feed_input(node_index, Input::SetPolicy(policy));
+    }
+
+    /// Checks that a running member is idle and, if it is `healthy`, up to date.
+    pub(super) fn check_idle_member(&mut self, node_index: usize, healthy: &[usize]) -> Verdict {
+        let (nodes, checks) = (&self.0.nodes, &mut self.0.checks);
+        let process = nodes[node_index].running();
+        process.check_idle_watches(checks, node_index)?;
+        if healthy.len() == self.0.roster.voters().len() {
+            let transfers = process.replica.raft().sending().len();
+            space::check_no_snapshot_transfers(node_index, transfers)?;
+        }
+        if healthy.contains(&node_index) {
+            let staleness = nodes.staleness(self.0.ctx.now, node_index);
+            check_fresh(node_index, staleness, self.0.ctx.timeout_max())?;
+            let is_full = self.0.hosts[node_index].space.full_disk.is_full();
+            idle::check_recovered(node_index, &process.replica, is_full)?;
+        }
+        checks.check_all_paths(node_index, &process.replica)?;
+        self.0.check_files(node_index)
+    }
+}

@@ -1,0 +1,243 @@
+//! Schedules faults, and injects those that neither end a process nor poll a replica.
+//!
+//! A fault's `count` is its sequence number among the injections of its kind. The *added* kinds are
+//! those that the published [`Fault`] enum does not have.
+
+use std::time::Duration;
+
+use quorate_core::RequestId;
+
+use super::agenda::Scheduled;
+use super::churn::pick;
+use super::context::Context;
+use super::nodes::Nodes;
+use super::operator::Topic;
+use super::streams;
+use crate::check::Checks;
+use crate::env::clock::nanos;
+use crate::env::network::Network;
+use crate::env::process;
+use crate::faults::id::{AddedKind, FaultId};
+use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
+use crate::rng::{Draw, Purpose};
+use crate::trace::event::Event;
+
+/// The `count`-th injection of a fault.
+pub(super) struct Injection {
+    pub(super) fault: Fault,
+    pub(super) count: u64,
+    /// The target that a plan names.
+    pub(super) planned_target: Option<usize>,
+    /// The randomly drawn target.
+    pub(super) random_target: usize,
+    pub(super) draw: Draw,
+}
+
+impl Injection {
+    pub(super) fn node_index(&self) -> usize {
+        self.planned_target.unwrap_or(self.random_target)
+    }
+
+    /// Records and counts the injection at `node_index`.
+    pub(super) fn record(&self, ctx: &mut Context, node_index: usize) {
+        ctx.record(self.fault, node_index, self.count);
+    }
+}
+
+/// Injects faults into the machines and the network.
+pub(super) struct Injector<'a> {
+    pub(super) ctx: &'a mut Context,
+    pub(super) nodes: &'a mut Nodes,
+    pub(super) network: &'a mut Network,
+    pub(super) checks: &'a mut Checks,
+}
+
+impl Injector<'_> {
+    /// Schedules the `count`-th fault of a kind, if it is enabled.
+    pub(super) fn schedule_injection(&mut self, fault: Fault, count: u64) {
+        let mut draw = self.ctx.draw(Purpose::Fault, fault as u64, 2 * count);
+        let intensity = self.ctx.faults.intensity(fault);
+        if intensity > 0 {
+            let gap = process::gap(fault.kind(), intensity, self.ctx.timeout_max(), &mut draw);
+            self.ctx.schedule(gap, Event::inject(fault, count));
+        }
+    }
+
+    /// The same for a kind that [`Fault`] does not have.
+    pub(super) fn schedule_added(&mut self, kind: &AddedKind, count: u64) {
+        let (fault, intensity) = (kind.id, self.ctx.faults.intensity(kind.id));
+        if let Some(mean) = (nanos(self.ctx.timeout_max()) * kind.gap * 100).checked_div(intensity)
+        {
+            let mut draw = self.ctx.draw(Purpose::Fault, fault.stream(), 2 * count);
+            let delay = Duration::from_nanos(draw.below(2 * mean));
+            self.ctx.schedule(
+                delay,
+                Scheduled::Inject {
+                    fault,
+                    count,
+                    node_index: None,
+                },
+            );
+        }
+    }
+
+    /// P11: the time until the next step of a large operation at `node_index`.
+    pub(super) fn step_delay(&mut self, node_index: usize, timer: u64) -> Duration {
+        let intensity = self.ctx.faults.intensity(FaultId::SLOW_STEPS);
+        let process = self.nodes[node_index].process().filter(|_| intensity > 0);
+        if !process.is_some_and(|it| it.replica.store().has_backlog()) {
+            return Duration::ZERO;
+        }
+        self.ctx.faults.counters.record(FaultId::SLOW_STEPS);
+        let stream = streams::SLOW_STEP | node_index as u64;
+        let mut draw = self.ctx.draw(Purpose::TIMER, stream, timer);
+        Duration::from_micros(draw.below(intensity * 100))
+    }
+
+    /// K10: the client of a request that has just arrived may cancel it within 2 ms.
+    pub(super) fn cancel_soon(&mut self, node_index: usize, request: RequestId) {
+        let intensity = self.ctx.faults.intensity(FaultId::QUICK_CANCEL);
+        if intensity == 0 {
+            return;
+        }
+        let incarnation = self.nodes[node_index].incarnation;
+        let count = (incarnation << 32) | request.0;
+        let stream = streams::QUICK_CANCEL | node_index as u64;
+        let mut draw = self.ctx.draw(Purpose::Request, stream, count);
+        let chance = draw.percent(intensity / 5);
+        if self.ctx.faults.try_inject(
+            FaultId::QUICK_CANCEL,
+            Place::Node(node_index),
+            count,
+            chance,
+        ) {
+            let delay = Duration::from_micros(draw.below(2_000));
+            self.ctx
+                .schedule(delay, Event::cancel(node_index, incarnation, request));
+        }
+    }
+
+    /// Arms a crash between two effects or during a WAL write (P2).
+    pub(super) fn arm_crash(&mut self, mut injection: Injection) {
+        let node_index = self.pick_target_preferring_leader(&mut injection);
+        let (effects, in_wal_write) = (injection.draw.below(12), injection.draw.percent(50));
+        self.ctx
+            .faults
+            .record(injection.fault, Place::Node(node_index), injection.count);
+        match self.nodes[node_index].process_mut() {
+            Some(process) if in_wal_write => process.arm_wal_write_crash(),
+            Some(process) => process.arm_crash_after(effects),
+            None => {}
+        }
+    }
+
+    /// Pauses a process (P5).
+    pub(super) fn pause_process(&mut self, mut injection: Injection) {
+        let node_index = injection.node_index();
+        if !self.nodes.is_running(node_index) {
+            return;
+        }
+        injection.record(self.ctx, node_index);
+        // Do not shorten a suspension in progress.
+        let until = self.ctx.now + process::pause(self.ctx.timeout_max(), &mut injection.draw);
+        let node = &mut self.nodes[node_index];
+        node.paused_until = node.paused_until.max(until);
+    }
+
+    /// Suspends a machine together with its clock (C5).
+    pub(super) fn suspend_machine(&mut self, mut injection: Injection) {
+        let node_index = self.pick_target_preferring_leader(&mut injection);
+        if !self.nodes.is_running(node_index) {
+            return;
+        }
+        injection.record(self.ctx, node_index);
+        let (timeout_max, draw) = (self.ctx.timeout_max(), &mut injection.draw);
+        // Usually long enough for another leader to be elected.
+        let duration = process::pause(timeout_max, draw) + timeout_max;
+        let until = (self.ctx.now + duration).max(self.nodes[node_index].paused_until);
+        self.nodes[node_index].clock.suspend(self.ctx.now, until);
+        self.checks.on_clock_suspended(until);
+        self.nodes[node_index].paused_until = until;
+        // It does not know how long it was suspended, and may not hear from its peers at once.
+        let notified_at = until + Duration::from_nanos(draw.below(2 * nanos(timeout_max)));
+        match draw.below(3) {
+            0 => {}
+            1 => self.network.cut_off(node_index, self.ctx.now, notified_at),
+            _ => self.network.stall(node_index, notified_at),
+        }
+    }
+
+    /// Fills a disk for a while (D12).
+    pub(super) fn fill_disk(&mut self, mut injection: Injection) {
+        let (node_index, timeout_max) = (injection.node_index(), nanos(self.ctx.timeout_max()));
+        self.ctx
+            .faults
+            .record(injection.fault, Place::Node(node_index), injection.count);
+        self.nodes[node_index].disk.borrow_mut().set_full(true);
+        let mut until = self.ctx.now + Duration::from_nanos(injection.draw.skewed(2 * timeout_max));
+        // Sometimes keep it full long enough for a leader to find no successor and refuse writes.
+        let stream = streams::LONG_FULL_DISK | node_index as u64;
+        let mut draw = self.ctx.draw(Purpose::Fault, stream, injection.count);
+        // A single member cannot transfer leadership, so it refuses writes until then.
+        let longest = if self.nodes.len() == 1 { 150 } else { 30 };
+        if draw.one_in(2) {
+            until = until + Duration::from_nanos(draw.skewed(longest * timeout_max));
+        }
+        self.ctx.queue.push(until, Event::disk_freed(node_index));
+    }
+
+    /// Injects a partition or another scheduled link fault.
+    pub(super) fn cut_links(&mut self, mut injection: Injection) {
+        if self.nodes.len() > 1 {
+            let (fault, planned_target) = (injection.fault, Some(injection.node_index()));
+            let node =
+                self.network
+                    .inject(fault, self.ctx.now, planned_target, &mut injection.draw);
+            injection.record(self.ctx, node);
+        }
+    }
+
+    /// Partitions a leader, so that its new entries exist nowhere else. It usually crashes before
+    /// it reconnects, leaving a log tail that may conflict with the others'.
+    pub(super) fn isolate_leader(&mut self, node_index: usize, draw: &mut Draw) {
+        let timeout_max = nanos(self.ctx.timeout_max());
+        let duration = draw.between(timeout_max / 2, 2 * timeout_max);
+        let until = self.ctx.now + Duration::from_nanos(duration);
+        self.network.cut_off(node_index, self.ctx.now, until);
+        let incarnation = self.nodes[node_index].incarnation;
+        if draw.percent(70) {
+            let delay = Duration::from_nanos(draw.below(duration));
+            self.ctx
+                .schedule(delay, Event::crash(node_index, incarnation));
+        }
+    }
+
+    /// The planned target, or else the leader (60%) or a random node.
+    fn pick_target_preferring_leader(&self, injection: &mut Injection) -> usize {
+        let leader = self.nodes.leader().filter(|_| injection.draw.percent(60));
+        injection
+            .planned_target
+            .or(leader)
+            .unwrap_or(injection.random_target)
+    }
+
+    /// Interrupts a membership change (M6) that `leader` has appended, but not sent yet.
+    pub(super) fn interrupt_change(&mut self, leader: usize) {
+        let mut draw = Topic::Interruption.draw(self.ctx);
+        let node_index = pick(&self.nodes.in_service(), &mut draw).unwrap_or(leader);
+        let timeout_max = self.ctx.timeout_max();
+        match draw.below(5) {
+            0 | 1 => self.isolate_leader(leader, &mut draw),
+            2 => self
+                .network
+                .cut_off(node_index, self.ctx.now, self.ctx.now + timeout_max * 3),
+            _ => {
+                let delay = draw.duration_around(timeout_max / 20);
+                let incarnation = self.nodes[node_index].incarnation;
+                self.ctx
+                    .schedule(delay, Event::crash(node_index, incarnation));
+            }
+        }
+    }
+}

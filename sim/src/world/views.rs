@@ -1,0 +1,100 @@
+//! Lends each kind of work the parts of a [`Simulation`] that it needs. None of these can poll a
+//! replica.
+
+use super::Simulation;
+use super::connections::Transport;
+use super::injector::Injector;
+use super::power_cuts::Auditor;
+use super::session::Tasks;
+use super::space::SpaceKeeper;
+use super::timeline::Recorder;
+use super::transfers::SnapshotIo;
+use super::watchdog::Inspection;
+
+impl Simulation {
+    pub(super) const fn transport(&mut self) -> Transport<'_> {
+        Transport {
+            ctx: &mut self.ctx,
+            nodes: &mut self.nodes,
+            hosts: &mut self.hosts,
+            checks: &mut self.checks,
+            network: &self.network,
+            roster: &self.roster,
+        }
+    }
+
+    pub(super) const fn snapshots(&mut self) -> SnapshotIo<'_> {
+        SnapshotIo {
+            ctx: &mut self.ctx,
+            transfers: &mut self.transfers,
+            nodes: &mut self.nodes,
+            network: &mut self.network,
+            hosts: &mut self.hosts,
+            storages: &mut self.storages,
+            checks: &mut self.checks,
+            coverage: &mut self.coverage,
+            heal: self.heal.as_mut(),
+            needs_poll: None,
+        }
+    }
+
+    pub(super) const fn space_keeper(&mut self) -> SpaceKeeper<'_> {
+        SpaceKeeper {
+            ctx: &mut self.ctx,
+            nodes: &mut self.nodes,
+            hosts: &mut self.hosts,
+            checks: &mut self.checks,
+        }
+    }
+
+    pub(super) const fn tasks(&mut self) -> Tasks<'_> {
+        Tasks {
+            ctx: &mut self.ctx,
+            sessions: &mut self.sessions,
+            nodes: &self.nodes,
+            checks: &mut self.checks,
+        }
+    }
+
+    pub(super) const fn injector(&mut self) -> Injector<'_> {
+        Injector {
+            ctx: &mut self.ctx,
+            nodes: &mut self.nodes,
+            network: &mut self.network,
+            checks: &mut self.checks,
+        }
+    }
+
+    pub(super) const fn auditor(&mut self) -> Auditor<'_> {
+        Auditor {
+            ctx: &self.ctx,
+            checks: &mut self.checks,
+            nodes: &self.nodes,
+            storages: &self.storages,
+            roster: &self.roster,
+        }
+    }
+
+    pub(super) const fn inspection(&mut self) -> Inspection<'_> {
+        Inspection {
+            ctx: &self.ctx,
+            watchdog: &mut self.watchdog,
+            checks: &mut self.checks,
+            nodes: &self.nodes,
+            roster: &self.roster,
+            network: &self.network,
+        }
+    }
+
+    pub(super) const fn recorder(&mut self) -> Recorder<'_> {
+        Recorder {
+            ctx: &self.ctx,
+            timeline: &mut self.timeline,
+            nodes: &self.nodes,
+            network: &self.network,
+            clients: &self.clients,
+            transfers: &self.transfers,
+            heal: &self.heal,
+        }
+    }
+}
