@@ -258,6 +258,8 @@ impl Simulation {
         self.checks.on_idle(now, node_index, replica, jobs)?;
         if self.checks.is_enabled() {
             self.hosts.compare_hashes(now, node_index, replica)?;
+            let alarm = &mut self.hosts[node_index].quota_alarm;
+            alarm.on_idle(replica.store().live_bytes())?;
             process.check_pending_requests(node_index, &self.ctx.options.config)?;
         }
         process.check_cancelled_requests(node_index)?;
@@ -301,6 +303,10 @@ impl Simulation {
         let (now, replica) = (self.ctx.now, self.nodes.replica(node_index));
         self.checks
             .check_output(now, node_index, &output, replica)?;
+        if self.checks.is_enabled() {
+            let alarm = &mut self.hosts[node_index].quota_alarm;
+            alarm.on_output(&output, replica.store().live_bytes())?;
+        }
         if let Output::SendSnapshot { to } = output {
             let term = replica.raft().hard_state().term;
             self.checks.on_snapshot_request(now, node_index, to, term)?;

@@ -14,7 +14,9 @@ use super::connections::Connections;
 use super::context::Context;
 use super::heal::Obstruction;
 use super::nodes::Nodes;
+use super::policy::MemberPolicy;
 use super::purge::LogPurging;
+use super::quota_alarm::CheckedAlarm;
 use super::space::Space;
 use super::transfers::transfer_limits;
 use crate::check::Verdict;
@@ -49,6 +51,7 @@ pub(super) struct Host {
     /// The header and the slices of the last verified snapshot.
     pub(super) verified: Option<(SnapshotHeader, Vec<Arc<SliceInfo>>)>,
     pub(super) space: Space,
+    pub(super) quota_alarm: CheckedAlarm,
     pub(super) log_purge: LogPurging,
 }
 
@@ -78,12 +81,14 @@ impl Hosts {
 
     /// Creates the state machines of a process that has just started.
     pub(super) fn start(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) -> Verdict {
+        let policy = MemberPolicy::of(ctx.seed, &nodes.versions, node_index);
         self.all[node_index] = Some(Host {
             connections: Connections::new(&ctx.bootstrap, nodes, node_index)?,
             receiver: CheckedReceiver::new(node_index, &transfer_limits(ctx)),
             stored_header: None,
             verified: None,
             space: Space::new(ctx.seed, &ctx.options.config, &ctx.limits, node_index),
+            quota_alarm: CheckedAlarm::new(node_index, policy.map(MemberPolicy::quota_bytes)),
             log_purge: LogPurging::default(),
         });
         self.hash_checks.members.remove(&nodes[node_index].id);

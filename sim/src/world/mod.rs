@@ -32,6 +32,7 @@ mod policy;
 mod power_cuts;
 mod purge;
 pub mod queue;
+mod quota_alarm;
 mod requests;
 mod roster;
 mod session;
