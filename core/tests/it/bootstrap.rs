@@ -1,5 +1,5 @@
-//! Model-checks the bootstrap protocol: in every order of events for two members, and in random
-//! orders for more. Members can crash, and their disks can be wiped.
+//! Model-checks the bootstrap protocol: in every order of events for two members, and in many
+//! orders for three. The simulator runs long random schedules of crashes and wiped disks.
 //!
 //! In that protocol, each initial member learns the disk ID of every peer through a handshake (a
 //! *challenge* and its response). It then stores a *record* of all members and their disks, and
@@ -458,100 +458,92 @@ fn three_members_are_safe_in_many_orders() {
     assert!(search(world, 8_000) >= 8_000);
 }
 
-/// Runs random events including wipes, then runs without faults until the cluster settles.
-fn run_random_schedule(seed: u64, size: usize, wipes: u32) -> World {
-    let mut rng = Rng::new(seed);
-    let mut world = World::new(
-        size,
-        Limits {
-            wipes,
-            crashes: 2,
-            ..Limits::NO_FAULTS
-        },
-    );
-    for _ in 0..rng.below(400) {
-        apply_random_event(&mut world, &mut rng);
-        world.check_safety();
-    }
-    world.limits = Limits::NO_FAULTS;
-    for _ in 0..2000 {
-        apply_random_event(&mut world, &mut rng);
-        world.check_safety();
-    }
+/// Three members that have stored the same record. No confirmation has arrived yet.
+fn three_members_with_a_record() -> World {
+    let limits = Limits {
+        wipes: 2,
+        ..Limits::NO_FAULTS
+    };
+    let mut world = World::new(3, limits);
+    world.completes_immediately = true;
+    (0..3).for_each(|member| challenge_peers(&mut world, member));
     world
 }
 
-fn apply_random_event(world: &mut World, rng: &mut Rng) {
-    let mut events = world.possible_events();
-    // Keep repeated messages from crowding out the other events.
-    let kind = rng.below(4);
-    let is_packet = |event: &Event| matches!(event, Event::Deliver(_));
-    if events.iter().any(|event| !is_packet(event)) && kind > 0 {
-        events.retain(|event| !is_packet(event));
-    }
-    if rng.below(30) > 0 {
-        events.retain(|event| !matches!(event, Event::Wipe(_)));
-    }
-    if !events.is_empty() {
-        let nth = random_index(rng, events.len());
-        world.apply(events.swap_remove(nth));
+fn challenge_peers(world: &mut World, member: usize) {
+    for peer in (0..world.members.len()).filter(|&peer| peer != member) {
+        world.apply(Event::Challenge { member, peer });
     }
 }
 
-/// All members finish with the same record. If a disk was wiped too late, that member gets an error
-/// and the others finish without it.
-#[test]
-fn every_member_initializes_or_reports_why_not() {
-    let mut late_wipes = 0;
-    for seed in 0..300 {
-        let size = 2 + usize::try_from(seed % 3).unwrap();
-        let world = run_random_schedule(seed, size, 1);
-        let initialized: BTreeSet<_> = world
-            .members
-            .iter()
-            .filter_map(|member| member.initialized.clone())
-            .collect();
-        assert_eq!(
-            initialized.len(),
-            1,
-            "seed {seed}: all members agree on the record"
-        );
-        let record = initialized.first().unwrap();
-        for member in &world.members {
-            if record.names(member.identity.disk) {
-                assert_eq!(
-                    member.initialized.as_ref(),
-                    Some(record),
-                    "seed {seed}: {}",
-                    member.identity.name
-                );
-                assert!(member.bootstrap.waiting_for().is_empty());
-            } else {
-                let member_name = member.identity.name.clone();
-                let error = InitialClusterError::NotFounded {
-                    member: member_name,
-                };
-                assert!(
-                    member.errors.contains(&error),
-                    "seed {seed}: the error is reported"
-                );
-                assert_eq!(member.initialized, None);
-                late_wipes += 1;
-            }
+/// The messages that the current disk of member `from` has sent to member `to`.
+fn deliveries(world: &World, from: usize, to: usize) -> Vec<Event> {
+    let disk = world.members[from].identity.disk;
+    let packets = world.sent.values().cloned();
+    packets
+        .filter(|packet| (packet.disk, packet.to) == (disk, to))
+        .map(Event::Deliver)
+        .collect()
+}
+
+/// Delivers all messages so far, for each pair of sender and receiver in turn.
+fn deliver(world: &mut World, links: &[(usize, usize)]) {
+    for &(from, to) in links {
+        for event in deliveries(world, from, to) {
+            world.apply(event);
+            world.check_safety();
         }
     }
-    assert!(
-        late_wipes > 10,
-        "only {late_wipes} runs covered the late case"
-    );
 }
 
 #[test]
-fn random_wipes_and_crashes_are_safe() {
-    for seed in 1000..1200 {
-        let size = 3 + usize::try_from(seed % 2).unwrap();
-        run_random_schedule(seed, size, 3);
+fn every_peer_must_confirm_the_current_record() {
+    let mut world = three_members_with_a_record();
+    deliver(&mut world, &[(1, 0)]);
+    assert_eq!(world.members[0].bootstrap.waiting_for(), ["n2"]);
+
+    world.apply(Event::Wipe(2));
+    challenge_peers(&mut world, 0);
+    challenge_peers(&mut world, 2);
+    deliver(&mut world, &[(2, 0)]);
+    assert_eq!(world.members[0].bootstrap.waiting_for(), ["n1"]);
+}
+
+#[test]
+fn a_member_that_is_wiped_too_late_gets_an_error_and_the_others_initialize() {
+    for n1_sees_the_new_disk in [false, true] {
+        let mut world = three_members_with_a_record();
+        deliver(&mut world, &[(1, 0), (2, 0)]);
+        let record = world.members[0].initialized.clone();
+        assert!(record.is_some());
+        world.apply(Event::Wipe(2));
+        challenge_peers(&mut world, 2);
+        if n1_sees_the_new_disk {
+            challenge_peers(&mut world, 1);
+        }
+        deliver(&mut world, &[(1, 0), (0, 1), (2, 0), (0, 2)]);
+
+        assert_eq!(world.members[1].initialized, record);
+        assert!(world.members[1].bootstrap.waiting_for().is_empty());
+        assert_eq!(world.members[2].initialized, None);
+        let error = InitialClusterError::NotFounded { member: name(2) };
+        assert!(world.members[2].errors.contains(&error));
     }
+}
+
+/// n1 may already have confirmed its new record to the two wiped members.
+#[test]
+fn a_final_record_is_not_adopted_from_a_disk_that_has_been_replaced() {
+    let mut world = three_members_with_a_record();
+    deliver(&mut world, &[(1, 0), (2, 0)]);
+    world.apply(Event::Wipe(2));
+    challenge_peers(&mut world, 1);
+    deliver(&mut world, &[(1, 0)]);
+    let delayed = deliveries(&world, 0, 1);
+    world.apply(Event::Wipe(0));
+    challenge_peers(&mut world, 1);
+    delayed.into_iter().for_each(|event| world.apply(event));
+    assert_eq!(world.members[1].initialized, None);
 }
 
 #[test]

@@ -396,13 +396,11 @@ impl RaftCluster {
 
     /// The IDs of the entries in the in-memory log of `node`.
     pub(super) fn log(&self, node: u64) -> Vec<LogId> {
-        log_of(self.raft(node)).map(|entry| entry.id).collect()
+        let raft = self.raft(node);
+        let indexes = raft.log_start().index.0 + 1..=raft.last().index.0;
+        let entries = indexes.map(|index| raft.entry(Index(index)).expect("the entry is retained"));
+        entries.map(|entry| entry.id).collect()
     }
-}
-
-pub(super) fn log_of(raft: &Raft) -> impl Iterator<Item = &Entry> {
-    let range = raft.log_start().index.0 + 1..=raft.last().index.0;
-    range.map(|index| raft.entry(Index(index)).expect("the entry is retained"))
 }
 
 pub(super) fn disk_id(node: NodeId) -> DiskId {

@@ -5,6 +5,5 @@ mod cluster;
 mod cluster_time;
 mod invalid_messages;
 mod paper;
-mod random_faults;
 mod repair;
 mod scripts;

@@ -121,6 +121,18 @@ fn s5_2_a_vote_is_sent_only_when_it_is_durable() {
 }
 
 #[test]
+fn s5_2_a_candidate_counts_only_votes_of_its_term() {
+    let mut cluster = RaftCluster::with_log(3, &[1]);
+    cluster.fire_election_timer(1);
+    cluster.inject(2, 1, 4, MessageBody::PreVoteReply { granted: true });
+    cluster.settle();
+    for (term, role) in [(3, Role::Candidate), (4, Role::Leader)] {
+        cluster.inject(2, 1, term, MessageBody::VoteReply { granted: true });
+        assert_eq!(cluster.raft(1).role(), role);
+    }
+}
+
+#[test]
 fn s5_2_a_candidate_needs_a_majority_and_its_own_vote_on_disk() {
     let mut cluster = RaftCluster::new(5, 0);
     let others: Vec<_> = (2..=5).map(NodeId).collect();
@@ -375,6 +387,20 @@ fn s5_3_a_late_write_does_not_cover_replaced_entries() {
     cluster.poll_all();
     assert_eq!(cluster.sent(1, 3), [matched(4)]);
     assert_eq!(cluster.disk(1).last(), id(4, 3));
+}
+
+#[test]
+fn s5_3_a_leader_repeats_the_appends_that_a_broken_connection_has_lost() {
+    let mut cluster = RaftCluster::new(2, 0);
+    cluster.elect(1);
+    cluster.propose(1).expect("n1 is the leader");
+    cluster.poll_all();
+    cluster.network.clear();
+    cluster.raft_mut(1).unreachable(NodeId(2));
+    cluster.run_for(cluster.config.heartbeat_interval);
+    let next = cluster.propose(1).expect("n1 is the leader");
+    cluster.settle();
+    assert_eq!(cluster.raft(2).committed(), next.index);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use quorate_core::{Config, Index, NodeId};
 use quorate_core_testing::Log;
 
 use super::cluster::{RaftCluster, disk_with_log, entry, vote_request};
-use crate::fixtures::{append, id, matched, matched_in_round};
+use crate::fixtures::{append, conflict, id, matched, matched_in_round};
 
 /// n1 of three, in term 3. Its log had three entries, of which only the first is left.
 fn corrupt_member(config: Config) -> RaftCluster {
@@ -106,4 +106,13 @@ fn a_leader_does_not_count_a_member_under_repair() {
     assert_eq!(cluster.raft(1).committed(), Index(0));
     cluster.inject(2, 1, 4, matched(2));
     assert_eq!(cluster.raft(1).committed(), Index(2));
+}
+
+#[test]
+fn a_leader_does_not_count_an_acknowledged_entry_that_the_member_has_lost() {
+    let mut cluster = RaftCluster::elected_with_log(3, &[1]);
+    cluster.inject(2, 1, 4, matched(2));
+    cluster.inject(2, 1, 4, conflict(2, id(1, 1)));
+    cluster.persist(NodeId(1));
+    assert_eq!(cluster.raft(1).committed(), Index(0));
 }
