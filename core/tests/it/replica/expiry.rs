@@ -41,7 +41,7 @@ fn keys_due_together_expire_in_one_entry_and_never_early() {
 }
 
 #[test]
-fn an_expiry_beyond_the_batch_limit_continues_without_delay() {
+fn an_expiry_beyond_the_batch_limit_continues_in_further_entries_without_delay() {
     let mut member = Member::single(Config {
         expiry_batch_max: 3,
         ..Config::default()
@@ -51,7 +51,10 @@ fn an_expiry_beyond_the_batch_limit_continues_without_delay() {
             .write(set_with_ttl(&format!("/k{number}"), seconds(1)))
             .unwrap();
     }
+    let applied_before = member.store().applied().index;
     member.run_for(millis(1102));
+    let entries = member.store().applied().index.0 - applied_before.0;
+    assert_eq!(entries, 4, "an entry expires at most three keys");
     assert_eq!(member.store().key_count(), 0);
     assert_eq!(member.store().revision(), V2Index(20));
 }
