@@ -5,6 +5,7 @@
     reason = "a panic in a test is the report of its failure"
 )]
 
+mod admission;
 mod bootstrap;
 mod codec;
 mod fixtures;
@@ -12,6 +13,7 @@ mod golden;
 mod harness;
 mod raft;
 mod replica;
+mod snapshot;
 mod space;
 mod store;
 mod structure;

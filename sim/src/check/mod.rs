@@ -22,7 +22,6 @@
 //! | birth (cluster bootstrap) | [`bootstrap`](crate::world::bootstrap) |
 //! | codec, wal, peer-fault, panic | production code rejecting its own data, or panicking |
 
-pub(crate) mod admission;
 mod backup;
 pub mod blackbox;
 pub(crate) mod cluster_time;

@@ -47,13 +47,6 @@ impl SnapshotData {
         })
     }
 
-    /// `tables`, with a made-up file for each slice.
-    pub(crate) fn with_files(tables: Tables, mut content: impl FnMut() -> Vec<u8>) -> Self {
-        let file = |&id| (slice::file_name(id), content());
-        let files = tables.slices.iter().map(file).collect();
-        Self { tables, files }
-    }
-
     /// A copy with the files of only these slices.
     pub(crate) fn with_only(&self, slices: &BTreeSet<SliceId>) -> Self {
         let files = self

@@ -3,6 +3,8 @@
 //!
 //! A connection is made when a node starts or a message arrives, and each direction is admitted on
 //! its own. The connection of a removed member stays open, so that the replica must ignore it too.
+//!
+//! * **I1.** A peer is refused as removed only if its removal is committed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +21,6 @@ use super::node::{disk_id, identity};
 use super::nodes::Nodes;
 use super::policy::MemberPolicy;
 use super::roster::Roster;
-use crate::check::admission::CheckedRoster;
 use crate::check::{Checks, Verdict, Violation, ensure};
 use crate::env::network::Network;
 use crate::trace::event::Event;
@@ -27,7 +28,7 @@ use crate::trace::event::Event;
 /// The transport of one process.
 #[derive(Debug)]
 pub(super) struct Connections {
-    roster: CheckedRoster,
+    roster: PeerRoster,
     /// The peer directory that the roster was last updated with.
     directory: Arc<PeerDirectory>,
     /// By node index: the incarnation of the admitted process, and its entry in the roster.
@@ -44,29 +45,19 @@ pub(super) enum Trigger {
 }
 
 impl Connections {
-    pub(super) fn new(
-        bootstrap: &BootstrapRecord,
-        nodes: &Nodes,
-        node_index: usize,
-    ) -> Result<Self, Violation> {
+    pub(super) fn new(bootstrap: &BootstrapRecord, nodes: &Nodes, node_index: usize) -> Self {
         let node = &nodes[node_index];
         let process = node.running();
         let directory = process.replica.peer_directory().clone();
-        let (token, limit) = (&bootstrap.token, PeerRoster::PEERS_MAX);
-        let mut roster = CheckedRoster::new(
-            node_index,
-            identity(node_index),
-            token,
-            &BTreeMap::new(),
-            limit,
-        )?;
-        roster.initialize(bootstrap, node.id, &directory.peers)?;
-        roster.update(&directory)?;
-        Ok(Self {
+        let (token, limit) = (bootstrap.token.clone(), PeerRoster::PEERS_MAX);
+        let mut roster = PeerRoster::new(identity(node_index), token, &BTreeMap::new(), limit);
+        roster.initialize(bootstrap, node.id, &directory.peers);
+        roster.update(&directory);
+        Self {
             roster,
             directory,
             admitted: vec![None; nodes.len()],
-        })
+        }
     }
 }
 
@@ -109,24 +100,22 @@ impl Transport<'_> {
     }
 
     /// Brings the roster of `node_index` up to date with its replica.
-    fn update_roster(&mut self, node_index: usize) -> Verdict {
+    fn update_roster(&mut self, node_index: usize) {
         let (Some(process), Some(host)) = (
             self.nodes[node_index].process(),
             self.hosts.get_mut(node_index),
         ) else {
-            return Ok(());
+            return;
         };
         let (connections, current) = (&mut host.connections, process.replica.peer_directory());
         if Arc::ptr_eq(&connections.directory, current) {
-            return Ok(());
+            return;
         }
         connections.directory = current.clone();
-        connections.roster.update(current)?;
-        let roster = connections.roster.roster();
+        connections.roster.update(current);
         for link in &mut connections.admitted {
-            link.take_if(|(_, handle)| roster.entry(*handle).is_none());
+            link.take_if(|(_, handle)| connections.roster.entry(*handle).is_none());
         }
-        Ok(())
     }
 
     /// Performs the handshake of `from` at `to`, unless they are already connected. Returns whether
@@ -140,7 +129,7 @@ impl Transport<'_> {
         if !self.nodes.is_running(to) {
             return Ok(false);
         }
-        self.update_roster(to)?;
+        self.update_roster(to);
         let incarnation = self.nodes[from].incarnation;
         let link = self.hosts[to].connections.admitted[from];
         if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
@@ -172,14 +161,14 @@ impl Transport<'_> {
     /// Builds the hello of `from` and has the roster of `to` decide on it. Returns whether it is
     /// admitted.
     fn admit(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
-        self.update_roster(from)?;
+        self.update_roster(from);
         let id = PeerId::new(self.nodes[from].id, &identity(from));
         let connections = &mut self.hosts[to].connections;
         if let Some((_, handle)) = connections.admitted[from].take() {
-            connections.roster.on_disconnected(handle)?;
+            connections.roster.on_disconnected(handle);
         }
         if !connections.directory.peers.contains_key(&id.node) {
-            self.collect_secrets(to)?;
+            self.collect_secrets(to);
         }
         let mut hello = Handshake::new(identity(from), self.ctx.bootstrap.token.clone());
         (hello.cluster, hello.node) = (Some(self.ctx.bootstrap.hash()), Some(id.node));
@@ -189,10 +178,10 @@ impl Transport<'_> {
         let secret = self.hosts[from].connections.directory.secret;
         let incarnation = self.nodes[from].incarnation;
         let connections = &mut self.hosts[to].connections;
-        match connections
-            .roster
-            .admit(&hello, secret.map(|it| (it, id)))?
-        {
+        // Stands in for the MAC in a hello: the secret and the identity that it was made from.
+        let voucher = secret.map(|secret| (secret, id));
+        let is_vouched = |secret, id: &PeerId| voucher == Some((secret, *id));
+        match connections.roster.admit(&hello, is_vouched).peer {
             Ok(handle) => connections.admitted[from] = Some((incarnation, handle)),
             Err(Rejection::Removed(_)) => self.report_removal(from, to)?,
             Err(_) => {}
@@ -201,25 +190,20 @@ impl Transport<'_> {
     }
 
     /// Gives `node_index` the cluster secrets that its connected peers would have sent it.
-    fn collect_secrets(&mut self, node_index: usize) -> Verdict {
+    fn collect_secrets(&mut self, node_index: usize) {
         for peer in self.reachable_peers(node_index) {
-            self.update_roster(peer)?;
+            self.update_roster(peer);
             let directory = &self.hosts[peer].connections.directory;
             let is_listed = directory.peers.contains_key(&self.nodes[node_index].id);
             let (secret, node) = (directory.secret, Some(self.nodes[peer].id));
             let roster = &mut self.hosts[node_index].connections.roster;
-            let entry = roster
-                .roster()
-                .entries()
-                .iter()
-                .find(|it| it.node() == node);
+            let entry = roster.entries().iter().find(|it| it.node() == node);
             if let (true, Some(secret), Some(handle)) =
                 (is_listed, secret, entry.map(|it| it.handle))
             {
                 roster.on_secret(handle, secret);
             }
         }
-        Ok(())
     }
 
     /// Handles a connection that `refuser` has refused because `node_index` is removed. The removed

@@ -172,7 +172,7 @@ impl Simulation {
             self.submit(change, &mut Topic::PurgeFormat.draw(&self.ctx))?;
         }
         for node_index in 0..self.nodes.len() {
-            self.snapshots().expire_snapshot(node_index)?;
+            self.snapshots().expire_snapshot(node_index);
         }
         if self.heal.is_none() && self.checks.is_enabled() {
             self.inspection().run()?;

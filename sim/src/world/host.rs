@@ -6,7 +6,7 @@ use std::ops;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::snapshot::SnapshotHeader;
+use quorate_core::snapshot::{Receiver, SnapshotHeader};
 use quorate_core::store::{SliceId, SliceInfo};
 use quorate_core::{Index, Instant, NodeId, Replica};
 
@@ -21,7 +21,6 @@ use super::space::Space;
 use super::transfers::transfer_limits;
 use crate::check::Verdict;
 use crate::check::hashes::HashChecks;
-use crate::check::transfer::CheckedReceiver;
 use crate::env::clock::Time;
 use crate::rng::{Purpose, Seed};
 
@@ -45,7 +44,7 @@ fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
 #[derive(Debug)]
 pub(super) struct Host {
     pub(super) connections: Connections,
-    pub(super) receiver: CheckedReceiver,
+    pub(super) receiver: Receiver,
     /// The header of the snapshot that is being stored.
     pub(super) stored_header: Option<SnapshotHeader>,
     /// The header and the slices of the last verified snapshot.
@@ -80,11 +79,11 @@ impl Hosts {
     }
 
     /// Creates the state machines of a process that has just started.
-    pub(super) fn start(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) -> Verdict {
+    pub(super) fn start(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) {
         let policy = MemberPolicy::of(ctx.seed, &nodes.versions, node_index);
         self.all[node_index] = Some(Host {
-            connections: Connections::new(&ctx.bootstrap, nodes, node_index)?,
-            receiver: CheckedReceiver::new(node_index, &transfer_limits(ctx)),
+            connections: Connections::new(&ctx.bootstrap, nodes, node_index),
+            receiver: Receiver::new(&transfer_limits(ctx)),
             stored_header: None,
             verified: None,
             space: Space::new(ctx.seed, &ctx.options.config, &ctx.limits, node_index),
@@ -92,7 +91,6 @@ impl Hosts {
             log_purge: LogPurging::default(),
         });
         self.hash_checks.members.remove(&nodes[node_index].id);
-        Ok(())
     }
 
     /// Steps the comparison of state hashes (E6) after a poll.

@@ -163,7 +163,7 @@ impl Simulation {
         self.coverage.on_start(node_index, &replica);
         self.nodes[node_index].start(Process::new(replica, wal));
         self.roster.machines[node_index].has_led = false;
-        self.hosts.start(&self.ctx, &self.nodes, node_index)?;
+        self.hosts.start(&self.ctx, &self.nodes, node_index);
         let slices = slices_of(self.nodes.replica(node_index).store());
         self.space_keeper().reset_space_policy(node_index, slices)?;
         self.transport().connect(node_index)?;

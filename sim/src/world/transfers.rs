@@ -13,7 +13,7 @@ use quorate_core::codec::{
 };
 use quorate_core::replica::Input;
 use quorate_core::snapshot::{
-    Framer, Part, SendStep, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
+    Framer, Part, SendStep, Sender, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
     TransferLimits,
 };
 use quorate_core::store::{SliceId, Store};
@@ -27,7 +27,6 @@ use super::heal::Heal;
 use super::host::Hosts;
 use super::nodes::Nodes;
 use super::storage::{self, Storages};
-use crate::check::transfer::CheckedSender;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
@@ -79,7 +78,7 @@ struct Transfer {
 #[derive(Debug)]
 struct Sending {
     source: Source,
-    sender: CheckedSender,
+    sender: Sender,
 }
 
 /// A sender's checkpoint.
@@ -120,7 +119,7 @@ impl Transfer {
         matches!(self.stream, Stream::Complete)
     }
 
-    fn sender(&mut self) -> &mut CheckedSender {
+    fn sender(&mut self) -> &mut Sender {
         &mut self
             .sending
             .as_mut()
@@ -277,7 +276,7 @@ impl SnapshotIo<'_> {
         bytes: usize,
         draw: &mut Draw,
     ) -> Input {
-        let Transfer { from, to, .. } = self.transfers.active[&number];
+        let to = self.transfers.active[&number].to;
         let mut limits = transfer_limits(self.ctx);
         limits.frame_bytes = limits.frame_bytes.max(bytes / FRAMES);
         limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
@@ -289,7 +288,7 @@ impl SnapshotIo<'_> {
             limits.bytes_per_second = bytes as u64 * 1_000_000_000 / nanos(duration) + 1;
         }
         let (to, last) = (self.nodes[to].id, source.header().last);
-        let sender = CheckedSender::new(from, limits);
+        let sender = Sender::new(limits);
         self.transfers.get_mut(number).sending = Some(Sending { source, sender });
         self.transmit_frame(number, Duration::ZERO);
         Input::SnapshotStarted { to, last }
@@ -354,7 +353,7 @@ impl SnapshotIo<'_> {
         let transfer = self.transfers.get_mut(number);
         if is_cut {
             let since = *transfer.stalled_since.get_or_insert(now);
-            if now.since(since) >= transfer.sender().limits().write_timeout {
+            if now.since(since) >= transfer_limits(self.ctx).write_timeout {
                 return self.interrupt_transfer(number);
             }
             self.schedule_transfer(number, now + self.ctx.timeout_max() / 4);
@@ -417,7 +416,7 @@ impl SnapshotIo<'_> {
         let reply = if self.storages.are_used() {
             self.offer_to_storage(to, &header)?
         } else {
-            self.offer_snapshot(to, number, &header)?
+            self.offer_snapshot(to, number, &header)
         };
         self.deliver_reply(number, &reply, Duration::ZERO)
     }
@@ -428,8 +427,8 @@ impl SnapshotIo<'_> {
         node_index: usize,
         number: u64,
         header: &SnapshotHeader,
-    ) -> Result<SnapshotReply, Violation> {
-        self.expire_snapshot(node_index)?;
+    ) -> SnapshotReply {
+        self.expire_snapshot(node_index);
         let (files, evicted) = (
             SimFiles::new(self.nodes[node_index].disk.clone()),
             &self.hosts.markers[node_index].evicted,
@@ -447,7 +446,7 @@ impl SnapshotIo<'_> {
             .nodes
             .space_for_snapshot(self.ctx, node_index, bytes, number);
         let receiver = &mut self.hosts[node_index].receiver;
-        let offer = receiver.on_header(header, &local, available)?;
+        let offer = receiver.on_header(header.clone(), &local, available);
         if matches!(offer.reply, SnapshotReply::From { .. }) {
             let process = self.nodes[node_index].running_mut();
             let mut incoming = offer
@@ -459,22 +458,21 @@ impl SnapshotIo<'_> {
             self.coverage.on_transfer_start(incoming.has_begun());
             process.incoming = Some(incoming);
         }
-        Ok(offer.reply)
+        offer.reply
     }
 
     /// Discards an interrupted snapshot whose time is up.
-    pub(super) fn expire_snapshot(&mut self, node_index: usize) -> Verdict {
+    pub(super) fn expire_snapshot(&mut self, node_index: usize) {
         if self.storages.are_used() {
             self.storages
                 .expire_interrupted(self.ctx, self.nodes, node_index);
-            return Ok(());
+            return;
         }
         let now = self.nodes[node_index].clock.read(self.ctx.now);
-        if self.nodes.is_running(node_index) && self.hosts[node_index].receiver.on_time(now)? {
+        if self.nodes.is_running(node_index) && self.hosts[node_index].receiver.on_deadline(now) {
             self.nodes[node_index].running_mut().incoming = None;
             self.nodes.remove_unused_slices(node_index);
         }
-        Ok(())
     }
 
     /// Gives the sender a reply, which takes `latency` to reach it.
@@ -487,7 +485,7 @@ impl SnapshotIo<'_> {
                 source.note_corruption();
             }
         }
-        let step = transfer.sender().on_reply(&reply)?;
+        let step = transfer.sender().on_reply(reply);
         self.apply_send_step(number, step, latency)
     }
 
@@ -523,11 +521,9 @@ impl SnapshotIo<'_> {
         };
         let bytes = encode_snapshot(&frame);
         let frame = decode_snapshot(&bytes).expect("just encoded");
-        let sending = transfer.sending.as_ref().expect("the transfer has begun");
-        sending.sender.check_size(sending.source.header(), &frame)?;
-        let delay = transfer.sender().delay(now, bytes.len())?;
+        let due = transfer.sender().schedule_frame(now, bytes.len());
         transfer.stream = Stream::Sending(framer, frame);
-        self.transmit_frame(number, delay);
+        self.transmit_frame(number, due.since(now));
         Ok(())
     }
 
@@ -536,9 +532,8 @@ impl SnapshotIo<'_> {
         if !self.store_frame(to, frame)? {
             return self.send_frame(number, framer);
         }
-        let transfer = self.transfers.get_mut(number);
-        transfer.stream = Stream::Complete;
-        let timeout = transfer.sender().limits().reply_timeout;
+        self.transfers.get_mut(number).stream = Stream::Complete;
+        let timeout = transfer_limits(self.ctx).reply_timeout;
         self.schedule_transfer(number, self.ctx.now + timeout);
         let Source::Modeled(sent) = self.transfers.get_mut(number).source() else {
             self.queue_build(to, number);
@@ -553,7 +548,11 @@ impl SnapshotIo<'_> {
         if self.storages.are_used() {
             return self.storages.receive_frame(node_index, frame);
         }
-        let part = self.hosts[node_index].receiver.on_frame(frame)?;
+        let part = self.hosts[node_index].receiver.on_frame(frame);
+        let part = part.map_err(|reason| {
+            let description = format!("n{node_index} rejects a valid snapshot frame: {reason}");
+            Violation::new("R15", &[node_index], description)
+        })?;
         let is_end = part == Part::End;
         let process = self.nodes[node_index].running_mut();
         process
@@ -571,7 +570,7 @@ impl SnapshotIo<'_> {
         number: u64,
         result: Result<LogId, SnapshotRefusal>,
     ) -> Verdict {
-        let reply = self.hosts[node_index].receiver.on_verified(result)?;
+        let reply = self.hosts[node_index].receiver.on_verified(result);
         self.send_last_reply(node_index, number, &reply)
     }
 
@@ -621,7 +620,7 @@ impl SnapshotIo<'_> {
 
     fn interrupt_transfer(&mut self, number: u64) -> Verdict {
         self.close_stream(number);
-        let step = self.transfers.get_mut(number).sender().on_interrupted()?;
+        let step = self.transfers.get_mut(number).sender().on_interrupted();
         self.apply_send_step(number, step, Duration::ZERO)
     }
 
@@ -668,7 +667,7 @@ impl SnapshotIo<'_> {
         let snapshot =
             self.transfers
                 .outgoing(node_index, data, &self.hosts.markers[node_index].evicted)?;
-        let reply = self.offer_snapshot(node_index, number, &snapshot.header)?;
+        let reply = self.offer_snapshot(node_index, number, &snapshot.header);
         let SnapshotReply::From { cursor, have } = reply else {
             return Ok(());
         };
@@ -685,7 +684,7 @@ impl SnapshotIo<'_> {
 }
 
 /// The next frame that `sender` sends. Failing to produce one violates H1.
-pub(super) fn next_frame(
+fn next_frame(
     sender: usize,
     snapshot: &Outgoing,
     framer: &mut Framer,

@@ -1,10 +1,9 @@
-//! Drills: short runs of core's small state machines on their own, at the start of every seed.
+//! Drills: short runs of core's small state machines on their own, at the start of a seed.
 //!
 //! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
-//! does: misconfigured peers, invalid frames, greedy clients, lasting overload, corrupt members,
-//! and distant members on a network without jitter.
+//! does: greedy clients, lasting overload, corrupt members, and distant members on a network
+//! without jitter.
 
-mod admission;
 mod cluster;
 mod greedy;
 mod hashes;
@@ -14,7 +13,6 @@ mod overload;
 mod priority;
 mod requests;
 mod rules;
-mod transfer;
 
 use crate::check::Verdict;
 use crate::rng::{Draw, Purpose, Seed};
@@ -24,9 +22,8 @@ const STREAM: u64 = 1 << 52;
 
 type Drill = fn(Draw) -> Verdict;
 
-/// The drills that not every seed runs: each with the number of its random stream, and the number
-/// of seeds per run.
-const OCCASIONAL: [(Drill, u64, u64); 7] = [
+/// Each drill, with the number of its random stream and the number of seeds per run.
+const DRILLS: [(Drill, u64, u64); 7] = [
     // This takes about as long as the rest of a seed.
     (greedy::run, 3, 4),
     (overload::run, 10, 3),
@@ -38,11 +35,8 @@ const OCCASIONAL: [(Drill, u64, u64); 7] = [
 ];
 
 pub(super) fn run(seed: Seed) -> Verdict {
-    let draw = |stream| seed.draw(Purpose::Options, STREAM, stream);
-    admission::run(&mut draw(0))?;
-    transfer::run(&mut draw(1))?;
-    for (drill, stream, seeds_per_run) in OCCASIONAL {
-        let mut draw = draw(stream);
+    for (drill, stream, seeds_per_run) in DRILLS {
+        let mut draw = seed.draw(Purpose::Options, STREAM, stream);
         if draw.one_in(seeds_per_run) {
             drill(draw)?;
         }
