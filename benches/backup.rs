@@ -39,6 +39,7 @@ fn run(binaries: &Path, scratch: &Path, keys: usize) -> io::Result<()> {
     let mut cluster = Cluster::start(&binaries.join("quorate"), 1, &[])?;
     let server = &mut cluster.members[0];
     let address = server.address;
+    // Runs `quoratectl snapshot VERB`, checks its count of keys, and returns its duration.
     let snapshot = |verb: &str| {
         let mut command = Command::new(binaries.join("quoratectl"));
         command

@@ -3,14 +3,14 @@
 //!
 //! `cargo bench -p quorate-benches --bench checkpoint [-- --keys N]`. It first measures the store
 //! alone, where a checkpoint only extracts the changes. It then runs a whole member in the
-//! temporary directory, and reports the driver's longest iteration.
+//! temporary directory, and reports the longest iteration of the driver, the loop that runs core.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
 use std::error::Error;
 use std::time::{Duration, Instant};
 
 use quorate_benches::arguments::{is_bench, number};
-use quorate_benches::fixture::{Applier, key, put, short_history};
+use quorate_benches::fixture::{Applier, HOT_HISTORY_BYTES, key, put, short_history};
 use quorate_benches::server::io_counter;
 use quorate_core::rng::Rng;
 use quorate_runtime::{Node, Options, start};
@@ -35,7 +35,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     measure_member(keys)
 }
 
-/// Only `take_changes` pauses the driver. Another thread does the encoding.
+/// Times the two steps of a checkpoint. In a member, only `take_changes` pauses the driver, and
+/// another thread does the encoding.
 fn measure_store(keys: usize) {
     let mut applier = Applier::new(keys, VALUE_BYTES);
     let mut rng = Rng::new(1);
@@ -57,14 +58,16 @@ fn measure_store(keys: usize) {
              {bytes:>9} bytes, encoded in {encoding:>7.1?}",
             changes.len(),
         );
-        applier.store.checkpointed(changes.applied, 1 << 20);
+        applier
+            .store
+            .checkpointed(changes.applied, HOT_HISTORY_BYTES);
     }
 }
 
 /// Measures a member that checkpoints after each fixed number of changed keys.
 #[tokio::main(flavor = "current_thread")]
 async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
-    // The weight that core gives an entry: key, value and 64 bytes of IDs.
+    // What one put counts toward `checkpoint_bytes`: its key, its value and 64 bytes of IDs.
     let weight = key(0).len() + VALUE_BYTES + 64;
     for changed in &CHANGED[1..] {
         let directory = tempfile::tempdir()?;
@@ -80,27 +83,25 @@ async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
 
         let mut rng = Rng::new(1);
         let mut pauses = Vec::new();
-        let (before, took) = (
-            node.metrics().checkpoints(),
-            node.metrics().checkpoint_time(),
-        );
-        let disk = disk_writes();
+        let (count_before, bytes_before) = node.metrics().checkpoints();
+        let time_before = node.metrics().checkpoint_time();
+        let disk_before = disk_writes();
         for _ in 0..ROUNDS {
             node.metrics().reset_pause();
             write(&node, random_keys(&mut rng, keys, *changed).collect()).await?;
             settle(&node).await;
             pauses.push(node.metrics().longest_pause());
         }
-        let after = node.metrics().checkpoints();
-        let count = (after.0 - before.0).max(1);
-        let took = (node.metrics().checkpoint_time() - took) / u32::try_from(count)?;
+        let (count_after, bytes_after) = node.metrics().checkpoints();
+        let count = (count_after - count_before).max(1);
+        let took = (node.metrics().checkpoint_time() - time_before) / u32::try_from(count)?;
         pauses.sort();
         println!(
             "member  {keys} keys, {changed:>6} changed: {} bytes and {took:.1?} a checkpoint, over \
              {count}; {} bytes written to disk a checkpoint, log and compaction included; longest \
              pause {:.1?} (median {:.1?})",
-            (after.1 - before.1) / count,
-            (disk_writes() - disk) / count,
+            (bytes_after - bytes_before) / count,
+            (disk_writes() - disk_before) / count,
             pauses[ROUNDS - 1],
             pauses[ROUNDS / 2],
         );

@@ -97,7 +97,8 @@ impl Bench {
         )
     }
 
-    /// Returns the time from the last write to the end of the import.
+    /// Runs `import --follow` until it has caught up, writes some more keys, and interrupts it.
+    /// Returns the cutover time, from that last write to the end of the import.
     fn follow(&self, source: SocketAddr, target: SocketAddr) -> Result<Duration> {
         let started = Instant::now();
         let mut command = self.ctl();
@@ -105,18 +106,20 @@ impl Bench {
         command.args(["import", "--follow", &format!("--from-v3=http://{source}")]);
         let mut import = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
         let lines = BufReader::new(import.stderr.take().ok_or("no output")?).lines();
-        let (mut lines, mut said) = (lines.map_while(std::result::Result::ok), Vec::new());
-        let mut read = lines.by_ref().inspect(|line| said.push(line.clone()));
-        if !read.any(|line| line.contains("lag 0")) {
-            return Err(format!("the import failed: {said:?}").into());
+        let (mut lines, mut log) = (lines.map_while(std::result::Result::ok), Vec::new());
+        while !log.last().is_some_and(|it: &String| it.contains("lag 0")) {
+            let Some(line) = lines.next() else {
+                return Err(format!("the import failed: {log:?}").into());
+            };
+            log.push(line);
         }
         println!("copy     {:.2?}", started.elapsed());
         self.write(source, self.keys.min(1000))?;
         let stopped = Instant::now();
         import.signal(Signal::INT)?;
-        said.extend(lines);
+        log.extend(lines);
         if !import.wait()?.success() {
-            return Err(format!("the cutover failed: {said:?}").into());
+            return Err(format!("the cutover failed: {log:?}").into());
         }
         let cutover = stopped.elapsed();
         println!("cutover  {cutover:.2?}");

@@ -15,7 +15,7 @@ use quorate_storage::os::Os;
 const VALUE_BYTES: usize = 256;
 
 /// Entries after which the log is trimmed, as after a checkpoint.
-const KEPT: u64 = 50_000;
+const TRIM_INTERVAL: u64 = 50_000;
 
 fn appends(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("wal/memory");
@@ -46,10 +46,11 @@ fn append<F: Files>(group: &mut BenchmarkGroup<'_, WallTime>, files: F, batch: u
                 let began = std::time::Instant::now();
                 wal.append(&write).expect("the disk has space");
                 spent += began.elapsed();
-                if log.trim_due() {
+                if log.last.index.0 > log.trimmed + TRIM_INTERVAL {
+                    log.trimmed = log.last.index.0;
                     wal.trim(log.last.index).expect("the disk has space");
                 }
-                // As the log thread does between appends.
+                // A member's log thread also calls this between appends, so it is not timed.
                 wal.prepare().expect("the disk has space");
             }
             spent
@@ -62,6 +63,7 @@ fn append<F: Files>(group: &mut BenchmarkGroup<'_, WallTime>, files: F, batch: u
 struct Log {
     last: LogId,
     seq: WriteSeq,
+    /// The last index at the time of the latest trim.
     trimmed: u64,
 }
 
@@ -91,14 +93,6 @@ impl Log {
             entries,
             install: None,
         }
-    }
-
-    fn trim_due(&mut self) -> bool {
-        let due = self.last.index.0 > self.trimmed + KEPT;
-        if due {
-            self.trimmed = self.last.index.0;
-        }
-        due
     }
 }
 

@@ -10,7 +10,8 @@ use quorate_core::{V2Index, WatchId};
 
 const VALUE_BYTES: usize = 100;
 
-/// The default limits on open watches and on history replay.
+/// The default limits on open watches, on the events that one poll scans for lagging watches, and
+/// on the parts of history that are cached after a read from disk.
 const WATCHES_MAX: usize = 262_144;
 const SCAN_MAX: usize = 1024;
 const COLD_MAX: usize = 4;
@@ -18,6 +19,7 @@ const COLD_MAX: usize = 4;
 /// Puts between two checkpoints.
 const CHECKPOINT_PUTS: u64 = 10_000;
 
+/// A put and the delivery of its event to watches that are up to date.
 fn live(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("watch/put");
     for (name, on_key, on_others) in [
@@ -93,7 +95,9 @@ fn open(
     filter: Filter,
     since: Option<V2Index>,
 ) {
-    watches.open(&applier.store, WatchId(number), filter, since, u32::MAX);
+    // The number of events that the watch may deliver before its client must ask for more.
+    let credit = u32::MAX;
+    watches.open(&applier.store, WatchId(number), filter, since, credit);
 }
 
 /// Polls until the watches are idle, and returns the number of events delivered.

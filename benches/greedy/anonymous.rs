@@ -20,6 +20,7 @@ use super::rig::{Measured, Rig};
 /// How long a case waits for a member that may rightly never read or respond.
 const WAIT: Duration = Duration::from_secs(5);
 
+// HTTP/2's connection preface, three frame types and two frame flags (RFC 9113).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
@@ -61,6 +62,7 @@ pub(crate) async fn gzip_watches(rig: &mut Rig, size: usize) -> Result<Measured>
     encoder.write_all(&[15 << 3, 0].repeat(65_000))?;
     let compressed = encoder.finish()?;
     let length = u32::try_from(compressed.len())?.to_be_bytes();
+    // A gRPC message: the flag for compression, the length and the bytes.
     let message = [&[1][..], &length, &compressed].concat();
     let body = message.repeat((64 << 10) / message.len());
     let sender = rig.port().http2().await?;
@@ -169,10 +171,11 @@ pub(crate) async fn unfinished_headers(rig: &mut Rig, size: usize) -> Result<Mea
     hold_connections(rig, size, request.as_bytes()).await
 }
 
-/// `size` connections send requests with trailers, which h2 keeps while it cannot respond.
+/// `size` connections send requests with trailers, which the member's HTTP/2 library keeps in
+/// memory while it cannot respond.
 pub(crate) async fn trailers(rig: &mut Rig, size: usize) -> Result<Measured> {
     rig.enable_auth().await?;
-    // SETTINGS_INITIAL_WINDOW_SIZE is 0.
+    // Sets SETTINGS_INITIAL_WINDOW_SIZE to 0, so that the member cannot send a response's body.
     let mut bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0])].concat();
     for stream in (1..).step_by(2).take(30) {
         bytes.extend(frame(
@@ -204,6 +207,7 @@ pub(crate) async fn abandoned_metrics(rig: &mut Rig, size: usize) -> Result<Meas
         let streams: Vec<u32> = (1..).step_by(2).take(size).collect();
         for batch in streams.chunks(50) {
             let open = |&it: &u32| frame(HEADERS, END_HEADERS | END_STREAM, it, &head("/metrics"));
+            // Error code 8 is CANCEL.
             let cancel = |&it: &u32| frame(RST_STREAM, 0, it, &8_u32.to_be_bytes());
             for frames in [
                 batch.iter().map(open).collect::<Vec<_>>(),
@@ -251,6 +255,7 @@ pub(crate) async fn audited_puts(rig: &mut Rig, size: usize) -> Result<Measured>
     Ok(measured)
 }
 
+/// Sends `request` on `count` connections that stay open, and then probes liveness.
 async fn hold_connections(rig: &Rig, count: usize, request: &[u8]) -> Result<Measured> {
     let case = async {
         let streams = send_on(|| rig.port().http1(), count, request).await?;
@@ -300,12 +305,13 @@ async fn get(port: &Port, path: &str) -> io::Result<String> {
     Ok(response)
 }
 
+/// An HTTP/2 frame. Its length field has three bytes.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = &(payload.len() as u64).to_be_bytes()[5..];
     [length, &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// The HPACK block of a GET request with a short target.
+/// The HPACK block of a GET request to the host `a`. The target's length must fit into seven bits.
 fn head(target: &str) -> Vec<u8> {
     let length = &(target.len() as u64).to_be_bytes()[7..];
     [b"\x82\x86\x04", length, target.as_bytes(), b"\x01\x01a"].concat()

@@ -1,4 +1,7 @@
 //! Cases in which a client tries to use up a member's CPU time or memory.
+//!
+//! Each case prepares the cluster, and passes the misuse itself to `Rig::measure`. That future
+//! returns a description of the outcome, and any streams that must stay open afterwards.
 
 use std::iter::{once, repeat_n};
 use std::time::{Duration, Instant};
@@ -91,7 +94,8 @@ pub(crate) async fn anonymous_txns(rig: &mut Rig, size: usize) -> Result<Measure
     rig.enable_auth().await?;
     let reads = txn(repeat_n(Request::RequestRange(range("a", "")), 24));
     let operation = Some(Request::RequestTxn(nest(nest(nest(reads, 21), 20), 20)));
-    // Encoded once, so that the requests arrive together. `value` has the tag of a Txn's `success`.
+    // The transaction is encoded only once, so that the requests arrive together. A PutRequest
+    // carries the bytes: its `value` has the field number of `success`, so it decodes as a Txn.
     let request = pb::PutRequest {
         value: pb::RequestOp { request: operation }.encode_to_vec().into(),
         ..Default::default()

@@ -43,6 +43,7 @@ pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
     replace(rig, plan, rate, duration / 10).await
 }
 
+/// Runs `plan` for `duration`, and adds each member's write amplification to the outcome.
 async fn overwrite(rig: &Rig, mut plan: Plan, duration: Duration) -> Result<Measured> {
     plan.duration = duration;
     let (members, value_bytes) = (&rig.cluster.members, plan.value_bytes as f64);
@@ -57,6 +58,8 @@ async fn overwrite(rig: &Rig, mut plan: Plan, duration: Duration) -> Result<Meas
     Ok(measured)
 }
 
+/// Kills and restarts `member`, and describes the time and the reading until it serves a range.
+/// `values_bytes` is the size of all stored values.
 fn restart(member: &mut Server, values_bytes: f64) -> Result<String> {
     member.kill()?;
     let began = Instant::now();
@@ -131,11 +134,13 @@ fn describe(rig: &Rig, mut measured: Measured) -> Result<Measured> {
     Ok(measured)
 }
 
-/// The sum over all receivers. The metric has no series before the first snapshot.
+/// The snapshots that `member` has sent to all peers. The metric has no series before the first.
 fn snapshots_sent(member: &Server) -> Result<f64> {
     let metrics = blocking::ask(member.address, "GET", "/metrics", "")?.body;
     let lines = metrics.lines();
     let series = lines.filter(|it| it.starts_with("etcd_network_snapshot_send_success"));
     let counts = series.filter_map(|it| it.rsplit_once(' '));
-    Ok(counts.map(|it| it.1.parse::<f64>()).sum::<Result<_, _>>()?)
+    Ok(counts
+        .map(|(_, count)| count.parse::<f64>())
+        .sum::<Result<_, _>>()?)
 }

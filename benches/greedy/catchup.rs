@@ -12,9 +12,9 @@ const VALUE_BYTES: usize = 100;
 const CLIENTS: usize = 64;
 
 /// How long the load is measured before and after the snapshot.
-const SECONDS: f64 = 10.0;
+const PHASE_SECONDS: f64 = 10.0;
 
-/// The factor by which the 99th percentile may grow.
+/// The factor by which the p99 latency of puts may grow while the follower catches up.
 const GROWTH_MAX: f64 = 2.0;
 
 /// A follower has caught up when it is within this many entries of the leader.
@@ -22,7 +22,8 @@ const LAG_MAX: f64 = 2000.0;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A follower misses the writes of `keys` keys, and returns.
+/// A follower is down while `keys` keys are written, and then restarts. Puts at a fixed rate are
+/// measured before, during and after its catch-up.
 pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
     rig.follower().kill()?;
     let filled = load::fill(rig.leader().address, keys, VALUE_BYTES)?;
@@ -30,6 +31,7 @@ pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
     let mut limited = endless.clone();
     let rate = match rig.arguments.rate {
         Some(rate) => rate,
+        // Half of the peak rate, which a short closed loop measures.
         None => {
             limited.requests = 20_000;
             rig.heavy_bystander(Api::V2, limited.clone()).wait()?.rate() / 2.0
@@ -37,7 +39,7 @@ pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
     };
     (endless.rate, limited.rate) = (Some(rate), Some(rate));
     #[expect(clippy::cast_possible_truncation, reason = "some ten thousands")]
-    let requests = (rate * SECONDS) as u64;
+    let requests = (rate * PHASE_SECONDS) as u64;
     limited.requests = requests;
 
     let phase = format!("load: {}; before", summary(&filled));

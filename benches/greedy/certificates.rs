@@ -49,6 +49,7 @@ impl Certificates {
             issuer = Some(name);
         }
         chain.push(self.issue("untrusted", "/O=bench", "P-256", issuer.as_deref())?);
+        // The client's own certificate must come first.
         chain.rotate_right(1);
         fs::write(self.directory.join("chain.pem"), chain.concat())?;
         Ok(self.trust("chain.pem", "untrusted.key"))

@@ -18,6 +18,9 @@ use super::rig::Setup;
 /// The requests that a load has in flight.
 const CONCURRENCY: usize = 64;
 
+/// The watch ID of the response to a progress request, which covers the whole stream.
+const ALL_WATCHES: i64 = -1;
+
 pub(crate) fn key(prefix: &str, number: usize) -> String {
     format!("{prefix}{number:07}")
 }
@@ -56,6 +59,7 @@ pub(crate) fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest
     }
 }
 
+/// A transaction whose operations are `copies` of `inner`.
 pub(crate) fn nest(inner: pb::TxnRequest, copies: usize) -> pb::TxnRequest {
     txn(repeat_n(Request::RequestTxn(inner), copies))
 }
@@ -82,7 +86,7 @@ pub(crate) async fn put_each(
     Ok(responses.map_ok(drop).try_collect().await?)
 }
 
-/// Writes `count` small keys, a hundred in each revision.
+/// Writes `count` small keys, a hundred in each revision. A `lease` of 0 means none.
 pub(crate) async fn fill(
     client: &GrpcClient,
     prefix: &str,
@@ -117,6 +121,7 @@ impl Watches {
         let requests = stream::iter(0..count).map(move |number| pb::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(request(number))),
         });
+        // The channel keeps the stream open after those, for progress requests.
         let (sender, mut receiver) = mpsc::channel(1);
         let requests = requests.chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
         let mut watches = Self {
@@ -129,7 +134,9 @@ impl Watches {
         };
         let mut responded = 0;
         while responded < count {
-            responded += usize::from(watches.read().await?.created);
+            if watches.read().await?.created {
+                responded += 1;
+            }
         }
         Ok(watches)
     }
@@ -161,7 +168,7 @@ impl Watches {
         self.requests
             .send(pb::WatchRequest { request_union })
             .await?;
-        while self.read().await?.watch_id != -1 {}
+        while self.read().await?.watch_id != ALL_WATCHES {}
         Ok(())
     }
 

@@ -40,7 +40,7 @@ pub(crate) async fn mass_expiry(rig: &Rig, keys: usize) -> Result<Measured> {
             })
         })
     };
-    // A sample tells how far ahead the deadline must be.
+    // Times a tenth of the writes, and sets the expiry at twice the time that all of them need.
     let began = Instant::now();
     write_all(keys / 10, began + 10 * TIMEOUT)?;
     let due = Instant::now() + 20 * began.elapsed();
@@ -50,6 +50,7 @@ pub(crate) async fn mass_expiry(rig: &Rig, keys: usize) -> Result<Measured> {
     measure(rig, || wait_until_removed(rig)).await
 }
 
+/// Twelve clients list the whole directory at once.
 pub(crate) async fn listings(rig: &Rig, keys: usize) -> Result<Measured> {
     let leader = rig.leader().address;
     fill(leader, keys, 16 << 10)?;
@@ -89,6 +90,7 @@ pub(crate) async fn stalled_readers(rig: &mut Rig, keys: usize) -> Result<Measur
     Ok(measured)
 }
 
+/// Fills the directory, then measures the request that removes it until all its keys are gone.
 async fn remove_directory(rig: &Rig, keys: usize, method: &str, target: &str) -> Result<Measured> {
     fill(rig.leader().address, keys, 64)?;
     let remove = || {

@@ -91,8 +91,9 @@ enum Suite {
 
 struct Case {
     name: &'static str,
+    /// The amount of misuse. Each `run` function says what it counts.
     size: usize,
-    /// If set, the case also runs at a tenth of its size.
+    /// If set, the case also runs at a tenth of its size, and the two costs are compared.
     growth_max: Option<Growth>,
     setup: Setup,
     run: fn(&mut Rig, usize) -> LocalBoxFuture<'_, Result<Measured>>,
@@ -105,6 +106,7 @@ enum Growth {
     AddedMib(u64),
 }
 
+/// Builds a `Case` from its fields. The setup is optional, and comes last.
 macro_rules! case {
     ($name:literal, $size:literal, $growth_max:expr, $run:path) => {
         case!($name, $size, $growth_max, $run, Setup::DEFAULT)
@@ -125,6 +127,7 @@ const CONSTANT: Option<Growth> = Some(Growth::CpuRatio(2.0));
 /// Smaller differences in resident memory are allocator noise.
 const CONSTANT_MEMORY: Option<Growth> = Some(Growth::AddedMib(16));
 
+/// A small memory budget for clients.
 const SMALL: Setup = Setup {
     budget_mib: Some(64),
     ..Setup::DEFAULT
@@ -142,7 +145,8 @@ const SHORT_HISTORY: Setup = Setup {
     flags: &["--history-bytes=8MiB", "--log-retention-bytes=8MiB"],
     ..Setup::DEFAULT
 };
-/// The members' default settings. The case limits its own waits.
+/// The members' default settings, with no target for latency or memory. The case has its own
+/// timeouts.
 const PLAIN: Setup = Setup {
     budget_mib: None,
     put_latency_max: Duration::MAX,
@@ -154,10 +158,12 @@ const SINGLE: Setup = Setup {
     members: 1,
     ..PLAIN
 };
+/// For heavy work, during which a put may take up to a second.
 const LOADED: Setup = Setup {
     put_latency_max: Duration::from_secs(1),
     ..PLAIN
 };
+/// As `LOADED`, and watches longer for a late election.
 const DISRUPTED: Setup = Setup {
     aftermath: Duration::from_secs(3),
     ..LOADED
@@ -221,8 +227,8 @@ const GREEDY: &[Case] = &[
     case!("audited-txn", 1_400_000, None, users::audited_txn, AUDITED),
     // 500 unread watches get 1 MiB each, which then leaves history.
     case!("pinned-events", 500, None, users::pinned_events, SHORT_HISTORY),
-    // One user keeps 256 reads of 50,000 keys waiting. Root's range and backup each start within 1
-    // s.
+    // One user keeps 256 reads of 50,000 keys waiting. Root's range and backup each start within
+    // a second.
     case!("large-reads", 256, None, users::large_reads),
     // After 200,000 writes and a restart, 200 old reads of absent keys. They take under 5 s
     // together.

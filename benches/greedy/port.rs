@@ -25,6 +25,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
+/// A member's address, and the TLS settings for connecting to it.
 #[derive(Clone)]
 pub(crate) struct Port {
     pub(crate) address: SocketAddr,

@@ -37,7 +37,8 @@ const USERS: [(&str, &[u8]); 2] = [("greedy", b"ac"), ("polite", b"p")];
 #[derive(Clone, Copy)]
 pub(crate) struct Setup {
     pub(crate) members: usize,
-    /// The client budget, which also limits the growth of memory. `None` leaves both open.
+    /// The members' `--client-memory-bytes`, and also the most that their memory may grow. With
+    /// `None`, the flag keeps its default and growth is not checked.
     pub(crate) budget_mib: Option<u64>,
     pub(crate) has_mutual_tls: bool,
     pub(crate) has_audit_log: bool,
@@ -61,9 +62,11 @@ impl Setup {
     };
 }
 
+/// The cluster of one case, with the means to connect to it and to measure it.
 pub(crate) struct Rig {
     pub(crate) arguments: Arguments,
     pub(crate) cluster: Cluster,
+    /// The index of the member that was the leader at the start.
     leader: usize,
     /// The client port of each member.
     pub(crate) ports: Vec<Port>,
@@ -72,7 +75,7 @@ pub(crate) struct Rig {
     pub(crate) certificates: Option<Certificates>,
     /// The targets that the case has missed so far.
     pub(crate) misses: Vec<String>,
-    /// The first cells of the case's rows.
+    /// The case's name and size, which start each of its rows in the printed table.
     label: String,
     setup: Setup,
     has_auth: bool,
@@ -80,6 +83,7 @@ pub(crate) struct Rig {
     files: TempDir,
 }
 
+/// The result of one measurement, which is one row of the printed table.
 pub(crate) struct Measured {
     elections: f64,
     /// The bystander's puts.
@@ -88,6 +92,7 @@ pub(crate) struct Measured {
     pub(crate) added_mib: u64,
     /// The CPU time of all members together.
     pub(crate) cpu: Duration,
+    /// The case's own description of what happened.
     pub(crate) outcome: String,
 }
 
@@ -303,7 +308,7 @@ impl Rig {
         let processes: Vec<_> = self.running().map(Server::process).collect();
         let (is_stopped, sampled) = (bystander.stop_flag(), processes.clone());
         let sampler = thread::spawn(move || sample_memory(&sampled, &is_stopped));
-        // A follower that has just started may not respond yet.
+        // The term is the leader's, because a follower that has just started may not respond yet.
         let (term_before, cpu_before) = (term(self.leader())?, thread_times(&processes)?);
 
         let (outcome, _streams) = case.await?;
@@ -311,6 +316,7 @@ impl Rig {
             Duration::from_nanos(nanos.saturating_sub(*cpu_before.get(&thread).unwrap_or(&0)))
         };
         let cpu = thread_times(&processes)?.into_iter().map(spent).sum();
+        // Whatever the case still holds open, root must be able to log in and write.
         if self.has_auth {
             let root = self.login("root").await;
             let root = root.map_err(|error| format!("root cannot log in: {error}"))?;
@@ -377,7 +383,7 @@ fn audit_log(directory: &Path, member: usize) -> PathBuf {
     directory.join(format!("audit-{member}.log"))
 }
 
-/// Returns the largest growth of one process, in bytes.
+/// Samples resident memory until `is_stopped`. Returns the largest growth of one process, in bytes.
 fn sample_memory(processes: &[u32], is_stopped: &AtomicBool) -> io::Result<u64> {
     let sample = || processes.iter().map(|&process| memory(process, "VmRSS:"));
     let (before, mut growth) = (sample().collect::<io::Result<Vec<_>>>()?, 0);

@@ -1,4 +1,5 @@
-//! Cases whose cost must not grow faster than their size.
+//! Cases whose cost must not grow faster than their size. Each runs at two sizes, and `main.rs`
+//! compares the members' CPU time.
 
 use std::iter::repeat_n;
 use std::time::Duration;
@@ -79,7 +80,7 @@ pub(crate) async fn lease_puts(rig: &mut Rig, size: usize) -> Result<Measured> {
     rig.measure(case).await
 }
 
-/// `size` watches on a key each resume from before the `size` writes to those keys.
+/// `size` keys are written, and then each gets a watch that starts at revision 1.
 pub(crate) async fn resumed_watches(rig: &Rig, size: usize) -> Result<Measured> {
     let client = rig.connect();
     put_each(&client, (0..size).map(|number| put(&key("a", number), 16))).await?;
@@ -115,6 +116,7 @@ pub(crate) async fn lock_queue(rig: &Rig, size: usize) -> Result<Measured> {
             calls.spawn(async move { client.unary::<_, ()>("/v3lockpb.Lock/Lock", request).await });
         }
         while observer.range(count.clone()).await?.count < size as i64 {
+            // Fails early if a Lock call has failed.
             calls.try_join_next().transpose()?.transpose()?;
             sleep(Duration::from_millis(10)).await;
         }

@@ -27,7 +27,8 @@ const STALLED_BUFFER_BYTES: u32 = 16 << 10;
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY: &str = "/v2/keys/stall";
 
-/// The value of the last write. The others start with the microsecond at which they were sent.
+/// The value of the last write. Every other value starts with its send time in microseconds, from
+/// which a watcher computes the latency.
 const END: &str = "end";
 
 type Watch = Lines<BufReader<TcpStream>>;
@@ -39,6 +40,7 @@ pub(crate) async fn run(rig: &mut Rig, stalled: usize) -> Result<Measured> {
     rig.measure(stall(rig, stalled)).await
 }
 
+/// Writes the key while `count` watchers do not read, and checks that the others get every event.
 async fn stall(rig: &Rig, count: usize) -> Result<(String, ())> {
     let server = rig.leader();
     let active = try_join_all((0..READERS).map(|_| open(server.address, None))).await?;

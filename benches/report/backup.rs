@@ -20,7 +20,8 @@ use crate::settings::Settings;
 
 const WRITES_PER_SECOND: u32 = 2000;
 
-/// A run covers several writes of the backup, and enough ticks of the CPU clock.
+/// Long enough for the backup to write several times, and for CPU time, which the kernel counts in
+/// steps of 10 ms, to be accurate.
 const DURATION_MIN: Duration = Duration::from_secs(10);
 
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(100);
@@ -100,6 +101,7 @@ impl Backup {
         Ok(backup)
     }
 
+    /// Samples the backup's lag, in seconds, for `duration`.
     fn lags(&self, duration: Duration) -> io::Result<Vec<f64>> {
         let (end, mut lags) = (Instant::now() + duration, Vec::new());
         while Instant::now() < end {
@@ -121,6 +123,7 @@ impl Backup {
         }
     }
 
+    /// Waits until the backup's metric `name` is at least `least`.
     fn wait_for(&self, name: &str, least: f64) -> io::Result<()> {
         let is_reached = || self.metric(name).ok().filter(|&value| value >= least);
         let wait = Wait::up_to(Duration::from_secs(60)).every(SCRAPE_INTERVAL);

@@ -1,4 +1,5 @@
-//! A cluster under test: starts it, sends load to its leader, and reads its resource use.
+//! A *contender* is a named cluster of one of the servers that the report compares. This module
+//! starts it, sends load to it, and reads its resource use.
 
 use std::io;
 use std::path::Path;
@@ -28,6 +29,7 @@ impl Contender {
         Self::start(&etcd_name(program)?, program, members, &flags)
     }
 
+    /// The server of `no_op.rs`, which is this program with a flag.
     pub(crate) fn no_op() -> io::Result<Self> {
         Self::start("no-op", &std::env::current_exe()?, 1, &[no_op::FLAG])
     }
@@ -89,6 +91,7 @@ impl Contender {
         self.generator(api)?.fill(plan).map_err(about(&self.name))
     }
 
+    /// A follower, or the only member.
     pub(crate) fn follower(&self) -> io::Result<&Server> {
         let leader = self.cluster.leader()?;
         let mut members = self.cluster.members.iter();
@@ -103,6 +106,7 @@ impl Contender {
 
     /// Runs `plan`. Refused requests are logged and do not count; more than 1% of them is an error.
     pub(crate) fn measure_at(&self, member: &Server, api: Api, plan: &Plan) -> io::Result<Sample> {
+        // The generator calls `read_cpu` twice: just before and just after the measurement.
         let mut cpu = Vec::new();
         let mut read_cpu = || cpu.push(self.cluster.processor_time());
         let generator = Generator::new(target(&[member.address], api))?;
@@ -126,6 +130,7 @@ impl Contender {
         }))
     }
 
+    /// Prints `sample`, and returns it.
     pub(crate) fn logged(&self, sample: Sample) -> Sample {
         let figures = [
             Metric::Rate,

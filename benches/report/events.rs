@@ -13,11 +13,13 @@ use crate::settings::Settings;
 use crate::{keepalives, tool};
 
 const WATCH: &str = "watch --streams=20 --watch-per-stream=10 --put-total=1000 --put-rate=1000000";
+/// Each of the 1,000 puts of `WATCH` reaches 10 watches on each of 20 streams.
 const WATCH_EVENTS: u64 = 20 * 10 * 1000;
 
 pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let mut rows = Vec::new();
     let streaming = settings.fan_out(1, 500);
+    // In lock step, the next put waits until every watcher has received the previous one.
     let mut lock_step = streaming.clone();
     lock_step.window = 1;
     let total = settings.v3_requests;
@@ -25,6 +27,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     for (members, size) in [(1, "1 member"), (3, "3 members")] {
         let v3 = Contender::v3_pair(settings, members, &Site::LOOPBACK)?;
         let v2 = Contender::pair(settings, members)?;
+        // Measures `load` on quorate and etcd, and adds a row to the table.
         let mut add =
             |name, pair: &[Contender], load: &dyn Fn(&Contender) -> io::Result<Sample>| {
                 println!("{size}, {name}");

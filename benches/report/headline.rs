@@ -26,6 +26,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     };
     let plan = |workload, clients| long(settings.plan(workload, clients));
     let mut rows = Vec::new();
+    // Measures `load` on quorate and etcd, and adds a row to the table.
     let mut add = |name, pair: &[Contender], load: &dyn Fn(&Contender) -> io::Result<Sample>| {
         println!("{name}");
         let samples = interleave(settings.rounds, pair, load)?;
@@ -60,6 +61,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         &|it| keepalives::run(it, duration),
     )?;
 
+    // Only these last members reach each other through the link, and see its round trip.
     let (mut site, put) = (Site::LOOPBACK, plan(Workload::Put, 16));
     (site.listening, site.advertised) = (NEAR, FAR);
     let pair = Contender::v3_pair(settings, MEMBERS, &site)?;

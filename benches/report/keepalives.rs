@@ -18,7 +18,8 @@ const GRANTS_IN_FLIGHT: usize = 64;
 const TTL_SECONDS: i64 = 3600;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Grants new leases, and renews each once per pass for `duration`. Latencies are those of passes.
+/// Grants new leases, and renews all of them in repeated passes for `duration`. The sample's
+/// latencies are those of whole passes.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(contender: &Contender, duration: Duration) -> io::Result<Sample> {
     let url = format!("http://{}", contender.cluster.leader()?.address);

@@ -27,6 +27,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
             generator.fill(&plan).map_err(about(&contender.name))?;
             runs.push((contender, generator, RateSearch::default()));
         }
+        // The two searches take turns, one run at a time.
         while runs.iter().any(|(.., search)| search.next_rate().is_some()) {
             for (contender, generator, search) in &mut runs {
                 let Some(rate) = search.next_rate() else {
@@ -34,6 +35,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
                 };
                 plan.rate = Some(rate);
                 let report = match generator.run(&plan) {
+                    // After a lower rate has succeeded, an error only marks this one as too high.
                     Err(error) if search.sustained().is_some() => {
                         println!("  {:12} {rate:6.0}/s  {error}", contender.name);
                         search.record_failure(rate);
@@ -50,7 +52,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         }
         let rates = runs
             .iter()
-            .map(|(.., it)| it.sustained().map_or(0.0, |it| it.0));
+            .map(|(.., search)| search.sustained().map_or(0.0, |&(rate, _)| rate));
         rows.push(comparison(size, &rates.collect::<Vec<_>>(), "per second"));
     }
     let (objects, etcd) = (count(plan.keys), etcd_name(&settings.etcd3)?);

@@ -49,10 +49,11 @@ impl Link {
         thread::spawn(move || {
             let mut buffer = [0; PACKET_BYTES_MAX];
             while let Ok(length) = reader.recv(&mut buffer) {
-                // Each `RandomState` has different keys.
+                // Each `RandomState` has different keys, so this hash is a random number.
                 let is_lost = RandomState::new().hash_one(0) % 100 < loss.load(Ordering::Relaxed);
-                if !is_lost && length >= 20 && buffer[0] >> 4 == 4 {
-                    // The checksums are sums, so the order of the addresses does not change them.
+                let is_ipv4 = length >= 20 && buffer[0] >> 4 == 4;
+                if !is_lost && is_ipv4 {
+                    // Exchanges source and destination. The checksums are sums, so they stay valid.
                     buffer[12..20].rotate_left(4);
                     let delay = Duration::from_micros(delay.load(Ordering::Relaxed));
                     let _ = sender.send((Instant::now() + delay, buffer[..length].to_vec()));
@@ -77,6 +78,7 @@ impl Link {
     }
 
     pub(crate) fn set_round_trip(&self, millis: u64) {
-        self.one_way_micros.store(millis * 500, Ordering::Relaxed);
+        self.one_way_micros
+            .store(millis * 1000 / 2, Ordering::Relaxed);
     }
 }

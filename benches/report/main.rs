@@ -36,11 +36,13 @@ use clap::{Parser as _, ValueEnum as _};
 use settings::{Section, Settings};
 
 fn main() -> io::Result<ExitCode> {
+    // Raises the limit on open files, since some sections have thousands of connections.
     let _limit = quorate::server::raise_files();
     if std::env::args().any(|argument| argument == no_op::FLAG) {
         return no_op::serve().map(|()| ExitCode::SUCCESS);
     }
     let settings = Settings::parse();
+    // A copy that `network::isolate` has started runs only the section that the variable names.
     #[cfg(target_os = "linux")]
     if let Ok(name) = std::env::var(network::ISOLATED) {
         let measure = if name == "headline" {

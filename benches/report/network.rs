@@ -17,27 +17,44 @@ use crate::tool;
 /// Names the section for the copy of this program that runs in a network namespace.
 pub(crate) const ISOLATED: &str = "QUORATE_REPORT_ISOLATED";
 
-/// A name, the number of clients, the size of a put or 0 for a get, and whether it goes to a
-/// follower.
-type Load = (&'static str, u64, usize, bool);
+/// The requests of one row of the table.
+#[derive(Clone, Copy)]
+struct Load {
+    name: &'static str,
+    clients: u64,
+    /// The size of each put's value, or `None` for gets.
+    put_bytes: Option<u64>,
+    is_at_follower: bool,
+}
 
-const PUT: Load = ("put, 16 clients", 16, 256, false);
-const MANY_PUTS: Load = ("put, 256 clients", 256, 256, false);
-const FORWARDED_PUT: Load = ("put at a follower, 16 clients", 16, 256, true);
-const LARGE_PUT: Load = ("32 KiB put, 64 clients", 64, 32 << 10, false);
-const LOSSY_PUT: Load = ("8 KiB put, 16 clients, 1% packet loss", 16, 8 << 10, false);
-const GET: Load = ("get, 16 clients", 16, 0, false);
-const FOLLOWER_GET: Load = ("get at a follower, 16 clients", 16, 0, true);
+const fn at_leader(name: &'static str, clients: u64, put_bytes: Option<u64>) -> Load {
+    Load {
+        name,
+        clients,
+        put_bytes,
+        is_at_follower: false,
+    }
+}
 
-/// The round trip and the added time per sync in milliseconds, the packet loss in percent, and the
-/// loads.
+const fn at_follower(name: &'static str, clients: u64, put_bytes: Option<u64>) -> Load {
+    Load {
+        is_at_follower: true,
+        ..at_leader(name, clients, put_bytes)
+    }
+}
+
+const PUT: Load = at_leader("put, 16 clients", 16, Some(256));
+const MANY_PUTS: Load = at_leader("put, 256 clients", 256, Some(256));
+const FORWARDED_PUT: Load = at_follower("put at a follower, 16 clients", 16, Some(256));
+const LARGE_PUT: Load = at_leader("32 KiB put, 64 clients", 64, Some(32 << 10));
+const LOSSY_PUT: Load = at_leader("8 KiB put, 16 clients, 1% packet loss", 16, Some(8 << 10));
+const GET: Load = at_leader("get, 16 clients", 16, None);
+const FOLLOWER_GET: Load = at_follower("get at a follower, 16 clients", 16, None);
+
+#[rustfmt::skip]
 const SITES: [(u64, u64, u64, &[Load]); 4] = [
-    (
-        30,
-        0,
-        0,
-        &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET, FOLLOWER_GET],
-    ),
+    // Round trip in ms, added time per sync in ms, packet loss in percent, loads.
+    (30, 0, 0, &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET, FOLLOWER_GET]),
     (30, 0, 1, &[LOSSY_PUT]),
     (2, 2, 0, &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET]),
     (0, 8, 0, &[PUT, MANY_PUTS]),
@@ -71,11 +88,12 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         }
         let contenders = Contender::v3_pair(settings, 3, &site)?;
         let measure = |it: &Contender, load| measure(settings, it, load, round_trip + sync);
+        // A first run of puts, whose result is discarded.
         for contender in &contenders {
             measure(contender, PUT)?;
         }
         for &load in loads {
-            let label = format!("{round_trip} ms | {sync} ms | {}", load.0);
+            let label = format!("{round_trip} ms | {sync} ms | {}", load.name);
             println!("{label}");
             let samples = interleave(settings.rounds, &contenders, |it| measure(it, load))?;
             let rates = Rate.compare(&samples[0], &samples[1]);
@@ -92,21 +110,22 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
 fn measure(
     settings: &Settings,
     contender: &Contender,
-    (_, clients, bytes, is_at_follower): Load,
+    load: Load,
     latency_millis: u64,
 ) -> io::Result<Sample> {
-    let member = match is_at_follower {
+    let clients = load.clients;
+    let member = match load.is_at_follower {
         true => contender.follower()?,
         false => contender.cluster.leader()?,
     };
-    let (command, total_max) = match bytes {
-        0 => ("range /key".to_owned(), settings.v3_requests),
-        _ => (
+    let (command, total_max) = match load.put_bytes {
+        None => ("range /key".to_owned(), settings.v3_requests),
+        Some(bytes) => (
             format!("put --key-size=16 --key-space-size=10000 --val-size={bytes}"),
-            settings.v3_requests.min((32 << 20) / bytes as u64),
+            settings.v3_requests.min((32 << 20) / bytes),
         ),
     };
-    // About a second for a server that needs one round trip and one sync.
+    // Enough requests for about a second on a server that needs one round trip and one sync.
     let total = (clients * 1000 / latency_millis).min(total_max);
     let command = format!("{command} --conns=4 --clients={clients} --total={total}");
     tool::run(settings, contender, member, &command, total)

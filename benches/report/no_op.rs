@@ -42,6 +42,7 @@ async fn connection(stream: TcpStream, events: broadcast::Sender<Bytes>) -> io::
     stream.set_nodelay(true)?;
     let mut start = [0; 3];
     stream.peek(&mut start).await?;
+    // HTTP/2's preface starts with `PRI`. Every gRPC call gets an empty message and status OK.
     if start != *b"PRI" {
         return serve_v2(stream, events).await;
     }
@@ -62,6 +63,7 @@ async fn connection(stream: TcpStream, events: broadcast::Sender<Bytes>) -> io::
         .map_err(io::Error::other)
 }
 
+/// Responds to HTTP/1.1 requests, and sends the body of each to all watchers as an event.
 async fn serve_v2(mut stream: TcpStream, events: broadcast::Sender<Bytes>) -> io::Result<()> {
     // About the size of a real response. The body also passes the health check.
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 700\r\n\r\n{:700}", true);

@@ -18,6 +18,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     Ok([ramp(settings, small)?, ramp(settings, large)?].join("\n\n"))
 }
 
+/// Measures the sustainable rate in a closed loop, then offers multiples of it. Returns a table.
 fn ramp(settings: &Settings, mut plan: Plan) -> io::Result<String> {
     let quorate = Contender::quorate(settings, 3)?;
     plan.duration *= settings.rounds;

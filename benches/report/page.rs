@@ -1,4 +1,4 @@
-//! Formats Markdown, and replaces the generated blocks of the page.
+//! Formats Markdown, and replaces the generated blocks of the page (docs/benchmarks.md).
 
 use std::ops::Range;
 use std::{fs, io};
@@ -61,7 +61,7 @@ pub(crate) fn method(settings: &Settings) -> String {
     )
 }
 
-/// About three significant digits.
+/// Formats `value` with about three significant digits.
 pub(crate) fn number(value: f64) -> String {
     let decimals = [100.0, 10.0, 1.0]
         .iter()

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::page::number;
 
-/// Times are in seconds.
+/// The result of one run. The rate is per second, and times are in seconds.
 #[derive(Clone, Copy)]
 pub(crate) struct Sample {
     pub(crate) rate: f64,

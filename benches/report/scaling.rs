@@ -1,4 +1,4 @@
-//! Cost by number of keys and of watchers, on one member through the v2 API.
+//! Measures the cost by number of keys and of watchers, on one member through the v2 API.
 
 use std::io;
 
@@ -28,6 +28,7 @@ pub(crate) fn keys(settings: &Settings) -> io::Result<String> {
     for keys in [settings.keys / 100, settings.keys / 10, settings.keys] {
         let label = format!("{} keys", count(keys));
         println!("{label}");
+        // The store grows from one size to the next, so only the additional keys are written.
         let mut missing = plan.clone();
         (missing.first_key, missing.keys) = (plan.keys, keys - plan.keys);
         loaded.clear();
@@ -42,6 +43,7 @@ pub(crate) fn keys(settings: &Settings) -> io::Result<String> {
         rows.push(row(&label, &samples));
         chart.add(label, |server| [Cpu.of(&samples[server]), loaded[server]]);
     }
+    // Both servers are killed first, so that each restarts alone on the machine.
     let (mut seconds, mut restarted) = (Vec::new(), Vec::new());
     for contender in &mut contenders {
         contender.cluster.members[0].kill()?;

@@ -64,11 +64,12 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
             let samples = interleave(settings.rounds, &contenders, |contender| {
                 let mut plan = plan.clone();
                 if contender.name == "no-op" {
-                    // It has no background work that a short run could miss.
+                    // The no-op server has no background work that a short run could miss.
                     plan.duration /= 3;
                 }
                 contender.measure(Api::V2, &plan)
             })?;
+            // The samples are those of quorate, etcd, the no-op server and the baseline, if any.
             for metric in metrics {
                 let values = metric.compare(&samples[0], &samples[1]);
                 let no_op = metric.ratio(&samples[2], &samples[1]);

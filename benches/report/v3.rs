@@ -47,6 +47,7 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
                     total,
                 )
             })?;
+            // The samples are those of quorate, etcd and the no-op server.
             for metric in [Rate, Cpu] {
                 let values = metric.compare(&samples[0], &samples[1]);
                 let no_op = metric.ratio(&samples[2], &samples[1]);
@@ -66,6 +67,7 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
     Ok([chart.save(settings, "v3")?, table(&heading, &rows), method].join("\n"))
 }
 
+/// Compares reading a page in a large and a small store, at the current and at an older revision.
 pub(crate) fn pages(settings: &Settings) -> io::Result<String> {
     let sizes = [settings.keys, settings.keys / 100];
     let later_writes = settings.keys / 1000;

@@ -16,22 +16,23 @@ const VALUE_BYTES: u64 = 4096;
 
 pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let keys = settings.keys / 4;
+    // For each of the `labels` below, quorate's value and then etcd's.
     let mut figures = [const { Vec::new() }; 8];
     for mut contender in Contender::v3_pair(settings, 1, &Site::LOOPBACK)? {
         // Returns the microseconds per put, and the written bytes as a multiple of the values.
-        let put = |contender: &Contender, total: u64, order: &str| {
+        let put = |contender: &Contender, total: u64, is_sequential: bool| {
             let member = &contender.cluster.members[0];
             let command = format!(
                 "put --conns=4 --clients=64 --key-size=16 --key-space-size={keys} \
-                 --val-size={VALUE_BYTES} --total={total} --sequential-keys={order}"
+                 --val-size={VALUE_BYTES} --total={total} --sequential-keys={is_sequential}"
             );
             let before = member.written()?;
             let rate = tool::run(settings, contender, member, &command, total)?.rate;
             let written = settled_writes(member)? - before;
             io::Result::Ok((1e6 / rate, written as f64 / (total * VALUE_BYTES) as f64))
         };
-        let (loading, _) = put(&contender, keys, "true")?;
-        let (overwriting, written) = put(&contender, keys / 3, "false")?;
+        let (loading, _) = put(&contender, keys, true)?;
+        let (overwriting, written) = put(&contender, keys / 3, false)?;
         let member = &contender.cluster.members[0];
         let relative = |bytes: u64| bytes as f64 / (keys * VALUE_BYTES) as f64;
         let heap = relative(memory(member.process(), "RssAnon:")?);
@@ -39,7 +40,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         let restart = contender.cluster.members[0].restart()?.as_secs_f64();
         let restarted = relative(contender.cluster.members[0].resident()?);
         settled_writes(&contender.cluster.members[0])?;
-        let (_, sustained) = put(&contender, keys, "false")?;
+        let (_, sustained) = put(&contender, keys, false)?;
         let values = [
             loading,
             overwriting,
@@ -73,15 +74,16 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     Ok(table(&heading, &rows) + "\nOne run.")
 }
 
-/// The bytes written, once background work has ended.
+/// Waits until the member writes less than 1 MiB in half a second, and returns its total of bytes.
 fn settled_writes(member: &Server) -> io::Result<u64> {
     let mut before = member.written()?;
     for _ in 0..120 {
         std::thread::sleep(Duration::from_millis(500));
         let now = member.written()?;
-        if now - std::mem::replace(&mut before, now) < 1 << 20 {
+        if now - before < 1 << 20 {
             return Ok(now);
         }
+        before = now;
     }
     Err(io::Error::other("the member keeps writing without load"))
 }

@@ -117,12 +117,12 @@ impl Cluster {
     /// # Errors
     /// If none is elected within 10 seconds.
     pub fn leader(&self) -> io::Result<&Server> {
+        if let [only] = self.members.as_slice() {
+            return Ok(only);
+        }
         let find = || {
             self.members.iter().find_map(|member| {
-                let leads = match self.members.len() {
-                    1 => Ok(true),
-                    _ => member.metric("etcd_server_is_leader").map(|it| it > 0.0),
-                };
+                let leads = member.metric("etcd_server_is_leader").map(|it| it > 0.0);
                 leads.map(|leads| leads.then_some(member)).transpose()
             })
         };

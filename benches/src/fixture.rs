@@ -16,6 +16,9 @@ use quorate_core_testing::{Disk, bootstrap_record};
 /// Keys in one directory.
 pub const DIRECTORY_KEYS: usize = 1000;
 
+/// How much watch history a store keeps in memory after a checkpoint.
+pub const HOT_HISTORY_BYTES: usize = 1 << 20;
+
 /// The path of key number `key`: `/bench/<directory>/<key>`.
 #[must_use]
 pub fn key(key: usize) -> Path {
@@ -73,7 +76,7 @@ pub fn short_history() -> Command {
     }
 }
 
-/// Applies commands to a store, giving each the next log index.
+/// Applies v2 commands to a store, giving each the next log index.
 #[derive(Clone, Debug)]
 pub struct Applier {
     /// The store.
@@ -119,10 +122,10 @@ impl Applier {
         self.store.expire(id, self.now, limit, self.now)
     }
 
-    /// Takes a checkpoint and discards it.
+    /// Takes the store's pending changes as a checkpoint does, but does not write them.
     pub fn checkpoint(&mut self) {
         let changes = self.store.take_changes();
-        self.store.checkpointed(changes.applied, 1 << 20);
+        self.store.checkpointed(changes.applied, HOT_HISTORY_BYTES);
     }
 
     fn next(&mut self) -> LogId {

@@ -56,6 +56,7 @@ pub struct Load {
     is_stopped: SetOnDrop,
 }
 
+/// Sets a shared flag when it is dropped.
 #[derive(Debug, Default)]
 struct SetOnDrop(Arc<AtomicBool>);
 

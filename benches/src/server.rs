@@ -95,6 +95,7 @@ impl Server {
     /// # Errors
     /// If the process is gone.
     pub fn reset_peak(&self) -> io::Result<u64> {
+        // proc(5): writing 5 resets the peak resident set size.
         fs::write(format!("/proc/{}/clear_refs", self.process()), "5")?;
         self.resident()
     }
