@@ -1,4 +1,5 @@
-//! Adds relays, disks and crash detection to the members of a cluster. Members are numbered from 0.
+//! The cluster under test. Adds UDP relays (`network.rs`), disks that can lose power (`disk.rs`)
+//! and crash detection to the harness's cluster. Members are numbered from 0.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +23,7 @@ const FLAGS: [&str; 3] = [
     "--disk-reserve-bytes=0",
 ];
 
-/// So little log that lagging members need snapshots.
+/// Flags that retain so little log that lagging members need snapshots.
 const SHORT_LOG: [&str; 3] = [
     "--checkpoint-bytes=64KiB",
     "--log-retention-bytes=256KiB",
@@ -48,10 +49,12 @@ pub(crate) struct Cluster {
     disks: BTreeMap<usize, Disk>,
     directory: PathBuf,
     processes: quorate_harness::Cluster,
+    /// How many member numbers have been used. They are never reused.
     allocated: usize,
 }
 
-/// Each run has its own loopback address, so that concurrent runs do not compete for ports.
+/// One of a member's three ports. The loopback address is derived from the process ID, so that
+/// concurrent runs do not compete for ports.
 fn address(member: usize, offset: usize) -> SocketAddr {
     let port = u16::try_from(10_000 + 3 * member + offset).expect("a port");
     let [_, high, middle, low] = process::id().to_be_bytes();
@@ -77,7 +80,8 @@ pub(crate) fn peer_url(member: usize) -> String {
 impl Cluster {
     pub(crate) fn bootstrap(setup: Setup, directory: &Path) -> Result<Self> {
         let mut processes = quorate_harness::Cluster::new(&setup.server, directory, &FLAGS);
-        // An old member must be able to join even after the last one has been removed.
+        // Pins the cluster format to one that 0.1 supports. Otherwise it would rise once the last
+        // old member is removed, and no old member could join again.
         if let Some(old_server) = &setup.old_server {
             let version = Command::new(old_server).arg("--version").output()?.stdout;
             if version.starts_with(b"quorate 0.1.") {
@@ -99,7 +103,8 @@ impl Cluster {
         cluster.heal()?;
         cluster.wait_until_healthy()?;
         if cluster.setup.sync_skipper.is_some() {
-            // Members must lose writes rather than their identity, which they would notice.
+            // The self-test must lose only later writes. A member that lost the files of its
+            // bootstrap would notice that itself, before the checker could.
             cluster.disks.values().try_for_each(Disk::flush)?;
         }
         Ok(cluster)
@@ -145,7 +150,8 @@ impl Cluster {
             member.flags.push("--initial-cluster-state=existing".into());
         }
         match &self.setup.sync_skipper {
-            // A member would refuse to start with a checkpoint that is newer than its log.
+            // No `SHORT_LOG` with skipped syncs: its frequent checkpoints could be newer than the
+            // log that survives, and the member would refuse to start.
             Some(library) => member.variables.push(("LD_PRELOAD".into(), library.into())),
             None => member.flags.extend(SHORT_LOG.map(str::to_owned)),
         }
@@ -261,7 +267,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // This kills them.
+        // Dropping the members kills their processes, which must end before the unmount.
         self.processes.members.clear();
         // Unmounted, the images can be deleted or examined.
         for disk in self.disks.values() {

@@ -97,6 +97,7 @@ fn partition(cluster: &Cluster, left: &[usize], right: &[usize]) {
     }
 }
 
+/// A membership change, with the number of the member that it affects.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Change {
     Add(usize),
@@ -112,10 +113,12 @@ impl Change {
     ) -> Result<JoinHandle<()>> {
         let endpoint = *cluster.endpoints().choose(rng).expect("a member");
         if matches!(self, Self::Add(_)) && rng.random() {
-            // Race with the new member's join and promotion instead.
+            // Completes the addition now, so that the fault races with the new member's join and
+            // promotion instead.
             self.complete(cluster)?;
             thread::sleep(Duration::from_millis(rng.random_range(0..300)));
         }
+        // The request and the caller's fault each wait up to 20 ms, so either may come first.
         let mut delay = || Duration::from_micros(rng.random_range(0..20_000));
         let request_delay = delay();
         let request = thread::spawn(move || {
@@ -140,7 +143,8 @@ impl Change {
     fn attempt(self, endpoint: SocketAddr) -> Option<()> {
         let (Self::Add(member) | Self::Remove(member)) = self;
         let url = peer_url(member);
-        // A member that has just restarted may have an outdated list until it has served a read.
+        // A member that has just restarted may have an outdated list until it has served a
+        // linearizable read, which `/health` does.
         get(endpoint, "/health")?;
         let list = get(endpoint, "/v2/members")?;
         let listed = list["members"]

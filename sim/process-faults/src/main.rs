@@ -69,11 +69,15 @@ struct Options {
 
 /// The two groups of clients of one round.
 struct Round<'a> {
+    /// The clients that use only v2.
     v2: Workload,
+    /// The clients that use v3 and v2 on the same keys.
     mixed: Mixed<'a>,
 }
 
 impl Round<'_> {
+    /// Reads the round's keys from `endpoints` and replays its watch events on `replayers`, then
+    /// checks both histories.
     fn verify(&self, endpoints: &[SocketAddr], replayers: &[SocketAddr]) -> Result<Vec<Violation>> {
         let violations = [
             self.v2.verify(endpoints)?,
@@ -178,6 +182,8 @@ fn run(options: &Options, directory: &Path) -> Result<Vec<Violation>> {
     Ok(Vec::new())
 }
 
+/// Runs new clients while it injects `fault` and heals the cluster. Returns them with their
+/// histories, which are not yet checked.
 fn run_round<'a>(
     options: &Options,
     grpc: &'a grpc::Client,
@@ -188,11 +194,13 @@ fn run_round<'a>(
 ) -> Result<Round<'a>> {
     let leader = cluster.leader()?;
     let members = cluster.members();
+    // Picks the leader half of the time, and otherwise any member.
     let mut pick = || match members.choose(rng) {
         Some(&member) if rng.random() => member,
         _ => leader,
     };
     let (target, leaver) = (pick(), pick());
+    // Every other round changes the membership, and keeps it between three and five members.
     let change = match members.len() {
         _ if round.is_multiple_of(2) => None,
         size if size == 3 || (size == 4 && rng.random()) => Some(Change::Add(cluster.allocate()?)),

@@ -16,7 +16,7 @@ const FLOW_TIMEOUT: Duration = Duration::from_secs(15);
 
 const DATAGRAM_BYTES: usize = 1 << 16;
 
-/// Further datagrams are dropped, as by a router.
+/// The most datagrams that wait for their delay. Further ones are dropped, as by a router.
 const DELAYED_MAX: usize = 4096;
 
 #[derive(Clone)]
@@ -43,13 +43,15 @@ struct State {
 
 /// The traffic between one dialing socket and a relay's member.
 struct Flow {
+    /// The member that owns the dialing socket.
     dialer: usize,
+    /// The relay's own socket toward its member.
     upstream: Arc<UdpSocket>,
 }
 
 impl Network {
-    /// Every datagram takes `delay`. It cannot be a fault of one round, because members judge a
-    /// link by the shortest round trip that its connection has ever had.
+    /// Every datagram takes `delay`. The delay is fixed for the whole run: members estimate a
+    /// link's latency by its connection's shortest round trip, so they would ignore a later rise.
     pub(crate) fn new(delay: Duration) -> Self {
         let (delayed, queue) = mpsc::sync_channel::<Delayed>(DELAYED_MAX);
         thread::spawn(move || {
@@ -65,6 +67,7 @@ impl Network {
         }
     }
 
+    /// Records `member`'s process ID, by which the relays recognize its sockets.
     pub(crate) fn register(&self, member: usize, process: u32) {
         self.state().processes.insert(member, process);
     }
@@ -90,6 +93,8 @@ impl Network {
             let mut flows = BTreeMap::<SocketAddr, Weak<Flow>>::new();
             let mut buffer = vec![0; DATAGRAM_BYTES];
             while let Ok((length, source)) = socket.recv_from(&mut buffer) {
+                // A flow ends with its reply thread. An unknown sender gets an empty `Weak`, so its
+                // datagram is dropped and the next one is looked up again.
                 flows.retain(|_, flow| flow.strong_count() > 0);
                 if let Entry::Vacant(entry) = flows.entry(source) {
                     entry.insert(
@@ -129,6 +134,7 @@ impl Network {
                         network.send(&public, &buffer[..length], source);
                     }
                     Err(error) if error.kind() != io::ErrorKind::Interrupted => return,
+                    // The reply is blocked, or the read was interrupted.
                     Ok(_) | Err(_) => {}
                 }
             }

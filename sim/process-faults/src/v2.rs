@@ -83,7 +83,7 @@ impl Request {
     }
 }
 
-/// Parses a response body. `None` if no [`Request`] should ever get it.
+/// Parses a response body. `None` if it is not a valid response to any [`Request`].
 pub(crate) fn parse_response(json: &Json) -> Option<Result<Response, RequestError>> {
     // The checker ignores the header.
     let header = Header {
@@ -105,6 +105,7 @@ pub(crate) fn parse_response(json: &Json) -> Option<Result<Response, RequestErro
     })
 }
 
+/// Parses v2's errors 100 (key not found), 101 (compare failed) and 105 (key exists).
 fn error(code: u64, json: &Json) -> Option<StoreError> {
     let reason = match code {
         100 => Refusal::NotFound(path(&json["cause"])?),

@@ -35,6 +35,7 @@ const PROGRESS_WRITES: usize = 30;
 pub(crate) struct Workload {
     round: usize,
     endpoints: Vec<SocketAddr>,
+    /// For a self-test: reads use `quorum=false`, but are checked as linearizable.
     stale_reads: bool,
     started: Instant,
     history: Mutex<History>,
@@ -81,6 +82,7 @@ impl Workload {
         })
     }
 
+    /// Waits for `PROGRESS_WRITES` more successful writes.
     pub(crate) fn wait_for_progress(&self) -> Result<()> {
         let writes = || {
             let history = self.history();
@@ -105,6 +107,7 @@ impl Workload {
     pub(crate) fn verify(&self, endpoints: &[SocketAddr]) -> Result<Option<Violation>> {
         for &endpoint in endpoints {
             for directory in 0..DIRECTORIES {
+                // These reads count as one more client, whose number is `CLIENTS`.
                 let call = self.call(CLIENTS, Request::Get, self.directory(directory));
                 wait_for("a final read", || self.attempt(&call, endpoint).transpose())??;
             }
@@ -126,7 +129,8 @@ impl Workload {
         while !self.stopped.load(Ordering::Relaxed) {
             let directory = self.directory(rng.random_range(0..DIRECTORIES));
             let key = format!("{directory}/k{}", rng.random_range(0..KEYS_PER_DIRECTORY));
-            // Each member has a client that only reads and so is never stuck in a write.
+            // Each member has a client that only reads (choices 0 to 2), so that it is never stuck
+            // in a write.
             let choices = if client < self.endpoints.len() { 3 } else { 12 };
             let (request, key) = match (rng.random_range(0..choices), last_seen.get(&key)) {
                 (0, _) => (Request::Get, directory),
@@ -185,6 +189,7 @@ impl Workload {
         if !matches!(outcome, Err(NoResponse::NotSent)) {
             self.history().on_submit(call.id);
         }
+        // Without a response, or with a server error, the outcome is unknown.
         let Ok((..500, json)) = outcome else {
             return Ok(None);
         };

@@ -61,10 +61,13 @@ impl Client {
         if causes.any(|it| it.downcast_ref().is_some_and(legacy::Error::is_connect)) {
             return Ok(Err(NoResponse::NotSent));
         }
+        // These two errors are definite results, which the checker verifies.
         let mut rejections = [Error::LeaseNotFound, Error::FutureRevision].into_iter();
         if let Some(error) = rejections.find(|error| status.message() == error.to_string()) {
             return Ok(Ok(Response::Rejected(error)));
         }
+        // After any of these, the call may or may not have taken effect. A status with a source
+        // comes from the transport, not from the member.
         let is_transient = status.source().is_some()
             || matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
             || matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded)
@@ -75,6 +78,7 @@ impl Client {
         Err(format!("unexpected response from {address} to {call:?}: {status:?}").into())
     }
 
+    /// Makes the gRPC call for `call`, and converts its response to the checker's type.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the other calls are not gRPC"
@@ -172,6 +176,7 @@ impl Client {
         Grpc::with_origin(self.transport.clone(), origin).max_decoding_message_size(usize::MAX)
     }
 
+    /// Blocks on `future`. `None` if it takes longer than `limit`.
     fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
         let limited = async { tokio::time::timeout(limit, future).await };
         self.runtime.block_on(limited).ok()

@@ -22,9 +22,11 @@ pub(crate) struct WatchStream<'a> {
     responses: Streaming<pb::WatchResponse>,
 }
 
+/// The result of one read from a watch stream.
 pub(crate) enum Update {
     /// The events, and the revision of the last one.
     Events(Vec<Event>, i64),
+    /// A progress notification, with its revision.
     Progress(i64),
     /// Nothing of interest arrived in time.
     Idle,
@@ -32,7 +34,7 @@ pub(crate) enum Update {
 }
 
 impl Client {
-    /// `None` if the member is unavailable.
+    /// Opens a stream with one watch. `None` if the member is unavailable.
     pub(crate) fn watch(&self, address: SocketAddr, filter: &Watch) -> Option<WatchStream<'_>> {
         let (requests, mut queue) = mpsc::channel(1);
         let create = RequestUnion::CreateRequest(convert::watch(filter));
@@ -61,7 +63,8 @@ impl WatchStream<'_> {
         let _ = self.requests.try_send(request);
     }
 
-    /// Fails if the watch is canceled as compacted, because no run reaches a history limit.
+    /// Waits up to `timeout` for a response. A watch that is canceled as compacted is an error,
+    /// because no run writes enough to reach a history limit.
     pub(crate) fn next(&mut self, timeout: Duration) -> Result<Update> {
         let response = match self.client.within(timeout, self.responses.message()) {
             None => return Ok(Update::Idle),

@@ -23,6 +23,7 @@ use crate::Result;
 const KEYS: u32 = 8;
 
 impl Mixed<'_> {
+    /// Sends random calls to the member `home` until the round ends. Only reads, unless `writes`.
     pub(super) fn run_client(
         &self,
         home: SocketAddr,
@@ -123,7 +124,7 @@ impl Client<'_> {
         })
     }
 
-    /// Steps on distinct keys, because a transaction may write each key only once.
+    /// A random branch with distinct keys, because a transaction may write each key only once.
     fn branch(&mut self) -> Vec<Op> {
         let mut steps = Vec::new();
         for number in 0..KEYS {
@@ -143,7 +144,8 @@ impl Client<'_> {
     }
 
     fn put(&mut self, number: u32) -> Op {
-        let lease = self.lease.filter(|_| self.rng.random_ratio(1, 3));
+        let uses_lease = self.lease.is_some() && self.rng.random_ratio(1, 3);
+        let lease = if uses_lease { self.lease } else { None };
         Op::Put(Put {
             key: self.key(number),
             value: unique_value(""),
@@ -208,12 +210,14 @@ impl Client<'_> {
         self.workload.key(&format!("k{number}"))
     }
 
+    /// Remembers the revision, the lease and the keys of `response` for later calls.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the other replies change no later call"
     )]
     fn learn(&mut self, response: &Response) {
         let Response::V3(revision, reply) = response else {
+            // The call was rejected, perhaps because the lease has ended.
             self.lease = None;
             return;
         };

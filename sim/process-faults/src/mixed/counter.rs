@@ -25,7 +25,7 @@ const LEASE_SECONDS: i64 = 2;
 
 #[derive(Default)]
 pub(super) struct Counter {
-    /// The count and the token of each acknowledged increment.
+    /// The new count and the fencing token of each acknowledged increment.
     increments: Mutex<Vec<(i64, i64)>>,
     /// Increments that were refused because the lock had been lost.
     fenced: AtomicUsize,
@@ -45,14 +45,15 @@ impl Counter {
         let mut increments = self.lock();
         increments.sort_unstable();
         for pair in increments.windows(2) {
-            let is_ordered = pair[0].0 < pair[1].0 && pair[0].1 <= pair[1].1;
+            let ((count, token), (next_count, next_token)) = (pair[0], pair[1]);
+            let is_ordered = count < next_count && token <= next_token;
             ensure(is_ordered, "lock", &[], || {
                 format!("two holders overlapped; their counts and tokens are {pair:?}")
             })?;
         }
         // The version also counts the increments whose response was lost.
         let (count, writes) = (count(counter), counter.map_or(0, |kv| kv.version));
-        let last = increments.last().map_or(0, |it| it.0);
+        let last = increments.last().map_or(0, |&(count, _)| count);
         ensure(count == writes && count >= last, "lock", &[], || {
             format!("the counter is {count} after {writes} writes, and {last} was acknowledged")
         })
@@ -66,13 +67,11 @@ impl Counter {
 impl Mixed<'_> {
     pub(super) fn run_locker(&self, home: SocketAddr, mut rng: ChaCha12Rng) -> Result<()> {
         while self.is_running() {
-            // A lease is used for one increment. An earlier one without a response could otherwise
-            // arrive late with a valid token.
+            // Each increment has a new lease. Otherwise an earlier increment that got no response
+            // could arrive late, with a token that is still valid.
             let (id, ttl) = (unique_id(), LEASE_SECONDS);
-            if self
-                .send(home, Call::V3(Request::Grant { id, ttl }))?
-                .is_some()
-            {
+            let granted = self.send(home, Call::V3(Request::Grant { id, ttl }))?;
+            if granted.is_some() {
                 self.increment(home, id, &mut rng)?;
                 self.send(home, Call::V3(Request::Revoke(id)))?;
             }
@@ -80,21 +79,22 @@ impl Mixed<'_> {
         Ok(())
     }
 
-    /// Gives up at the first call that fails.
+    /// Takes the lock, reads the counter and writes the next count. Gives up if a call fails.
     fn increment(&self, home: SocketAddr, lease: i64, rng: &mut ChaCha12Rng) -> Result<()> {
         let name = self.key("lock");
         let Some(Response::Locked(_, key)) = self.send(home, Call::Lock { name, lease })? else {
             return Ok(());
         };
         let (keys, counter) = (KeyRange::new(&key, b""), self.key("counter"));
-        let Some(own) = self.read(home, keys.clone())?.and_then(|mut it| it.1.pop()) else {
+        let lock = self.read(home, keys.clone())?;
+        let Some(own) = lock.and_then(|(_, mut kvs)| kvs.pop()) else {
             return Ok(());
         };
         let Some((_, current)) = self.read(home, KeyRange::new(&counter, b""))? else {
             return Ok(());
         };
         // Some holders lose the lock before they write, by revocation or by expiry.
-        let pause = match rng.random_range(0..100) {
+        let pause_millis = match rng.random_range(0..100) {
             0 => LEASE_SECONDS.unsigned_abs() * 1000 + 500,
             1..=10 => {
                 self.send(home, Call::V3(Request::Revoke(lease)))?;
@@ -102,7 +102,7 @@ impl Mixed<'_> {
             }
             _ => rng.random_range(0..20),
         };
-        thread::sleep(Duration::from_millis(pause));
+        thread::sleep(Duration::from_millis(pause_millis));
 
         let (count, token) = (count(current.first()) + 1, own.create_revision);
         let txn = Txn {
@@ -125,7 +125,8 @@ impl Mixed<'_> {
                 false => _ = self.counter.fenced.fetch_add(1, Ordering::Relaxed),
             }
         }
-        // The other holders release the lock by revoking their lease.
+        // Half of the holders delete the lock's key. For the others, `run_locker` releases the lock
+        // by revoking the lease.
         if rng.random() {
             let prev_kv = false;
             let unlock = Op::Delete(Delete { keys, prev_kv });
@@ -135,6 +136,7 @@ impl Mixed<'_> {
     }
 }
 
+/// Parses the counter's value, which is `COUNT TOKEN`. A missing key counts as 0.
 fn count(counter: Option<&KeyValue>) -> i64 {
     let parse = |kv: &KeyValue| {
         str::from_utf8(&kv.value)

@@ -34,19 +34,21 @@ const LOCKERS: usize = 3;
 /// Successful writes that show the cluster to be working, before and after a fault.
 const PROGRESS_WRITES: usize = 20;
 
-/// Ends the value of a key that has a v2 TTL, which v3 does not show.
+/// The suffix of values that are written with a v2 TTL. A v3 read does not show that TTL, so this
+/// is how it recognizes a key that will expire.
 const TTL_MARK: &str = "-ttl";
 
 /// Numbers the values and leases of all rounds.
 static NEXT_ID: AtomicI64 = AtomicI64::new(1);
 
+/// The state that one round's clients share.
 pub(crate) struct Mixed<'a> {
     grpc: &'a grpc::Client,
     directory: String,
     endpoints: Vec<SocketAddr>,
     self_test: Option<SelfTest>,
     started: Instant,
-    /// The state before this round's first call.
+    /// The cluster's revision and index before this round's first call.
     base: Position,
     history: Mutex<History>,
     counter: Counter,
@@ -84,6 +86,7 @@ impl<'a> Mixed<'a> {
         let directory = format!("/round{round}");
         let keys = below(&directory);
         let base = wait_for("the current revision and index", || {
+            // The directory does not exist yet, and v2's error has the current index.
             let get = format!("GET /v2/keys{directory}");
             let Ok((404, missing)) = http::send(endpoints[0], &get, &[], "") else {
                 return None;
@@ -147,6 +150,7 @@ impl<'a> Mixed<'a> {
             let end = join_all(clients)
                 .and(endpoint.unwrap_or_else(|_| Err("the scenario panicked".into())))
                 .and_then(|endpoint| self.write_last_key(endpoint));
+            // After a failure, the goal is the round's start, so that the watchers stop at once.
             goal.set(*end.as_ref().unwrap_or(&self.base));
             join_all(watchers).and(end.map(drop))
         })
@@ -205,8 +209,8 @@ impl<'a> Mixed<'a> {
             self.send_v2(endpoint, call).transpose()
         })??;
         let (_, kvs) = self.read_all(endpoint)?;
-        let revision = kvs.iter().find(|kv| kv.key == key);
-        let position = revision.zip(written["node"]["modifiedIndex"].as_u64());
+        let last = kvs.iter().find(|kv| kv.key == key);
+        let position = last.zip(written["node"]["modifiedIndex"].as_u64());
         // If the key is missing, the checker reports the read.
         Ok(position.map_or(self.base, |(kv, index)| Position {
             revision: kv.mod_revision,
@@ -271,6 +275,8 @@ impl<'a> Mixed<'a> {
         Ok(body)
     }
 
+    /// Adds a call to the history unless it was never sent. Without a response, it also pauses
+    /// the client before its next call.
     fn record(&self, invoked: Time, call: Call, outcome: Outcome<Response>) -> Option<Response> {
         match outcome {
             Ok(response) => {
@@ -308,6 +314,7 @@ fn join_all(threads: Vec<thread::ScopedJoinHandle<'_, Result<()>>>) -> Result<()
     results.fold(Ok(()), Result::and)
 }
 
+/// The v3 range of all keys in a v2 directory. `0` is the character after `/`.
 fn below(directory: &str) -> KeyRange {
     let (first, end) = (format!("{directory}/"), format!("{directory}0"));
     KeyRange::new(first.as_bytes(), end.as_bytes())

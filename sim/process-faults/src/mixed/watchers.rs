@@ -57,9 +57,10 @@ impl Goal {
 }
 
 struct Watcher {
-    /// Its start revision is the next one that the watcher needs.
+    /// The watch request. Its start revision advances to the next one that the watcher needs.
     filter: Watch,
     requests_progress: bool,
+    /// For a self-test: the watcher discards its next event.
     drops_an_event: bool,
 }
 
@@ -76,8 +77,8 @@ impl Mixed<'_> {
         watcher.drops_an_event = number == 0 && self.self_test == Some(SelfTest::DroppedEvent);
         let home = if let Some(&home) = self.endpoints.get(number) {
             // Only some watchers request progress, because events must also arrive without it. One
-            // that drops an event never does: the checker must report a missing event (A4), not a
-            // progress notification that overtook it (A5).
+            // that drops an event never does: the checker must report a missing event, not a
+            // progress notification that overtook it (A4 and A5 in docs/simulation.md).
             watcher.requests_progress = rng.random() && !watcher.drops_an_event;
             home
         } else {
@@ -137,7 +138,8 @@ impl Mixed<'_> {
                     revision
                 }
                 Update::Events(mut events, revision) => {
-                    if std::mem::take(&mut watcher.drops_an_event) {
+                    if watcher.drops_an_event {
+                        watcher.drops_an_event = false;
                         events.remove(0);
                     }
                     self.events.fetch_add(events.len(), Ordering::Relaxed);
@@ -150,6 +152,7 @@ impl Mixed<'_> {
         Ok(true)
     }
 
+    /// Watches this round's directory through v2 until `goal`, and records all events at the end.
     pub(super) fn run_v2_watcher(
         &self,
         home: SocketAddr,
@@ -174,6 +177,7 @@ impl Mixed<'_> {
                 }
             };
             let json: serde_json::Value = serde_json::from_slice(&line).unwrap_or_default();
+            // v2's error 401 means that the index has left history.
             if json["errorCode"] == 401 {
                 return Err(format!("a v2 watch from index {next} failed: {json}").into());
             }
@@ -195,6 +199,7 @@ impl Mixed<'_> {
         Ok(())
     }
 
+    /// Pauses, and picks the member to reconnect to, which is usually `home`.
     fn next_member(&self, home: SocketAddr, rng: &mut ChaCha12Rng) -> SocketAddr {
         thread::sleep(POLL);
         let other = *self.endpoints.choose(rng).expect("a member");
