@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
 """Checks that the cost of each operation follows its job, and not the store's size or age.
 
-It runs the operations on one store, and then on three with ten times the keys, the history, or the
-size of one revision. Exits non-zero if a cost grows faster than the job. Linux only.
+It runs fourteen operations, from a get to a purge, on one store, and then on three with ten times
+the keys, the history, or the size of one revision. It fails if the bytes read or sent, the memory
+or the CPU time grow faster than the job, or if a restart reads more than its log, 1.3 times the
+live data and 48 MiB. `--percent 10` makes a short run. Linux only.
 """
 
 import argparse

@@ -3,6 +3,17 @@
 
 The client writes HTTP/2 frames itself, so that requests arrive in batches of a fixed size. With an
 ordinary client the batch size, and with it the count, would depend on the speed of the machine.
+
+The member holds 100,000 keys with Kubernetes' names and 1,024 leases. Each workload sends 8,192
+requests in batches of 64. Checkpoints are rare at that length, so their column is rough.
+
+    put-256, put-4096    overwrites a value of that many bytes
+    range                reads one key, linearizably
+    txn                  compares a key's revision and overwrites its 2 KiB, as Kubernetes does
+    keepalive            renews a lease; a batch shares one stream
+
+`--profiles DIR` keeps each thread's profile for `callgrind_annotate`. The server must be built with
+rustix's feature `use-libc-auxv`, as this workspace is; others crash under valgrind at start.
 """
 
 import argparse
@@ -175,7 +186,9 @@ def count(pid: int, profiles: Path, workload: str) -> Counter[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("server", help="path of a quorate binary")
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--requests", type=int, default=8192, help="per workload")
