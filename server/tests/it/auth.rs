@@ -254,7 +254,7 @@ async fn write_until_stopped(mut client: Client, stop: Arc<AtomicBool>) -> Write
 }
 
 #[tokio::test]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn switching_auth_under_load_takes_effect_at_once() {
     let cluster = Cluster::start(3, &[]).await;
     let mut root = cluster.client(cluster.leader().await).await;

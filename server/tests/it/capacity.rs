@@ -12,6 +12,7 @@ use crate::support::process::Process;
 
 const QUOTA: &str = "etcd_server_quota_backend_bytes";
 
+/// A form with a value of this many bytes.
 fn value(bytes: usize) -> String {
     format!("value={}", "x".repeat(bytes))
 }
@@ -166,12 +167,14 @@ async fn a_directory_keeps_the_default_quota_that_it_began_with() {
     let (lowered, _) = start("small", &less_memory).await;
     let (default, _) = start("new", &[]).await;
     let (kept, has_warned) = start("new", &less_memory).await;
+    // If the lower default applies on this machine, the member must have warned.
     assert!(
         kept == default && has_warned >= (lowered < default),
         "{kept}"
     );
     assert_eq!(start("small", &[]).await.0, default);
 
+    // A directory from release 0.1.1 keeps a default of 8 GiB, whatever the memory.
     unpack("b0e18c17-stopped.tar.gz", &scratch.join(""));
     let given = start("data", &["--quota-backend-bytes=1GiB"]).await;
     assert_eq!(given, (1 << 30, false));

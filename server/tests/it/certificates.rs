@@ -44,6 +44,7 @@ fn pair_flags(prefix: &str, name: &str) -> Vec<String> {
         .to_vec()
 }
 
+/// The flags for the certificate `name` and the CA `trusted`. `prefix` is empty or `peer-`.
 fn flags(prefix: &str, name: &str, trusted: &str, more: &[&str]) -> Vec<String> {
     let mut flags = pair_flags(prefix, name);
     flags.push(format!("--{prefix}trusted-ca-file={}", path(trusted)));
@@ -58,6 +59,8 @@ fn ca_params(name: impl Into<DnValue>) -> CertificateParams {
     params
 }
 
+/// Adds a critical extension with the OID `id`. Its DER content is a list of one certificate
+/// policy.
 fn add_critical_extension(params: &mut CertificateParams, id: &[u64]) {
     let one_policy = vec![0x30, 7, 0x30, 5, 6, 3, 0x2a, 3, 4];
     let mut extension = CustomExtension::from_oid_content(id, one_policy);
@@ -65,7 +68,8 @@ fn add_critical_extension(params: &mut CertificateParams, id: &[u64]) {
     params.custom_extensions.push(extension);
 }
 
-/// The status of a GET with the certificate `cert` and the key of `key`; `None` if TLS fails.
+/// The status of a GET with the certificate `cert` and the key of `key`; `None` if TLS fails. The
+/// v2 key does not exist, so 404 means that the client was admitted.
 async fn get(
     address: SocketAddr,
     (cert, key): (&str, &str),
@@ -314,6 +318,7 @@ fn restrictions_on_trusted_and_intermediate_cas_are_enforced_and_named() {
         (|ca| permit(ca, "etcd.test"), "accepted"),
         (|ca| add_critical_extension(ca, &[2, 5, 29, 32]), "accepted"),
     ];
+    // Each restriction is applied to the root (level 0), and then to the first intermediate CA.
     for ((change, expected), restricted) in cases.iter().flat_map(|it| [(it, 0), (it, 1)]) {
         let mut chain = Vec::new();
         let mut issuer = None;

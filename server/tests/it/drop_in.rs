@@ -1,5 +1,7 @@
 //! Tests that quorate fits into an existing etcd deployment: its data directories, listeners,
 //! discovery and process supervision.
+//!
+//! The `QUORATE_DEFAULT_*` variables are those that the container image sets.
 
 use std::convert::Infallible;
 use std::fs;
@@ -38,14 +40,14 @@ fn try_start(
         .stderr(Stdio::piped());
     let mut child = spawn(&mut command);
     let mut output = String::new();
-    let mut lines = BufReader::new(child.stderr.take().expect("a pipe"))
-        .lines()
-        .map_while(Result::ok);
-    let serves = lines.any(|line| {
+    let stderr = BufReader::new(child.stderr.take().expect("a pipe"));
+    for line in stderr.lines().map_while(Result::ok) {
+        if line.contains("serving clients") {
+            return Ok(());
+        }
         output += &line;
-        line.contains("serving clients")
-    });
-    serves.then_some(()).ok_or(output)
+    }
+    Err(output)
 }
 
 #[test]
@@ -55,6 +57,7 @@ fn an_empty_store_is_not_served_in_place_of_etcds_data() {
         systemd_env[0],
         ("QUORATE_DEFAULT_ETCD_WORKING_DIR", "volume"),
     ];
+    // The configuration file, the environment, and the directory in which etcd has left its data.
     for (file, variables, data) in [
         ("data-dir: old", &systemd_env[..], "old"),
         ("name: a", &systemd_env, "a.etcd"),

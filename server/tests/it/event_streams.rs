@@ -1,4 +1,6 @@
 //! Tests of server-sent events, and of keepalives on every form of watch.
+//!
+//! A new cluster has the v2 index 2, so the first write gets index 3.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -133,8 +135,8 @@ async fn last_event_id_overrides_the_url() {
         assert!(event.starts_with(&format!("id: {first}\n")), "{event}");
     }
     let headers = [EVENTS, ("Last-Event-ID", "x")];
-    let client = server.client().await;
-    let response = { client }.ask_with("GET", ALL, &headers, "").await;
+    let mut client = server.client().await;
+    let response = client.ask_with("GET", ALL, &headers, "").await;
     assert_eq!(response.status, 400);
     assert!(response.body.contains("Last-Event-ID"), "{}", response.body);
 }

@@ -1,4 +1,4 @@
-//! Tests of the gateway in front of real members and of echo servers.
+//! Tests of `quorate gateway`, a TCP proxy, in front of real members and of echo servers.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;

@@ -25,7 +25,7 @@ use crate::support::wait::eventually_within;
 
 type Stream = RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
 
-async fn until(description: &str, condition: impl AsyncFn() -> bool) {
+async fn wait_until(description: &str, condition: impl AsyncFn() -> bool) {
     eventually_within(Duration::from_secs(60), description, condition).await;
 }
 
@@ -91,6 +91,7 @@ impl TlsFixture {
         }
     }
 
+    /// The `Alt-Svc` headers of a response over TCP, by which a server advertises HTTP/3.
     async fn alt_svc(&self, server: &Process) -> Vec<String> {
         let tls_client = self.tls_client(&[]);
         let mut stream = tls_client.connect(server.address).await.expect("TLS");
@@ -141,6 +142,7 @@ fn request(method: &str, path: &str) -> request::Builder {
 }
 
 impl Http3 {
+    /// Sends a request with one DATA frame for each of `frames`. Returns the status and the stream.
     async fn open(
         &self,
         head: request::Builder,
@@ -159,6 +161,7 @@ impl Http3 {
         Ok((stream.recv_response().await?.status().as_u16(), stream))
     }
 
+    /// Like [`Self::open`], but expects `status` and returns the body.
     async fn call(&self, head: request::Builder, frames: &[&str], status: u16) -> String {
         let (actual, stream) = self.open(head, frames).await.expect("a response");
         let body = read(stream).await.expect("a body");
@@ -174,7 +177,7 @@ impl Http3 {
     }
 
     async fn until_watchers(&self, count: u32) {
-        until("the number of watchers", async || {
+        wait_until("the number of watchers", async || {
             let stats = self.call(request("GET", "/v2/stats/store"), &[], 200).await;
             stats.contains(&format!("\"watchers\":{count}"))
         })
@@ -345,8 +348,9 @@ async fn certificates_identify_users_until_they_are_revoked() {
         .await
         .expect("root may");
 
+    // This is the serial number of alice's certificate.
     fixture.revoke(2);
-    until("the CRL is reloaded", async || {
+    wait_until("the CRL is reloaded", async || {
         alice("--http3 set /hers 2")
             .await
             .is_err_and(|error| error.contains("Revoked"))
@@ -401,7 +405,7 @@ async fn the_connection_limit_applies() {
     first.call(request("GET", "/version"), &[], 200).await;
     let second = fixture.connect(&server).await.expect("QUIC");
     second.call(request("GET", "/version"), &[], 200).await;
-    until("the idle connection is evicted", async || {
+    wait_until("the idle connection is evicted", async || {
         first.quic.close_reason().is_some()
     })
     .await;

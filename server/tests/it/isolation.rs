@@ -87,7 +87,9 @@ async fn status(address: SocketAddr, target: &str) -> u16 {
     client.ask("GET", target, "").await.status
 }
 
-/// Runs outside any runtime, where the members' runtimes may be dropped.
+/// Blocks all client threads of the leader for five seconds, and checks that it still answers
+/// probes, commits writes and keeps its term. This is not async, because a runtime cannot be
+/// dropped inside another.
 fn block_the_leader(workers: usize) {
     let test = Builder::new_current_thread().enable_all().build();
     let test = test.expect("a runtime");
@@ -98,8 +100,9 @@ fn block_the_leader(workers: usize) {
     let roles = || join_all(members.iter().map(Member::role));
     let elected = || async {
         let roles = roles().await;
-        let leader = roles.iter().position(|it| it.1)?;
-        let is_known = roles.iter().all(|it| it.0 == roles[leader].0);
+        let leader = roles.iter().position(|&(_, is_leader)| is_leader)?;
+        let (leader_term, _) = roles[leader];
+        let is_known = roles.iter().all(|&(term, _)| term == leader_term);
         is_known.then_some((roles, leader))
     };
     let elected = test.block_on(Wait::up_to(TIMEOUT).until("a leader", elected));
@@ -189,11 +192,13 @@ async fn a_probe_evicts_idle_connections_to_the_metrics_port() {
 /// Sends HTTP/2 requests for `/metrics` with no window for their responses, whatever the server's
 /// settings say. Returns how many are answered with 200, each of which the server must hold.
 async fn unread_scrapes(stream: &mut TcpStream, requests: u32) -> u32 {
+    /// `:status: 200` in HPACK's static table.
     const STATUS_200: u8 = 0x88;
 
     // SETTINGS_INITIAL_WINDOW_SIZE is 0.
     let mut out = opening(&[0, 4, 0, 0, 0, 0]);
     for number in 0..requests {
+        // In HPACK: GET, http, the path `/metrics` and the authority `a`.
         let get = b"\x82\x86\x04\x08/metrics\x01\x01a";
         let flags = END_STREAM | END_HEADERS;
         out.extend(frame(HEADERS, flags, 2 * number + 1, get));
@@ -217,7 +222,7 @@ async fn unread_scrapes(stream: &mut TcpStream, requests: u32) -> u32 {
 }
 
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn unread_metrics_are_bounded_on_the_metrics_port() {
     let (_member, address) = with_metrics_port().await;
     let mut stream = TcpStream::connect(address).await.expect("a connection");
@@ -229,7 +234,7 @@ async fn unread_metrics_are_bounded_on_the_metrics_port() {
 }
 
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn unread_metrics_on_a_client_port_fit_the_budget() {
     const BUDGET: usize = 16 << 20;
 

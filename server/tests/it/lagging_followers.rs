@@ -59,6 +59,7 @@ fn all_logs(cluster: &Cluster) -> String {
     (0..3).map(|member| cluster.log(member)).collect()
 }
 
+/// The names of a member's `tables.N` directories. Installing a snapshot creates the next one.
 fn tables(cluster: &Cluster, member: usize) -> Vec<String> {
     let entries = fs::read_dir(cluster.data_dir(member)).expect("a directory");
     let names = entries.map(|entry| entry.expect("an entry").file_name());

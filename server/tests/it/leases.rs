@@ -11,7 +11,7 @@ use crate::support::cluster::Cluster;
 
 /// A key with a TTL.
 #[derive(Clone, Debug)]
-struct Lease {
+struct TtlKey {
     target: String,
     index: u64,
     sent_at: Instant,
@@ -25,7 +25,7 @@ struct Lease {
 /// No key expires early, counted from the response to its write, or much too late. The leader is
 /// killed once a second for `QUORATE_LEASES_SECONDS`, and the TTL is two thirds of that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn ttls_stay_accurate_across_leader_changes() {
     let seconds = std::env::var("QUORATE_LEASES_SECONDS").ok();
     let seconds = seconds.and_then(|text| text.parse().ok()).unwrap_or(6);
@@ -73,9 +73,9 @@ fn write_and_poll(
     addresses: &[SocketAddr],
     ttl: Duration,
     stop: &AtomicBool,
-    ended: &Mutex<Vec<Lease>>,
+    ended: &Mutex<Vec<TtlKey>>,
 ) {
-    let mut live: Vec<Lease> = Vec::new();
+    let mut live: Vec<TtlKey> = Vec::new();
     for number in 0_usize.. {
         let address = addresses[number % addresses.len()];
         if !stop.load(Ordering::SeqCst) {
@@ -85,7 +85,7 @@ fn write_and_poll(
             let response = ask(address, "PUT", &target, &form);
             let received_at = Instant::now();
             if let Some(response) = response.ok().filter(|response| response.status == 201) {
-                live.push(Lease {
+                live.push(TtlKey {
                     target,
                     index: response.index(),
                     sent_at,
@@ -111,7 +111,7 @@ fn write_and_poll(
 }
 
 /// Records whether the key still exists, by a linearizable read.
-fn poll_key(address: SocketAddr, lease: &mut Lease) {
+fn poll_key(address: SocketAddr, lease: &mut TtlKey) {
     let sent_at = Instant::now();
     let Ok(response) = ask(address, "GET", &lease.target, "") else {
         return;
@@ -123,7 +123,8 @@ fn poll_key(address: SocketAddr, lease: &mut Lease) {
     }
 }
 
-fn check_lifetimes(leases: &[Lease], ttl: Duration) {
+/// Checks that no key expired before its TTL, or was seen long after it.
+fn check_lifetimes(leases: &[TtlKey], ttl: Duration) {
     /// How late a key may expire, allowing for elections, the expiry sweep and a busy machine.
     const LATE_MAX: Duration = Duration::from_secs(5);
 

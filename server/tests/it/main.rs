@@ -1,4 +1,6 @@
 //! Black-box tests of the server, over real connections and on real data directories.
+//!
+//! An ignored test names the CI job ("gate") that runs it; `.ci/gates.sh` defines those.
 
 mod auth;
 mod backup;

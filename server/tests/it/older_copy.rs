@@ -71,6 +71,7 @@ async fn the_member_does_not_vote_until_it_is_repaired() {
     copy(&mut cluster, member).await;
     restore(&mut cluster, member).await;
     let survivor = cluster.leader().await;
+    // The members are numbered 0, 1 and 2, which add up to 3.
     let third = 3 - member - survivor;
     cluster.kill(third);
     let readiness = async || cluster.ask(survivor, "GET", "/readyz", "").await.body;

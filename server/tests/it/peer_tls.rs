@@ -6,7 +6,7 @@ use crate::support::authority::{self, Authority, Pair, expired};
 use crate::support::cluster::{Cluster, wait_for_value, write};
 use crate::support::workload::{Kind, Workload};
 
-/// Installs a certificate and its key for member `position`.
+/// Installs a certificate and its key for `member`.
 fn install_certificate(cluster: &Cluster, member: usize, (cert, key): Pair) {
     replace(cluster, &format!("m{member}.key"), &key);
     replace(cluster, &format!("m{member}.crt"), &cert);

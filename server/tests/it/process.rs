@@ -1,4 +1,6 @@
 //! Tests of the executable: flags, exit status, signals and startup errors.
+//!
+//! A new cluster has the v2 index 2, so the first write gets index 3.
 
 use std::fs;
 use std::io::Read as _;

@@ -1,4 +1,6 @@
-//! Tests of the proxy in front of real clusters and of mock members.
+//! Tests of the v2 proxy (`--proxy=on`) in front of real clusters and of mock members.
+//!
+//! Clients that watch the same key share one upstream watch, from the proxy to a member.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -450,7 +452,9 @@ async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
     let mut watched = Vec::new();
     for member in 0..3 {
         let stats = cluster.ask(member, "GET", "/v2/stats/store", "").await;
-        watched.extend((!stats.body.contains("\"watchers\":0")).then_some(member));
+        if !stats.body.contains("\"watchers\":0") {
+            watched.push(member);
+        }
     }
     for member in watched {
         cluster.crash(member).await;
@@ -464,6 +468,7 @@ async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
 async fn a_hanging_member_is_demoted_before_its_request_times_out() {
     let cluster = Cluster::start(3, &[]).await;
     let proxy = start(&cluster, &["--proxy-failure-wait=60000"]).await;
+    // The member that the proxy lists first, and so tries first.
     let first = || async {
         let response = proxy.ask("GET", "/v2/config/local/proxy", "").await.body;
         let addresses = cluster.addresses().into_iter().enumerate();

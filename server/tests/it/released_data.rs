@@ -9,6 +9,7 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt as _;
 use quorate_harness::Signal;
 use serde_json::Value;
+use tonic::Code;
 
 use crate::support::client::Client;
 use crate::support::files::unpack;
@@ -20,7 +21,8 @@ use crate::v3;
 /// `root:secret`.
 const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
 
-/// Those of b0e18c17 have been through a purge.
+/// Releases are named by their commits, which docs/releases.md lists. The directories of b0e18c17
+/// have been through a purge.
 #[tokio::test]
 async fn opens_the_cleanly_stopped_and_killed_directories_of_every_release() {
     let releases = [
@@ -92,7 +94,7 @@ async fn check_v3(address: SocketAddr, v2: &mut Client, was_written_without_v3: 
     let client = v3::connect_as_user(address, "first").await;
     assert!(v3::get(&client, "/first/swapped").await.is_some());
     let denied = client.range(v3::range_request("/second/swapped", "")).await;
-    v3::assert_fails(denied, 7, "permission denied");
+    v3::assert_fails(denied, Code::PermissionDenied, "permission denied");
 }
 
 async fn replay(client: &mut Client, exchange: &Value) {

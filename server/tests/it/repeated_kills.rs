@@ -53,7 +53,7 @@ async fn acknowledged_writes_survive_sigkill() {
 /// Eight writers use all members. Every two seconds one member is killed, and every third time all
 /// of them. `QUORATE_STORM_SECONDS` sets the duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn repeated_kills_neither_lose_nor_duplicate_writes() {
     let duration = seconds_from("QUORATE_STORM_SECONDS").unwrap_or(Duration::from_secs(13));
     let mut cluster = Cluster::start(3, &[]).await;

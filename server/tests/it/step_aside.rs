@@ -13,6 +13,7 @@ use crate::support::cluster::{Cluster, write_via_member};
 use crate::v3::{Watches, connect, get, post, put, put_request, range_request, watch_request};
 
 const STEPPED_ASIDE_GAUGE: &str = "quorate_stepped_aside";
+/// The header by which a client declares that it fails over to another member at once.
 const MOVES_AT_ONCE: [(&str, &str); 1] = [("X-Quorate-Failover", "immediate")];
 const V2_STREAM: &str = "/v2/keys/k?wait=true&stream=true";
 
@@ -30,7 +31,7 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
     }
 
     let ended = v3_watch.next().await.expect_err("the stream ends");
-    // The first connection is getting GOAWAY.
+    // Use a new connection, because the member is closing the first one with GOAWAY.
     let refused = connect(address).put(put_request("k", "2")).await;
     for status in [ended, refused.expect_err("a refusal")] {
         assert_eq!(status.code(), tonic::Code::Unavailable);
@@ -64,6 +65,7 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
     );
 }
 
+/// A client is unknown if its headers do not show that it would fail over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_clients_wait_until_the_member_serves_again() {
     let cluster = Cluster::start(3, &[]).await;

@@ -101,12 +101,14 @@ async fn replay(transcript: &str) -> String {
     actual
 }
 
+/// Splits a request into its method, target and form.
 fn split(request: &str) -> (&str, &str, &str) {
     let mut words = request.splitn(3, ' ');
     let mut word = || words.next().unwrap_or_default();
     (word(), word(), word())
 }
 
+/// Appends a response to the transcript `actual`.
 fn show(actual: &mut String, response: &Response) {
     let _ = write!(actual, "< {}", response.status);
     for name in SHOWN {

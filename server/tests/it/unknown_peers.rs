@@ -98,6 +98,7 @@ fn send_garbage(at: SocketAddr, end: &AtomicBool) -> u64 {
     while !end.load(Ordering::Relaxed) {
         for _ in 0..100 {
             sent += 1;
+            // The first byte of a QUIC Initial packet, of a short-header packet, or of anything.
             let (first, length) = match sent % 3 {
                 0 => (0xc3, 1200),
                 1 => (0x40, 40),
@@ -109,6 +110,7 @@ fn send_garbage(at: SocketAddr, end: &AtomicBool) -> u64 {
                 .zip(seed.iter().cycle())
                 .for_each(|(to, from)| *to = *from);
             datagram[0] = first;
+            // QUIC version 1.
             datagram[1..5].copy_from_slice(&[0, 0, 0, 1]);
             let _ = socket.send_to(&datagram[..length], at);
         }
@@ -118,7 +120,7 @@ fn send_garbage(at: SocketAddr, end: &AtomicBool) -> u64 {
 }
 
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn garbage_on_the_peer_port_disturbs_no_client() {
     let cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;

@@ -120,7 +120,7 @@ fn follow_stops_before_the_first_key_that_it_would_expose() {
     enable_v2_auth(&ctl, &source);
     let from = format!("--from={} --from-username=root:secret", source.address);
     let mut importer = Importer::start(&ctl, &on(&target, &format!("import {from} --follow")));
-    let import = &mut importer.0;
+    let import = &mut importer.process;
     ctl.run(&on(&source, &format!("{ROOT} set /secret 1")));
     let is_copied = || keys(target.address, "GET", "/secret").status == 200;
     let is_decided = || (import.try_wait().unwrap().is_some() || is_copied()).then_some(());

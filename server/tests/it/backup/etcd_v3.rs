@@ -113,7 +113,7 @@ async fn snapshots_and_killed_directories_serve_what_etcd_served() {
             [&served["revision"]; 2]
         );
         assert_eq!(status["format"], "etcd");
-        // The rest is only in the WAL.
+        // etcd was killed, so its last writes are in the WAL but not in the database.
         let database = ctl.json("snapshot status etcd/member/snap/db --skip-hash-check");
         assert!(database["revision"].as_i64() < served["revision"].as_i64());
         for api in ["", "--api=v3 "] {
@@ -169,7 +169,7 @@ async fn a_swap_starts_over_after_an_interruption_and_leaves_etcd_alone() {
         .retain(|path, _| !path.starts_with("quorate") && !path.starts_with("quorate.etcd-source"));
     assert!(after == before);
 
-    // The snapshot is the database of a later run of etcd.
+    // Simulate that etcd ran again after the swap, by giving it a newer database.
     fs::copy(directory.join("snapshot"), directory.join("member/snap/db")).expect("copied");
     check_refused(&directory, &[SWAP], &["have diverged"]);
 }
@@ -185,7 +185,8 @@ fn truncated_altered_and_cyclic_files_are_refused_with_nothing_changed() {
     altered[20_000] ^= 1;
     let mut cyclic = database.to_vec();
     for (page, id) in cyclic.chunks_mut(4096).zip(0_u64..) {
-        // Every branch becomes its own first child.
+        // A bbolt page starts with its ID and its flags, where 1 marks a branch. Make every branch
+        // its own first child, whose ID is at offset 24.
         if page[..8] == id.to_le_bytes() && page[8..10] == [1, 0] {
             page.copy_within(..8, 24);
         }

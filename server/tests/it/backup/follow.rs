@@ -14,10 +14,10 @@ use crate::support::process::{Process, spawn};
 use crate::v3::{connect, delete, enable_auth, get, grant, put, put_leased, put_request};
 
 /// A running `import --follow`, and its standard error.
-pub(super) struct Importer(
-    pub(super) quorate_harness::Process,
-    Lines<BufReader<ChildStderr>>,
-);
+pub(super) struct Importer {
+    pub(super) process: quorate_harness::Process,
+    stderr: Lines<BufReader<ChildStderr>>,
+}
 
 fn import_line(source: &Process, target: &Process, flags: &str) -> String {
     let line = format!("import --from-v3={} --follow {flags}", source.address);
@@ -29,15 +29,18 @@ impl Importer {
         let mut command = ctl.command(line);
         let mut child = spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
         let lines = BufReader::new(child.stderr.take().expect("its output")).lines();
-        let mut importer = Self(child, lines);
+        let mut importer = Self {
+            process: child,
+            stderr: lines,
+        };
         importer.wait_for_log("Following changes");
         importer
     }
 
     pub(super) fn wait_for_log(&mut self, text: &str) {
         let mut output = Vec::new();
-        // It prints a line every few seconds, so this ends.
-        for line in self.1.by_ref().map_while(Result::ok).take(100) {
+        // The import prints a line every few seconds, so this ends.
+        for line in self.stderr.by_ref().map_while(Result::ok).take(100) {
             if line.contains(text) {
                 return;
             }
@@ -48,9 +51,12 @@ impl Importer {
 
     /// Sends SIGINT, on which the import copies the last changes and exits.
     pub(super) fn cut_over(mut self) {
-        self.0.signal(Signal::INT).expect("a signal");
-        let output: Vec<_> = self.1.by_ref().map_while(Result::ok).collect();
-        assert!(self.0.wait().expect("it ends").success(), "{output:?}");
+        self.process.signal(Signal::INT).expect("a signal");
+        let output: Vec<_> = self.stderr.by_ref().map_while(Result::ok).collect();
+        assert!(
+            self.process.wait().expect("it ends").success(),
+            "{output:?}"
+        );
     }
 }
 
@@ -82,9 +88,10 @@ async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
     grant(&from, 2, 700).await;
     put_leased(&from, b"e", b"leased", 2).await;
     importer.cut_over();
-    let (expected, found) = (contents(&from).await, contents(&to).await);
-    assert_eq!(found.1, expected.1);
-    assert!(found.0 > expected.0 + 1);
+    let (source_revision, expected) = contents(&from).await;
+    let (target_revision, found) = contents(&to).await;
+    assert_eq!(found, expected);
+    assert!(target_revision > source_revision + 1);
     let leases = to.lease_leases(pb::LeaseLeasesRequest {}).await;
     assert_eq!(leases.expect("a list").leases, [pb::LeaseStatus { id: 2 }]);
 }
@@ -115,7 +122,7 @@ async fn a_source_that_went_back_to_an_older_copy_is_compared_again() {
     let revision = put(&connect(address), "a", "lost").await;
     importer.wait_for_log(&format!("Copied revision {revision}; lag 0"));
 
-    let signal = |signal| importer.0.signal(signal).expect("a signal");
+    let signal = |signal| importer.process.signal(signal).expect("a signal");
     signal(Signal::STOP);
     replace_data(&mut source).await;
     assert_eq!(put(&connect(address), "a", "new").await, revision);
@@ -147,9 +154,9 @@ async fn a_v2_source_that_went_back_to_an_empty_copy_does_not_empty_the_target()
     let line = on(&target, &format!("import --from={address} --follow"));
     let mut importer = Importer::start(&ctl, &line);
     replace_data(&mut source).await;
-    importer.0.signal(Signal::INT).expect("a signal");
+    importer.process.signal(Signal::INT).expect("a signal");
     importer.wait_for_log("emptied or restored");
-    assert!(!importer.0.wait().expect("it ends").success());
+    assert!(!importer.process.wait().expect("it ends").success());
     assert!(get(&connect(target.address), "/a").await.is_some());
 }
 

@@ -17,7 +17,8 @@ const HEADER: Header = Header {
     keys: 2,
 };
 
-/// One record of every kind in format 1.
+/// One record of every kind in format 1. The first four are keys and directories, so
+/// `sample()[..4]` is a backup without authentication.
 pub(super) fn sample() -> Vec<Record> {
     let node = |path: &str, modified, ttl: Option<u64>| Node {
         path: Path::new(path.as_bytes()).expect("a path"),

@@ -7,6 +7,7 @@ use serde_json::json;
 use tonic::Code;
 
 use super::{Ctl, keys, on};
+use crate::support::exit;
 use crate::support::process::{Process, quoratectl};
 use crate::v3::{
     connect, enable_auth, get, grant, op, put, put_request, range_request, txn_request,
@@ -100,7 +101,7 @@ async fn the_largest_put_can_be_imported() {
         lease: -1,
         ..put_request("key", &"x".repeat(length))
     };
-    // The request's other fields take 20 bytes.
+    // The default request limit is 1.5 MiB, of which the request's other fields take 20 bytes.
     let largest = (3 << 19) - 20;
     from.put(request(largest + 1)).await.unwrap_err();
     from.put(request(largest)).await.unwrap();
@@ -152,14 +153,17 @@ async fn only_root_may_import() {
 
 #[test]
 fn a_target_that_has_not_activated_v3_counts_as_unavailable() {
-    const REQUEST_FAILED: i32 = 4;
     let ctl = Ctl::new();
     let source = ctl.serve("source");
     let target = Process::start(&ctl.path("target"), &["--cluster-format=2"]);
     let line = format!("--total-timeout=1s {}", import(&source, &target, ""));
     let output = quoratectl(&ctl.path("")).args(line.split(' ')).output();
     let output = output.expect("quoratectl runs");
-    assert_eq!(output.status.code(), Some(REQUEST_FAILED), "{output:?}");
+    assert_eq!(
+        output.status.code(),
+        Some(exit::REQUEST_FAILED),
+        "{output:?}"
+    );
     assert!(String::from_utf8_lossy(&output.stderr).contains("not capable"));
 }
 

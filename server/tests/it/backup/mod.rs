@@ -87,6 +87,7 @@ fn keys(address: SocketAddr, method: &str, target: &str) -> Response {
     blocking::ask(address, method, &format!("/v2/keys{target}"), "").expect("a response")
 }
 
+/// Sends a v2 PUT for each target, which is a key with an optional query.
 #[track_caller]
 fn put(server: &Process, targets: &[&str]) {
     for target in targets {
@@ -95,6 +96,7 @@ fn put(server: &Process, targets: &[&str]) {
     }
 }
 
+/// The status of a GET with `credentials`, given as `user:password`.
 async fn status_as(server: &Process, credentials: &str, target: &str) -> u16 {
     let basic = format!("Basic {}", STANDARD.encode(credentials));
     let mut client = Client::connect(server.address).await;

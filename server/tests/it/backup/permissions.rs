@@ -49,9 +49,10 @@ fn a_stored_grant_that_starts_at_the_empty_key_is_removed() {
             .map(|(key, end)| Grant::new(key, end, true, true))
             .into(),
     );
-    let mut attempts = 0..100;
+    let mut retries = 0;
     while may_read(&ctl, &server, "/a/_b") {
-        assert!(attempts.next().is_some(), "the grant still applies");
+        assert!(retries < 100, "the grant still applies");
+        retries += 1;
     }
     assert!(may_read(&ctl, &server, "/c"));
 }

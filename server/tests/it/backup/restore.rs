@@ -17,14 +17,15 @@ use crate::support::files::files;
 use crate::support::process::{quoratectl, run};
 use crate::support::wait::unless_unavailable;
 
-/// Restores `file` for one member, leaving the list of members to the server's flags.
+/// Restores into one member's data directory. `file` may be followed by flags; without any, the
+/// server's flags list the members.
 pub(super) fn restore_member(ctl: &Ctl, cluster: &Cluster, member: usize, file: &str) {
     let mut command = ctl.command(&format!("snapshot restore {file} --data-dir"));
     run(command.arg(cluster.data_dir(member)));
 }
 
 #[tokio::test]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn a_backup_under_load_restores_to_the_state_at_its_index() {
     const WRITERS: usize = 4;
     let ctl = Ctl::new();
@@ -40,6 +41,7 @@ async fn a_backup_under_load_restores_to_the_state_at_its_index() {
         );
     }
     let (address, started) = (source.address, Barrier::new(WRITERS + 1));
+    // Each writer records its events by index, until it has made five writes after the backup.
     let write = |writer: usize| {
         let (mut events, mut after_backup) = (Vec::new(), 0);
         for round in 0..20_000 {

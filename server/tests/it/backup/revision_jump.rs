@@ -11,7 +11,8 @@ const CASES: [(&[&str], Option<i64>); 3] = [
     (&["--bump-revision=1000"], Some(1000)),
 ];
 
-/// `before` is the revision of the last write, which set `/a`.
+/// Checks that the revision rose by `bump` or, by default, beyond 32 bits, and that `output` warns
+/// only of the latter. `before` is the revision of the last earlier write, which set `/a`.
 async fn assert_jump(server: &Process, output: &str, before: i64, bump: Option<i64>) {
     let client = connect(server.address);
     assert_eq!(get(&client, "/a").await.expect("kept").mod_revision, before);

@@ -1,13 +1,12 @@
 //! Tests of a member that finds etcd's files in its data directory. A "swap" converts them in
 //! place, with `--import-etcd-data`.
 //!
-//! `tests/interop/etcd/swap.py --fixtures` makes the archive with b0e18c17 and etcd 3.5.30. Its
-//! other tests run clusters. In each of these directories, the key `/a` has the directory's name as
-//! its value:
+//! `tests/interop/etcd/swap.py --fixtures` makes the archive with quorate 0.1.1 (commit b0e18c17)
+//! and etcd 3.5.30. In each of its directories, the key `/a` has the directory's name as its value:
 //!
 //! | Directory | Contents |
 //! |---|---|
-//! | `monday`, `tuesday` | etcdutl's restore of quorate's snapshot; the second is bumped |
+//! | `monday`, `tuesday` | etcdutl's restore of quorate's snapshot; `tuesday` bumps the revision |
 //! | `swapped`, `swapped-restore` | Converted from etcd's own data, and from `monday` |
 //! | `beside` | quorate's files, and an older `member` |
 

@@ -8,6 +8,7 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::{Ctl, TIMEOUT, with_server};
+use crate::support::exit;
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
 use crate::v3::connect;
@@ -16,24 +17,44 @@ use crate::v3::connect;
 async fn check_gives_a_verdict_and_deletes_only_its_own_keys() {
     let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put app/mine 1").await;
-    ctl.fails("check perf --prefix app/", 3, "has keys").await;
-    ctl.fails("check perf --load huge", 4, "unknown load").await;
+    ctl.fails(
+        "check perf --prefix app/",
+        exit::v3::INVALID_INPUT,
+        "has keys",
+    )
+    .await;
+    ctl.fails(
+        "check perf --load huge",
+        exit::v3::UNSUPPORTED,
+        "unknown load",
+    )
+    .await;
 
     // The verdict depends on the machine, but the exit code must agree with it.
     let perf = "check perf --prefix app/perf --duration 200ms --auto-compact --auto-defrag";
     let perf = ctl.spawn(perf).finish().await;
     let verdict = (perf.code, perf.stdout.lines().next_back());
     assert!(
-        matches!(verdict, (Some(0), Some("PASS")) | (Some(1), Some("FAIL"))),
+        matches!(
+            verdict,
+            (Some(0), Some("PASS")) | (Some(exit::FAILURE), Some("FAIL"))
+        ),
         "{perf:?}"
     );
     assert!(!perf.stdout.contains("ERROR"), "{perf:?}");
-    ctl.fails("get app/mine --rev 2", 1, "compacted").await;
+    ctl.fails("get app/mine --rev 2", exit::FAILURE, "compacted")
+        .await;
 
     let mut datascale = ctl.spawn("check datascale --prefix app/scale/");
     assert!(datascale.line().await.starts_with("Start data scale check"));
     datascale.signal(Signal::INT);
-    assert!(!datascale.exits(130).await.stdout.contains("PASS"));
+    assert!(
+        !datascale
+            .exits(exit::INTERRUPTED)
+            .await
+            .stdout
+            .contains("PASS")
+    );
     assert_eq!(ctl.ok("get --prefix app/").await, "app/mine\n1\n");
 }
 
@@ -108,8 +129,12 @@ async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request
     let report = ctl.ok("--json bench kubernetes --nodes=300 --requests=28");
     let report: Value = serde_json::from_str(&report.await).expect("JSON");
     assert_eq!(report["succeeded"], 28, "{report}");
-    ctl.fails("bench kubernetes --api=v2", 4, "needs the v3 API")
-        .await;
+    ctl.fails(
+        "bench kubernetes --api=v2",
+        exit::REQUEST_FAILED,
+        "needs the v3 API",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -124,7 +149,8 @@ async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
     sleep(Duration::from_secs(3)).await;
     bench.signal(Signal::INT);
     server.signal(Signal::CONT);
-    let report: Value = serde_json::from_str(&bench.exits(130).await.stdout).expect("JSON");
+    let report: Value =
+        serde_json::from_str(&bench.exits(exit::INTERRUPTED).await.stdout).expect("JSON");
     // One request was in flight during the stall, but 300 were due.
     assert!(
         report["latencyMs"]["p90"].as_f64() > Some(500.0),
@@ -137,14 +163,14 @@ async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
 async fn invalid_settings_and_refused_requests_are_reported() {
     let (_server, ctl) = with_server(&["--max-request-bytes=4096"]).await;
     for (flag, code, message) in [
-        ("--prefix=/a/..", 1, "the prefix must be"),
-        ("--prefix=/a?b", 1, "the prefix must be"),
-        ("--clients=0", 1, "clients must be"),
-        ("--keys=0", 1, "keys must be"),
-        ("--rate=NaN", 1, "the rate must be"),
-        ("--duration=0", 1, "the duration must be"),
-        ("--value-size=1TiB", 1, "the value size"),
-        ("--value-size=8KiB", 4, "HTTP 400"),
+        ("--prefix=/a/..", exit::FAILURE, "the prefix must be"),
+        ("--prefix=/a?b", exit::FAILURE, "the prefix must be"),
+        ("--clients=0", exit::FAILURE, "clients must be"),
+        ("--keys=0", exit::FAILURE, "keys must be"),
+        ("--rate=NaN", exit::FAILURE, "the rate must be"),
+        ("--duration=0", exit::FAILURE, "the duration must be"),
+        ("--value-size=1TiB", exit::FAILURE, "the value size"),
+        ("--value-size=8KiB", exit::REQUEST_FAILED, "HTTP 400"),
     ] {
         ctl.fails(&format!("bench {flag}"), code, message).await;
     }

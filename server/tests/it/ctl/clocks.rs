@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::{Ctl, Finished, with_server};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 
 /// Starts members whose wall clocks are `seconds` ahead. Member 0 is a follower if there are
 /// several, and serves the backup.
@@ -30,6 +31,7 @@ async fn start(size: usize, seconds: i64) -> Cluster {
     cluster
 }
 
+/// Puts a member's wall clock `seconds` ahead, through the file that `support/shim.c` reads.
 fn set_clock(cluster: &Cluster, member: usize, seconds: i64) {
     fs::write(cluster.path("offset"), seconds.to_string()).expect("written");
     let path = cluster.path(&format!("offset{member}"));
@@ -84,13 +86,15 @@ async fn a_boot_with_every_clock_a_month_ahead_expires_no_backup() {
     assert!(cluster.path("file").exists());
 }
 
+/// Runs `backup extract` for a time or a revision.
 async fn extract(cluster: &Cluster, time: &str) -> Finished {
     let [file, archive] = ["file", "archive"].map(|it| cluster.path(it).display().to_string());
     let line = format!("backup extract {file} --from {archive} --at {time}");
     Ctl::new(&cluster.addresses()).spawn(&line).finish().await
 }
 
-/// Checks that every member and the backup choose `revision`, and show the same changes around it.
+/// Checks that every member and the backup resolve `time` to `revision`, and show the same changes
+/// before and after it. `around` has the ends of those two lines.
 async fn assert_time_resolves_to(cluster: &Cluster, time: &str, revision: i64, around: [&str; 2]) {
     let mut outputs = vec![extract(cluster, time).await];
     let found = format!("Found revision {revision} ");
@@ -172,7 +176,7 @@ async fn a_time_that_occurred_twice_is_refused() {
     let (_, time) = change(&ctl, "put /a good").await;
     let (since, first_write_ms) = (now_ms(), quorate_util::dates::parse_time(&time));
     change(&ctl, "del /a").await;
-    // Back to just before the first write, and then past it again.
+    // Set the clock back to just before the first write, and wait until it has passed it again.
     let step = (now_ms().cast_signed() - first_write_ms.expect("a time")) / 1000 + 1;
     set_clock(&cluster, 0, -step);
     change(&ctl, "put /b v").await;
@@ -181,7 +185,7 @@ async fn a_time_that_occurred_twice_is_refused() {
     wait_until_stored(&runner, change(&ctl, "put /c v").await.0);
     let refused = extract(&cluster, &time).await;
     assert!(refused.stderr.contains("is ambiguous"), "{refused:?}");
-    assert_eq!(refused.code, Some(1));
+    assert_eq!(refused.code, Some(exit::FAILURE));
     for command in [
         "undo / -y --to",
         "undo / -y --to 1 --until",
@@ -206,7 +210,7 @@ async fn a_leader_whose_clock_is_behind_is_reported_and_durations_follow_it() {
     assert!(undo.stderr.contains(&chosen), "{undo:?}");
     assert!(undo.stderr.contains("s behind this machine's"), "{undo:?}");
     let real = format!("undo / -y --to {}", time_text(now_ms() - 600_000));
-    ctl.fails(&real, 1, "in the future").await;
+    ctl.fails(&real, exit::FAILURE, "in the future").await;
 }
 
 #[tokio::test]
@@ -215,10 +219,11 @@ async fn a_unix_time_is_not_silently_a_revision() {
     ctl.ok("put /a b").await;
     let advice = "write 2027-01-15T08:00:00.000Z";
     for flag in ["--since", "--until"] {
-        ctl.fails(&format!("history / {flag} 1800000000"), 0, advice)
+        ctl.warns(&format!("history / {flag} 1800000000"), advice)
             .await;
     }
-    ctl.fails("undo / --to 1800000000", 1, advice).await;
+    ctl.fails("undo / --to 1800000000", exit::FAILURE, advice)
+        .await;
     for point in ["7d", "2001-01-01T00:00:00+0000"] {
         let listed = ctl.ok(&format!("history / --since {point}")).await;
         assert!(listed.ends_with("/a = b\n"), "{listed}");

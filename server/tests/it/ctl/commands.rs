@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running, with_cluster};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::harness::TestServer;
 
 #[tokio::test]
@@ -18,8 +19,12 @@ async fn options_can_come_from_scripts() {
     ctl.ok("--ca-file= --cert-file= --key-file= set /a 1").await;
     assert_eq!(ctl.ok("-u root get /a").await, "Password: \n1\n");
     assert_eq!(ctl.ok("-u root export").await, ctl.ok("export").await);
-    ctl.fails("snapshot restore /dev/stdin", 1, "not a regular file")
-        .await;
+    ctl.fails(
+        "snapshot restore /dev/stdin",
+        exit::FAILURE,
+        "not a regular file",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -29,13 +34,14 @@ async fn backup_scripts_for_etcdctl_v3_work() {
     ctl.ok("auth enable").await;
     let backup = cluster.path("backup");
     let save = format!("snapshot save {}", backup.display());
-    ctl.fails(&save, 1, "root role").await;
+    ctl.fails(&save, exit::FAILURE, "root role").await;
     let flags = "--user root --password secret --dial-timeout 9s --command-timeout 30s";
     ctl.ok(&format!("{save} {flags}")).await;
     let status = format!("--write-out=json snapshot status {}", backup.display());
     assert!(ctl.ok(&status).await.contains(r#""authEnabled":true"#));
     let tls = format!("{save} --cacert=/dev/null --cert=a");
-    ctl.fails(&tls, 1, "must be given together").await;
+    ctl.fails(&tls, exit::FAILURE, "must be given together")
+        .await;
 
     let etcdctl = |arguments: &str| {
         let mut command = ctl.command(arguments);
@@ -45,7 +51,7 @@ async fn backup_scripts_for_etcdctl_v3_work() {
     etcdctl(&save).exits(0).await;
     assert!(ctl.ok(&status).await.contains(r#""format":"etcd""#));
     etcdctl("get /a").exits(0).await;
-    etcdctl("ls").exits(1).await;
+    etcdctl("ls").exits(exit::FAILURE).await;
 }
 
 #[tokio::test]
@@ -71,7 +77,7 @@ async fn tls_mistakes_are_explained() {
         ("https", &secure, presenting("server-only"), "its log"),
     ] {
         let ctl = Ctl(format!("{scheme}://{}", server.address));
-        ctl.fails(&arguments, 2, advice).await;
+        ctl.fails(&arguments, exit::NO_CONNECTION, advice).await;
     }
 }
 

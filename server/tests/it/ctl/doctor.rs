@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running, TIMEOUT, with_cluster};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::harness::Scratch;
 use crate::support::tls_files::TlsFiles;
 
@@ -57,22 +58,29 @@ async fn a_dead_member_is_named() {
     wait_for_diagnosis(
         &ctl,
         DOCTOR,
-        5,
+        exit::UNHEALTHY,
         "m0 is down",
         &format!("quoratectl member replace {id}"),
     )
     .await;
-    let report = ctl.spawn(DOCTOR).exits(5).await.stdout;
+    let report = ctl.spawn(DOCTOR).exits(exit::UNHEALTHY).await.stdout;
     assert!(report.starts_with("FAIL"), "{report}");
     cluster.kill(1);
-    wait_for_diagnosis(&ctl, DOCTOR, 5, "there is no leader", "majority").await;
+    wait_for_diagnosis(
+        &ctl,
+        DOCTOR,
+        exit::UNHEALTHY,
+        "there is no leader",
+        "majority",
+    )
+    .await;
     let runbook = "docs/incidents.md#a-lost-majority";
-    wait_for_diagnosis(&ctl, DOCTOR, 5, "m1 is down", runbook).await;
-    let report = ctl.spawn(DOCTOR).exits(5).await.stdout;
+    wait_for_diagnosis(&ctl, DOCTOR, exit::UNHEALTHY, "m1 is down", runbook).await;
+    let report = ctl.spawn(DOCTOR).exits(exit::UNHEALTHY).await.stdout;
     assert!(!report.contains("member replace"), "{report}");
     assert!(
         ctl.spawn("status")
-            .exits(5)
+            .exits(exit::UNHEALTHY)
             .await
             .stdout
             .contains("Leader: none. 0 of 3")
@@ -87,7 +95,14 @@ async fn blocked_udp_is_named() {
     cluster.stop(1).await;
     let _firewall = start_behind_firewall(&mut cluster);
     let fix = format!("allow UDP to http://{}", cluster.peer_address(1));
-    wait_for_diagnosis(&ctl, DOCTOR, 5, "m0 cannot reach m1: UDP is blocked", &fix).await;
+    wait_for_diagnosis(
+        &ctl,
+        DOCTOR,
+        exit::UNHEALTHY,
+        "m0 cannot reach m1: UDP is blocked",
+        &fix,
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -95,7 +110,14 @@ async fn blocked_udp_is_suspected_when_a_new_cluster_cannot_form() {
     let mut cluster = Cluster::new(2, &[]);
     let _firewall = start_behind_firewall(&mut cluster);
     let ctl = Ctl::new(&cluster.addresses());
-    wait_for_diagnosis(&ctl, DOCTOR, 5, "cannot reach its peers", "allow UDP").await;
+    wait_for_diagnosis(
+        &ctl,
+        DOCTOR,
+        exit::UNHEALTHY,
+        "cannot reach its peers",
+        "allow UDP",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -105,7 +127,7 @@ async fn a_disk_below_the_threshold_is_named() {
     wait_for_diagnosis(
         &ctl,
         command,
-        5,
+        exit::UNHEALTHY,
         "disk of m0 is nearly full",
         "enlarge the volume",
     )
@@ -131,7 +153,7 @@ async fn a_nearly_full_volume_is_named() {
     wait_for_diagnosis(
         &ctl,
         "doctor",
-        5,
+        exit::UNHEALTHY,
         "disk of dev1 is nearly full",
         "enlarge the volume",
     )
@@ -153,7 +175,7 @@ async fn a_nearly_exhausted_quota_is_named() {
     wait_for_diagnosis(
         &ctl,
         DOCTOR,
-        5,
+        exit::UNHEALTHY,
         "of its 1.00 MiB quota",
         "--quota-backend-bytes",
     )
@@ -167,13 +189,14 @@ async fn guest_access_is_reported_to_root_only() {
         ctl.ok(command).await;
     }
     for command in ["doctor", "status", "-u app:secret status", "move-leader m0"] {
-        ctl.fails(command, 4, "Insufficient credentials").await;
+        ctl.fails(command, exit::REQUEST_FAILED, "Insufficient credentials")
+            .await;
     }
     let doctor = format!("-u root:secret {DOCTOR}");
     wait_for_diagnosis(
         &ctl,
         &format!("{doctor} --strict"),
-        5,
+        exit::UNHEALTHY,
         "may read /*, write /*",
         "role revoke guest",
     )
@@ -206,9 +229,16 @@ async fn an_expiring_certificate_is_reported_over_mutual_tls() {
         "replace the file",
     )
     .await;
-    wait_for_diagnosis(&ctl, DOCTOR, 5, "cannot reach", "--ca-file").await;
+    wait_for_diagnosis(&ctl, DOCTOR, exit::UNHEALTHY, "cannot reach", "--ca-file").await;
 
     // The member keeps its loaded certificate, which a restart would lose.
     files.replace("key", &files.authority.sign("m0", |_| {}).1);
-    wait_for_diagnosis(&ctl, &doctor, 5, "--cert-file of m0 is unusable", "repair").await;
+    wait_for_diagnosis(
+        &ctl,
+        &doctor,
+        exit::UNHEALTHY,
+        "--cert-file of m0 is unusable",
+        "repair",
+    )
+    .await;
 }

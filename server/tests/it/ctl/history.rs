@@ -10,11 +10,12 @@ use tokio::time::sleep;
 use super::Ctl;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::exposition::metric;
 use crate::support::harness::TestServer;
 use crate::v3::{b64, connect, put, put_leased, put_op, txn_request};
 
-/// All keys.
+/// The history of all keys: the key and the range end are a zero byte, in base64.
 const ALL: &str = "history?key=AA%3D%3D&range_end=AA%3D%3D";
 
 /// How far a change's recorded time may lie outside the duration of its write.
@@ -24,6 +25,7 @@ fn now_ms() -> i64 {
     quorate::backup::archive::now_ms().cast_signed()
 }
 
+/// Sends a GET to `/admin/` + `target`, and returns the status and the document.
 async fn admin_as(address: SocketAddr, target: &str, authorization: &str) -> (u16, Value) {
     let (mut client, target) = (Client::connect(address).await, format!("/admin/{target}"));
     let headers = [("Authorization", authorization)];
@@ -63,6 +65,7 @@ async fn changes_of_both_apis_are_listed_with_their_times() {
     ctl.ok("rm --recursive /app").await;
 
     let text = ctl.ok("history /app/").await;
+    // Each line starts with a time of 24 characters and two spaces.
     let lines: Vec<_> = text.lines().map(|line| &line[26..]).collect();
     let expected = [
         "2  create  /app/a = 1",
@@ -79,7 +82,8 @@ async fn changes_of_both_apis_are_listed_with_their_times() {
     assert_eq!(ctl.json(&since).await["prevValue"], "1");
     let filtered = ctl.ok("history / --since 1h --exclude /app/*").await;
     assert_eq!(&filtered[26..], "5  create  /other = x\n");
-    ctl.fails("history /app/ --exclude a", 1, "whole key").await;
+    ctl.fails("history /app/ --exclude a", exit::FAILURE, "whole key")
+        .await;
 
     let one_key = format!("history?key={}", b64("/app/a"));
     let events = pages(server.address, &format!("{one_key}&limit=2")).await;
@@ -218,7 +222,8 @@ async fn history_and_its_times_begin_at_a_purge() {
     assert_eq!(found, (200, json!({ "revision": "3" })));
     let listed = ctl.json("history / --limit 1").await;
     assert_eq!(listed["prevValue"], "rotated");
-    ctl.fails("undo / --to 2", 4, "no longer in").await;
+    ctl.fails("undo / --to 2", exit::REQUEST_FAILED, "no longer in")
+        .await;
 }
 
 /// Writes a key, and returns the times between which that happened.
@@ -261,7 +266,7 @@ async fn times_survive_an_outage_and_reach_a_member_that_takes_a_snapshot() {
     cluster.shut_down(1).await;
     let alone = Ctl::new(&cluster.addresses()[..1]);
     let history = "history / --no-sync --total-timeout 1s";
-    let finished = alone.spawn(history).exits(4).await;
+    let finished = alone.spawn(history).exits(exit::REQUEST_FAILED).await;
     assert_eq!(finished.stdout, "");
     cluster.kill(0);
     // Cluster time, the replicated clock, stands still during the outage.
@@ -308,5 +313,6 @@ async fn history_on_disk_is_read_in_bounded_steps_and_lost_times_are_unknown() {
     let text = ctl.ok("history / --keys-only").await;
     let unknown = text.lines().map(|line| line.starts_with("unknown "));
     assert!(unknown.eq([true, true, true, true, true, false]), "{text}");
-    ctl.fails("undo / --to 1h", 4, "oldest known time").await;
+    ctl.fails("undo / --to 1h", exit::REQUEST_FAILED, "oldest known time")
+        .await;
 }

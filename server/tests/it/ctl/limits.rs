@@ -1,4 +1,5 @@
-//! `limit`: quotas and rates through each API, who may see and set them, and bad input.
+//! Tests of `quoratectl limit`, which sets rules: a quota or a rate for a key prefix, or a rate for
+//! a user. They cover enforcement in each API, who may see and set rules, and invalid input.
 
 use futures_util::future::join_all;
 use quorate::client::GrpcClient;
@@ -6,10 +7,11 @@ use quorate::proto as pb;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::Ctl;
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::exposition::Exposition;
 use crate::support::wait::eventually;
 use crate::v3::{
@@ -19,11 +21,12 @@ use crate::v3::{
 
 const NO_SPACE: &str = "mvcc: database space exceeded";
 
+/// Asserts that the rule named `rule` refused the request, with etcd's error `message`.
 #[track_caller]
 fn assert_refused<T>(result: Result<T, Status>, message: &str, rule: &str) {
     let status = result.map(drop).expect_err(message);
     assert_eq!(status.metadata().get("quorate-rule").expect("a rule"), rule);
-    assert_fails::<()>(Err(status), 8, message);
+    assert_fails::<()>(Err(status), Code::ResourceExhausted, message);
 }
 
 /// Runs `success` if `key` exists.
@@ -40,6 +43,7 @@ fn if_exists(key: &str, success: pb::RequestOp, failure: pb::RequestOp) -> pb::T
     }
 }
 
+/// Starts one member, and runs these quoratectl commands.
 async fn start(commands: &[&str]) -> (Cluster, Ctl, GrpcClient) {
     let cluster = Cluster::start(1, &["--client-memory-bytes=64MiB"]).await;
     let (ctl, client) = (Ctl::new(&cluster.addresses()), cluster.addresses()[0]);
@@ -116,15 +120,24 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
         assert!(response.body.contains("the quota of prefix /q/"));
         assert_eq!(response.header("quorate-limit"), Some("prefix-quota"));
     }
-    ctl.fails("--api v3 put /q/new 1", 1, "the limit of prefix /q/")
-        .await;
+    ctl.fails(
+        "--api v3 put /q/new 1",
+        exit::FAILURE,
+        "the limit of prefix /q/",
+    )
+    .await;
 
     let refused = first_rule(&ctl).await["refused"].as_u64().expect("a count");
-    ctl.fails("--api v2 set /q/new 1", 4, "quota of prefix /q/")
-        .await;
+    ctl.fails(
+        "--api v2 set /q/new 1",
+        exit::REQUEST_FAILED,
+        "quota of prefix /q/",
+    )
+    .await;
     assert_eq!(first_rule(&ctl).await["refused"], refused + 1);
 
-    // An enclosing rule applies too, and counts directories.
+    // An enclosing rule applies too. It counts ten keys of 4 bytes with values of 5, the directory
+    // `/q`, and 128 bytes of overhead for each.
     let outer = ctl.json("limit set /q --bytes 1").await;
     assert_eq!(
         outer["limits"][0]["usedBytes"],
@@ -172,7 +185,7 @@ async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
     let (cluster, ctl, client) = start(&[]).await;
     put(&client, "/slow/large", &"v".repeat(100_000)).await;
     ctl.ok("limit set /slow/ --bytes-per-second 100").await;
-    // The response is worth 1,000 seconds.
+    // This response uses up the rule's rate for the next 1,000 seconds.
     get(&client, "/slow/large").await.expect("a key");
     let is_charged = async || first_rule(&ctl).await["admittedBytes"].as_u64() > Some(100_000);
     eventually("the response to be charged", is_charged).await;
@@ -182,9 +195,9 @@ async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
             .with_metadata("grpc-timeout", time)
             .expect("a header")
     };
-    let (hasty, patient) = (within("2500m"), within("600S"));
+    let (short_deadline, long_deadline) = (within("2500m"), within("600S"));
     let began = std::time::Instant::now();
-    let refused = hasty.put(put_request("/slow/refused", "")).await;
+    let refused = short_deadline.put(put_request("/slow/refused", "")).await;
     // On a busy machine, the deadline itself may come first.
     assert!(
         refused.is_err() && began.elapsed().as_secs() >= 2,
@@ -193,7 +206,12 @@ async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
 
     let mut http = cluster.client(0).await;
     let (key, value) = ("/slow/late", "v".repeat(1000));
-    let waiting = async { tokio::join!(put(&patient, key, &value), get(&patient, "/slow/large")) };
+    let waiting = async {
+        tokio::join!(
+            put(&long_deadline, key, &value),
+            get(&long_deadline, "/slow/large")
+        )
+    };
     let meanwhile = async {
         eventually("two waiters", async || {
             first_rule(&ctl).await["waiting"] == 2
@@ -214,7 +232,9 @@ async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
             .expect("a response");
         assert!(response.starts_with("HTTP/1.1 503") && !response.contains("quorate: the rate"));
         put(&client, "/fast", "on the same connection").await;
-        let too_much = patient.put(put_request(key, &"v".repeat(1_500_000))).await;
+        let too_much = long_deadline
+            .put(put_request(key, &"v".repeat(1_500_000)))
+            .await;
         assert_refused(too_much, "too many requests", "prefix /slow/");
         assert_eq!(get(&client, "/slower").await, None);
         let refresh = http.ask("PUT", "/v2/keys/slow/large", "refresh=true&ttl=600");
@@ -271,17 +291,23 @@ async fn only_root_sets_rules_and_a_user_sees_and_meets_only_its_own() {
     .await;
     ctl.fails(
         "--api v3 --user app:secret put /hidden/a 1",
-        1,
+        exit::FAILURE,
         "permission denied",
     )
     .await;
     for command in ["limit list", "-u app:secret limit remove /app/"] {
-        ctl.fails(command, 4, "Insufficient credentials").await;
+        ctl.fails(command, exit::REQUEST_FAILED, "Insufficient credentials")
+            .await;
     }
-    ctl.fails("-u app:secret limit set /app/ --keys 1", 4, "Insufficient")
-        .await;
+    ctl.fails(
+        "-u app:secret limit set /app/ --keys 1",
+        exit::REQUEST_FAILED,
+        "Insufficient",
+    )
+    .await;
     let exempt = "-u root:secret limit set --for-user root --calls-per-second 1";
-    ctl.fails(exempt, 4, "exempt").await;
+    ctl.fails(exempt, exit::REQUEST_FAILED, "exempt").await;
+    // For each rule that the user may see, the number of calls that it has admitted.
     for (user, expected) in [("root", json!([2, 0, 2, 0])), ("app", json!([2, 2]))] {
         let rules = ctl.json(&format!("-u {user}:secret limit list")).await;
         let rules = rules["limits"].as_array().expect("rules").iter();
@@ -328,7 +354,7 @@ async fn bad_rules_are_explained_and_names_stay_text() {
         ("limit set --for-user a --keys 1", "only have a rate"),
         ("limit remove /a", "there is no rule"),
     ] {
-        ctl.fails(command, 4, message).await;
+        ctl.fails(command, exit::REQUEST_FAILED, message).await;
     }
     for (query, body) in [
         ("user=a", r#"{"callsPerSecond": -1}"#),
@@ -343,6 +369,7 @@ async fn bad_rules_are_explained_and_names_stay_text() {
         assert_eq!(response.status, 400, "{query} {body}");
     }
     let most = format!(r#"{{"bytesPerSecond": {}}}"#, u64::MAX);
+    // A cluster can have 128 rules, and one exists already.
     for n in 2..=129 {
         let response = http
             .ask("PUT", &format!("/admin/limits?user={n}"), &most)

@@ -5,9 +5,12 @@ use rustix::process::Signal;
 
 use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 
+/// A script that prints its lock key, and then runs until it is stopped.
 const HOLD: &str = "sleep 100 & echo $QUORATE_LOCK_KEY; wait";
 
+/// Waits until the holder has renewed the TTL of its lock key.
 async fn next_renewal(cluster: &Cluster, ctl: &Ctl, key: &str) {
     let get = format!("get {key}");
     let index = || async { ctl.json(&get).await["node"]["modifiedIndex"].clone() };
@@ -32,7 +35,7 @@ async fn holders_take_turns_with_rising_tokens() {
         .collect();
     tokens.dedup();
     assert!(tokens.is_sorted() && tokens.len() == 4, "{log}");
-    ctl.fails("lock job -- /no/such/program", 1, "cannot run")
+    ctl.fails("lock job -- /no/such/program", exit::FAILURE, "cannot run")
         .await;
     assert_eq!(ctl.ok("ls /_locks/job").await, "");
 }
@@ -53,7 +56,7 @@ async fn a_lock_survives_members_killed_in_turn_but_not_a_lost_quorum() {
     cluster.kill(1);
     assert!(
         holder
-            .exits(6)
+            .exits(exit::LOCK_LOST)
             .await
             .stderr
             .contains("did not confirm a renewal")
@@ -66,12 +69,17 @@ async fn deleting_the_key_stops_the_command() {
     let script = format!("trap 'echo stopping; exit' TERM; {HOLD}");
     let mut holder = ctl.spawn_script("lock --ttl 600 job", &script);
     let key = holder.line().await;
-    ctl.fails("lock --wait 100ms job -- true", 7, "timed out")
+    ctl.fails(
+        "lock --wait 100ms job -- true",
+        exit::LOCK_BUSY,
+        "timed out",
+    )
+    .await;
+    ctl.fails("lock --wait 0 job -- true", exit::LOCK_BUSY, "timed out")
         .await;
-    ctl.fails("lock --wait 0 job -- true", 7, "timed out").await;
     ctl.ok("lock --wait 0 free -- true").await;
     ctl.ok(&format!("rm {key}")).await;
-    assert_eq!(holder.exits(6).await.stdout, "stopping\n");
+    assert_eq!(holder.exits(exit::LOCK_LOST).await.stdout, "stopping\n");
 }
 
 #[tokio::test]
@@ -82,7 +90,7 @@ async fn the_command_does_not_outlive_quoratectl() {
         ("plain", HOLD),
         ("own-group", &format!("exec timeout 100 sh -c '{HOLD}'")),
     ] {
-        for (signal, code) in [(Signal::TERM, Some(143)), (Signal::KILL, None)] {
+        for (signal, code) in [(Signal::TERM, Some(exit::TERMINATED)), (Signal::KILL, None)] {
             let mut holder = ctl.spawn_script(&format!("lock --ttl 6 {name}"), script);
             // A renewal shows that quoratectl has finished starting the command.
             next_renewal(&cluster, &ctl, &holder.line().await).await;

@@ -5,6 +5,7 @@ use tokio::net::TcpListener;
 
 use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 
 /// Waits until `count` members are started voters.
 async fn wait_for_voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
@@ -23,12 +24,17 @@ async fn a_wiped_member_is_replaced_and_can_lead() {
     let (mut cluster, ctl) = with_cluster(3, &["--election-timeout=1500"]).await;
     wait_for_voters(&cluster, &ctl, 3).await;
     ctl.set("/key").await;
-    ctl.fails("member replace m2", 1, "is healthy").await;
+    ctl.fails("member replace m2", exit::FAILURE, "is healthy")
+        .await;
     cluster.wipe(2);
     ctl.set("/key").await;
-    ctl.fails("member replace m2 no-url", 1, "invalid peer URL")
-        .await;
-    ctl.fails("member replace m2 --name m1", 1, "already has")
+    ctl.fails(
+        "member replace m2 no-url",
+        exit::FAILURE,
+        "invalid peer URL",
+    )
+    .await;
+    ctl.fails("member replace m2 --name m1", exit::FAILURE, "already has")
         .await;
 
     let added = ctl.json("member replace m2").await;
@@ -72,7 +78,7 @@ async fn a_learner_is_added_promoted_and_removed() {
         ))
         .await;
     let id = added["added"]["id"].as_str().expect("an ID");
-    ctl.fails(&format!("member promote {id}"), 1, "learner")
+    ctl.fails(&format!("member promote {id}"), exit::FAILURE, "learner")
         .await;
     cluster.run(1);
     cluster.wait_until_serving(1).await;
@@ -116,7 +122,8 @@ async fn operator_commands_work_without_v2() {
     cluster.set_joining(new);
     cluster.run(new);
     wait_for_voters(&cluster, &ctl, 2).await;
-    ctl.fails("ls /a", 4, "--enable-v2=false").await;
+    ctl.fails("ls /a", exit::REQUEST_FAILED, "--enable-v2=false")
+        .await;
     ctl.ok("move-leader m1").await;
     assert_eq!(ctl.json("status").await["leader"], id);
     assert!(
@@ -168,5 +175,5 @@ async fn an_addition_without_a_response_is_reported_as_a_timeout() {
     });
     let add = "--total-timeout=2s member add m1 http://127.0.0.1:1";
     let message = "no response within --total-timeout); the request may have been applied";
-    ctl.fails(add, 1, message).await;
+    ctl.fails(add, exit::FAILURE, message).await;
 }

@@ -85,20 +85,28 @@ impl Ctl {
         Running::start(&mut self.command(arguments))
     }
 
+    /// Starts a command that runs a program, such as `lock`, with `sh -c script` as that program.
     fn spawn_script(&self, arguments: &str, script: &str) -> Running {
         Running::start(self.command(arguments).args(["--", "sh", "-c", script]))
     }
 
+    /// Expects success, and returns standard output.
     async fn ok(&self, arguments: &str) -> String {
         self.spawn(arguments).exits(0).await.stdout
     }
 
+    /// Expects the exit code `code`, with `message` on standard error.
     async fn fails(&self, arguments: &str, code: i32, message: &str) {
         let finished = self.spawn(arguments).exits(code).await;
         assert!(
             finished.stderr.contains(message),
             "{arguments}: {finished:?}"
         );
+    }
+
+    /// Expects success, with `message` on standard error.
+    async fn warns(&self, arguments: &str, message: &str) {
+        self.fails(arguments, 0, message).await;
     }
 
     /// The last line of a command's JSON output, whatever its exit code.
@@ -168,6 +176,7 @@ impl Running {
         }
     }
 
+    /// Like [`Self::finish`], and expects the exit code `code`.
     async fn exits(&mut self, code: i32) -> Finished {
         let finished = self.finish().await;
         assert_eq!(finished.code, Some(code), "{finished:?}");

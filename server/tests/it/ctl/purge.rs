@@ -12,10 +12,11 @@ use tokio::io::AsyncWriteExt as _;
 use super::{Ctl, with_cluster};
 use crate::support::client::{Client, Response};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::wait::unless_unavailable;
 
 const SECRET: &str = "hunter2-correct-horse";
-/// Flags for frequent checkpoints, and for history that is stored in slices of 128 KiB.
+/// Flags for frequent checkpoints, and for history that is stored in files of 128 KiB.
 const SMALL: &[&str] = &["--history-bytes=1MiB", "--checkpoint-bytes=64KiB"];
 const NOW: &str = r#"{"revision": "now"}"#;
 
@@ -49,6 +50,7 @@ fn assert_erased(cluster: &Cluster, members: impl IntoIterator<Item = usize>) {
     }
 }
 
+/// Writes a key through v2, retrying while the member is unavailable. Returns its index.
 async fn set(cluster: &Cluster, member: usize, key: &str, value: &str) -> u64 {
     let (target, form) = (format!("/v2/keys/{key}"), format!("value={value}"));
     let write = || async {
@@ -60,6 +62,7 @@ async fn set(cluster: &Cluster, member: usize, key: &str, value: &str) -> u64 {
     cluster.until("a write succeeds", write).await
 }
 
+/// Writes this much filler, to push earlier writes into checkpoints and history files.
 async fn fill(cluster: &Cluster, member: usize, kibibytes: usize) {
     for number in 0..kibibytes / 16 {
         set(
@@ -168,7 +171,7 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     );
     for (member, address) in cluster.addresses().into_iter().enumerate() {
         let ctl = Ctl::new(&[address]);
-        ctl.fails(&old_read, 1, "compacted").await;
+        ctl.fails(&old_read, exit::FAILURE, "compacted").await;
         assert!(!ctl.ok("history /").await.contains(SECRET));
         let listing = "/admin/history?key=AA%3D%3D&range_end=AA%3D%3D&from=2";
         assert_eq!(cluster.ask(member, "GET", listing, "").await.status, 410);
@@ -227,9 +230,12 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     assert_erased(&cluster, [leader, crashing]);
     assert!(!locations_of_secret(&cluster, down).is_empty());
     let named = format!("not finished on m{down}.");
-    ctl.fails("purge --status", 5, &named).await;
+    ctl.fails("purge --status", exit::UNHEALTHY, &named).await;
     let running = Ctl::new(&[cluster.addresses()[leader]]);
-    let finished = running.spawn("purge now --yes --wait=1s").exits(5).await;
+    let finished = running
+        .spawn("purge now --yes --wait=1s")
+        .exits(exit::UNHEALTHY)
+        .await;
     assert!(
         finished.stdout.contains("unreachable") && finished.stderr.contains(&format!("m{down}"))
     );
@@ -264,7 +270,12 @@ async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
     cluster.run_all();
     set(&cluster, 0, "password", SECRET).await;
     let ctl = Ctl::new(&cluster.addresses()[..1]);
-    ctl.fails("purge now --yes", 4, "not offered by m2.").await;
+    ctl.fails(
+        "purge now --yes",
+        exit::REQUEST_FAILED,
+        "not offered by m2.",
+    )
+    .await;
     assert_eq!(
         ctl.json("status").await["members"][0]["status"]["format"],
         3
@@ -283,12 +294,18 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
     let (cluster, ctl) = with_cluster(1, &["--cluster-format=4"]).await;
     set(&cluster, 0, "password", SECRET).await;
     set(&cluster, 0, "password", "new").await;
-    ctl.fails("purge --status", 1, "no reachable member knows")
+    ctl.fails("purge --status", exit::FAILURE, "no reachable member knows")
         .await;
-    ctl.fails("purge 0", 1, "a positive revision").await;
-    ctl.fails("purge 99 --yes", 4, "the current revision is 3")
+    ctl.fails("purge 0", exit::FAILURE, "a positive revision")
         .await;
-    ctl.fails("purge now", 1, "--yes skips the question").await;
+    ctl.fails(
+        "purge 99 --yes",
+        exit::REQUEST_FAILED,
+        "the current revision is 3",
+    )
+    .await;
+    ctl.fails("purge now", exit::FAILURE, "--yes skips the question")
+        .await;
     for body in ["", "[]", r#"{"revision":-1}"#, r#"{"revision":"soon"}"#] {
         assert_eq!(
             cluster.ask(0, "POST", "/admin/purge", body).await.status,
@@ -302,14 +319,19 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
     ctl.ok("user add root:secret").await;
     ctl.ok("user add app:secret").await;
     ctl.ok("auth enable").await;
-    ctl.fails("--username app:secret purge now --yes", 4, "")
-        .await;
+    ctl.fails(
+        "--username app:secret purge now --yes",
+        exit::REQUEST_FAILED,
+        "",
+    )
+    .await;
     let anonymous = cluster
         .ask(0, "POST", "/admin/purge", r#"{"revision":3}"#)
         .await;
     assert_eq!(anonymous.status, 401);
 
-    for (response, code, format) in [("n", 1, 3), ("y", 0, 4)] {
+    // The answer to the prompt, the exit code, and the cluster format afterwards.
+    for (response, code, format) in [("n", exit::FAILURE, 3), ("y", 0, 4)] {
         assert!(!locations_of_secret(&cluster, 0).is_empty());
         let mut command = ctl.command("--username root:secret purge 3");
         command

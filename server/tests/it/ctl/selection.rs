@@ -10,6 +10,7 @@ use tokio::process::Command;
 
 use super::{Ctl, PROGRAM, Running, with_cluster, with_server};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::harness::{Scratch, TestServer};
 use crate::v3::connect;
 
@@ -26,12 +27,19 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     assert_eq!(ctl.ok("set /b --api=v2").await, "--api=v2\n");
     assert!(ctl.ok("member list").await.contains("isLeader=true"));
     assert!(ctl.ok("member list -w table").await.contains("| started |"));
-    ctl.fails("--api v2 put a b", 3, "selects v2").await;
-    ctl.fails("--api v3 ls", 1, "unrecognized subcommand").await;
-    ctl.fails("frob", 3, "unrecognized subcommand").await;
-    ctl.fails("put", 128, "<KEY>").await;
-    ctl.fails("downgrade enable 3.6", 4, "quoratectl status")
+    ctl.fails("--api v2 put a b", exit::UNKNOWN_COMMAND, "selects v2")
         .await;
+    ctl.fails("--api v3 ls", exit::FAILURE, "unrecognized subcommand")
+        .await;
+    ctl.fails("frob", exit::UNKNOWN_COMMAND, "unrecognized subcommand")
+        .await;
+    ctl.fails("put", exit::v3::BAD_ARGUMENTS, "<KEY>").await;
+    ctl.fails(
+        "downgrade enable 3.6",
+        exit::v3::UNSUPPORTED,
+        "quoratectl status",
+    )
+    .await;
     ctl.ok("--api v3 status").await;
 
     let with_variable = async |arguments: &str| {
@@ -88,8 +96,12 @@ async fn the_flags_that_etcdctl_gained_after_3_5_work() {
     let pb::AuthenticateResponse { token, .. } = login.expect("a token");
     let put = format!("--auth-jwt-token {token} put a 1");
     ctl.ok(&put).await;
-    ctl.fails(&format!("{put} --user root:pw"), 128, "choose one")
-        .await;
+    ctl.fails(
+        &format!("{put} --user root:pw"),
+        exit::v3::BAD_ARGUMENTS,
+        "choose one",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -143,7 +155,11 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
             assert_eq!(output.contains(addition), is_3_7, "{program}: {output}");
         }
     }
-    run("QUORATECTL_OUTPUT_VERSION=4 pair/etcdctl version", 1).await;
+    run(
+        "QUORATECTL_OUTPUT_VERSION=4 pair/etcdctl version",
+        exit::FAILURE,
+    )
+    .await;
 
     run("pair/etcdctl snapshot save db", 0).await;
     let status = format!("snapshot status {}", scratch.join("db").display());
@@ -153,16 +169,24 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
         ("-w json snap stat db", 0, r#""revision":2,"#),
         ("--data-dir restored snapshot restore db", 0, "restored"),
         ("defrag --data-dir restored", 0, ""),
-        ("defrag --data-dir pair", 4, ""),
+        ("defrag --data-dir pair", exit::v3::UNSUPPORTED, ""),
         ("hashkv db", 0, ", 2, 2\n"),
-        ("hashkv --rev 3 db", 1, ""),
-        ("hashkv restored", 4, ""),
-        ("migrate --data-dir restored", 4, ""),
-        ("backup --data-dir restored --backup-dir copy", 4, ""),
-        ("check v2store --data-dir restored", 4, ""),
+        ("hashkv --rev 3 db", exit::FAILURE, ""),
+        ("hashkv restored", exit::v3::UNSUPPORTED, ""),
+        ("migrate --data-dir restored", exit::v3::UNSUPPORTED, ""),
+        (
+            "backup --data-dir restored --backup-dir copy",
+            exit::v3::UNSUPPORTED,
+            "",
+        ),
+        (
+            "check v2store --data-dir restored",
+            exit::v3::UNSUPPORTED,
+            "",
+        ),
         ("completion bash", 0, "hashkv"),
         ("version", 0, "etcdutl version: 3.7.1\n"),
-        ("get /a", 1, ""),
+        ("get /a", exit::FAILURE, ""),
     ] {
         let output = run(&format!("pair/etcdutl {arguments}"), code).await;
         assert!(output.contains(expected), "{arguments}: {output}");
@@ -175,7 +199,8 @@ async fn shared_commands_use_v3_if_v2_is_off() {
     ctl.ok("put a 1").await;
     assert_eq!(ctl.ok("get a").await, "a\n1\n");
     assert_eq!(ctl.ok("--no-sync get a").await, "a\n1\n");
-    ctl.fails("ls", 4, "--enable-v2=false").await;
+    ctl.fails("ls", exit::REQUEST_FAILED, "--enable-v2=false")
+        .await;
     ctl.ok("bench --requests 1 --keys 1").await;
     assert!(ctl.ok("member list").await.contains("isLeader=true"));
     for change in [
@@ -186,7 +211,8 @@ async fn shared_commands_use_v3_if_v2_is_off() {
     ] {
         ctl.ok(change).await;
     }
-    ctl.fails("get a", 1, "user name is empty").await;
+    ctl.fails("get a", exit::FAILURE, "user name is empty")
+        .await;
     let role = ctl.ok("-u root:secret role get app").await;
     assert_eq!(role, "Role app\nKV Read:\n\ta\nKV Write:\n");
 
@@ -215,7 +241,7 @@ async fn tls_flags_imply_https_as_in_etcdctl_v3() {
         .await;
     assert!(members.contains(", started, "), "{members}");
     let untrusted = format!("put a 1 --cacert {}", file("p521"));
-    ctl.fails(&untrusted, 1, "pass that CA").await;
+    ctl.fails(&untrusted, exit::FAILURE, "pass that CA").await;
     ctl.ok("put a 1 --insecure-skip-tls-verify").await;
     let export = ctl.ok(&format!("export / --cacert {}", file("ca"))).await;
     assert!(export.contains("\"a\""), "{export}");
@@ -240,7 +266,7 @@ async fn v2_commands_do_not_change_bytes_silently() {
         "tree",
         &format!("watch /value --after-index {start}"),
     ] {
-        ctl.fails(lossy, 0, "not UTF-8").await;
+        ctl.warns(lossy, "not UTF-8").await;
     }
     ctl.ok("set /real \u{fffd}").await;
     for exact in ["-o json get /real", "ls"] {
@@ -311,6 +337,8 @@ async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
         "undo / --from file -y --settle=0s",
     );
     let both = ["put /v3 secret", "set /v2 public"];
+    // The name under which quoratectl runs, the commands before `auth enable`, the flags of `auth
+    // enable`, and whether v2 clients without credentials may still read afterwards.
     for (program, before, selection, admits_guests) in [
         ("etcdctl", &both[..1], "", false),
         ("etcdctl", &both, "", false),
@@ -389,9 +417,9 @@ async fn undo_does_not_guess_the_api_of_a_value_that_is_older_than_the_history()
     let to = ctl.json("--api v3 get /v2").await["header"]["revision"].clone();
     ctl.ok("rm /v3").await;
     let undo = format!("undo / --to {to} -y --settle=0s");
-    ctl.fails(&undo, 0, "count as v3's").await;
+    ctl.warns(&undo, "count as v3's").await;
     ctl.ok("user add root:pw").await;
-    ctl.fails("auth enable", 0, "v3 keys such as /v3").await;
+    ctl.warns("auth enable", "v3 keys such as /v3").await;
 }
 
 #[tokio::test]
@@ -399,6 +427,7 @@ async fn auth_enable_needs_an_explicit_api_if_its_flags_are_v2_only() {
     let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put /v3 secret").await;
     ctl.ok("user add root:pw").await;
-    ctl.fails("--json auth enable", 1, "--api v3").await;
+    ctl.fails("--json auth enable", exit::FAILURE, "--api v3")
+        .await;
     assert!(ctl.ok("auth status").await.contains("false"));
 }

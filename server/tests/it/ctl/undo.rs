@@ -15,10 +15,12 @@ use tokio::time::sleep;
 use super::{Ctl, Finished, Running, with_server};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::wait::{eventually, ok_unless_unavailable};
 use crate::v3::{connect, delete, get, grant, put, put_leased, put_op, range_request, txn_request};
 
+/// Each key's value and lease ID.
 type Contents = BTreeMap<Bytes, (Bytes, i64)>;
 
 /// The revision, and each key's value and lease.
@@ -45,6 +47,7 @@ pub(super) async fn preview(ctl: &Ctl, arguments: &str) -> Running {
     running
 }
 
+/// Answers the prompt of an undo that [`preview`] has started.
 pub(super) async fn respond(running: &mut Running, line: &str) {
     let mut stdin = running.child.stdin.take().expect("piped");
     stdin.write_all(line.as_bytes()).await.expect("written");
@@ -63,7 +66,8 @@ async fn an_undo_never_moves_to_another_cluster() {
     let before = put(&connect(own.addresses()[0]), "/app/a", "v").await;
     Ctl::new(&own.addresses()).ok("--api v3 del /app/a").await;
     let undo = format!("undo /app/ --to {before}");
-    ctl.fails(&format!("{undo} -y"), 1, "two clusters").await;
+    ctl.fails(&format!("{undo} -y"), exit::FAILURE, "two clusters")
+        .await;
 
     other.kill(0);
     let mut running = preview(&ctl, &undo).await;
@@ -71,7 +75,7 @@ async fn an_undo_never_moves_to_another_cluster() {
     other.run(0);
     other.leader().await;
     respond(&mut running, "y\n").await;
-    let finished = running.exits(4).await;
+    let finished = running.exits(exit::REQUEST_FAILED).await;
     assert!(finished.stderr.contains("two clusters"), "{finished:?}");
     assert_eq!(get(&connect(other.addresses()[0]), "/app/a").await, None);
 }
@@ -109,15 +113,21 @@ async fn a_prefix_returns_to_a_compacted_revision_or_time_without_v2() {
          create    app/\\xff = (binary, 2 bytes)\n\
          3 keys to write, 1 to delete.\n"
     );
-    ctl.fails(&undo, 1, "--yes").await;
+    ctl.fails(&undo, exit::FAILURE, "--yes").await;
     let mut declined = preview(&ctl, &undo).await;
     respond(&mut declined, "\n").await;
-    declined.exits(1).await;
-    ctl.fails("undo app/ --to 99", 1, "after the current").await;
-    ctl.fails("undo app/ --to 2999-01-01T00:00:00Z", 1, "future")
+    declined.exits(exit::FAILURE).await;
+    ctl.fails("undo app/ --to 99", exit::FAILURE, "after the current")
         .await;
-    ctl.fails("undo app/ --to 5 --until 4", 1, "swap").await;
-    ctl.fails("undo app/", 1, "--to").await;
+    ctl.fails(
+        "undo app/ --to 2999-01-01T00:00:00Z",
+        exit::FAILURE,
+        "future",
+    )
+    .await;
+    ctl.fails("undo app/ --to 5 --until 4", exit::FAILURE, "swap")
+        .await;
+    ctl.fails("undo app/", exit::FAILURE, "--to").await;
     assert_eq!(contents(&client).await, damaged);
 
     let by_time = format!("undo app/ -y --to {}", time.as_str().expect("a time"));
@@ -143,10 +153,13 @@ async fn keys_that_change_meanwhile_are_reported_and_kept() {
         put(&client, key, "theirs").await;
     }
     respond(&mut undo, "y\n").await;
-    let finished = undo.exits(8).await;
+    let finished = undo.exits(exit::INCOMPLETE).await;
     let repeat = format!("--to 4 --until {until}");
     assert!(finished.stderr.contains(&repeat), "{finished:?}");
-    let repeated = ctl.spawn(&format!("undo / -y {repeat}")).exits(8).await;
+    let repeated = ctl
+        .spawn(&format!("undo / -y {repeat}"))
+        .exits(exit::INCOMPLETE)
+        .await;
     for key in ["/a", "/b", "/d"] {
         assert_shows(&finished, &format!("conflict  {key} "));
         assert_shows(&repeated, &format!("conflict  {key} "));
@@ -193,8 +206,8 @@ async fn expired_keys_are_made_permanent_only_on_request() {
         .await
         .1
         .into_iter()
-        .filter(|it| it.1.1 != 0);
-    assert!(leased.map(|it| it.0).eq(["/d/long"]));
+        .filter(|(_, (_, lease))| *lease != 0);
+    assert!(leased.map(|(key, _)| key).eq(["/d/long"]));
 }
 
 #[tokio::test]
@@ -280,7 +293,8 @@ async fn a_mistaken_ttl_is_removed_from_a_key_and_reported_for_a_directory() {
             (Some("v"), None)
         );
     }
-    ctl.fails(&undo("/"), 8, "/directory has got a TTL").await;
+    ctl.fails(&undo("/"), exit::INCOMPLETE, "/directory has got a TTL")
+        .await;
     ctl.ok("updatedir /directory --ttl 0").await;
     assert_eq!(ctl.json(&undo("/")).await["restored"], 0);
 }
@@ -293,7 +307,8 @@ async fn a_directory_that_hides_a_restored_key_is_reported() {
     ctl.ok("rm /a").await;
     ctl.ok("set /a/b w").await;
     let undo = format!("undo / --to {to} -y --settle 0");
-    ctl.fails(&undo, 8, "hides the restored key /a").await;
+    ctl.fails(&undo, exit::INCOMPLETE, "hides the restored key /a")
+        .await;
     ctl.ok("rm --recursive /a").await;
     ctl.ok(&undo).await;
     assert_eq!(ctl.json("get /a").await["node"]["value"], "v");
@@ -339,6 +354,8 @@ async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_
     ctl.ok("del --prefix /k8s/carts/").await;
     let lease = "/k8s/leases/kube-system/kube-controller-manager";
     put(&client, lease, "").await;
+    // Acts as kube-controller-manager: renews its lease until the keys are back, and then changes
+    // each key as its name says.
     let controller = async {
         while get(&client, &keys[3]).await.is_none() {
             put(&client, lease, "").await;
@@ -355,7 +372,7 @@ async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_
         }
     };
     let mut undo = ctl.spawn("undo /k8s/carts/ --to 5 -y");
-    let (finished, ()) = tokio::join!(undo.exits(8), controller);
+    let (finished, ()) = tokio::join!(undo.exits(exit::INCOMPLETE), controller);
     let (first, _) = finished.stderr.split_once("Writing.").expect("writes");
     assert!(
         first.contains("kube-controller-manager is running"),
@@ -404,7 +421,7 @@ async fn a_restored_claim_fails_the_undo_if_its_volume_is_lost() {
             }
         }
         let mut undo = ctl.spawn(&format!("undo {prefix} --to {before} -y --settle=0s"));
-        let finished = undo.exits(8).await;
+        let finished = undo.exits(exit::INCOMPLETE).await;
         for (name, .., is_lost) in cases {
             let count = finished
                 .stderr
@@ -433,12 +450,23 @@ async fn a_restricted_user_restores_what_it_may_write() {
     ] {
         ctl.ok(&format!("--api v3 {change}")).await;
     }
-    ctl.fails("-u alice:pw undo / --to 3", 4, "permission denied")
-        .await;
-    ctl.fails("-u alice:pw undo /app/ --to 2", 4, "only the root role")
-        .await;
+    ctl.fails(
+        "-u alice:pw undo / --to 3",
+        exit::REQUEST_FAILED,
+        "permission denied",
+    )
+    .await;
+    ctl.fails(
+        "-u alice:pw undo /app/ --to 2",
+        exit::REQUEST_FAILED,
+        "only the root role",
+    )
+    .await;
     let undo = "-u alice:pw undo /app/ --to 3 -y";
-    assert_shows(&ctl.spawn(undo).exits(8).await, "refused   /app/theirs ");
+    assert_shows(
+        &ctl.spawn(undo).exits(exit::INCOMPLETE).await,
+        "refused   /app/theirs ",
+    );
     let keys = ctl.ok("-u alice:pw get --prefix /app/").await;
     assert_eq!(keys, "/app/mine/a\n1\n");
     let root = ctl.json("-u root:pw undo /app/ --to 1 -y").await;
@@ -465,8 +493,12 @@ async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
             expected.insert(key.into(), (save.into(), 0));
         }
         expected.remove(&b"/app/added"[..]);
-        ctl.fails(&format!("undo /app/ --to {revision}"), 4, "--from")
-            .await;
+        ctl.fails(
+            &format!("undo /app/ --to {revision}"),
+            exit::REQUEST_FAILED,
+            "--from",
+        )
+        .await;
         let undo = format!("undo /app/ --from {file} --exclude **excluded -y");
         assert_eq!(ctl.json(&undo).await["restored"], 3);
         assert_eq!(contents(&client).await.1, expected);
@@ -474,7 +506,7 @@ async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
         put(&client, "/app/a", "2").await;
         let saved = std::fs::read(&file).expect("a backup");
         std::fs::write(&file, &saved[..saved.len() - 1]).expect("written");
-        ctl.fails(&undo, 1, &file).await;
+        ctl.fails(&undo, exit::FAILURE, &file).await;
         assert_eq!(value(&client, "/app/a").await, Some("2".into()));
     }
 }
@@ -496,9 +528,10 @@ async fn a_continuous_backup_restores_a_revision_or_a_time() {
     runner.catch_up();
 
     let undo = format!("undo /app/ -y --from {}", cluster.path("archive").display());
-    ctl.fails(&undo, 1, "needs --to").await;
+    ctl.fails(&undo, exit::FAILURE, "needs --to").await;
     let unix_time = format!("{undo} --to 1772374800");
-    ctl.fails(&unix_time, 1, "write 2026-03-01T14:20:00").await;
+    ctl.fails(&unix_time, exit::FAILURE, "write 2026-03-01T14:20:00")
+        .await;
     for (point, expected) in [(first.to_string(), "1"), (time, "2")] {
         ctl.ok(&format!("{undo} --to {point}")).await;
         assert_eq!(value(&client, "/app/a").await, Some(expected.into()));
@@ -541,7 +574,8 @@ async fn an_undo_outlasts_its_leader_and_is_finished_after_a_lost_quorum() {
     cluster.kill(leader);
     cluster.kill(second);
     let finished = interrupted.finish().await;
-    let is_stopped = finished.code == Some(4) && finished.stderr.contains("to finish, repeat");
+    let is_stopped = finished.code == Some(exit::REQUEST_FAILED)
+        && finished.stderr.contains("to finish, repeat");
     assert!(is_stopped || finished.code == Some(0), "{finished:?}");
 
     cluster.run(leader);

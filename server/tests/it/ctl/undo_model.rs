@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::Ctl;
 use super::undo::{contents, preview, respond};
+use crate::support::exit;
 use crate::support::harness::TestServer;
 use crate::support::wait::eventually;
 use crate::v3::{bytes, connect, get, grant, put, put_request};
@@ -38,6 +39,19 @@ enum Expiry {
     Ttl,
 }
 
+/// What happens besides the undo itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scenario {
+    /// The undo is planned again afterwards, and must find nothing to do.
+    Repeat,
+    /// Another client deletes a key as soon as the undo has recreated it.
+    DeleteAfterRestore,
+    /// Another client writes a key between the preview and the confirmation.
+    WriteAfterPreview,
+    Undisturbed,
+}
+
+/// Each key's value and expiry.
 type Keys = BTreeMap<String, (String, Expiry)>;
 
 /// A server, and a model of the keys and leases that it must have.
@@ -51,47 +65,58 @@ struct World {
 }
 
 #[tokio::test]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn reported_success_means_that_the_keys_equal_the_model() {
     let seeds = std::env::var("QUORATE_UNDO_SEEDS").map_or(24, |it| it.parse().expect("a number"));
     stream::iter(0..seeds).for_each_concurrent(6, run).await;
 }
 
 async fn run(seed: u64) {
+    let scenario = match seed % 4 {
+        0 => Scenario::Repeat,
+        1 => Scenario::DeleteAfterRestore,
+        2 => Scenario::WriteAfterPreview,
+        _ => Scenario::Undisturbed,
+    };
     let mut world = World::new(seed).await;
     let ctl = Ctl::new(&[world.server.address]);
     world.v2("PUT", "/app/long?dir=true&ttl=9000").await;
     world.v2("PUT", "/app/short?dir=true").await;
     for _ in 0..20 {
-        world.change(false).await;
+        let is_mistake = false;
+        world.change(is_mistake).await;
     }
-    let (to, earlier) = (contents(&world.client).await.0, world.keys.clone());
+    let (revision, earlier) = (contents(&world.client).await.0, world.keys.clone());
     world
         .v2("PUT", "/app/short?dir=true&prevExist=true&ttl=1")
         .await;
-    for _ in 0..world.below(12) {
-        world.change(true).await;
+    for _ in 0..world.random_below(12) {
+        let is_mistake = true;
+        world.change(is_mistake).await;
     }
     let read = || world.server.ask("GET", "/v2/keys/app/short", "");
     eventually("the TTL expires", async || read().await.status == 404).await;
     world.keys.retain(|key, _| !key.starts_with("/app/short/"));
-    // The plan is never empty.
+    // This mistake ensures that the undo has something to do, and so asks for confirmation.
     world.write("/app/added", "mistake", Expiry::Never).await;
 
-    let is_permanent = world.below(3) == 0;
+    let is_permanent = world.random_below(3) == 0;
     let mut expected = world.expected_after_undo(&earlier, is_permanent);
-    let mut restored = expected.iter().filter(|it| !world.keys.contains_key(it.0));
-    let victim = restored
-        .next()
-        .map(|it| it.0.clone())
-        .filter(|_| seed % 4 == 1);
+    let victim = if scenario == Scenario::DeleteAfterRestore {
+        let recreated = expected.keys().find(|&key| !world.keys.contains_key(key));
+        recreated.cloned()
+    } else {
+        None
+    };
     let policy = if is_permanent { "permanent" } else { "skip" };
+    // `--settle` delays the final check of the undo, so that it sees the deletion.
     let settle = if victim.is_some() { "4s" } else { "0" };
-    let line = format!("undo /app/ --to {to} --expired {policy} --settle {settle}");
+    let line = format!("undo /app/ --to {revision} --expired {policy} --settle {settle}");
     let mut undo = preview(&ctl, &line).await;
     let mut must_fail = victim.is_some();
-    if seed % 4 == 2 {
-        let key = KEYS[world.below(4)];
+    if scenario == Scenario::WriteAfterPreview {
+        let key = KEYS[world.random_below(4)];
+        // The write is a conflict only if the plan changes this key.
         must_fail = world.keys.get(key) != expected.get(key);
         world.write(key, "theirs", Expiry::Never).await;
         expected.insert(key.to_owned(), ("theirs".to_owned(), Expiry::Never));
@@ -109,10 +134,10 @@ async fn run(seed: u64) {
     assert_eq!(world.actual().await, expected, "{context}");
     assert_eq!(
         finished.code,
-        Some(if must_fail { 8 } else { 0 }),
+        Some(if must_fail { exit::INCOMPLETE } else { 0 }),
         "{context}"
     );
-    if seed.is_multiple_of(4) {
+    if scenario == Scenario::Repeat {
         let repeated = ctl.json(&format!("{line} --dry-run")).await;
         assert_eq!(repeated["planned"], 0, "{context}");
     }
@@ -136,7 +161,7 @@ impl World {
         }
     }
 
-    fn below(&mut self, end: usize) -> usize {
+    fn random_below(&mut self, end: usize) -> usize {
         end.hash(&mut self.random);
         usize::try_from(self.random.finish() % end as u64).expect("a small number")
     }
@@ -144,17 +169,22 @@ impl World {
     /// Makes a random change. A mistake, which is a change to be undone, may also revoke leases and
     /// delete directories. It writes nothing into `/app/short`, which may expire at any moment.
     async fn change(&mut self, is_mistake: bool) {
-        let (key, value) = (KEYS[self.below(KEYS.len())], self.below(3).to_string());
-        let id = LEASES[self.below(LEASES.len())];
+        let (key, value) = (
+            KEYS[self.random_below(KEYS.len())],
+            self.random_below(3).to_string(),
+        );
+        let id = LEASES[self.random_below(LEASES.len())];
         let (lock, is_live) = (format!("/app/lock/{id:x}"), self.leases.contains(&id));
-        match self.below(12) {
+        match self.random_below(12) {
             0 | 1 => self.delete(key).await,
             2 if self.keys.contains_key(&lock) => self.delete(&lock).await,
             2 | 3 if is_live => self.write(&lock, "", Expiry::Lease(id)).await,
-            4 if is_mistake && self.leases.remove(&id) => {
+            4 if is_mistake && is_live => {
+                self.leases.remove(&id);
                 let revoked = self.client.lease_revoke(pb::LeaseRevokeRequest { id });
                 revoked.await.expect("a revocation");
-                self.keys.retain(|_, it| it.1 != Expiry::Lease(id));
+                self.keys
+                    .retain(|_, (_, expiry)| *expiry != Expiry::Lease(id));
             }
             5 | 6 if is_mistake && self.has_long_directory => {
                 // Removing an empty directory alone would not make a revision.
@@ -164,6 +194,7 @@ impl World {
                 self.has_long_directory = false;
             }
             _ if is_mistake && key.starts_with("/app/short/") => self.delete(key).await,
+            // A write would recreate the deleted directory, without its TTL.
             _ if !self.has_long_directory && key.starts_with("/app/long/") => {}
             7 if is_live => self.write(key, &value, Expiry::Lease(id)).await,
             8 => self.write(key, &value, Expiry::Ttl).await,
@@ -228,15 +259,18 @@ impl World {
         keys
     }
 
+    /// The keys that the server has.
     async fn actual(&self) -> Keys {
         let mut keys = Keys::new();
         for (key, (value, lease)) in contents(&self.client).await.1 {
             let [key, value] = [key, value].map(|it| String::from_utf8_lossy(&it).into_owned());
             let node = self.server.ask("GET", &format!("/v2/keys{key}"), "").await;
-            let expiry = match node.body.contains("\"ttl\"") {
-                _ if LEASES.contains(&lease) => Expiry::Lease(lease),
-                true => Expiry::Ttl,
-                false => Expiry::Never,
+            let expiry = if LEASES.contains(&lease) {
+                Expiry::Lease(lease)
+            } else if node.body.contains("\"ttl\"") {
+                Expiry::Ttl
+            } else {
+                Expiry::Never
             };
             keys.insert(key, (value, expiry));
         }

@@ -1,4 +1,5 @@
-//! `du` and `top`: their sums, what each user may see, and names that must stay text.
+//! Tests of `quoratectl du` and `top`: their sums, what each user may see, and the escaping of
+//! control characters in names.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +14,11 @@ use serde_json::{Value, json};
 
 use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::harness::TestServer;
 use crate::v3::{Watches, connect, op, put, put_request, range_request, watch_request};
 
-/// Tries to clear the screen, start a line and reverse the text.
+/// A key that, if printed raw, would clear the screen, start a line and reverse the text.
 const HOSTILE: &str = "/\x1b[2J\n\u{202e}<b>/key";
 const ESCAPED: &str = r"/\x1b[2J\x0a\xe2\x80\xae<b>/";
 
@@ -28,8 +30,10 @@ fn column<'a>(rows: &'a Value, name: &str) -> Vec<&'a str> {
 
 /// The expected output of `du`, from a listing of the keys.
 fn expected_space(listing: &[pb::KeyValue], prefix: &[u8], depth: usize, limit: usize) -> Value {
+    // Both map a name to its number of keys and their bytes.
     let (mut prefixes, mut keys) = (BTreeMap::new(), BTreeMap::new());
     for kv in listing.iter().filter(|kv| kv.key.starts_with(prefix)) {
+        // As in the quota, each key has 128 bytes of overhead.
         let bytes = kv.key.len() + kv.value.len() + 128;
         keys.insert(&kv.key[..], (1, bytes));
         let slashes = (prefix.len().max(1)..kv.key.len()).filter(|&at| kv.key[at] == b'/');
@@ -106,6 +110,7 @@ async fn du_counts_the_history_and_a_backup_file() {
         column(&space["keys"]["prefixes"], "name"),
         ["/large/", "/busy/"]
     );
+    // Ten changes of a 9-byte key, with ten new and nine old values of one byte.
     let busy = json!({"name": "/busy/", "count": 10, "bytes": 10 * 9 + 10 + 9});
     assert_eq!(space["history"]["prefixes"][0], busy);
     assert_eq!(space["history"]["isEstimate"], false);
@@ -116,7 +121,7 @@ async fn du_counts_the_history_and_a_backup_file() {
         space["keys"]
     );
 
-    // Too much to read: 40 changes, each with an old and a new value of 500 kB.
+    // With 40 changes of 500 kB, the history is too large to read in full, so `du` estimates it.
     for _ in 0..40 {
         put(&client, "/churn/key", &"x".repeat(500_000)).await;
     }
@@ -189,7 +194,8 @@ async fn a_user_sees_only_its_own_clients_and_readable_keys() {
         .ask_with("GET", "/version", &[("Authorization", &claim)], "")
         .await;
     for command in ["du", "top"] {
-        ctl.fails(command, 4, "Insufficient credentials").await;
+        ctl.fails(command, exit::REQUEST_FAILED, "Insufficient credentials")
+            .await;
     }
     let space = ctl.json("-u app:secret du").await;
     for part in ["keys", "history"] {

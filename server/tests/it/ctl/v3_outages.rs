@@ -1,9 +1,10 @@
-//! Tests of quoratectl's v3 commands while members fail and tokens expire.
+//! Tests of quoratectl's v3 commands while members fail and tokens expire, and of its v3 locks.
 
 use rustix::process::Signal;
 
 use super::{Ctl, with_cluster, with_server};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::wait::eventually;
 
 #[tokio::test]
@@ -20,7 +21,7 @@ async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
     assert_eq!(ctl.json("--api v3 get a").await["kvs"][0]["version"], 2);
     let health = ctl
         .spawn("endpoint health --command-timeout 3s")
-        .exits(1)
+        .exits(exit::FAILURE)
         .await;
     assert!(
         health
@@ -33,7 +34,7 @@ async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
     assert!(stale.is_empty() || stale.starts_with("a\n"), "{stale}");
     let members = ctl
         .spawn("--api v3 member list --command-timeout 3s")
-        .exits(1)
+        .exits(exit::FAILURE)
         .await;
     assert_eq!(members.stdout.lines().count(), 3, "{members:?}");
 }
@@ -67,8 +68,12 @@ async fn streams_continue_while_members_are_killed_in_turn() {
             .stdout
             .ends_with("expired or revoked.\n")
     );
-    ctl.fails("--api v3 lock --wait 0 job true", 7, "timed out")
-        .await;
+    ctl.fails(
+        "--api v3 lock --wait 0 job true",
+        exit::LOCK_BUSY,
+        "timed out",
+    )
+    .await;
     holder.signal(Signal::INT);
     holder.exits(0).await;
     ctl.ok("--api v3 lock --wait 0 job true").await;
@@ -100,31 +105,47 @@ async fn v3_holders_take_turns_and_stop_when_their_key_is_deleted() {
     eventually("the second holder waits", is_queued).await;
     assert!(second.child.try_wait().expect("a child").is_none());
     ctl.ok(&format!("del {key}")).await;
-    assert!(first.exits(6).await.stderr.contains("lost the lock"));
+    assert!(
+        first
+            .exits(exit::LOCK_LOST)
+            .await
+            .stderr
+            .contains("lost the lock")
+    );
     let number = |text: &str| text.parse::<u64>().expect("a token");
     assert!(number(&second.line().await) > number(token));
 }
 
+/// The v2 and v3 locks of one name are separate. To protect existing scripts, a v3 contender also
+/// takes the v2 lock, unless it has `--api v3`. With `ETCDCTL_API=3`, it does so only if the v2
+/// lock's directory exists.
 #[tokio::test]
-async fn a_lock_that_v2_uses_still_excludes_v2_holders() {
+async fn a_v3_contender_also_takes_the_v2_lock_unless_it_has_api_v3() {
     let (_server, ctl) = with_server(&[]).await;
-    let mut holder = ctl.spawn("lock job");
-    holder.line().await;
-    // Without `--`, only v3 accepts the line.
-    ctl.fails("lock --wait 0 job true", 7, "/_locks/job").await;
-    let with_variable =
+    let mut v2_holder = ctl.spawn("lock job");
+    v2_holder.line().await;
+    // Only v3 accepts a command without `--`, so this contender is a v3 one.
+    ctl.fails("lock --wait 0 job true", exit::LOCK_BUSY, "/_locks/job")
+        .await;
+    let start_with_etcdctl_api_3 =
         |arguments| super::Running::start(ctl.command(arguments).env("ETCDCTL_API", "3"));
-    with_variable("lock --wait 0 job -- true").exits(7).await;
+    start_with_etcdctl_api_3("lock --wait 0 job -- true")
+        .exits(exit::LOCK_BUSY)
+        .await;
     ctl.ok("--api v3 lock --wait 0 job true").await;
-    holder.signal(Signal::INT);
-    holder.exits(0).await;
+    v2_holder.signal(Signal::INT);
+    v2_holder.exits(0).await;
 
-    let mut both = with_variable("lock job");
-    assert!(both.line().await.starts_with("job/"));
-    ctl.fails("lock --wait 0 job -- true", 7, "/_locks/job")
+    // This holder excludes the contenders of both APIs.
+    let mut holder_of_both = start_with_etcdctl_api_3("lock job");
+    assert!(holder_of_both.line().await.starts_with("job/"));
+    ctl.fails("lock --wait 0 job -- true", exit::LOCK_BUSY, "/_locks/job")
         .await;
-    ctl.fails("--api v3 lock --wait 0 job true", 7, "job/")
+    ctl.fails("--api v3 lock --wait 0 job true", exit::LOCK_BUSY, "job/")
         .await;
-    with_variable("lock unused -- true").exits(0).await;
+    // This name has no v2 directory, and must not get one.
+    start_with_etcdctl_api_3("lock unused -- true")
+        .exits(0)
+        .await;
     assert_eq!(ctl.ok("ls /_locks").await, "/_locks/job\n");
 }

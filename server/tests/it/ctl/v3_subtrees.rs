@@ -7,9 +7,11 @@ use quorate::client::GrpcClient;
 use serde_json::{Value, json};
 
 use super::{Ctl, with_server};
+use crate::support::exit;
 use crate::support::harness::{Scratch, TestServer};
 use crate::v3::{connect, grant, put_leased, range_request};
 
+/// Keys and values. In v2, `/a` cannot be both a key and a directory, and every key is a path.
 const KEYS: [(&[u8], &[u8]); 7] = [
     (b"/a", b"shadowed"),
     (b"/a-b", b"1"),
@@ -56,13 +58,14 @@ async fn a_tree_shows_every_key() {
     assert_eq!(ctl.ok("tree app").await, app);
     let last = json!({ "keyBase64": "YXBwL/4=", "value": "3" });
     assert_eq!(ctl.json("tree app/").await, last);
-    ctl.fails("tree missing", 4, "no keys").await;
+    ctl.fails("tree missing", exit::REQUEST_FAILED, "no keys")
+        .await;
     let get = "--api v3 get --prefix app/ --limit 1 -w json";
     assert_eq!(ctl.ok(&format!("{get} --stream")).await, ctl.ok(get).await);
 
     let server = start_with_keys(&[]).await;
     let ctl = Ctl::new(&[server.address]);
-    ctl.fails("tree", 0, "all but 5 of the keys").await;
+    ctl.warns("tree", "all but 5 of the keys").await;
     assert_eq!(ctl.ok("tree app").await, app);
 }
 
@@ -79,7 +82,8 @@ async fn every_key_survives_an_export_and_an_import() {
             let target = TestServer::start(&[flag]).await;
             let (ctl, client) = (Ctl::new(&[target.address]), connect(target.address));
             ctl.ok("put app/leased other").await;
-            ctl.fails(&format!("import {file}"), 1, "app/leased").await;
+            ctl.fails(&format!("import {file}"), exit::FAILURE, "app/leased")
+                .await;
             ctl.ok(&format!("import {file} --overwrite --dry-run"))
                 .await;
             assert_eq!(contents(&client).await.len(), 1);
@@ -116,13 +120,13 @@ async fn a_restricted_user_copies_a_subtree_without_v2() {
     alice("put app/surplus 1").await;
     alice(&format!("import {file} --prefix app --prune")).await;
     assert_eq!(alice("get --prefix app/ --hex").await, before);
-    ctl.fails("-u alice:secret export", 1, "permission denied")
+    ctl.fails("-u alice:secret export", exit::FAILURE, "permission denied")
         .await;
 
     let open = TestServer::start(&["--enable-v2=false"]).await;
     let import = format!("import {file}");
     Ctl::new(&[open.address])
-        .fails(&import, 1, "widen access")
+        .fails(&import, exit::FAILURE, "widen access")
         .await;
 }
 
@@ -145,7 +149,7 @@ async fn subtrees_are_read_in_pages_and_a_closed_pipe_ends_the_output() {
         let output = running.child.wait_with_output().await.expect("an exit");
         assert_eq!(
             (output.status.code(), &*output.stderr),
-            (Some(141), &b""[..])
+            (Some(exit::BROKEN_PIPE), &b""[..])
         );
     }
 }

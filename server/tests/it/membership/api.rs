@@ -130,6 +130,7 @@ async fn only_root_changes_members_when_auth_is_enabled() {
         cluster.ask(0, "PUT", "/v2/auth/enable", "").await.status,
         200
     );
+    // The credentials are `root:pw` and `bob:pw`.
     let root = [JSON, ("Authorization", "Basic cm9vdDpwdw==")];
     let bob = [JSON, ("Authorization", "Basic Ym9iOnB3")];
     let id = cluster.member_id(0, 0).await;

@@ -9,9 +9,11 @@ use crate::support::exposition::Exposition;
 use crate::support::workload::Workload;
 use crate::v3::{b64, post};
 
+/// Makes a member compare state hashes every 100 ms.
 pub(super) const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";
 
 impl Cluster {
+    /// How many hash comparisons on `member` had this `result`: `equal` or `different`.
     async fn comparisons(&self, member: usize, result: &str) -> f64 {
         let metrics = Exposition::parse(&self.ask(member, "GET", "/metrics", "").await.body);
         let values = metrics.values("quorate_hash_comparisons_total", &[("result", result)]);
@@ -33,6 +35,7 @@ impl Cluster {
     }
 
     async fn call(&self, member: usize, path: &str, request: Value) -> (u16, Value) {
+        // Wait until the member listens.
         self.client(member).await;
         post(self.addresses()[member], path, &[], request).await
     }
@@ -170,7 +173,7 @@ async fn a_mismatch_between_two_members_blames_neither() {
 }
 
 #[tokio::test]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn writes_outages_snapshots_and_new_members_raise_no_alarm() {
     let mut cluster = Cluster::start(3, &[SHORT_LOG, &[PERIODIC]].concat()).await;
     let load = Workload::with_retries(&cluster.addresses());

@@ -11,7 +11,7 @@ use crate::support::process::Process;
 use crate::support::workload::{DIRECTORY, Kind, PAUSE, Workload};
 
 #[tokio::test]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
     let mut cluster = Cluster::start(1, SHORT_LOG).await;
     let seed = cluster.initial_cluster_flag();

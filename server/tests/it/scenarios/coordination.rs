@@ -1,6 +1,6 @@
 //! Scenarios in which systems coordinate only through keys.
 
-use super::store::{DirectoryCache, Store};
+use super::store::{DirectoryCache, KEY_NOT_FOUND, Store};
 
 /// A monitor and a worker share a directory, without any direct connection.
 pub(super) async fn heartbeats_decouple_services(store: Store) {
@@ -74,5 +74,8 @@ pub(super) async fn tasks_report_progress(store: Store) {
         ("expire".into(), "nightly".into())
     );
     let gone = store.try_request("GET", "/progress/nightly", "").await;
-    assert_eq!(gone.expect_err("the whole directory").error_code, 100);
+    assert_eq!(
+        gone.expect_err("the whole directory").error_code,
+        KEY_NOT_FOUND
+    );
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::JoinSet;
 
-use super::store::Store;
+use super::store::{COMPARE_FAILED, KEY_EXISTS, Store};
 
 const HOLDERS: usize = 4;
 
@@ -36,7 +36,7 @@ pub(super) async fn a_lock_has_one_holder_at_a_time(store: Store) {
                     .try_request("PUT", "/mutex/lock?prevExist=false", &form)
                     .await;
                 let Err(refusal) = taken else { break };
-                assert_eq!(refusal.error_code, 105);
+                assert_eq!(refusal.error_code, KEY_EXISTS);
                 let Ok(held) = store.try_request("GET", "/mutex/lock", "").await else {
                     continue;
                 };
@@ -76,7 +76,7 @@ pub(super) async fn a_dead_holders_lock_expires(store: Store) {
         .await;
     assert_eq!(
         late.expect_err("another client holds the lock").error_code,
-        101
+        COMPARE_FAILED
     );
 }
 

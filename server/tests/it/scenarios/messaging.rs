@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tokio::task::JoinSet;
 
-use super::store::{DirectoryCache, Store};
+use super::store::{COMPARE_FAILED, DirectoryCache, Store};
 
 /// Each program reads its configuration at startup, then gets every change once and in order.
 pub(super) async fn configuration_is_pushed(store: Store) {
@@ -49,7 +49,7 @@ pub(super) async fn concurrent_increments_are_not_lost(store: Store) {
                 let form = format!("value={}", segments + 1);
                 match store.try_request("PUT", &key, &form).await {
                     Ok(_) => added += 1,
-                    Err(refusal) => assert_eq!(refusal.error_code, 101),
+                    Err(refusal) => assert_eq!(refusal.error_code, COMPARE_FAILED),
                 }
             }
         });

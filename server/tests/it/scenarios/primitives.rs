@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::store::Store;
+use super::store::{COMPARE_FAILED, Store};
 
 /// One client sets a ten-second TTL as a timer, and another waits for it to expire.
 pub(super) async fn a_timer_wakes_its_waiters(store: Store) {
@@ -28,7 +28,7 @@ pub(super) async fn a_failed_comparison_gives_the_reason(store: Store) {
         .try_request("PUT", "/cas?prevValue=two", "value=three")
         .await;
     let refusal = swapped.expect_err("the value is not `two`");
-    assert_eq!(refusal.error_code, 101);
+    assert_eq!(refusal.error_code, COMPARE_FAILED);
     assert_eq!(refusal.message, "Compare failed");
     assert_eq!(refusal.cause, "[two != one]");
     let swapped = store.put("/cas?prevValue=one", "value=two").await;

@@ -1,6 +1,6 @@
 //! Scenarios with FIFO queues, and with batches that wait for a condition.
 
-use super::store::Store;
+use super::store::{KEY_NOT_FOUND, Store};
 
 async fn add(store: &Store, queue: &str, tasks: &[&str]) {
     for task in tasks {
@@ -18,7 +18,7 @@ async fn take_all(store: &Store, queue: &str) -> Vec<String> {
         };
         match store.try_request("DELETE", &first.key, "").await {
             Ok(_) => taken.push(first.value),
-            Err(refusal) => assert_eq!(refusal.error_code, 100, "{refusal:?}"),
+            Err(refusal) => assert_eq!(refusal.error_code, KEY_NOT_FOUND, "{refusal:?}"),
         }
     }
 }

@@ -9,6 +9,11 @@ use serde::Deserialize;
 
 use crate::support::client::Client;
 
+// etcd's v2 error codes.
+pub(super) const KEY_NOT_FOUND: u64 = 100;
+pub(super) const COMPARE_FAILED: u64 = 101;
+pub(super) const KEY_EXISTS: u64 = 105;
+
 /// Sends each request to the next address, on a new connection.
 #[derive(Clone, Debug)]
 pub(super) struct Store {
@@ -37,6 +42,7 @@ pub(super) struct Node {
     pub(super) modified_index: u64,
 }
 
+/// A v2 error response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Refusal {

@@ -39,7 +39,7 @@ impl Authority {
     }
 }
 
-/// A change for [`Authority::sign`].
+/// Makes a certificate expired. Pass it to [`Authority::sign`] as `change`.
 pub(crate) fn expired(params: &mut CertificateParams) {
     params.not_before = date_time_ymd(2001, 1, 1);
     params.not_after = date_time_ymd(2002, 1, 1);

@@ -96,7 +96,7 @@ impl Runner {
         self.until(text, || self.log().contains(text).then_some(()));
     }
 
-    /// Waits until it exits by itself, and returns the exit code.
+    /// Waits until the process exits by itself, and returns the exit code.
     pub(crate) fn wait_for_exit(&mut self) -> Option<i32> {
         let exits = || self.child.try_wait().expect("a status");
         match Wait::up_to(crate::support::wait::TIMEOUT).blocking("an exit", exits) {

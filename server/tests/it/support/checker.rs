@@ -32,6 +32,7 @@ impl Node {
         }
     }
 
+    /// The node in the response to `write`, if that reports success.
     pub(crate) fn acknowledged(write: &Write) -> Option<Self> {
         Some(Self::parse(&write.acknowledgement()?.document()["node"]))
     }
@@ -115,8 +116,9 @@ pub(crate) fn check_history(addresses: &[SocketAddr], writes: &[Write]) {
     }
 }
 
-/// Finds the write of each node's value. Checks that it was not refused, and that it has only this
-/// node, with the key and index of its acknowledgement if it has one.
+/// Maps each value to the write that sent it, leaving out refused writes. Checks that every node
+/// comes from such a write, that no value appears twice, and that a node has the key and index with
+/// which its write was acknowledged.
 fn origins<'a>(nodes: &[Node], writes: &'a [Write]) -> BTreeMap<&'a String, &'a Write> {
     let candidates = writes.iter().filter(|write| !is_refused(write));
     let origins = BTreeMap::from_iter(candidates.map(|write| (&write.value, write)));
@@ -140,8 +142,10 @@ fn is_refused(write: &Write) -> bool {
     let says = |text| response.body.contains(text);
     match response.status {
         ..300 => false,
+        // The compare-and-swap lost a race with another writer.
         300..500 if write.kind == Kind::Count => true,
         500.. if says("too busy") || says("server stopped") => true,
+        // "Raft Internal Error", such as a timeout: the write may still be applied.
         500 if response.document()["errorCode"] == 300 => false,
         _ => panic!("unexpected response: {write:?}"),
     }

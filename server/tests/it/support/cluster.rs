@@ -181,8 +181,9 @@ impl Cluster {
         fs::rename(self.path("copy"), self.data_dir(index)).expect("a copy");
     }
 
-    /// Restores a key with this value into a member's data directory. The checksum does not depend
-    /// on the value, so bootstrap cannot notice that members have different ones.
+    /// Initializes a member's data directory as if from a backup that holds only this key. The
+    /// backup's checksum does not depend on the value, so members with different values still form
+    /// a cluster.
     pub(crate) fn restore_key(&self, index: usize, key: &str, value: &str) {
         let node = Node {
             path: store::Path::new(key.as_bytes()).expect("a path"),
@@ -233,7 +234,8 @@ impl Cluster {
         self.until("a member exits", exits).await.code()
     }
 
-    /// Waits until a member logs `text` after the offset `since`, or exits. Returns if it runs.
+    /// Waits until a member logs `text` after the byte offset `since`, or exits. Returns whether it
+    /// is still running.
     pub(crate) async fn logs_or_exits(&mut self, index: usize, since: usize, text: &str) -> bool {
         let mut process = self.processes[index]
             .process

@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
+// Frame types (RFC 9113 §6).
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
 pub(crate) const RST_STREAM: u8 = 3;
@@ -18,10 +19,15 @@ pub(crate) const PING: u8 = 6;
 pub(crate) const GOAWAY: u8 = 7;
 pub(crate) const WINDOW_UPDATE: u8 = 8;
 
-/// The flags of a HEADERS frame.
+// Frame flags.
+pub(crate) const ACK: u8 = 1;
 pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 
+/// The payload of a RST_STREAM frame with the error code CANCEL.
+pub(crate) const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
+
+/// Encodes a frame, whose header starts with a length of three bytes.
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = &(payload.len() as u64).to_be_bytes()[5..];
     [length, &[kind, flags], &stream.to_be_bytes(), payload].concat()

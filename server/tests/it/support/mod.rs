@@ -6,6 +6,7 @@ pub(crate) mod backup;
 pub(crate) mod caller;
 pub(crate) mod checker;
 pub(crate) mod cluster;
+pub(crate) mod exit;
 pub(crate) mod exposition;
 pub(crate) mod files;
 pub(crate) mod harness;

@@ -115,6 +115,7 @@ pub(crate) fn quoratectl(directory: &Path) -> Command {
     command
 }
 
+/// A command that runs the server with an empty environment.
 pub(crate) fn command(data_dir: &Path, flags: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command
@@ -136,6 +137,7 @@ fn startup_error(data_dir: &Path, flags: &[&str]) -> String {
     stderr.lines().last().expect("a line").to_owned()
 }
 
+/// Checks that the server refuses to start, with an error that contains all of `expected`.
 #[track_caller]
 pub(crate) fn check_refused(data_dir: &Path, flags: &[&str], expected: &[&str]) {
     let stderr = startup_error(data_dir, flags);

@@ -13,6 +13,7 @@ use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
 
 pub(crate) const HTTPS: &str = "--listen-client-urls=https://127.0.0.1:0";
+/// Serves plaintext and TLS on one port.
 pub(crate) const BOTH: &str = "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0";
 
 /// A CA's certificate in the file `ca`, and a server's certificate and key in `cert` and `key`.
@@ -40,11 +41,13 @@ impl TlsFiles {
         replace(&self.path(name), text);
     }
 
+    /// Replaces the server's certificate and key.
     pub(crate) fn install(&self, (cert, key): &Pair) {
         self.replace("key", key);
         self.replace("cert", cert);
     }
 
+    /// `--FLAG=PATH`, with the path of the file `name`.
     pub(crate) fn flag(&self, flag: &str, name: &str) -> String {
         format!("--{flag}={}", self.path(name).display())
     }
@@ -56,6 +59,7 @@ impl TlsFiles {
         pair.into_iter().chain(more).collect()
     }
 
+    /// Starts an in-process server with the certificate and the flags `more`.
     pub(crate) async fn serve(&self, more: &[&str]) -> TestServer {
         TestServer::start(&borrowed(&self.flags(more))).await
     }

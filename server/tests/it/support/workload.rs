@@ -32,7 +32,7 @@ pub(crate) enum Kind {
     Append,
     /// Like `Append`, with an idempotency key, retried until it succeeds.
     AppendIdempotent,
-    /// Replaces the values of this many keys in turn. They have 300 bytes, to fill the log.
+    /// Overwrites this many keys in turn. The values have 300 bytes, to fill the log.
     Overwrite(usize),
     /// Increments a shared counter by compare-and-swap.
     Count,
@@ -91,7 +91,7 @@ impl Workload {
         Self { shared, writers }
     }
 
-    /// A light load that waits out every fault.
+    /// A light load whose writers retry each write until it succeeds.
     pub(crate) fn with_retries(addresses: &[SocketAddr]) -> Self {
         let writer = (Kind::AppendIdempotent, addresses.to_vec());
         Self::start(2 * PAUSE, vec![writer; 2])

@@ -1,4 +1,8 @@
-//! Tests that the limits on clients make an ordinary client wait at most, and name themselves.
+//! Tests of the limits on clients. A well-behaved client is at most delayed by them, and a limit
+//! that ends a stream or a connection is named in the error or in a metric.
+//!
+//! "The budget" is `--client-memory-bytes`, the memory that all clients together may make a member
+//! hold. Memory that counts against it is "charged".
 
 use std::time::Duration;
 
@@ -6,7 +10,6 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
-use tonic::Code;
 
 use super::memory::{fill, range_stream};
 use super::raw_http2::{Connection, begin_call, message};
@@ -14,13 +17,14 @@ use super::*;
 use crate::support::exposition::metric;
 use crate::support::harness::TestServer;
 use crate::support::http2::{
-    DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM, WINDOW_UPDATE, frame,
+    CANCEL, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM, WINDOW_UPDATE, frame,
 };
 use crate::support::wait::eventually;
 
 const SMALL_BUDGET: &str = "--client-memory-bytes=16MiB";
 
-async fn limited(server: &TestServer, limit: &str, action: &str) -> u64 {
+/// How often `limit` has made the server take `action` against a client.
+async fn times_limited(server: &TestServer, limit: &str, action: &str) -> u64 {
     let labels = format!(r#"limit="{limit}",action="{action}""#);
     metric(
         server.address,
@@ -43,9 +47,9 @@ async fn stalled_watches_are_ended_and_their_neighbors_are_served() {
         put(&writer, &format!("a{}", round % 8), &value).await;
         put(&writer, "b", "small").await;
     }
-    let is_ended = async || limited(&server, "client-memory", "ended").await > 0;
+    let is_ended = async || times_limited(&server, "client-memory", "ended").await > 0;
     eventually("a stalled watch is ended", is_ended).await;
-    assert_eq!(limited(&server, "client-memory", "closed").await, 0);
+    assert_eq!(times_limited(&server, "client-memory", "closed").await, 0);
     let mut ended = 0;
     for (_, watches) in &mut stalled {
         let mut events = 0;
@@ -109,8 +113,8 @@ async fn connections_behind_one_address_may_fill_most_of_the_budget() {
 async fn an_idle_connection_gets_goaway_at_the_connection_limit() {
     let server = TestServer::start(&["--max-connections=1"]).await;
     let mut idle = Connection::open(server.address).await;
-    idle.send(&frame(RST_STREAM, 0, 1, &8_u32.to_be_bytes()))
-        .await;
+    // Cancel the connection's watch, so that it is idle.
+    idle.send(&frame(RST_STREAM, 0, 1, &CANCEL)).await;
     idle.ping().await;
     let leave = async {
         idle.wait_for(GOAWAY, 0).await;
@@ -156,7 +160,10 @@ async fn any_frame_shows_that_a_client_is_alive() {
     }
     connection.ping().await;
     connection.wait_until_closed().await;
-    assert_eq!(limited(&server, "keepalive-timeout", "closed").await, 1);
+    assert_eq!(
+        times_limited(&server, "keepalive-timeout", "closed").await,
+        1
+    );
 }
 
 #[tokio::test]
@@ -184,10 +191,10 @@ async fn a_stream_that_is_reset_as_malformed_is_counted() {
         .send(&frame(HEADERS, END_HEADERS, 3, &[0x83]))
         .await;
     connection.wait_for(RST_STREAM, 3).await;
-    assert_eq!(limited(&server, "protocol", "ended").await, 1);
+    assert_eq!(times_limited(&server, "protocol", "ended").await, 1);
     connection.send(&begin_call(5, "KV/Range")).await;
     connection
-        .send(&message(5, 1, &range_request("a", "")))
+        .send(&message(5, END_STREAM, &range_request("a", "")))
         .await;
     connection.wait_for(DATA, 5).await;
 }

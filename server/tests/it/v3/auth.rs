@@ -44,7 +44,8 @@ async fn a_token_works_on_every_member_and_after_restarts_until_auth_is_disabled
         );
     }
 
-    // Both users have the same password hash.
+    // Forge tokens: replace "user" with "root" in base64, or prefix the expiry with a digit. Both
+    // users have the same password hash, so only the name distinguishes their tokens.
     let other_name = user.token.replacen("dXNlcg", "cm9vdA", 1);
     let later_expiry = user.token.replacen('.', ".9", 1);
     for token in [other_name, later_expiry] {

@@ -14,11 +14,13 @@ use super::*;
 use crate::support::harness::TestServer;
 use crate::support::http2;
 
+/// A gRPC message with its five-byte prefix. `flag` is 1 if the payload is compressed, or else 0.
 fn frame(flag: u8, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a small message");
     [&[flag][..], &length.to_be_bytes(), payload].concat()
 }
 
+/// A compressed gRPC message, with its prefix.
 fn gzip(message: &impl Message) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     let written = encoder.write_all(&message.encode_to_vec());
@@ -85,16 +87,17 @@ async fn oversized_corrupt_and_unknown_compression_is_refused() {
     let put = |length| gzip(&put_request("a", &"v".repeat(length)));
     let truncated = frame(1, &put(100)[5..20]);
     for (path, encoding, body, code) in [
-        ("KV/Put", "gzip", put(8 << 20), "8"),
-        ("KV/Put", "gzip", put(1_700_000), "3"),
-        ("Watch/Watch", "gzip", put(200_000), "8"),
-        ("KV/Put", "gzip", truncated.clone(), "13"),
-        ("Watch/Watch", "gzip", truncated, "13"),
-        ("KV/Put", "identity", put(1), "13"),
-        ("KV/Put", "snappy", put(1), "12"),
+        ("KV/Put", "gzip", put(8 << 20), Code::ResourceExhausted),
+        ("KV/Put", "gzip", put(1_700_000), Code::InvalidArgument),
+        ("Watch/Watch", "gzip", put(200_000), Code::ResourceExhausted),
+        ("KV/Put", "gzip", truncated.clone(), Code::Internal),
+        ("Watch/Watch", "gzip", truncated, Code::Internal),
+        ("KV/Put", "identity", put(1), Code::Internal),
+        ("KV/Put", "snappy", put(1), Code::Unimplemented),
     ] {
         let (headers, _) = call(&server, path, encoding, body).await;
-        assert_eq!(headers["grpc-status"], code, "{path} {headers:?}");
+        let code = (code as i32).to_string();
+        assert_eq!(headers["grpc-status"], code.as_str(), "{path} {headers:?}");
     }
     assert_eq!(get(&connect(server.address), "a").await, None);
 }
@@ -102,7 +105,7 @@ async fn oversized_corrupt_and_unknown_compression_is_refused() {
 #[tokio::test]
 async fn a_message_that_expands_greatly_needs_a_login() {
     let server = TestServer::start(&[]).await;
-    // The value is an unknown field of a keepalive.
+    // Decoded as a keepalive, the put's value is an unknown field, which only pads the message.
     let padded = |length| gzip(&put_request("", &"v".repeat(length))).repeat(3);
     let renew = async |body| call(&server, "Lease/LeaseKeepAlive", "gzip", body).await.0;
     assert_eq!(renew(padded(120_000)).await["grpc-status"], "0");

@@ -58,7 +58,7 @@ async fn v3_and_the_reported_versions_follow_the_cluster_format() {
         };
         eventually(&expected, is_reported).await;
         if cluster == "3.4.0" {
-            assert_fails(written, 14, "not capable");
+            assert_fails(written, Code::Unavailable, "not capable");
             continue;
         }
         assert!(written.is_ok(), "{written:?}");
@@ -85,7 +85,7 @@ async fn automatic_compaction_removes_old_revisions() {
     eventually("the compaction", async || read().await.is_err()).await;
     assert_fails(
         read().await,
-        11,
+        Code::OutOfRange,
         "mvcc: required revision has been compacted",
     );
 }
@@ -119,6 +119,7 @@ async fn the_stream_limit_is_announced_and_an_unanswered_ping_closes_the_connect
         .await
         .unwrap()
         .unwrap();
+    // SETTINGS_MAX_CONCURRENT_STREAMS (3) is 77.
     assert!(
         received
             .windows(6)

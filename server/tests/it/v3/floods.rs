@@ -66,7 +66,8 @@ fn grpc_calls(path: &str, count: u32, flags: u8) -> Vec<u8> {
     opening(&[]).into_iter().chain(calls).collect()
 }
 
-/// The head of a WebSocket text frame with a mask of zeros, and the start of its payload.
+/// A WebSocket handshake, the head of a text frame of `length` bytes, and `sent` bytes of its
+/// payload.
 fn websocket_frame(length: u64, sent: usize) -> Vec<u8> {
     let mut payload = br#"{"create_request":{"key":""#.to_vec();
     payload.resize(sent, b'A');
@@ -112,10 +113,10 @@ async fn check_flood(count: usize, bytes: &[u8]) {
 }
 
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn connections_with_unfinished_requests_are_evicted_and_root_logs_in() {
     let headers = [&b"GET / HTTP/1.1\r\nX: "[..], &[b'x'; 120_000]].concat();
-    // Records of 15,000 bytes, and a ClientHello of 64,000.
+    // A TLS record of 15,000 bytes that begins a ClientHello of 64,000, so four do not complete it.
     let mut record = b"\x16\x03\x01\x3a\x98\x01\x00\xfa\x00".to_vec();
     record.resize(5 + 15_000, 0);
     let login = b"POST /v3/auth/authenticate HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n";
@@ -136,7 +137,7 @@ async fn connections_with_unfinished_requests_are_evicted_and_root_logs_in() {
 }
 
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn a_flood_evicts_neither_other_addresses_nor_watchers() {
     let scratch = Scratch::new();
     let server = start(&scratch, "--max-connections=4000");
@@ -163,7 +164,7 @@ async fn a_flood_evicts_neither_other_addresses_nor_watchers() {
 }
 
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn root_logs_in_while_watches_without_a_login_hold_every_connection() {
     let scratch = Scratch::new();
     let server = start(&scratch, "--max-connections=8");
@@ -182,7 +183,7 @@ async fn root_logs_in_while_watches_without_a_login_hold_every_connection() {
 }
 
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn watches_that_hold_every_connection_yield_only_to_another_address() {
     let scratch = Scratch::new();
     let server = start(&scratch, "--max-connections=4");

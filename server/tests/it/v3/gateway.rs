@@ -44,7 +44,7 @@ async fn line_breaks_in_base64_are_skipped() {
 }
 
 #[tokio::test]
-async fn routes_and_errors() {
+async fn routes_and_invalid_requests_get_the_expected_status_and_body() {
     let server = TestServer::start(&[]).await;
     let misspelled = r#"{"compare":[{"key":"YQ==","result":"GRATER"}]}"#;
     for (method, path, body, status, text) in [

@@ -17,8 +17,10 @@ const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/jwt");
 const ETCD_TOKENS: &str = include_str!("../../../testdata/jwt/etcd-tokens.txt");
 const PUT: &str = r#"{"key":"<a>"}"#;
 const INVALID: &str = "invalid auth token";
+/// etcd's error for a token whose `revision` claim predates the last change of users or roles.
 const OUTDATED: &str = "revision of auth store is old";
 
+/// The `--auth-token` flag for a signing method. `option` is `priv-key` or `pub-key`.
 fn flag(method: &str, option: &str, file: &str) -> String {
     format!("--auth-token=jwt,sign-method={method},{option}={KEYS}/{file}")
 }
@@ -110,7 +112,9 @@ async fn each_method_signs_and_accepts_only_its_own_tokens_of_etcd() {
         let signed = |token: &'static str| token.rsplit_once('.').unwrap().0;
         let signature = root.token.rsplit_once('.').unwrap().1;
         let forged = format!("{}.{signature}", signed(token));
-        let others = etcd_tokens().filter(|it| it[0] != method).map(|it| it[2]);
+        let others = etcd_tokens()
+            .filter(|&[other, ..]| other != method)
+            .map(|[.., token]| token);
         for valid in [&root.token, token, &format!("Bearer {token}")] {
             with_token(&root, valid).ok("kv/put", PUT).await;
         }

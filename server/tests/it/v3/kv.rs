@@ -29,12 +29,12 @@ async fn pages_stay_at_their_revision_until_it_is_compacted() {
     assert_eq!(page(5).await.unwrap().kvs[0].version, 2);
     assert_fails(
         page(4).await,
-        11,
+        Code::OutOfRange,
         "mvcc: required revision has been compacted",
     );
     assert_fails(
         page(7).await,
-        11,
+        Code::OutOfRange,
         "mvcc: required revision is a future revision",
     );
 }
@@ -86,7 +86,7 @@ async fn a_streamed_range_adds_up_to_the_range_at_its_start() {
     };
     assert_fails(
         open(compacted).await,
-        11,
+        Code::OutOfRange,
         "mvcc: required revision has been compacted",
     );
 }
@@ -96,31 +96,49 @@ async fn invalid_requests_get_etcds_errors_and_change_nothing() {
     let server = TestServer::start(&["--max-txn-ops=2", "--max-request-bytes=4096"]).await;
     let client = connect(server.address);
     let puts = |keys: &[&str]| client.txn(txn_request(keys.iter().map(|key| put_op(key, ""))));
-    assert_fails(puts(&[""]).await, 3, "key is not provided");
+    assert_fails(
+        puts(&[""]).await,
+        Code::InvalidArgument,
+        "key is not provided",
+    );
     assert_fails(
         puts(&["a", "a"]).await,
-        3,
+        Code::InvalidArgument,
         "duplicate key given in txn request",
     );
     assert_fails(
         puts(&["a", "b", "c"]).await,
-        3,
+        Code::InvalidArgument,
         "too many operations in txn request",
     );
     let unsorted = pb::RangeRequest {
         sort_target: 9,
         ..range_request("a", "")
     };
-    assert_fails(client.range(unsorted).await, 3, "invalid sort option");
+    assert_fails(
+        client.range(unsorted).await,
+        Code::InvalidArgument,
+        "invalid sort option",
+    );
     let sized = |size| client.put(put_request("a", &"x".repeat(size)));
-    assert_fails(sized(4096).await, 3, "request is too large");
+    assert_fails(
+        sized(4096).await,
+        Code::InvalidArgument,
+        "request is too large",
+    );
     for size in [600 << 10, 3 << 20] {
-        assert_eq!(sized(size).await.unwrap_err().code() as i32, 8);
+        assert_eq!(
+            sized(size).await.unwrap_err().code(),
+            Code::ResourceExhausted
+        );
     }
     for depth in [40, 60] {
         let nest = |inner, _| op(pb::request_op::Request::RequestTxn(txn_request([inner])));
         let nested = txn_request([(0..depth).fold(put_op("a", ""), nest)]);
-        assert_eq!(client.txn(nested).await.unwrap_err().code() as i32, 3);
+        assert_eq!(
+            client.txn(nested).await.unwrap_err().code(),
+            Code::InvalidArgument
+        );
     }
     assert_eq!(puts(&["a", "b"]).await.unwrap().header.unwrap().revision, 2);
 }
@@ -137,7 +155,7 @@ async fn responses_have_no_size_limit_but_the_store_has_a_quota() {
     assert_eq!(kvs.iter().filter(|kv| kv.value == value).count(), 5);
     assert_fails(
         client.put(put_request("f", &value)).await,
-        8,
+        Code::ResourceExhausted,
         "mvcc: database space exceeded",
     );
 }
@@ -148,7 +166,11 @@ async fn a_lease_is_renewed_in_request_order_and_revoked_with_its_keys() {
     let client = connect(server.address);
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
     client.lease_grant(grant).await.unwrap();
-    assert_fails(client.lease_grant(grant).await, 9, "lease already exists");
+    assert_fails(
+        client.lease_grant(grant).await,
+        Code::FailedPrecondition,
+        "lease already exists",
+    );
     for key in ["a", "b"] {
         put_leased(&client, key.as_bytes(), b"", 7).await;
     }

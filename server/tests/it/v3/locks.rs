@@ -14,6 +14,7 @@ struct Queue {
 }
 
 impl Queue {
+    /// Calls `path` once for each of `N` contenders, in order, and returns their open connections.
     async fn start<const N: usize>(path: &str) -> (Self, [Client; N]) {
         let cluster = Cluster::start(1, &[]).await;
         let queue = Self {

@@ -1,10 +1,10 @@
-//! Tests of token lifetimes, and of what a client may see without being a user.
+//! Tests of token lifetimes, of what a client may see without being a user, and of access control
+//! after a crash.
 
 use std::time::{Duration, Instant};
 
 use futures_util::stream;
 use tokio::time::sleep;
-use tonic::Code;
 
 use super::session::Session;
 use super::*;
@@ -56,7 +56,7 @@ async fn use_extends_a_simple_token_and_an_expired_one_starts_nothing_on_open_st
     put(&renewer, "a", "1").await;
     for client in [&fixed, &idle] {
         let result = client.range(range_request("a", "")).await;
-        assert_fails(result, 16, "invalid auth token");
+        assert_fails(result, Code::Unauthenticated, "invalid auth token");
     }
 
     assert_eq!(watches.next().await.unwrap().events.len(), 1);
@@ -66,7 +66,11 @@ async fn use_extends_a_simple_token_and_an_expired_one_starts_nothing_on_open_st
     assert!(rejection.canceled, "{rejection:?}");
     assert!(rejection.cancel_reason.ends_with("invalid auth token"));
     idle_renewals.send(renewal).await.unwrap();
-    assert_fails(idle_responses.message().await, 16, "invalid auth token");
+    assert_fails(
+        idle_responses.message().await,
+        Code::Unauthenticated,
+        "invalid auth token",
+    );
 }
 
 #[tokio::test]
@@ -103,7 +107,7 @@ async fn a_trusted_certificate_without_a_user_may_only_observe_and_use_empty_lea
         }
         // `etcdctl endpoint health` accepts exactly this error.
         let read = client.range(range_request("health", "")).await;
-        assert_fails(read, 7, "permission denied");
+        assert_fails(read, Code::PermissionDenied, "permission denied");
         for path in [
             "/etcdserverpb.Auth/AuthDisable",
             "/etcdserverpb.Maintenance/HashKV",
@@ -115,7 +119,7 @@ async fn a_trusted_certificate_without_a_user_may_only_observe_and_use_empty_lea
             ..Default::default()
         };
         let disarmed = client.unary::<_, ()>(served[0], disarm).await;
-        assert_fails(disarmed, 7, "permission denied");
+        assert_fails(disarmed, Code::PermissionDenied, "permission denied");
     }
     for path in served {
         let anonymous = list(&connect(server.address), path).await;

@@ -1,5 +1,8 @@
 //! Tests of the client memory budget (`--client-memory-bytes`), of large requests and responses,
 //! and of many concurrent changes.
+//!
+//! The budget limits the memory that all clients together may make a member hold. Memory that
+//! counts against it is "charged".
 
 use std::iter::{once, repeat_n};
 
@@ -75,7 +78,7 @@ pub(super) async fn fill(client: &GrpcClient, count: usize, value: &str) {
     }
 }
 
-/// Starts to read those keys.
+/// Starts a `RangeStream` call for the keys that [`fill`] writes.
 pub(super) async fn range_stream(client: &GrpcClient) -> Streaming<pb::RangeStreamResponse> {
     let request = range_request("a", "b");
     let parts = client.streaming("/etcdserverpb.KV/RangeStream", stream::iter([request]));
@@ -98,6 +101,7 @@ fn overwrite(count: usize) -> pb::TxnRequest {
     txn_request((0..count).map(|number| put_op(&format!("a{number}"), "small")))
 }
 
+/// A transaction that contains `copies` copies of `inner`.
 fn nest(inner: pb::TxnRequest, copies: usize) -> pb::TxnRequest {
     txn_request(repeat_n(op(Request::RequestTxn(inner)), copies))
 }
@@ -144,8 +148,12 @@ async fn idle_streams_without_a_login_leave_memory_for_logins_probes_and_keepali
     };
     let limit = refusal.metadata().get("quorate-limit");
     assert_eq!(limit.unwrap(), "client-memory");
-    // This client declares that it resumes its streams.
-    assert_fails(Err::<(), _>(refusal), 14, "too many requests");
+    // `GrpcClient` declares that it resumes its streams, so the code is one that it retries.
+    assert_fails(
+        Err::<(), _>(refusal),
+        Code::Unavailable,
+        "too many requests",
+    );
 
     assert_eq!(server.ask("GET", "/readyz", "").await.status, 200);
     other
@@ -334,7 +342,11 @@ async fn a_large_request_needs_a_login_and_memory_before_it_is_decoded() {
             .unary::<_, ()>("/etcdserverpb.KV/Txn", malformed())
             .await
     };
-    assert_fails(call(connect(server.address)).await, 3, "user name is empty");
+    assert_fails(
+        call(connect(server.address)).await,
+        Code::InvalidArgument,
+        "user name is empty",
+    );
     let status = call(connect_as(&user)).await.unwrap_err();
     assert!(
         status.message().starts_with("grpc: failed to decode"),
@@ -357,7 +369,7 @@ async fn a_large_request_needs_a_login_and_memory_before_it_is_decoded() {
     );
     assert_fails(
         client.txn(nest(nest(reads, 40), 40)).await,
-        8,
+        Code::ResourceExhausted,
         "too many requests",
     );
 }

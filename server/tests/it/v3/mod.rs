@@ -37,7 +37,7 @@ use quorate::proto::watch_request::RequestUnion;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use crate::support::client::Client;
 use crate::support::cluster::TIMEOUT;
@@ -163,10 +163,10 @@ pub(crate) async fn post(
 
 /// Asserts the code of an error, and its text after etcd's prefix.
 #[track_caller]
-pub(crate) fn assert_fails<T>(result: Result<T, Status>, code: i32, message: &str) {
+pub(crate) fn assert_fails<T>(result: Result<T, Status>, code: Code, message: &str) {
     let status = result.map(drop).expect_err(message);
     assert_eq!(
-        (status.code() as i32, status.message()),
+        (status.code(), status.message()),
         (code, &*format!("etcdserver: {message}"))
     );
 }
@@ -201,13 +201,19 @@ pub(crate) fn watch_request(
 }
 
 /// Both directions of a watch stream.
-pub(crate) struct Watches(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
+pub(crate) struct Watches {
+    requests: mpsc::Sender<pb::WatchRequest>,
+    responses: Streaming<pb::WatchResponse>,
+}
 
 impl Watches {
     /// Opens a stream, and waits until its first watch is created.
     pub(crate) async fn open(client: &GrpcClient, request: pb::WatchCreateRequest) -> Self {
         let (requests, responses) = client.watch().await.expect("a stream");
-        let mut watches = Self(requests, responses);
+        let mut watches = Self {
+            requests,
+            responses,
+        };
         watches.send(RequestUnion::CreateRequest(request)).await;
         let response = watches.next().await.expect("a response");
         assert!(response.created && !response.canceled, "{response:?}");
@@ -216,14 +222,14 @@ impl Watches {
 
     pub(crate) async fn send(&self, request: RequestUnion) {
         let request_union = Some(request);
-        self.0
+        self.requests
             .send(pb::WatchRequest { request_union })
             .await
             .expect("an open stream");
     }
 
     pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
-        let response = timeout(TIMEOUT, self.1.message())
+        let response = timeout(TIMEOUT, self.responses.message())
             .await
             .expect("a timely response")?;
         Ok(response.expect("a watch stream ends only with an error"))

@@ -68,7 +68,11 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
             refusal => break refusal,
         }
     };
-    assert_fails(refusal, 8, "mvcc: database space exceeded");
+    assert_fails(
+        refusal,
+        Code::ResourceExhausted,
+        "mvcc: database space exceeded",
+    );
     let (_, status) = post(server.address, "maintenance/status", &[], json!({})).await;
     assert_eq!(status["dbSizeQuota"], "1000000");
     assert_eq!(status["storageVersion"], "3.7.0");
@@ -220,7 +224,7 @@ async fn a_removed_member_logs_etcds_phrases_and_creates_no_files() {
     let remove = async || {
         let address = cluster.addresses()[0];
         let (status, body) = post(address, "cluster/member/remove", &[], request.clone()).await;
-        // 503 is code 14. A removal that timed out may have happened, and 404 then follows.
+        // After 503 (`Unavailable`), the removal may have happened, so a retry can get 404.
         assert!(matches!(status, 200 | 404 | 503), "{body}");
         status != 503
     };

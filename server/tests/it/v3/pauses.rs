@@ -5,29 +5,35 @@ use super::raw_http2::{Connection, begin_call, message};
 use super::*;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
-use crate::support::http2::{DATA, RST_STREAM, frame};
+use crate::support::http2::{CANCEL, DATA, END_STREAM, RST_STREAM, frame};
 
 /// The server shares this thread, so it finds the whole burst in its socket.
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn thousands_of_canceled_calls_keep_the_watches_of_their_connection() {
     let server = TestServer::start(&[]).await;
     let mut connection = Connection::open(server.address).await;
     let mut burst = Vec::new();
     for stream in (3_u32..).step_by(2).take(3000) {
-        let (method, end) = [("KV/Range", 1), ("Lease/LeaseKeepAlive", 0)][stream as usize / 2 % 2];
+        // Alternate between a complete unary call and an open stream.
+        let (method, flags) = if stream % 4 == 1 {
+            ("KV/Range", END_STREAM)
+        } else {
+            ("Lease/LeaseKeepAlive", 0)
+        };
         burst.extend(begin_call(stream, method));
-        burst.extend(message(stream, end, &()));
-        burst.extend(frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes()));
+        burst.extend(message(stream, flags, &()));
+        burst.extend(frame(RST_STREAM, 0, stream, &CANCEL));
     }
     connection.send(&burst).await;
     connection.ping().await;
     put(&connect(server.address), "a", "1").await;
+    // The watch that `Connection::open` created on stream 1 gets the event.
     connection.wait_for(DATA, 1).await;
 }
 
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn keepalives_that_queue_during_an_outage_keep_their_connection() {
     let mut cluster = Cluster::start(2, &["--election-timeout=1000"]).await;
     put(&connect(cluster.addresses()[0]), "b", "").await;

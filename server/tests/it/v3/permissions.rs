@@ -10,13 +10,13 @@ use crate::support::process::Process;
 const TABLE: &str = include_str!("../../../testdata/v3/permissions.txt");
 
 #[tokio::test]
-async fn on_a_new_cluster() {
+async fn the_table_holds_on_a_new_cluster() {
     let server = TestServer::start(&[]).await;
     check_table(&Session::anonymous(server.address).enable_auth().await).await;
 }
 
 #[tokio::test]
-async fn on_an_upgraded_directory_with_authentication_on() {
+async fn the_table_holds_on_an_upgraded_directory_with_authentication_on() {
     let scratch = Scratch::new();
     unpack("db3e498-killed.tar.gz", &scratch.join(""));
     let server = Process::start(&scratch.join("data"), &[]);
@@ -50,6 +50,8 @@ async fn listing_leases_needs_read_permission_on_all_their_keys() {
     assert_eq!(root.ok("lease/leases", "{}").await["leases"][0]["ID"], "1");
 }
 
+/// Checks each line of the table: the users whose letters it lists may make the request, and all
+/// others are refused without any effect.
 async fn check_table(root: &Session) {
     let users = create_users(root).await;
     for line in TABLE
@@ -77,6 +79,7 @@ async fn check_table(root: &Session) {
     }
 }
 
+/// Creates the users that the table's header describes. Each is named by one letter.
 async fn create_users(root: &Session) -> Vec<(&'static str, Session)> {
     let mut users = vec![("guest", Session::anonymous(root.address))];
     for (name, grants) in [

@@ -1,18 +1,23 @@
-//! An HTTP/2 client that sends the frames that a test chooses, and responds to none.
+//! A gRPC client that sends exactly the HTTP/2 frames that a test chooses. After the handshake it
+//! acknowledges nothing, not even pings.
 
 use prost::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::support::http2::{DATA, END_HEADERS, GOAWAY, HEADERS, PING, SETTINGS, frame, opening};
+use crate::support::http2::{
+    ACK, DATA, END_HEADERS, GOAWAY, HEADERS, PING, SETTINGS, frame, opening,
+};
 
+/// The HEADERS frame that starts a call of `method`, such as `KV/Range`.
 pub(super) fn begin_call(stream: u32, method: &str) -> Vec<u8> {
     call_headers(stream, &format!("/etcdserverpb.{method}"), END_HEADERS)
 }
 
 pub(super) fn call_headers(stream: u32, path: &str, flags: u8) -> Vec<u8> {
-    // POST and http from the static table, then literals for the path, authority and content type.
+    // HPACK: `:method: POST` and `:scheme: http` from the static table, then literal values for its
+    // entries `:path` (4), `:authority` (1) and `content-type` (31, encoded as 15 + 16).
     let mut block = vec![0x83, 0x86];
     for (name, value) in [
         (&[4][..], path),
@@ -26,7 +31,9 @@ pub(super) fn call_headers(stream: u32, path: &str, flags: u8) -> Vec<u8> {
     frame(HEADERS, flags, stream, &block)
 }
 
+/// A DATA frame with one gRPC message.
 pub(super) fn message(stream: u32, flags: u8, message: &impl Message) -> Vec<u8> {
+    // gRPC's five-byte prefix: 0 for uncompressed, and the length.
     let prefix = &(message.encoded_len() as u64).to_be_bytes()[3..];
     frame(
         DATA,
@@ -49,7 +56,7 @@ impl Connection {
         };
         this.send(&opening(&[])).await;
         this.wait_for(SETTINGS, 0).await;
-        this.send(&frame(SETTINGS, 1, 0, &[])).await;
+        this.send(&frame(SETTINGS, ACK, 0, &[])).await;
         this.send(&begin_call(1, "Watch/Watch")).await;
         this.send(&message(1, 0, &request)).await;
         this.wait_for(DATA, 1).await;
@@ -61,6 +68,7 @@ impl Connection {
         sent.expect("a timely write").expect("an open connection");
     }
 
+    /// Skips frames until one of this type arrives on `stream`. Fails on an unexpected GOAWAY.
     pub(super) async fn wait_for(&mut self, kind: u8, stream: u32) {
         let read = async {
             loop {

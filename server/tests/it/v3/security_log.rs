@@ -260,7 +260,7 @@ async fn every_download_of_the_log_is_audited() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-#[ignore = "a flood; the gate stress runs it"]
+#[ignore = "a flood; the `stress` gate runs it"]
 async fn refused_anonymous_requests_cost_little_disk_space_and_memory() {
     let scratch = Scratch::new();
     let path = scratch.join("audit");

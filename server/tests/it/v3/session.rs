@@ -1,4 +1,5 @@
-//! Makes requests through both APIs as one user. In JSON, `<text>` stands for its base64.
+//! Makes requests through the v2 API and the v3 JSON gateway as one user. In a v3 body, `<text>`
+//! stands for the base64 of `text`.
 
 use std::net::SocketAddr;
 
@@ -13,7 +14,9 @@ const PASSWORD: &str = "secret";
 #[derive(Clone)]
 pub(super) struct Session {
     pub(super) address: SocketAddr,
+    /// The `Authorization` header for v3. Empty for an anonymous session.
     pub(super) token: String,
+    /// The `Authorization` header for v2. Empty for an anonymous session.
     pub(super) basic: String,
 }
 

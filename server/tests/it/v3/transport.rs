@@ -6,7 +6,6 @@ use futures_util::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message as _;
-use tonic::Code;
 
 use super::*;
 use crate::support::cluster::Cluster;
@@ -14,7 +13,7 @@ use crate::support::harness::TestServer;
 use crate::support::http2;
 
 #[tokio::test]
-async fn health_unknown_methods_and_metrics() {
+async fn health_is_served_unknown_methods_are_refused_and_calls_are_counted() {
     let server = TestServer::start(&[]).await;
     let client = connect(server.address);
     let call = |path| client.unary::<(), pb::HealthCheckResponse>(path, ());
@@ -26,7 +25,11 @@ async fn health_unknown_methods_and_metrics() {
         call("/etcdserverpb.KV/Unknown").await.unwrap_err().code(),
         Code::Unimplemented
     );
-    assert_fails(call("/etcdserverpb.KV/Put").await, 3, "key is not provided");
+    assert_fails(
+        call("/etcdserverpb.KV/Put").await,
+        Code::InvalidArgument,
+        "key is not provided",
+    );
     put(&client, "a", "").await;
     let _watches = Watches::open(&client, watch_request("a", "", 0)).await;
     let metrics = server.ask("GET", "/metrics", "").await.body;
@@ -53,8 +56,8 @@ async fn without_a_leader_only_streams_that_require_one_end() {
     let mut required = Watches::open(&strict, watch_request("a", "", 0)).await;
     let mut plain = Watches::open(&client, watch_request("a", "", 0)).await;
     cluster.kill(1);
-    assert_fails(required.next().await, 14, "no leader");
-    assert_fails(strict.watch().await, 14, "no leader");
+    assert_fails(required.next().await, Code::Unavailable, "no leader");
+    assert_fails(strict.watch().await, Code::Unavailable, "no leader");
 
     let local = pb::RangeRequest {
         serializable: true,
@@ -69,7 +72,7 @@ async fn without_a_leader_only_streams_that_require_one_end() {
     );
 
     cluster.shut_down(0).await;
-    assert_fails(plain.next().await, 14, "server stopped");
+    assert_fails(plain.next().await, Code::Unavailable, "server stopped");
 }
 
 /// Sends each message in its own HTTP/2 frame, as Go does, on a new connection.
@@ -80,6 +83,7 @@ async fn raw_call(
 ) -> hyper::body::Incoming {
     let mut sender = http2::connect(address).await;
     let frames = messages.into_iter().map(|message| {
+        // gRPC's five-byte prefix: 0 for uncompressed, and the length.
         let prefix = &(message.len() as u64).to_be_bytes()[3..];
         Ok::<_, Infallible>(Frame::data(Bytes::from([prefix, &message].concat())))
     });
@@ -120,6 +124,7 @@ async fn streams_whose_incomplete_messages_exceed_the_budget_are_ended() {
             .body(StreamBody::new(body));
         streams.push((frames, sender.send_request(request.unwrap()).await.unwrap()));
     }
+    // gRPC's prefix announces 128 KiB, and less follows.
     let incomplete = Bytes::from([&[0, 0, 2, 0, 0][..], &vec![0; 100_000]].concat());
     for (frames, _) in &streams {
         frames.send(Ok(Frame::data(incomplete.clone()))).unwrap();

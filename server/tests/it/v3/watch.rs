@@ -17,6 +17,7 @@ async fn pipelined_requests_are_answered_in_order() {
     };
     let duplicate = "mvcc: duplicate watch ID provided on the WatchStream";
     let compacted = "etcdserver: mvcc: required revision has been compacted";
+    // Each request, and the `watch_id`, `created`, `canceled` and `cancel_reason` of its response.
     let cases = [
         (numbered(1), (1, true, false, "")),
         (numbered(1), (-1, true, true, duplicate)),
@@ -126,6 +127,7 @@ async fn a_revision_is_split_only_on_request() {
         .txn(txn_request(keys.map(|key| put_op(key, ""))))
         .await
         .unwrap();
+    // Whether the watch allows fragments, and each response's number of events and `fragment` flag.
     for (fragment, parts) in [
         (false, &[(5, false)][..]),
         (true, &[(2, true), (2, true), (1, false)]),

@@ -7,6 +7,7 @@ use super::session::{Session, expand};
 use super::*;
 use crate::support::harness::TestServer;
 
+// The first byte of a frame: the FIN bit and an opcode (RFC 6455 §5.2).
 const TEXT: u8 = 0x81;
 const CLOSE: u8 = 0x88;
 const PING: u8 = 0x89;

@@ -13,7 +13,8 @@ fn name(path: &Path) -> &str {
     path.file_name().and_then(|it| it.to_str()).expect("a name")
 }
 
-/// A field of an object's file name, which is split at `-` and `.`. Field 4 is the revision.
+/// A field of an object's file name, which is split at `-` and `.`. Fields 0 to 2 are its position
+/// in the log, and field 4 is the revision.
 pub(super) fn field(path: &Path, position: usize) -> &str {
     name(path).split(['-', '.']).nth(position).expect("a field")
 }

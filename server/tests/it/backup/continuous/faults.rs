@@ -33,14 +33,14 @@ enum Fault {
 }
 
 #[tokio::test]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn restores_from_a_directory_equal_the_recorded_state() {
     let scratch = Scratch::new();
     run(&mut Directory::new(scratch.join("store"))).await;
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS; the gate continuous_backup runs it"]
+#[ignore = "needs SeaweedFS; the `continuous_backup` gate runs it"]
 async fn restores_from_s3_equal_the_recorded_state() {
     let scratch = Scratch::new();
     let mut store = Seaweed::start(scratch.join("store"));
@@ -64,6 +64,8 @@ async fn restores_from_s3_equal_the_recorded_state() {
     fails(&cluster, &format!("backup list --from {missing}"), &[]);
 }
 
+/// Injects each fault once, in random order, and records the state at several revisions. Then
+/// restores some of those revisions and compares them with the records.
 async fn run(store: &mut impl Store) {
     let seed = std::env::var("QUORATE_SEED").map_or(1, |it| it.parse().expect("a number"));
     let mut rng = Rng::new(seed);
@@ -101,14 +103,14 @@ async fn run(store: &mut impl Store) {
             Fault::AllMembers | Fault::BackupAndAllMembers => vec![0, 1, 2],
             Fault::Backup | Fault::Store => vec![],
         };
-        let survivor = match fault {
+        let surviving_runner = match fault {
             Fault::Leader | Fault::AllMembers | Fault::Store => Some(runner),
             Fault::Backup | Fault::BackupAndLeader | Fault::BackupAndAllMembers => {
                 drop(runner);
                 None
             }
         };
-        if let (Fault::Store, Some(runner)) = (fault, &survivor) {
+        if let (Fault::Store, Some(runner)) = (fault, &surviving_runner) {
             let before = runner.metric("failures_total");
             store.kill();
             let has_failed = || (runner.metric("failures_total") > before).then_some(());
@@ -124,7 +126,7 @@ async fn run(store: &mut impl Store) {
             store.restart();
         }
         load(&mut rng);
-        runner = survivor.unwrap_or_else(|| Runner::start(&cluster, &flags));
+        runner = surviving_runner.unwrap_or_else(|| Runner::start(&cluster, &flags));
         runner.catch_up();
         assert!(!runner.log().contains("gap"), "{fault:?}: {}", runner.log());
         cluster.leader().await;
@@ -167,7 +169,8 @@ fn take_random<T>(items: &mut Vec<T>, rng: &mut Rng) -> T {
     items.swap_remove(usize::try_from(rng.below(items.len() as u64)).expect("an index"))
 }
 
-/// The request may be refused, which the log records too.
+/// Sends a random write through v2 or v3. The cluster may refuse it; that is useful too, because a
+/// refused write can also be in the log.
 fn send_random_request(members: &[SocketAddr], rng: &mut Rng) {
     let (a, b, value) = (rng.below(3), rng.below(4), rng.next_u64());
     let v2 = |method, target: String| drop(send(members, method, &format!("/v2/keys{target}"), ""));
@@ -247,6 +250,7 @@ fn observe(members: &[SocketAddr], revision: i64) -> Json {
     })
 }
 
+/// Removes expiration dates from a v2 tree, and rounds its TTLs up to thousands of seconds.
 fn round_ttls(node: &mut Json) {
     let Some(fields) = node.as_object_mut() else {
         return;

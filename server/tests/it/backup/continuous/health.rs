@@ -1,5 +1,7 @@
 //! Tests that the latest state can be restored whenever a continuous backup reports health or
 //! success.
+//!
+//! `mod.rs` explains destinations, objects and timelines.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -298,9 +300,9 @@ async fn doctor_says_whether_a_backup_exists() {
     );
 }
 
-/// In each fixture, release b0e18c17 backed up the values `a` and `b`, and `c` was then written to
-/// the member. In `forced`, it backed up `b` after `--force-new-cluster`, which left the backup
-/// unrestorable.
+/// In each fixture, release 0.1.1 (commit b0e18c17) backed up the values `a` and `b`, and `c` was
+/// then written to the member. In `forced`, it backed up `b` after `--force-new-cluster`, which
+/// left the backup unrestorable.
 #[tokio::test]
 async fn backups_of_b0e18c17_are_restored_and_continued() {
     let key_file = testdata("continuous-1/test-key.txt");

@@ -1,8 +1,9 @@
-//! Tests of continuous backup: `backup run`, `list`, `verify` and `extract`, and
-//! `snapshot restore --from`.
+//! Tests of continuous backup: `backup run`, `list`, `verify` and `extract`, and `snapshot restore
+//! --from`.
 //!
-//! A destination holds objects of two kinds: full backups, and parts of the log. They are grouped
-//! into timelines, one for each history of a cluster.
+//! A destination (a directory or an S3 bucket) holds objects of two kinds: full backups, and parts
+//! of the log. They are grouped into timelines. A new timeline begins when the cluster is replaced,
+//! restored or rolled back.
 
 mod damage;
 mod faults;
@@ -36,6 +37,10 @@ use crate::v3::b64;
 /// the separate log that they retain for it.
 const SHORT_LOG: &[&str] = &["--checkpoint-bytes=8KiB", "--log-retention-bytes=8KiB"];
 
+/// An object starts with a magic string and a version, and ends with a SHA-256.
+const HEADER_BYTES: usize = 20;
+const CHECKSUM_BYTES: usize = 32;
+
 /// Runs quoratectl in the cluster's scratch directory.
 fn ctl(cluster: &Cluster, line: &str) -> Output {
     command(cluster, line).output().expect("quoratectl runs")
@@ -63,6 +68,7 @@ fn succeeds(cluster: &Cluster, line: &str) -> String {
     text(&output)
 }
 
+/// Runs quoratectl, and expects a failure whose output contains all of `reasons`.
 #[track_caller]
 fn fails(cluster: &Cluster, line: &str, reasons: &[&str]) {
     let output = ctl(cluster, line);
@@ -120,6 +126,7 @@ fn send(members: &[SocketAddr], method: &str, target: &str, body: &str) -> Respo
     response
 }
 
+/// Calls the v3 JSON gateway, with the retries of [`send`].
 #[track_caller]
 fn call(members: &[SocketAddr], path: &str, request: Json) -> Json {
     send(

@@ -1,5 +1,7 @@
 //! Tests of continuous backup in operation: restores by time, encryption, access control,
 //! retention, and destinations that several processes or clusters share.
+//!
+//! `mod.rs` explains destinations, objects and timelines.
 
 use std::fs;
 use std::io::Read as _;
@@ -12,7 +14,10 @@ use quorate::backup::archive::{now_ms, time_text};
 use serde_json::json;
 
 use super::damage::field;
-use super::{SHORT_LOG, call, extract, fails, objects, put, send, succeeds, timelines};
+use super::{
+    CHECKSUM_BYTES, HEADER_BYTES, SHORT_LOG, call, extract, fails, objects, put, send, succeeds,
+    timelines,
+};
 use crate::support::authority::Authority;
 use crate::support::backup::Runner;
 use crate::support::client::Client;
@@ -150,7 +155,7 @@ async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
     Runner::start(&cluster, &flags).catch_up();
     for (name, bytes) in files(&cluster.path("encrypted")) {
         let is_finished = name.extension().is_some_and(|it| it == "qb");
-        assert!(!is_finished || bytes[20..].starts_with(b"age-encryption.org/v1"));
+        assert!(!is_finished || bytes[HEADER_BYTES..].starts_with(b"age-encryption.org/v1"));
     }
     let line = "backup extract file --from encrypted --at latest";
     fails(&cluster, line, &["is encrypted", "--identity"]);
@@ -181,7 +186,7 @@ async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
     let mut contents = Vec::new();
     for object in [objects(&cluster, "full"), objects(&cluster, "log")].concat() {
         let bytes = fs::read(object).unwrap();
-        let decoder = zstd::Decoder::new(&bytes[20..bytes.len() - 32]);
+        let decoder = zstd::Decoder::new(&bytes[HEADER_BYTES..bytes.len() - CHECKSUM_BYTES]);
         decoder.unwrap().read_to_end(&mut contents).unwrap();
     }
     assert!(contains(&contents, b"classified"));
@@ -220,7 +225,11 @@ async fn two_processes_share_a_destination_while_old_objects_are_deleted() {
         deletions = logs.map(|it| it.matches("deleted objects").count()).sum();
         assert!(written.len() < 1000, "{}", runners[0].log());
     }
-    let limit = runners.map(|it| (it.stop(), now_ms() - 700))[1].1;
+    for runner in runners {
+        runner.stop();
+    }
+    // The start of the retention period, which must still be restorable.
+    let limit = now_ms() - 700;
     let report = &timelines(&cluster, "verify --from archive")[0];
     let first = &report["restorable"][0]["from"];
     assert!(first["revision"].as_i64() > Some(1), "{report}");
@@ -295,6 +304,7 @@ async fn clients_that_stop_reading_hold_little_and_delay_nothing() {
     for key in 0..10 {
         put(&members, &key.to_string(), &"x".repeat(400_000));
     }
+    // A member serves four full backups at once.
     let mut stalled = Vec::new();
     for expected in [200, 200, 200, 200, 503] {
         let mut client = Client::connect_narrow(members[0]).await;

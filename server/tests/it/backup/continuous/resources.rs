@@ -11,7 +11,7 @@ use quorate::backup::archive::{Archive, Location, Mark, Timeline};
 use quorate_core::rng::Rng;
 use quorate_harness::{Wait, memory};
 
-use super::{command, extract, objects, put, send, succeeds};
+use super::{CHECKSUM_BYTES, HEADER_BYTES, command, extract, objects, put, send, succeeds};
 use crate::support::backup::Runner;
 use crate::support::blocking;
 use crate::support::cluster::{Cluster, free_port};
@@ -56,11 +56,13 @@ impl<F: FnMut()> Read for Hook<F> {
     }
 }
 
-/// This order ensures that a slow destination cannot stall the member that sends the backup.
+/// If the upload began earlier, a slow destination could stall the member that sends the backup.
 #[tokio::test]
 async fn a_full_backup_is_downloaded_before_its_upload_begins() {
     let (scratch, mut rng) = (Scratch::new(), Rng::new(1));
     let noise = (0..10 << 17).flat_map(|_| rng.next_u64().to_le_bytes());
+    // One row of a full backup: the key `k` and 10 MiB of incompressible value, each after its
+    // length.
     let mut row = [
         &1_u32.to_le_bytes()[..],
         b"k",
@@ -72,12 +74,13 @@ async fn a_full_backup_is_downloaded_before_its_upload_begins() {
     let mut location = Location::new(directory.to_string_lossy());
     location.creates = true;
     let check = Hook(move || assert!(files(&directory).is_empty(), "the upload has begun"));
+    // The check runs after the row has been read, and before the eight zeros that end the input.
     let image = io::Cursor::new(row).chain(check).chain(&[0; 8][..]);
     let archive = Archive::open(&location).unwrap();
     let write = |it: &Archive| it.write_full(Timeline::new(1, 1), Mark::default(), image);
     let object = archive.run(write).await.unwrap();
     let stored = fs::read(scratch.join("archive").join(object.to_string())).unwrap();
-    let contents = zstd::decode_all(&stored[20..stored.len() - 32]).unwrap();
+    let contents = zstd::decode_all(&stored[HEADER_BYTES..stored.len() - CHECKSUM_BYTES]).unwrap();
     assert_eq!(contents.len(), 9 + (10 << 20) + 8);
 }
 
@@ -101,7 +104,7 @@ fn peak_kib(cluster: &Cluster, line: &str) -> u64 {
 
 #[tokio::test]
 #[cfg(target_os = "linux")]
-#[ignore = "a soak; the gate stress runs it"]
+#[ignore = "a soak; the `stress` gate runs it"]
 async fn a_restore_holds_the_state_in_memory_only_once() {
     const KEYS: u64 = 800;
     const VALUE_KIB: u64 = 60;

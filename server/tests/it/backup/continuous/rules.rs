@@ -1,4 +1,5 @@
-//! The rules of `quoratectl limit` are part of the replicated state, so they outlive a member.
+//! Tests that the quotas and rates ("rules") of `quoratectl limit` survive restarts and restores,
+//! because they are part of the replicated state.
 
 use super::{succeeds, text};
 use crate::support::backup::Runner;

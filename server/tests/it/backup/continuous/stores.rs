@@ -35,6 +35,7 @@ impl Store for Directory {
         renameat_with(CWD, archive, CWD, other, RenameFlags::EXCHANGE).expect("swapped");
     }
 
+    /// Swaps the two back.
     fn restart(&mut self) {
         self.kill();
     }
@@ -71,7 +72,8 @@ impl Seaweed {
         };
         store.restart();
         // A bucket is a directory of the filer.
-        let create = || blocking::ask(store.ports[2][0], "PUT", "/buckets/backups/created", "");
+        let [_, _, [filer, _], _] = store.ports;
+        let create = || blocking::ask(filer, "PUT", "/buckets/backups/created", "");
         let is_created = || create().ok().filter(Response::is_done);
         let wait = Wait::up_to(Duration::from_secs(120)).every(Duration::from_millis(100));
         if let Err(error) = wait.blocking("SeaweedFS starts", is_created) {
@@ -84,7 +86,7 @@ impl Seaweed {
 
 impl Store for Seaweed {
     fn url(&self) -> String {
-        let address = self.ports[3][0];
+        let [.., [address, _]] = self.ports;
         format!("s3://backups/some/prefix --s3-endpoint=http://{address}")
     }
 

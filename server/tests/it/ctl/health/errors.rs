@@ -20,7 +20,7 @@ const READY: &str = "ready to serve";
 /// Runs the commands of the table.
 struct Operator {
     lab: Lab,
-    /// The member that `quorate` starts.
+    /// The second cluster, of one member, which the table's `quorate` lines start.
     other: Cluster,
     is_other_running: bool,
     /// Shell commands that set the directory and the variables.
@@ -65,16 +65,18 @@ impl Operator {
         }
     }
 
+    /// Runs one row of the table, and checks that the main cluster still serves its data.
     async fn follow(&mut self, row: &[&str]) -> Result<(), String> {
         let mut output = String::new();
         for line in row {
             let is_expected = if let Some(text) = line.strip_prefix("> ") {
                 output.contains(text)
             } else {
-                let mistake = line.strip_prefix("! ");
-                let succeeded;
-                (succeeded, output) = self.run(mistake.unwrap_or(line)).await;
-                succeeded == mistake.is_none()
+                let must_succeed = !line.starts_with("! ");
+                let command = line.strip_prefix("! ").unwrap_or(line);
+                let (succeeded, printed) = self.run(command).await;
+                output = printed;
+                succeeded == must_succeed
             };
             if !is_expected {
                 return Err(format!("{line}\n{output}"));
@@ -148,7 +150,7 @@ impl Lab {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_advice_in_errors_works() {
     let table = fs::read_to_string(format!("{TESTDATA}/advice.txt")).expect("the table");
     let lines: Vec<_> = table.lines().filter(|it| !it.starts_with('#')).collect();
@@ -165,7 +167,7 @@ async fn the_advice_in_errors_works() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_advice_of_a_member_that_cannot_start_works() {
     const JOIN: &str = "--initial-cluster-state=existing";
     const ADD_AGAIN: &str = "remove this member and add it again with an empty directory";
@@ -174,7 +176,7 @@ async fn the_advice_of_a_member_that_cannot_start_works() {
     let wal_dir = format!("--wal-dir={}", lab.path("disk"));
     let add = format!("member add m2 {}", lab.cluster.peer_url(2));
     lab.expect("healthy").await;
-    // What is lost, and the advice.
+    // The directory that is lost (data directory, `--wal-dir` or default WAL), and the advice.
     for (lost, advice) in [
         (
             "m2",

@@ -1,4 +1,5 @@
-//! Stages incidents of load, and checks that the manual's commands name each cause.
+//! Causes performance problems, such as a hot key or a slow disk, and checks that the commands
+//! which the manual recommends name each cause.
 
 use std::fs;
 use std::time::Duration;
@@ -20,8 +21,8 @@ enum Incident {
     FullQuota,
 }
 
-/// A command, the heading of the table whose first row names the cause, and the words of that row.
-/// Without a heading, any line may name it.
+/// A quoratectl command, the heading of a table in its output, and the words that the first row of
+/// that table must contain. If the heading is empty, any line may contain them.
 type Diagnosis = (&'static str, &'static str, &'static [&'static str]);
 
 #[rustfmt::skip]
@@ -37,7 +38,7 @@ const INCIDENTS: [(Incident, &[Diagnosis]); 5] = [
 ];
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn each_incident_is_diagnosed_in_two_commands() {
     for (incident, commands) in INCIDENTS {
         let cluster = start(3).await;
@@ -60,18 +61,18 @@ async fn each_incident_is_diagnosed_in_two_commands() {
         };
         tokio::select! {
             () = diagnose => {}
-            () = stage(incident, &cluster) => {}
+            () = sustain(incident, &cluster) => {}
         }
     }
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_slow_log_tells_a_slow_disk_from_a_slow_reader() {
     let cluster = start(1).await;
     let (client, mut reader) = (connect(cluster.addresses()[0]), cluster.client(0).await);
     for key in ["/a/1", "/a/2", "/a/3"] {
-        // JSON makes six bytes of each.
+        // JSON escapes each of these bytes as six, so the listing has 18 MB.
         put(&client, key, &"\x01".repeat(1_000_000)).await;
     }
     reader.open("/v2/keys/a").await;
@@ -90,7 +91,7 @@ async fn the_slow_log_tells_a_slow_disk_from_a_slow_reader() {
     }
 }
 
-/// Members of which the last can get a slow disk.
+/// Starts a cluster. The last member's disk is slow while the file `slow` exists.
 async fn start(size: usize) -> Cluster {
     let flags = [
         "--election-timeout=3000",
@@ -106,7 +107,7 @@ async fn start(size: usize) -> Cluster {
 }
 
 /// Keeps an incident going, beside ordinary traffic. Never returns.
-async fn stage(incident: Incident, cluster: &Cluster) {
+async fn sustain(incident: Incident, cluster: &Cluster) {
     let clients = Vec::from_iter(cluster.addresses().into_iter().map(connect));
     let (client, large) = (&clients[1], "x".repeat(100_000));
     let (mut watches, mut sleeper) = (Vec::new(), cluster.client(0).await);

@@ -1,9 +1,10 @@
 //! Checks the health reports against what really works, and follows their advice.
 //!
 //! [`table`] lists the states of a cluster, and [`scenarios`] lead real clusters through them. In
-//! each state, [`Lab::expect`] compares `doctor`, `status`, `/admin/health` and the metric with the
-//! table, and the table with the results of real writes, reads and restores. [`errors`] follows
-//! the advice in error messages. The gate `health` runs the ignored tests.
+//! each state, [`Lab::expect`] compares `doctor`, `status`, `/admin/health` and the metric
+//! `quorate_health` with the table, and the table with the results of real writes, reads and
+//! restores. [`errors`] follows the advice in error messages. The `health` gate runs the ignored
+//! tests.
 
 mod errors;
 mod incidents;
@@ -23,11 +24,13 @@ use serde_json::Value;
 use super::{Ctl, Finished, TIMEOUT};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use table::{Backup, STATES, Service, State};
 
 /// The value of the key `/data`, which every recovery must keep.
 const DATA: &str = "precious";
 
+/// One check's result in a JSON health report. `advice` is the kind of remedy, and `fix` its text.
 #[derive(Clone, Debug, Deserialize)]
 struct Finding {
     check: String,
@@ -47,6 +50,7 @@ impl Findings {
         Self(Vec::deserialize(&document["findings"]).expect("findings"))
     }
 
+    /// The finding that gives this advice.
     fn with(&self, advice: Advice) -> &Finding {
         let found = self.0.iter().find(|it| it.advice == Some(advice));
         found.unwrap_or_else(|| panic!("no {advice:?} in {:?}", self.0))
@@ -64,7 +68,7 @@ impl Findings {
     }
 }
 
-/// A cluster, and what its operator types.
+/// A cluster, its continuous backup, and the flags with which its operator runs quoratectl.
 struct Lab {
     cluster: Cluster,
     /// The members that run and are not paused.
@@ -135,7 +139,7 @@ impl Lab {
         self.runner = Some(Runner::start(&self.cluster, "--to archive"));
     }
 
-    fn name_backup(&mut self) {
+    fn pass_backup_to_doctor(&mut self) {
         self.doctor_flags = format!(" --from {}", self.path("archive"));
     }
 
@@ -143,6 +147,7 @@ impl Lab {
         self.runner.as_ref().expect("a backup process")
     }
 
+    /// Runs quoratectl with these members as its endpoints.
     async fn ctl_at(&self, members: &[usize], line: &str) -> Finished {
         let addresses = self.cluster.addresses();
         let url = |&member: &usize| format!("{}://{}", self.scheme, addresses[member]);
@@ -157,7 +162,7 @@ impl Lab {
         finished.stdout
     }
 
-    /// Runs a command once a member responds. It retries the other errors itself.
+    /// Waits until a member responds, and runs a command. quoratectl retries other errors itself.
     async fn eventually_ok(&self, line: &str) -> String {
         let responds = || async {
             let finished = self.ctl_at(&self.endpoints, "member list").await;
@@ -215,6 +220,7 @@ impl Lab {
         }
     }
 
+    /// Compares the output and exit codes of `doctor` and `status` with the table.
     async fn compare_reports(&self, state: &State) -> Result<Findings, String> {
         let report = |command: String| async move {
             let line = format!("--total-timeout=5s --json {command}");
@@ -230,16 +236,18 @@ impl Lab {
         let document = serde_json::from_str(&doctor.stdout);
         let findings = Findings::of(&document.map_err(|_| format!("{doctor:?}"))?);
         // The speed of the test machine is not part of any state.
-        let is_slow = state.problems.iter().any(|it| it.0 == "fsync");
+        let is_slow = state.problems.iter().any(|&(check, ..)| check == "fsync");
         let is_ignored = |check: &str| {
             check == "bottleneck" || check == "fsync" && !is_slow || self.ignored.contains(&check)
         };
         let problems = findings.0.iter().filter(|it| !is_ignored(&it.check));
         let problems = problems.filter_map(|it| Some((&*it.check, it.severity, it.advice?)));
         let expected = BTreeSet::from_iter(state.problems.iter().copied());
-        let has_failure = expected.iter().any(|it| it.1 == Severity::Failure);
+        let has_failure = expected
+            .iter()
+            .any(|&(_, severity, _)| severity == Severity::Failure);
         if BTreeSet::from_iter(problems) != expected
-            || doctor.code != Some(if has_failure { 5 } else { 0 })
+            || doctor.code != Some(if has_failure { exit::UNHEALTHY } else { 0 })
             || (status.code == Some(0)) != is_serving
         {
             return Err(format!("{doctor:?}\n{status:?}"));
@@ -250,25 +258,26 @@ impl Lab {
         Ok(findings)
     }
 
-    /// Compares what the console and the alerts get from each member.
+    /// Compares the failures in the members' own `/admin/health` and metrics with the table.
     async fn compare_own_views(&self, state: &State) -> Result<(), String> {
         let Some(expected) = state.seen_by_members else {
             return Ok(());
         };
-        let mut failures = [BTreeSet::new(), BTreeSet::new()];
+        let (mut in_reports, mut in_metrics) = (BTreeSet::new(), BTreeSet::new());
         for &member in &self.running {
             let health = self.cluster.ask(member, "GET", "/admin/health", "").await;
             let document = serde_json::from_str(&health.body).expect("JSON");
             let findings = Findings::of(&document).0.into_iter();
             let failed = findings.filter(|it| it.severity == Severity::Failure);
-            failures[0].extend(failed.map(|it| it.check));
+            in_reports.extend(failed.map(|it| it.check));
             let metrics = self.cluster.ask(member, "GET", "/metrics", "").await.body;
+            // The value 3 means a failure.
             let checks = metrics.lines().filter_map(|line| {
                 (line.strip_prefix("quorate_health{check=\""))?.strip_suffix("\"} 3")
             });
-            failures[1].extend(checks.map(str::to_owned));
+            in_metrics.extend(checks.map(str::to_owned));
         }
-        for found in &mut failures {
+        for found in [&mut in_reports, &mut in_metrics] {
             // Members cannot be given `--min-free-disk`.
             found.remove("disk");
             if !found.iter().eq(expected) {
@@ -278,6 +287,7 @@ impl Lab {
         Ok(())
     }
 
+    /// Compares the results of real writes, reads and restores with the table.
     async fn compare_reality(&self, state: &State) -> Result<(), String> {
         let (service, backup) = (self.measure_service().await, self.measure_backup().await);
         // A missing member and a refusing one look the same to a client.

@@ -1,4 +1,7 @@
-//! Breaks clusters, and repairs them as the reports advise.
+//! Breaks clusters, and repairs them as the health reports advise.
+//!
+//! Each `lab.expect(NAME)` waits for the state of that name in `table.rs`. Setting `lab.runner` to
+//! `None` kills the continuous backup.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -14,14 +17,16 @@ use super::super::doctor::start_behind_firewall;
 use super::{Ctl, DATA, Findings, Lab};
 use crate::support::authority::{Authority, replace};
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 
 const JOIN: &str = "--initial-cluster-state=existing";
 
-/// For scenarios without a backup or without credentials.
+/// The checks to ignore in a scenario that has neither access control nor a backup.
 const UNPROTECTED: &[&str] = &["access", "backup"];
+/// The checks to ignore in a scenario that has a backup but no access control.
 const OPEN: &[&str] = &["access"];
 
-/// A second call repairs them.
+/// Corrupts every full backup by flipping one bit. A second call repairs them.
 fn flip_bits_in_full_backups(lab: &Lab) {
     let entries = |path| fs::read_dir(path).expect("a directory").flatten();
     for timeline in entries(lab.cluster.path("archive")) {
@@ -50,14 +55,14 @@ async fn until_second_voter(lab: &Lab) {
 async fn failures_against_backup(lab: &Lab, check: &str) -> Findings {
     let line = format!("--json doctor --from {}", lab.path("archive"));
     let doctor = lab.ctl_at(&[0], &line).await;
-    assert_eq!(doctor.code, Some(5));
+    assert_eq!(doctor.code, Some(exit::UNHEALTHY));
     let mut findings = Findings::of(&serde_json::from_str(&doctor.stdout).expect("JSON"));
     findings.0.retain(|it| it.check == check);
     findings
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn members_fail() {
     let mut lab = Lab::start(3, UNPROTECTED).await;
     lab.expect("healthy").await;
@@ -74,7 +79,7 @@ async fn members_fail() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn members_are_restarted_replaced_and_removed() {
     let mut lab = Lab::start(3, UNPROTECTED).await;
     lab.expect("healthy").await;
@@ -110,7 +115,7 @@ async fn members_are_restarted_replaced_and_removed() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_old_majority_returns_after_a_forced_recovery() {
     let mut lab = Lab::start(3, UNPROTECTED).await;
     lab.expect("healthy").await;
@@ -128,7 +133,7 @@ async fn the_old_majority_returns_after_a_forced_recovery() {
 
     lab.stop(0).await;
     lab.run(1, &[]);
-    lab.name_backup();
+    lab.pass_backup_to_doctor();
     lab.expect("a replaced member is back").await;
     lab.run(0, &[]);
     lab.cluster.wait_until_serving(0).await;
@@ -174,7 +179,7 @@ async fn the_old_majority_returns_after_a_forced_recovery() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_backup_is_newer_than_the_survivor() {
     let mut lab = Lab::start(3, UNPROTECTED).await;
     lab.ok("set /data outdated").await;
@@ -186,7 +191,7 @@ async fn the_backup_is_newer_than_the_survivor() {
     lab.runner = None;
     lab.kill(0);
     lab.kill(1);
-    lab.name_backup();
+    lab.pass_backup_to_doctor();
     lab.expect("only the backup is left").await;
     lab.run(2, &["--election-timeout=50000"]);
     lab.expect("a survivor is starting").await;
@@ -202,7 +207,7 @@ async fn the_backup_is_newer_than_the_survivor() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn a_survivor_is_forced_although_the_backup_is_newer() {
     let mut lab = Lab::start(3, OPEN).await;
     lab.cluster.wait_for_agreement().await;
@@ -215,7 +220,7 @@ async fn a_survivor_is_forced_although_the_backup_is_newer() {
     lab.run(0, &["--force-new-cluster"]);
     lab.endpoints = vec![0];
     lab.start_backup();
-    lab.name_backup();
+    lab.pass_backup_to_doctor();
     let findings = lab.expect("the forced member was behind the backup").await;
     lab.endpoints = vec![0, 1, 2];
     lab.restore(&findings).await;
@@ -224,7 +229,7 @@ async fn a_survivor_is_forced_although_the_backup_is_newer() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn a_restore_omits_a_member() {
     let mut lab = Lab::start(2, UNPROTECTED).await;
     let file = lab.path("snapshot");
@@ -247,11 +252,11 @@ async fn a_restore_omits_a_member() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn a_stopped_backup_falls_behind_and_loses_objects() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.start_backup();
-    lab.name_backup();
+    lab.pass_backup_to_doctor();
     lab.expect("the backup runs").await;
     lab.ok("set /data outdated").await;
     lab.runner().catch_up();
@@ -287,7 +292,7 @@ async fn a_stopped_backup_falls_behind_and_loses_objects() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn members_were_added_after_the_last_checkpoint() {
     let mut lab = Lab::start(1, &["access", "backup", "member", "peers"]).await;
     lab.stop(0).await;
@@ -322,7 +327,7 @@ async fn members_were_added_after_the_last_checkpoint() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn all_disks_are_lost_while_the_backup_is_stopped() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.start_backup();
@@ -349,12 +354,12 @@ async fn all_disks_are_lost() {
     lab.run(0, &[]);
     let findings = lab.expect("restarted empty").await;
     lab.restore(&findings).await;
-    lab.name_backup();
+    lab.pass_backup_to_doctor();
     lab.expect("restored").await;
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn an_older_disk_is_restored() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.ok("set /data outdated").await;
@@ -374,7 +379,7 @@ async fn an_older_disk_is_restored() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn an_older_disk_passes_the_end_of_a_stopped_backup() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.start_backup();
@@ -398,7 +403,7 @@ async fn an_older_disk_passes_the_end_of_a_stopped_backup() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn all_disks_are_lost_and_the_clock_is_behind() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.start_backup();
@@ -415,7 +420,7 @@ async fn all_disks_are_lost_and_the_clock_is_behind() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_audit_log_fills() {
     let mut lab = Lab::new(Cluster::new(1, &[]), UNPROTECTED);
     let [file, full] = ["audit", "full"].map(|it| lab.path(it));
@@ -436,7 +441,7 @@ async fn the_audit_log_fills() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn snapshots_fail_and_succeed() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.expect("there is no backup").await;
@@ -467,15 +472,15 @@ async fn snapshots_fail_and_succeed() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_destination_is_damaged() {
     let mut lab = Lab::start(1, OPEN).await;
     lab.start_backup();
-    lab.name_backup();
+    lab.pass_backup_to_doctor();
     lab.expect("the backup runs").await;
     lab.doctor_flags.push('x');
     lab.expect("the destination is misspelled").await;
-    lab.name_backup();
+    lab.pass_backup_to_doctor();
 
     lab.runner = None;
     flip_bits_in_full_backups(&lab);
@@ -498,7 +503,7 @@ async fn the_destination_is_damaged() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_disk_fills() {
     let (lab, filler) = fill_volume("--data-dir").await;
     lab.expect("the disk is full").await;
@@ -513,7 +518,8 @@ async fn the_disk_fills() {
     lab.expect("healthy").await;
 }
 
-/// Starts a member with `flag` on a small volume, and returns the file that fills that.
+/// Starts a member whose directory `flag` is on a small volume, and fills that volume. Returns the
+/// path of the filler file.
 async fn fill_volume(flag: &str) -> (Lab, String) {
     let mut lab = Lab::new(Cluster::new(1, &[]), UNPROTECTED);
     let [volume, pid, wrapper] = ["volume", "pid", "wrapper"].map(|it| lab.path(it));
@@ -546,7 +552,7 @@ async fn fill_volume(flag: &str) -> (Lab, String) {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn the_disk_is_slow() {
     let mut lab = Lab::new(Cluster::new(1, &[]), UNPROTECTED);
     let (slow, fast) = (lab.cluster.data_dir(0).to_owned(), lab.path("fast"));
@@ -586,7 +592,7 @@ async fn the_quota_fills() {
     let reply = lab.cluster.ask(0, "PUT", "/v2/keys/large", &form).await;
     assert_eq!(reply.status, 503);
     let status = lab.ctl_at(&[0], "--json status").await;
-    assert_eq!(status.code, Some(5));
+    assert_eq!(status.code, Some(exit::UNHEALTHY));
     let findings = Findings::of(&serde_json::from_str(&status.stdout).expect("JSON"));
     let alarm = findings.with(Advice::FreeQuota);
     assert!(
@@ -634,7 +640,7 @@ async fn clients_get_certificates() {
     issue(&lab, "m0", now - day);
     let has_expired = async || lab.ctl_at(&[0], "status").await.code != Some(0);
     lab.cluster.eventually("the reload", has_expired).await;
-    lab.name_backup();
+    lab.pass_backup_to_doctor();
     lab.expect("a certificate has expired").await;
     lab.doctor_flags.clear();
     issue(&lab, "m0", now + 99 * day);
@@ -649,7 +655,7 @@ async fn clients_get_certificates() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn clients_get_passwords() {
     let mut lab = Lab::start(1, &["backup"]).await;
     lab.expect("open to all").await;
@@ -677,7 +683,7 @@ async fn clients_get_passwords() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn peers_cannot_connect() {
     let mut lab = Lab::new(Cluster::new(2, &[]), UNPROTECTED);
     lab.run(0, &["--cluster-format=2"]);
@@ -703,7 +709,7 @@ async fn peers_cannot_connect() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn a_member_trusts_another_ca() {
     let mut lab = Lab::new(Cluster::new(3, &[]).with_https_peers(), UNPROTECTED);
     let flags = |name: &str| {
@@ -734,7 +740,7 @@ async fn a_member_trusts_another_ca() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn a_member_diverges() {
     let mut lab = Lab::new(Cluster::new(3, &[]), UNPROTECTED);
     for (member, value) in [DATA, DATA, "wrong"].into_iter().enumerate() {
@@ -769,6 +775,10 @@ async fn the_health_of_etcd_is_unknown() {
             let _ = lines.into_inner().write_all(reply.as_bytes()).await;
         }
     });
-    let status = Ctl::new(&[address]).spawn("status").exits(5).await.stdout;
+    let status = Ctl::new(&[address])
+        .spawn("status")
+        .exits(exit::UNHEALTHY)
+        .await
+        .stdout;
     assert!(status.contains("Leader and health are unknown"), "{status}");
 }

@@ -14,6 +14,7 @@ use crate::support::wait::unless_unavailable;
 
 const SIZE: usize = 5;
 
+/// One cluster of five, which is written to, loses its majority and is recovered.
 struct Trial {
     lab: Lab,
     /// The values that were acknowledged, each under a key of its own.
@@ -43,7 +44,8 @@ impl Trial {
         }
     }
 
-    /// The acknowledged values in a backup of `source`, which is the rest of the command.
+    /// The acknowledged values in a snapshot of `member`. `source` is appended to `snapshot save`:
+    /// it is empty for a running member, and ` --data-dir DIR` for a stopped one.
     async fn values(&self, member: usize, source: &str) -> BTreeSet<&String> {
         let file = self.lab.path("values");
         let line = format!("--no-sync snapshot save {file}{source}");
@@ -57,7 +59,9 @@ impl Trial {
             .collect()
     }
 
-    /// Recovers from `survivors`, and returns whether their disks held different writes.
+    /// Kills all members, restarts `survivors`, and forces a new cluster from the one that `doctor`
+    /// recommends. Checks that no write of either is lost, and returns whether their writes
+    /// differed.
     async fn recover(mut self, survivors: [usize; 2]) -> bool {
         for member in self.lab.running.clone() {
             self.lab.kill(member);
@@ -114,12 +118,12 @@ async fn a_crashed_survivor_outranks_one_that_has_applied_more() {
 }
 
 #[tokio::test]
-#[ignore = "the gate `health` runs it"]
+#[ignore = "the `health` gate runs it"]
 async fn random_trials_keep_every_write_that_a_survivor_has() {
     let mut differing = 0;
     for seed in 0..20_u64 {
         let mut hasher = DefaultHasher::new();
-        let mut below = |limit: usize| {
+        let mut random_below = |limit: usize| {
             seed.hash(&mut hasher);
             usize::try_from(hasher.finish() % limit as u64).expect("a small number")
         };
@@ -127,19 +131,19 @@ async fn random_trials_keep_every_write_that_a_survivor_has() {
         trial.write(1).await;
         trial.lab.cluster.wait_for_agreement().await;
         for _ in 0..6 {
-            let (member, lab) = (below(SIZE), &mut trial.lab);
+            let (member, lab) = (random_below(SIZE), &mut trial.lab);
             if !lab.running.contains(&member) {
                 lab.run(member, &[]);
                 lab.cluster.wait_until_serving(member).await;
-            } else if lab.running.len() > 3 && below(2) == 0 {
+            } else if lab.running.len() > 3 && random_below(2) == 0 {
                 lab.kill(member);
             } else if lab.running.len() > 3 {
                 lab.stop(member).await;
             }
-            trial.write(1 + below(10)).await;
+            trial.write(1 + random_below(10)).await;
         }
-        let first = below(SIZE);
-        let survivors = [first, (first + 1 + below(SIZE - 1)) % SIZE];
+        let first = random_below(SIZE);
+        let survivors = [first, (first + 1 + random_below(SIZE - 1)) % SIZE];
         differing += u32::from(trial.recover(survivors).await);
     }
     assert!(differing >= 5, "only {differing} trials had a choice");

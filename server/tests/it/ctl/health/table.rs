@@ -32,9 +32,11 @@ pub(super) struct State {
     pub(super) service: Service,
     /// `None` if the state is not about the backup.
     pub(super) backup: Option<Backup>,
-    /// Every finding of `doctor` other than `ok`.
+    /// Every finding of `doctor` other than `ok`: the name of its check, its severity and its
+    /// advice.
     pub(super) problems: &'static [(&'static str, Severity, Advice)],
-    /// The checks that fail in the members' own views, in order. `None` if they do not serve those.
+    /// The checks that fail in the running members' own `/admin/health` and metrics, sorted. `None`
+    /// if the members do not serve those routes in this state.
     pub(super) seen_by_members: Option<&'static [&'static str]>,
 }
 
@@ -58,6 +60,7 @@ impl State {
         self
     }
 
+    /// Sets the checks that the members themselves report as failed.
     const fn seen(mut self, checks: &'static [&'static str]) -> Self {
         self.seen_by_members = Some(checks);
         self
@@ -176,8 +179,8 @@ fn every_state_is_reached_and_every_advice_is_followed() {
         assert!(scenarios.contains(&step), "no scenario has {step}");
     }
     let problems = || STATES.iter().flat_map(|state| state.problems);
-    let is_missing = |advice: &&Advice| problems().all(|it| it.2 != **advice);
+    let is_missing = |advice: &&Advice| problems().all(|&(_, _, given)| given != **advice);
     let missing: Vec<_> = Advice::ALL.iter().filter(is_missing).collect();
-    // `incidents.rs` stages this one.
+    // `incidents.rs` covers this advice.
     assert_eq!(missing, [&RelieveBottleneck]);
 }
