@@ -1,4 +1,9 @@
-//! `etcd-client` as a client program of `server/tests/interop/trouble`. See `protocol.py` there.
+//! Runs the `etcd-client` crate as a client in `server/tests/interop/trouble`, which measures how
+//! client libraries cope with faults.
+//!
+//! The arguments are root's password, which may be empty, and a list of endpoints for each client
+//! instance. Each instance writes, watches and renews a lease, and prints the lines that
+//! `protocol.py` there describes.
 
 #![expect(clippy::print_stdout, reason = "the test reads these lines")]
 
@@ -22,8 +27,9 @@ async fn main() -> Result<(), Error> {
         let endpoints: Vec<_> = list.split(',').collect();
         let client = Client::connect(&endpoints, Some(options.clone())).await?;
         tokio::spawn(call(instance, client));
-        // The library picks an endpoint at random and reopens no stream. With all endpoints, chance
-        // would decide how many streams a member takes down.
+        // The streams use only the first endpoint. The library picks an endpoint at random and
+        // reopens no stream, so otherwise chance would decide how many streams a member's failure
+        // ends.
         let client = Client::connect(&endpoints[..1], Some(options.clone())).await?;
         let (watch, lease) = (watch(instance, client.clone()), lease(instance, client));
         tokio::spawn(async move { println!("{instance} dead {:?}", watch.await) });

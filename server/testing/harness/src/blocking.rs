@@ -157,6 +157,7 @@ impl From<NoResponse> for io::Error {
     }
 }
 
+/// Runs a future of a client with a blocking stream, which needs only one poll.
 fn complete<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,

@@ -28,7 +28,8 @@ pub struct Client {
 #[derive(Debug)]
 pub(crate) enum Stream {
     Async(TcpStream),
-    /// With this, the client's futures block and are ready at their first poll.
+    /// For [`crate::blocking`]: the client's futures block the thread, and are ready at their first
+    /// poll.
     Blocking(std::net::TcpStream),
 }
 
@@ -62,7 +63,8 @@ impl Client {
         Some(Self::new(Stream::Async(stream)))
     }
 
-    /// Connects with a tiny receive buffer.
+    /// Connects with a tiny receive buffer, so that a client that stops reading soon blocks the
+    /// server's writes.
     pub async fn connect_narrow(address: SocketAddr) -> Self {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.set_recv_buffer_size(4096).expect("a small buffer");
@@ -307,7 +309,7 @@ impl Response {
         index.parse().expect("a number")
     }
 
-    /// The header `X-Quorate-Age-Ms`.
+    /// The header `X-Quorate-Age-Ms`: how stale a local read may be, in milliseconds.
     #[must_use]
     pub fn age(&self) -> Option<u64> {
         Some(self.header("X-Quorate-Age-Ms")?.parse().expect("a number"))

@@ -16,7 +16,7 @@ const COUNT: u32 = 22_000;
 /// All ports are taken.
 pub fn free_address() -> io::Result<SocketAddr> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Programs that run at the same time start at different ports.
+    // Multiplying by a prime spreads out the first ports of programs with neighboring process IDs.
     let start = std::process::id().wrapping_mul(7919) % COUNT;
     let found = (0..COUNT).find_map(|_| {
         let port = FIRST + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
