@@ -65,6 +65,7 @@ impl Checks {
         })?;
         let mut expected = self.model.backup_records();
         for mut record in found {
+            // The model does not track whether a directory was created explicitly.
             if let Record::Directory { explicit, .. } = &mut record {
                 *explicit = false;
             }
@@ -150,7 +151,8 @@ impl Checks {
             let (mut found, _) = store
                 .read_v3(&request.into())
                 .evaluate(|_| Err(HistoryLost));
-            // Leases are listed by deadline, and a restore gives all overdue ones the same.
+            // Leases are listed by deadline, and a restore gives all overdue leases the same
+            // deadline, so their order may change.
             for reply in [&mut expected, &mut found] {
                 if let Ok(Reply::Leases(ids)) = reply {
                     ids.sort_unstable();

@@ -68,6 +68,7 @@ impl Checks {
     /// The largest error in measuring the duration `span`, if the leaders of the terms `first` to
     /// `last` each measured a part of it with their own clocks.
     pub(super) fn clock_error(&self, span: Duration, first: Term, last: Term) -> Duration {
+        // Allow one clock resolution per term, one more, and 0.25% for drift.
         let clocks = u32::try_from(last.0.saturating_sub(first.0) + 2).unwrap_or(u32::MAX);
         self.clock_resolution.saturating_mul(clocks) + span / 400
     }
@@ -107,7 +108,9 @@ impl Checks {
         replica: &Replica,
     ) -> Verdict {
         let member = &mut self.records[node_index].time;
-        let before = member.reported.replace(header).filter(|before| {
+        let before = member.reported.replace(header);
+        // An earlier header is comparable only within one term, and if TTLs existed throughout.
+        let before = before.filter(|before| {
             before.applied.term == header.term
                 && self.ttl_periods.spans(before.index(), header.index())
         });
@@ -116,6 +119,8 @@ impl Checks {
             format!("the TTLs at n{node_index} rise: {header:?} follows cluster time {earlier}")
         })?;
 
+        // The remaining checks apply only while TTLs exist and the member has applied its whole
+        // log.
         let (position, progressed_at) = (member.position, member.progressed_at);
         let arrived = member.request.filter(|&(id, _)| id == request);
         let has_ttls = self.ttl_periods.range_start(header.index()).is_some();
@@ -171,10 +176,10 @@ fn time_stops_without_commits(checks: &mut Checks, commit: &Commit) -> Verdict {
     let new_range_start = has_ttls.then(|| range_start.unwrap_or(commit.index));
     checks.ttl_periods.0.push(new_range_start);
     let (entry, entries) = (commit.entry(&checks.ledger), checks.ledger.entries());
-    let Some(previous) = commit
-        .previous_entry(&checks.ledger)
-        .filter(|_| range_start.is_some())
-    else {
+    if range_start.is_none() {
+        return Ok(());
+    }
+    let Some(previous) = commit.previous_entry(&checks.ledger) else {
         return Ok(());
     };
     let committed_count =

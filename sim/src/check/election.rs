@@ -1,6 +1,6 @@
 //! Checks elections: one leader per term (R1, R13), durable votes and terms (R2, R3), votes only
 //! for up-to-date logs (R19), no effect of stale messages (R16), and when a node may campaign (V2,
-//! M8). `docs/simulation.md` defines the IDs.
+//! M8). `docs/simulation.md` defines the IDs, except that M8 names a fault in `faults/catalog.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -305,19 +305,20 @@ fn check_up_to_date(node_index: usize, own: LogId, candidate: Option<LogId>) -> 
     })
 }
 
-/// Compares the actual logs, not the request, at the step in which the vote is cast.
+/// R19, at the step in which a vote is cast. It uses the candidate's actual log, not what the vote
+/// request claims.
 fn votes_go_to_recent_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft, election) = (step.node_index, step.replica.raft(), &mut checks.election);
     let hard_state = raft.hard_state();
-    if !checks.keeps_counters
-        || std::mem::replace(&mut election.hard_states[node_index], hard_state) == hard_state
-    {
+    if !checks.keeps_counters {
         return Ok(());
     }
-    match hard_state
-        .vote
-        .filter(|_| !checks.records[node_index].just_loaded)
-    {
+    let before = std::mem::replace(&mut election.hard_states[node_index], hard_state);
+    // A vote that was loaded from disk was cast by an earlier process.
+    if before == hard_state || checks.records[node_index].just_loaded {
+        return Ok(());
+    }
+    match hard_state.vote {
         Some(id) if id == raft.id() => {
             election
                 .candidates
@@ -346,7 +347,8 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let election = &mut checks.election;
     let durable = checks.durability.image(node_index).hard_state();
     if let MessageBody::Vote { transfer, .. } = body {
-        // A request may leave after its sender has found a leader and a new configuration.
+        // A vote request may leave after its sender has found a leader and a new configuration, so
+        // the pre-votes are checked only while the sender is still a candidate.
         let raft = sent.replica.raft();
         if checks.keeps_counters && !transfer && raft.role() == Role::Candidate {
             election.check_vote_request_with(node_index, term, |grants| {

@@ -255,6 +255,7 @@ fn forwarded_writes_are_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         && checks.keeps_counters
     {
         let forwarding = &mut checks.forwarding;
+        // No request waits for such a write, so it is not tracked as pending.
         if let [only] = requests.as_slice()
             && only.ticket == Forwarded::UNAWAITED
         {

@@ -38,7 +38,11 @@ const RESTART_GRACE_TIMEOUTS: u32 = 5;
 fn grace_length(config: &Config, length: Duration, has_restarted: bool) -> Duration {
     let timeout = config.election_timeout;
     let excess = length.saturating_sub(outage_threshold(config) + timeout);
-    let minimum = timeout * RESTART_GRACE_TIMEOUTS * u32::from(has_restarted);
+    let minimum = if has_restarted {
+        timeout * RESTART_GRACE_TIMEOUTS
+    } else {
+        Duration::ZERO
+    };
     (excess * 2).clamp(minimum, timeout * GRACE_TIMEOUTS_MAX)
 }
 
@@ -104,6 +108,8 @@ impl Checks {
         let member = &self.records[step.node_index].grace;
         let (applied, since) = (step.replica.store().applied(), member.last_applied_at);
         let is_earlier_term = |it: &Committed| it.id.term < applied.term;
+        // A period is required only if TTLs have existed since `first`: the entry that the member
+        // last applied or, after a start, the first new entry of this term.
         let first = member.last_applied.map_or_else(
             || {
                 Index(self.ledger.entries().partition_point(is_earlier_term) as u64)
@@ -163,8 +169,16 @@ impl Checks {
     /// earlier.
     fn latest_expiry(&self, member: &Member, lease: Lease) -> ClusterTime {
         let (timeout, granted_at) = (self.config.election_timeout, lease.deadline - lease.granted);
-        let inherited_delay = timeout * u32::from(granted_at <= member.term_start);
+        // A leader delays expiry by its commit time, and a TTL from an earlier term by at least one
+        // election timeout.
+        let is_inherited = granted_at <= member.term_start;
+        let inherited_delay = if is_inherited {
+            timeout
+        } else {
+            Duration::ZERO
+        };
         let delay = (member.slowest_commit * 2).clamp(inherited_delay, timeout * 2);
+        // Each grace period that began after the grant may delay it further, up to a hard limit.
         let overdue_max = lease.granted.min(timeout * GRACE_TIMEOUTS_MAX);
         let hard_limit = lease.deadline + overdue_max.max(outage_threshold(&self.config));
         let periods = member
@@ -192,7 +206,8 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         || raft.is_handing_over()
         || record.shutdown_term.is_some()
         || !raft.configuration().is_voter(raft.id());
-    if std::mem::replace(&mut member.is_busy, is_busy) || is_busy {
+    let was_busy = std::mem::replace(&mut member.is_busy, is_busy);
+    if was_busy || is_busy {
         member.busy_at = member.busy_at.max(local);
     }
     // Expiry waits while renewals are throttled, and then until they have been retried.
@@ -233,9 +248,12 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 fn nothing_expires_during_an_outage(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, record) = (step.node_index, &checks.records[step.node_index]);
     let since = record.grace.last_applied_at;
-    let Some(term) = step.leader_term.filter(|_| step.is_still_leader()) else {
+    let Some(term) = step.leader_term else {
         return Ok(());
     };
+    if !step.is_still_leader() {
+        return Ok(());
+    }
     let (stalled, config) = (step.now.since(since), &checks.config);
     let limit = outage_threshold(config).saturating_add(config.expiry_interval);
     let error = checks.clock_error(stalled, term, term);
@@ -280,7 +298,8 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
     for required in periods.iter().filter(applies) {
         let before = checks.committed_entry(required.outage.before);
         let after = checks.committed_entry(required.outage.after);
-        // A follower cannot know how long the entry took to commit.
+        // A later leader cannot know how long `after` took to commit, so its grace period may count
+        // from when that entry was appended.
         let is_same_term = after.id.term == entry.id.term;
         let resumed = if is_same_term {
             after.committed

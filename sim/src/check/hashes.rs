@@ -70,8 +70,8 @@ impl HashChecks {
                 Output::Send { to, message } => {
                     let arrival = now + Duration::from_millis(self.draw.skewed(20));
                     let is_lost = self.draw.percent(self.loss_percent);
-                    if let Some(receiver) = self.members.get_mut(to).filter(|_| !is_lost) {
-                        // A paused or stopped member reads no messages.
+                    if !is_lost && let Some(receiver) = self.members.get_mut(to) {
+                        // Bound the inbox, because a paused or stopped member never empties it.
                         receiver.inbox.truncate(16);
                         receiver.inbox.push((arrival, id, message.clone()));
                     }
@@ -104,6 +104,7 @@ impl HashChecks {
         Ok(outputs_for_replica)
     }
 
+    /// Delivers the member's due messages, samples its store, and returns its check's outputs.
     fn poll(&mut self, now: Instant, replica: &Replica) -> Vec<Output> {
         let (id, store) = (replica.raft().id(), replica.store());
         let applied = store.applied().index;

@@ -1,5 +1,5 @@
 //! Checks that a member rejects corrupt messages (N13), corrupt snapshots (D14) and messages from
-//! unknown peers (P7). `docs/simulation.md` defines the IDs.
+//! unknown peers (P7). The IDs name faults in `faults/catalog.rs`.
 
 use super::election::ObservedState;
 use super::{Verdict, ensure};

@@ -458,7 +458,8 @@ pub const fn is_refusal(result: &Result<Response, RequestError>) -> bool {
     }
 }
 
-/// Identifies a command, apart from what the receiving member fills in.
+/// Encodes a command for use as a map key. A lease grant's ID and TTL are left out, because the
+/// receiving member may choose the ID and raise the TTL.
 fn command_key(command: &Command) -> Vec<u8> {
     let mut command = command.clone();
     if let Operation::V3(call) = &mut command.operation

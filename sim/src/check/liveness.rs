@@ -1,5 +1,6 @@
 //! Checks that the cluster makes progress after faults end (V1 to V11, M8), and that shutdown ends
-//! all requests and watches (L3, W5). `docs/simulation.md` defines the IDs.
+//! all requests and watches (L3, W5). `docs/simulation.md` defines the IDs, except that M8 names a
+//! fault in `faults/catalog.rs`.
 //!
 //! The [heal phase](crate::world::heal) at the end of a run calls most of these functions. In their
 //! descriptions, E is `timeout`, the longest election timeout. `majority` holds the node indexes of

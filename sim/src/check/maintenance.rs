@@ -199,9 +199,12 @@ impl Maintenance {
                 format!("the WAL of n{node_index} is idle since {since} but not sealed")
             })?;
         }
-        // One checkpoint at a time.
+        // A checkpoint cannot start while another is in progress.
         let must_wait = is_blocked || self.saving.is_some();
-        let Some(Unsaved { bytes, since }) = self.unsaved.filter(|_| !must_wait) else {
+        if must_wait {
+            return Ok(());
+        }
+        let Some(Unsaved { bytes, since }) = self.unsaved else {
             return Ok(());
         };
         let (limit, interval) = (2 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
@@ -272,7 +275,8 @@ fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
         || idle.replica.store().has_backlog();
     let maintenance = &mut checks.records[idle.node_index].maintenance;
     let suspended_until = checks.suspended_until;
-    // The checkpoints of a large store may be larger.
+    // A member may scale its checkpoint threshold to 1/32 of its store, up to four times the
+    // configured size.
     let mut config = checks.config.clone();
     let share = usize::try_from(idle.replica.store().row_bytes() / 32).unwrap_or(usize::MAX);
     if idle.replica.policy().scales_checkpoints {

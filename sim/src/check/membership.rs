@@ -48,6 +48,8 @@ pub(crate) fn is_quorum(configuration: &Configuration, includes: impl Fn(NodeId)
 /// R13: `new` has a voter, and each of its quorums intersects each quorum of `old`.
 fn check_quorums_intersect(node_index: usize, old: &Configuration, new: &Configuration) -> Verdict {
     let voters: Vec<_> = old.voters.union(&old.outgoing).copied().collect();
+    // Try each subset of the old voters, as a bit mask: can it be a quorum of `old` while all other
+    // nodes are a quorum of `new`?
     let can_split = (0..1_u32 << voters.len()).any(|subset| {
         let includes = |id| {
             voters
@@ -167,9 +169,14 @@ impl Checks {
             return Ok(());
         };
         let mut current = self.membership.committed.iter().flat_map(|it| urls(it));
-        let is_unused = peer_urls.first().is_none_or(|own| {
-            !current.any(|url| url == own) && self.membership.retired_urls.insert(own.clone())
-        });
+        // The first URL is unique to this request. Retiring it makes a later commit fail the check.
+        let is_unused = match peer_urls.first() {
+            None => true,
+            Some(own) => {
+                let is_current = current.any(|url| url == own);
+                !is_current && self.membership.retired_urls.insert(own.clone())
+            }
+        };
         ensure(is_unused, "L5", &[node_index], || {
             format!("n{node_index} refuses {change:?}, which is committed")
         })
@@ -238,11 +245,9 @@ fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 fn latest_configuration_is_active(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft) = (step.node_index, step.replica.raft());
     let (start, last) = (raft.log_start().index, raft.last());
-    if checks.records[node_index]
-        .checked_log_bounds
-        .replace((start, last))
-        == Some((start, last))
-    {
+    let record = &mut checks.records[node_index];
+    let previous_bounds = record.checked_log_bounds.replace((start, last));
+    if previous_bounds == Some((start, last)) {
         return Ok(());
     }
     let term_at = |index| raft.entry(index).map(|entry| entry.id.term);

@@ -84,6 +84,7 @@ impl Checks {
         };
         let has_renewal = matches!(&message.body,
             MessageBody::Propose { requests } if requests.iter().any(is_renewal));
+        // Membership messages and forwarded lease renewals may take effect despite an old term.
         let is_stale =
             message.term < raft.hard_state().term && !is_membership_message && !has_renewal;
         // A node with a live leader ignores vote requests (thesis §4.2.3).
@@ -100,9 +101,11 @@ impl Checks {
             }
         );
         let is_ignored = is_stale || is_vote && has_leader;
-        let state = is_ignored
-            .then(|| self.capture_state(now, replica))
-            .flatten();
+        let state = if is_ignored {
+            self.capture_state(now, replica)
+        } else {
+            None
+        };
         (election::term_to_adopt(message), state)
     }
 

@@ -189,7 +189,7 @@ struct NodeRecord {
     has_installed_snapshot: bool,
     /// The applied index at which its whole store was last compared with the model.
     audited_at: Index,
-    /// The history that it retained then.
+    /// The watch history that it retained at `audited_at`.
     retained_history: RetainedHistory,
     /// The state of its disk if all its submitted writes were durable.
     submitted_image: Image,
@@ -241,7 +241,7 @@ struct NodeRecord {
     is_lagging: bool,
     /// Whether it was notified that disk space is short.
     is_under_pressure: bool,
-    /// Pressure began in this step, and may have ended again.
+    /// Whether disk pressure began in this step, even if it has ended again.
     just_had_pressure: bool,
     /// Whether a snapshot is replacing its tables.
     is_installing: bool,
@@ -500,7 +500,7 @@ impl Checks {
                 record.has_written_with_space &= !full;
             }
             Input::HistoryEvicted { .. } => self.has_evicted = true,
-            // Its sender may have evicted or lost history.
+            // The snapshot's sender may have evicted or lost history.
             Input::SnapshotReceived { store } => {
                 self.has_evicted |= store.oldest_available() > store.oldest();
             }
@@ -546,6 +546,7 @@ impl Checks {
             _ => {}
         }
         record.decisions.on_input(input);
+        // Any other input may end a write, and so free its quota before the response is seen.
         record.quota.is_exact &= matches!(input, Input::SetPolicy(_));
     }
 

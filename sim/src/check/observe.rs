@@ -96,7 +96,8 @@ impl Checks {
         }
         let last = self.ledger.iter().next_back().expect("just committed").id;
         let is_quorum = |node_indexes: &[usize]| self.is_quorum(raft.configuration(), node_indexes);
-        // A follower that is the first to commit an entry is bound by its leader's rule.
+        // A follower can be the first to commit an entry. Like a leader, it may do so only by an
+        // entry of the current term (Raft §5.4.2).
         let term = raft.leader().map(|_| raft.hard_state().term);
         self.durability
             .check_commit_with(node_index, last, term, &is_quorum)?;
@@ -136,6 +137,8 @@ impl Checks {
         self.logs.observe_indexes(step.node_index, indexes)
     }
 
+    /// Runs the `apply` rules if the node's store has changed, and the `audit` rules when they are
+    /// due.
     fn track_store(&mut self, step: &Step<'_>) -> Verdict {
         let index = step.replica.store().applied().index;
         let record = &mut self.records[step.node_index];

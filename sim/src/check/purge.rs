@@ -44,7 +44,7 @@ fn purged_revisions_are_gone(checks: &mut Checks, apply: &Apply<'_>) -> Verdict 
 
 /// The first of the encoded `entries` that occurs in `bytes`.
 fn find_entry(entries: &BTreeMap<Vec<u8>, Index>, bytes: &[u8]) -> Option<Index> {
-    // An entry begins with its term, which is not zero.
+    // Zero bytes can be skipped: an encoded entry begins with its term, which is never zero.
     let starts = (0..bytes.len()).filter(|&at| bytes[at] != 0);
     starts.map(|at| &bytes[at..]).find_map(|tail| {
         let prefix = tail.get(..PREFIX_BYTES)?;

@@ -44,7 +44,7 @@ pub fn check_limits(
         .uncommitted_bytes_max
         .max(inherited_bytes)
         .max(last_entry_bytes);
-    // So may a single write.
+    // A single forwarded write may exceed its limit too.
     let forwarded_max = match queues.writes {
         1 => usize::MAX,
         _ => 2 * config.uncommitted_bytes_max + WRITE_BYTES,
@@ -224,7 +224,8 @@ pub fn check_response_cache(
 ) -> Verdict {
     let entries = applied.0.saturating_sub(configured.0);
     let evictable = entries.saturating_mul(Settings::FORGOTTEN_PER_ENTRY_MAX as u64);
-    // Each earlier entry added at most one. Numbered requests have a separate limit.
+    // Before the limit was set, each entry cached at most one response. Numbered and opaque request
+    // IDs are limited separately, so `requests_max` is added once more.
     let limit = settings
         .requests_max
         .max(configured.0.saturating_sub(evictable));
@@ -307,7 +308,8 @@ fn watches_are_bounded(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
 }
 
 fn saved_history_leaves_memory(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
-    if !std::mem::take(&mut checks.records[idle.node_index].just_checkpointed) {
+    let just_checkpointed = std::mem::take(&mut checks.records[idle.node_index].just_checkpointed);
+    if !just_checkpointed {
         return Ok(());
     }
     let (store, checkpointed) = (idle.replica.store(), idle.replica.checkpointed().index);

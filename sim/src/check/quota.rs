@@ -59,7 +59,7 @@ impl Bounds {
 /// The pending writes of one process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Writes {
-    /// Whether the quota must refuse each, where that is certain.
+    /// Whether the quota must refuse or must accept each write. Uncertain writes have no entry.
     must_refuse: BTreeMap<RequestId, bool>,
     /// The bytes that the member has reserved for each.
     reserved: BTreeMap<RequestId, Bounds>,
@@ -107,7 +107,8 @@ impl Writes {
         self.reserved.remove(&request);
     }
 
-    /// Checks a response. Another refusal may come before the quota's.
+    /// Checks a response against the prediction. A refusal for another reason, such as `Busy`,
+    /// always passes, because the member may test that reason before the quota.
     pub(super) fn on_response(
         &mut self,
         node_index: usize,
@@ -246,6 +247,7 @@ fn growth(operation: &Operation, at: Index, model: &Model) -> usize {
         }
     } else if let Operation::Append(append) = operation {
         let value = append.value.as_ref().map_or(0, |value| value.len());
+        // An in-order key's name has 20 digits.
         (append.directory.child(&[b'0'; 20]), value)
     } else {
         return 0;

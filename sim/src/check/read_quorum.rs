@@ -38,7 +38,8 @@ struct Start {
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     moment: Moment,
-    /// Requests for a read index, by sender and nonce. A reused nonce keeps its first start.
+    /// Requests for a read index, by sender and by the nonce that pairs a request with its reply. A
+    /// reused nonce keeps its first start.
     requests: BTreeMap<(NodeId, u64), Start>,
 }
 
@@ -143,6 +144,7 @@ impl Checks {
                 member.latest = self.read_quorum.next_moment();
                 let arrival = rounds.requests.entry((from, nonce));
                 let arrival = arrival.or_insert(member.latest);
+                // `counts` says that the request itself confirms the leader for its sender.
                 if counts && is_quorum(raft.configuration(), |id| id == from || id == raft.id()) {
                     *arrival = 0;
                 }
@@ -167,9 +169,8 @@ fn check_read_index(node_index: usize, index: Index, start: Start) -> Verdict {
 /// Advances the moment before which a leader's reads are confirmed.
 fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let member = &mut checks.records[step.node_index].read_quorum;
-    if let Some(term) = step
-        .leader_term
-        .filter(|_| member.latest > member.confirmed)
+    if let Some(term) = step.leader_term
+        && member.latest > member.confirmed
     {
         let (raft, now) = (step.replica.raft(), checks.read_quorum.next_moment());
         let rounds = member.terms.entry(term).or_default();

@@ -13,8 +13,8 @@
 //! F1 and F2 do not fix how much free space a member aims for. Any amount is allowed between what
 //! its next writes require and an *ample* amount, beyond which evicting history is never justified.
 //!
-//! Once faults end, a failed checkpoint does not keep its simulated disk full until the retry,
-//! which in production can take 32 s.
+//! One case is not simulated: after faults end, a disk that stays full until a failed checkpoint is
+//! retried. In production that retry can take 32 s.
 
 use std::sync::Arc;
 
@@ -66,8 +66,12 @@ impl CheckedReclaimer {
     /// the reserve require, and the amount that is ample.
     pub(crate) fn bounds(&self, usage: Usage, checkpoint: Option<&Changes>) -> (u64, u64) {
         let limits = &self.limits;
-        let (mut write_bytes, mut row_overhead) =
-            (u64::from(usage.is_full) * limits.reserve_bytes, 0);
+        let mut write_bytes = if usage.is_full {
+            limits.reserve_bytes
+        } else {
+            0
+        };
+        let mut row_overhead = 0;
         if let Some(changes) = checkpoint {
             let closed = changes.closed.iter().map(|slice| &slice.info);
             let written = closed.filter(|slice| slice.last_index > self.deleted_through);
@@ -75,10 +79,9 @@ impl CheckedReclaimer {
             row_overhead = changes.len() as u64 * limits.row_overhead_bytes;
         }
         let log_headroom = limits.headroom_bytes.min(usage.total_bytes / 4);
-        (
-            log_headroom / 2 + write_bytes,
-            2 * (log_headroom + write_bytes + row_overhead + usage.table_bytes),
-        )
+        let required = log_headroom / 2 + write_bytes;
+        let ample = 2 * (log_headroom + write_bytes + row_overhead + usage.table_bytes);
+        (required, ample)
     }
 
     /// F1: only the oldest history is evicted, until the next writes fit, and none once space is

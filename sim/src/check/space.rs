@@ -219,7 +219,10 @@ pub fn check_snapshot_count(node_index: usize, count: usize) -> Verdict {
 
 fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (raft, record) = (step.replica.raft(), &mut checks.records[step.node_index]);
-    let Some(trimmable_through) = record.trimmable_through.take_if(|_| !raft.is_trimming()) else {
+    if raft.is_trimming() {
+        return Ok(());
+    }
+    let Some(trimmable_through) = record.trimmable_through.take() else {
         return Ok(());
     };
     let needed_from = trimmable_through.min(raft.persisted_index()).next();
@@ -241,6 +244,7 @@ fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     )
 }
 
+/// B2: a leader trims entries that a responsive peer still needs only if its log is large.
 fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft) = (step.node_index, step.replica.raft());
     if step.elected_term().is_some() {

@@ -148,6 +148,8 @@ impl RetainedHistory {
         {
             return fail("the first slice should have been dropped");
         }
+        // The newest evicted slice must have been over a limit. A history within 7/8 of its size
+        // limit counts as too small to evict from.
         let last_dropped = before
             .slices
             .iter()
@@ -167,7 +169,7 @@ impl RetainedHistory {
     }
 }
 
-/// The first store state seen at each index.
+/// The first store state seen at each log index, with the node that had it.
 #[derive(Clone, Debug, Default)]
 pub struct States {
     first: BTreeMap<Index, (usize, StoreSummary)>,

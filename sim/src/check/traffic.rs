@@ -2,7 +2,7 @@
 //! an idle cluster (B6).
 //!
 //! An entry's *weight* is the approximate size in bytes that the limits count. A leader's *window*
-//! for a peer holds the batches that it has sent since that peer last responded.
+//! for a peer holds the batches that it has sent since that peer last responded to an append.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,8 +46,9 @@ pub fn check_encoded_size(node_index: usize, body: &MessageBody, bytes: usize) -
     })
 }
 
-/// The unacknowledged batches per peer that are allowed besides a full pipeline.
-const BATCHES_MAX: usize = 4;
+/// The unacknowledged batches per peer that are allowed at a pipeline depth of one. Each further
+/// level of depth allows one more.
+const UNPIPELINED_BATCHES_MAX: usize = 4;
 
 /// Unacknowledged batches by sender and receiver.
 #[derive(Clone, Debug, Default)]
@@ -58,8 +59,8 @@ struct Window {
     term: Term,
     /// The size of each batch, by its first entry.
     batches: BTreeMap<LogId, usize>,
-    /// The heartbeats that the peer has answered meanwhile. Each admits one more batch, so that a
-    /// peer with a stalled disk can serve its clients.
+    /// The heartbeats that the peer has answered since the window was cleared. Each allows one more
+    /// batch, so that a peer with a stalled disk can serve its clients.
     heartbeat_replies: usize,
 }
 
@@ -84,8 +85,8 @@ impl AppendWindows {
             .map(drop)
     }
 
-    /// As [`on_append`](Self::on_append), for a member with a pipeline. Returns the number of
-    /// batches.
+    /// As [`on_append`](Self::on_append), with the pipeline depth and size in `limits`. Returns the
+    /// number of batches in the window.
     fn on_pipelined_append(
         &mut self,
         (node_index, to, term): (usize, NodeId, Term),
@@ -110,9 +111,12 @@ impl AppendWindows {
             window.heartbeat_replies = 0;
         }
         window.batches.insert(first.id, bytes);
-        let pipelined = window.batches.values().rev().skip(BATCHES_MAX);
-        let fits = pipelined.len() < limits.pipeline_depth_max + window.heartbeat_replies
-            && pipelined.sum::<usize>() <= limits.pipeline_bytes_max;
+        // The newest batches need no pipeline, so only the older ones count against its limits.
+        let pipelined = window.batches.values().rev().skip(UNPIPELINED_BATCHES_MAX);
+        let depth = 1 + pipelined.len();
+        let pipelined_bytes: usize = pipelined.sum();
+        let fits = depth <= limits.pipeline_depth_max + window.heartbeat_replies
+            && pipelined_bytes <= limits.pipeline_bytes_max;
         ensure(fits, "B5", &[node_index], || {
             format!("n{node_index} has too many unacknowledged batches to {to} in term {term}")
         })?;
@@ -220,16 +224,19 @@ pub fn check_idle_traffic(
         messages,
         entries,
     } = traffic;
-    let ticks = |interval: Duration| {
+    let timer_firings = |interval: Duration| {
         // Assume the fastest clock, and allow one extra at each end of the period.
         let span = span.as_nanos() * (1_000_000 + u128::from(RATE_ERROR_PPM)) / 1_000_000;
         u64::try_from(span / interval.as_nanos()).unwrap_or(u64::MAX) + 2
     };
     let (peers, majority_peers) = (members as u64 - 1, majority.len() as u64 - 1);
     let outside = (members - majority.len()) as u64;
-    // Allow heartbeats at 2.5 times the configured rate.
-    let heartbeats = ticks(config.heartbeat_interval * 2 / 5) * (peers + majority_peers);
-    let votes = ticks(config.election_timeout / 2) * outside * majority.len() as u64;
+    // The leader sends heartbeats to all peers, and those in the majority respond. Allow 2.5 times
+    // the configured rate.
+    let heartbeats = timer_firings(config.heartbeat_interval * 2 / 5) * (peers + majority_peers);
+    // Each member outside the majority may request votes twice per election timeout, and each
+    // member of the majority responds.
+    let votes = timer_firings(config.election_timeout / 2) * outside * majority.len() as u64;
     let limit = heartbeats + votes + entries * MESSAGES_PER_ENTRY * peers;
     ensure(messages <= limit, "B6", majority, || {
         format!("{messages} messages in {span:?} for {entries} entries; the limit is {limit}")
@@ -244,7 +251,7 @@ fn appends_stay_within_their_window(checks: &mut Checks, sent: &Sent<'_>) -> Ver
         let limits = &sent.replica.policy().thresholds;
         let batches =
             (checks.windows).on_pipelined_append(link, entries, &checks.config, limits)?;
-        if batches > BATCHES_MAX {
+        if batches > UNPIPELINED_BATCHES_MAX {
             checks.model.marks.add(CoverageMark::AppendsPipelined);
         }
     }
@@ -293,7 +300,7 @@ mod tests {
         assert_eq!(send(&mut windows, 1, &two), Ok(()));
         assert_eq!(send(&mut windows, 1, &[]), Ok(()), "a heartbeat");
         assert_eq!(send(&mut windows, 1, &two), Ok(()), "a retransmission");
-        for next in 3..=BATCHES_MAX as u64 + 1 {
+        for next in 3..=UNPIPELINED_BATCHES_MAX as u64 + 1 {
             assert_eq!(send(&mut windows, 1, &entries(next..=next)), Ok(()));
         }
         assert_eq!(id_of(&send(&mut windows, 1, &entries(9..=9))), "B5");

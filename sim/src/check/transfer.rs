@@ -16,11 +16,14 @@ pub(crate) fn check_verification(
     store: &Store,
     sum_of: impl Fn(SliceId) -> Option<SliceSum>,
 ) -> Verdict {
+    // Copies of the header with a wrong hash, term or index.
     let mut altered = vec![header.clone(); 3];
     altered[0].hash ^= 1;
     altered[1].last.term.0 += 1;
     altered[2].last.index.0 += 1;
     let mut is_correct = true;
+    // For each of the last three slices, add a header that omits it. Also try a missing and a wrong
+    // checksum, which must fail exactly if the header gives the file a length.
     for (position, file) in header.slices.iter().enumerate().rev().take(3) {
         altered.push(header.clone());
         altered.last_mut().expect("pushed").slices.remove(position);

@@ -555,7 +555,8 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
             appended_at,
             hit_limit,
         };
-        // Consecutive entries that are appended at the same time share a write.
+        // Consecutive entries that are appended at the same time are exempt: they share one disk
+        // write.
         if let Some(last) = checks.last_expiry.replace(current)
             && (last.id.index.next(), last.appended_at) != (id.index, appended_at)
         {

@@ -328,12 +328,12 @@ impl Streams {
         resume: V2Index,
         model: &Model,
     ) -> Verdict {
-        let is_unjustified = reason == EndReason::HistoryLost
-            && self.crossed_snapshot.contains(&watch)
-            && !self.may_lose_history.remove(&watch);
-        ensure(!is_unjustified, "W10", &[], || {
-            format!("{watch} is ended for lost history after a snapshot was installed")
-        })?;
+        if reason == EndReason::HistoryLost && self.crossed_snapshot.contains(&watch) {
+            let had_read_error = self.may_lose_history.remove(&watch);
+            ensure(had_read_error, "W10", &[], || {
+                format!("{watch} is ended for lost history after a snapshot was installed")
+            })?;
+        }
         let verdict = self.check_end(watch, reason, resume, model);
         let verdict = self.attribute_to_snapshot(watch, verdict);
         self.crossed_snapshot.remove(&watch);

@@ -29,7 +29,7 @@ pub struct Record {
     pub invoked: Time,
     /// The return time and response, or `None` if the outcome is unknown.
     pub answer: Option<(Time, ClientResponse)>,
-    /// How often members received it, counting retries and duplicates.
+    /// How many times a member received the request, counting retries and duplicates.
     pub handed_in: usize,
     /// How often a member definitively refused it.
     pub refused: usize,
@@ -109,6 +109,7 @@ impl History {
             }
         }
         self.records.push(Record {
+            // The upper half of an operation's number is its client's number.
             client: operation >> 32,
             asked: invocation.clone(),
             invoked: now,
@@ -173,7 +174,8 @@ impl History {
     #[must_use]
     pub fn until(&self, end: Time) -> Self {
         let mut prefix = self.clone();
-        // A prefix must not assume more than the whole history does.
+        // Keep the answer for the whole history. Recomputed from fewer records, it could rule out
+        // evictions, and so reject a prefix of a valid history.
         prefix.known_may_evict = Some(self.may_evict());
         prefix.records.retain(|record| record.invoked <= end);
         for record in &mut prefix.records {
@@ -192,7 +194,8 @@ impl History {
             None => accepted,
             // Each submission may come after the previous response was evicted.
             Some(ClientRequest::Opaque(_)) if self.may_evict() => accepted,
-            // The ID allows one effect. A numbered request is refused after its eviction.
+            // The request ID limits the command to one effect. A numbered request is refused, not
+            // repeated, once its response is evicted.
             Some(
                 ClientRequest::Opaque(_)
                 | ClientRequest::Numbered { .. }

@@ -1,5 +1,6 @@
 //! Searches for a linearization of one partition (Wing and Gong, with Lowe's memoization). A
-//! partition holds the operations on one top-level key or directory.
+//! partition holds the operations on one top-level key or directory. An operation is *required* if
+//! it got a response or its effect was observed; the others need not have happened.
 //!
 //! The search builds an order by *placing* one operation after another. An operation *fits* if the
 //! state at that point would produce its response. If it does not, its *conflict* is the set of
@@ -122,8 +123,9 @@ struct Savepoint {
 /// A node of the search tree, with the choices tried from it and why they failed.
 #[derive(Debug)]
 struct SearchNode {
-    /// The position before the choice that led here, and after placing all reads that fit.
+    /// The position before the choice that led here.
     before: Savepoint,
+    /// The position after that choice, and after placing all reads that then fit.
     after_reads: Savepoint,
     /// The memoization key.
     key: u128,
@@ -167,7 +169,8 @@ pub(super) struct Search<'a> {
     /// The operations with a known position among the writes, in order, and how many are placed.
     ordered: Vec<usize>,
     ordered_placed: usize,
-    /// The required operations not yet placed, as a circular linked list with a sentinel.
+    /// The required operations not yet placed, as a circular linked list whose head is the extra
+    /// element at `ops.len()`.
     next: Vec<usize>,
     previous: Vec<usize>,
     /// The operations that need not have happened.
@@ -248,6 +251,8 @@ impl<'a> Search<'a> {
             self.steps = 0;
             match self.explore() {
                 Some(true) => return Outcome::Linearizable,
+                // A quick pass is conclusive too if it pruned nothing, and no write has an unknown
+                // index.
                 Some(false)
                     if pass.is_exhaustive || !self.was_pruned && self.unindexed.is_empty() =>
                 {
@@ -469,7 +474,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The unplaced required operations that were invoked before any of them returned.
+    /// The unplaced required operations that were invoked before any of them returned, and the
+    /// earliest of their return times. This file calls that time the `deadline`.
     fn next_required(&self) -> (Vec<usize>, u64) {
         let (mut next_required, mut deadline) = (Vec::new(), u64::MAX);
         let mut op = self.next[self.ops.len()];
@@ -488,7 +494,7 @@ impl<'a> Search<'a> {
         let Some(key) = self.ops[op].order_key else {
             return true;
         };
-        // Errors at the same index may come in any order.
+        // Errors have odd keys, and those at the same index may come in any order.
         let next_write = self.ordered.get(self.ordered_placed);
         let is_tied =
             |&next_write: &usize| self.ops[next_write].order_key == Some(key) && key % 2 == 1;

@@ -269,7 +269,8 @@ pub(super) enum Index {
 
 /// What a command does.
 enum Effect {
-    /// An index of `None` stands for this command's own index.
+    /// Writes a node. Where `created` or `kept_modified` is `None`, the node gets this command's
+    /// index.
     Write {
         action: Action,
         value: Option<ValueId>,
@@ -407,7 +408,10 @@ impl<'a> State<'a> {
         let index = ChangeIndex::known(index);
         let has_index = |node: &Node| node.created == index || node.modified == index;
         let other = paths.find(|&path| !self.nodes[path].as_ref().is_some_and(has_index));
-        other.is_none_or(|other| self.fail_at(Some(other)))
+        match other {
+            Some(other) => self.fail_at(Some(other)),
+            None => true,
+        }
     }
 
     /// The nodes with a TTL, and the earliest time at which each may expire.
@@ -446,9 +450,10 @@ impl<'a> State<'a> {
                     return false;
                 }
                 // The response lists a node that does not exist.
-                remaining
-                    .first()
-                    .is_none_or(|&(extra, _)| self.fail_at(Some(extra)))
+                if let Some(&(extra, _)) = remaining.first() {
+                    return self.fail_at(Some(extra));
+                }
+                true
             }
             (Err(reason), Observed::Refused(observed)) if reason == *observed => true,
             (lookup, observed) => self.fail_with_error_mismatch(lookup.err(), observed),
@@ -796,6 +801,7 @@ impl<'a> State<'a> {
     }
 }
 
+/// Fails with the key's actual value or index, for each that `compare` expects to be different.
 fn check_compare(path: PathId, compare: Compare, old: Option<&Node>) -> Result<(), Reason> {
     let found = old.expect("only existing keys are compared");
     let value = found.value.filter(|_| compare.value.is_some());

@@ -77,11 +77,9 @@ impl Checks {
         let (node_index, replica, raft) = (step.node_index, step.replica, step.replica.raft());
         let new = raft.membership();
         let changes = &mut self.records[node_index].decisions.changes;
-        if changes
-            .latest
-            .as_ref()
-            .is_none_or(|old| !Arc::ptr_eq(old, new))
-            && let Some(old) = changes.latest.replace(new.clone())
+        let previous = changes.latest.replace(new.clone());
+        if let Some(old) = previous
+            && !Arc::ptr_eq(&old, new)
             && step.leader_term.is_some()
             && old != *new
         {
@@ -122,15 +120,16 @@ impl Checks {
             )
         };
         if !old.configuration.outgoing.is_empty() {
-            return (old.finalized() == *new)
-                .then_some(())
-                .ok_or_else(no_valid_request);
+            if old.finalized() != *new {
+                return Err(no_valid_request());
+            }
+            return Ok(());
         }
         let mut activated = old.clone();
         activated.format = new.format;
         if new.format > old.format && activated == *new {
             self.check_activation(step, new.format)?;
-            // Format 4 also needs a request.
+            // A leader activates other formats by itself, but format 4 only on request.
             if new.format != ClusterFormat::V4 {
                 return Ok(());
             }
@@ -193,6 +192,8 @@ impl Checks {
         let (now, timeout) = (member.now(), self.config.election_timeout);
         let peer = member.peers.get(id);
         let log_growth = &member.changes.log_growth;
+        // The learner needs the leader's log as it was three election timeouts ago, or else at the
+        // election.
         let old_log_end = log_growth
             .iter()
             .rfind(|(at, _)| now.since(*at) >= 3 * timeout);
@@ -291,7 +292,8 @@ impl Checks {
         }
         let membership = replica.membership();
         let is_justified = match (error, change) {
-            // The removal may have been another request's.
+            // A removal succeeds without a decision of its own if another request removed the
+            // member.
             (None, MembershipChange::Remove { .. }) => true,
             (None, _) => false,
             (Some(MembershipError::InvalidMember), _) => is_invalid(change),
@@ -352,7 +354,8 @@ impl Checks {
             }
             (_, Ok(_)) => false,
             (_, Err(errors)) => {
-                // A deposed leader's membership may be outdated.
+                // The error follows from the membership, which is outdated on a deposed leader. So
+                // a quorum must have confirmed the leader since the request arrived.
                 self.check_quorum_responded("J6", node_index, &old.configuration, since)?;
                 errors.contains(error)
             }

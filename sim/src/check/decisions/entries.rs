@@ -22,7 +22,7 @@ pub(super) struct EntryContext {
     /// With automatic compaction: each v3 revision of the member, with the time at which it reached
     /// it.
     revisions: VecDeque<(Instant, i64)>,
-    /// The state at the previous step.
+    /// Whether, at the previous step, the member knew that no quorum had disk space.
     was_quorum_full: bool,
 }
 
@@ -81,6 +81,7 @@ impl Checks {
                 format!("n{node_index} accepts {at} although no quorum has disk space")
             })?;
         }
+        // A compaction without a user, request ID or authorization is the leader's automatic one.
         if let Some(&Call {
             user: None,
             request: Request::Compact(revision),

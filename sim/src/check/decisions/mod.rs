@@ -70,7 +70,7 @@ impl Member {
         self.throttle.was_behind
     }
 
-    /// Whether it may refuse keepalives and deletes too.
+    /// Whether its checkpoint may be so far behind that it refuses keepalives and deletes too.
     pub(super) const fn may_refuse_all(&self) -> bool {
         self.throttle.was_behind && self.throttle.has_low_margin
     }
@@ -134,9 +134,11 @@ impl Checks {
             }
             Output::Impairment(impairment) => {
                 let member = &mut self.records[node_index].decisions;
-                let since = member.impaired_since.or(member.clock);
-                member.impaired_since =
-                    since.filter(|_| impairment.is_some_and(|it| !it.keeps_up()));
+                member.impaired_since = if impairment.is_some_and(|it| !it.keeps_up()) {
+                    member.impaired_since.or(member.clock)
+                } else {
+                    None
+                };
                 Ok(())
             }
             Output::Watching { header, .. } => self.check_header(now, node_index, *header),

@@ -57,7 +57,7 @@ impl Peer {
 pub(super) struct Peers {
     elected_at: Instant,
     peers: BTreeMap<NodeId, Peer>,
-    /// Set while the last heartbeat said that no quorum has disk space.
+    /// The term and arrival time of the last heartbeat, if it said that no quorum has disk space.
     quorum_full_notice: Option<(Term, Instant)>,
 }
 
@@ -96,9 +96,10 @@ impl Checks {
         let (record, raft) = (&mut self.records[node_index], replica.raft());
         record.quota.is_exact = false;
         let (member, term) = (&mut record.decisions, raft.hard_state().term);
-        let Some(local) = member.clock.filter(|_| message.term >= term) else {
+        let Some(local) = member.clock else { return };
+        if message.term < term {
             return;
-        };
+        }
         if let MessageBody::Heartbeat { quorum_full, .. } = message.body {
             member.peers.quorum_full_notice = quorum_full.then_some((message.term, local));
         }
@@ -157,6 +158,8 @@ impl Checks {
         let (record, raft) = (&self.records[node_index], replica.raft());
         let (peers, now) = (&record.decisions.peers, record.decisions.now());
         let (own_id, timeout) = (self.ids[node_index], self.config.election_timeout);
+        // A leader decides from its peers' reports, and a follower from its leader's heartbeats. A
+        // report of borderline age may count or not, so there are two bounds.
         let (may_be_full, must_be_full) = if raft.is_leader() {
             let configuration = raft.configuration();
             let is_full = |id| {

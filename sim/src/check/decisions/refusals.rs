@@ -60,8 +60,9 @@ struct Justifications {
     stalled: bool,
     /// A queue that the request has to pass is full.
     overloaded: bool,
-    /// This member has stepped aside, for these reasons. J8 checks them.
+    /// This member has sent the request's client away as [`Impairment::Isolated`].
     isolated: bool,
+    /// Likewise, as [`Impairment::Lagging`]. J8 checks that both impairments are real.
     lagging: bool,
 }
 
@@ -100,7 +101,8 @@ impl Requests {
     }
 }
 
-/// The class of the simulated client behind a request or a watch. The classes take turns.
+/// The class of the simulated client behind a request or a watch. It determines how soon a member
+/// that steps aside sends the client away. IDs cycle through the classes.
 pub(crate) const fn failover_of(id: u64) -> Failover {
     match id % 3 {
         0 => Failover::Immediate,
@@ -381,6 +383,7 @@ impl Checks {
         }
         let member = &record.decisions;
         let lasted = member.impaired_since.map(|it| member.now().since(it));
+        // Each class is sent away after its number of `units`, give or take a factor of two.
         let unit = self.config.election_timeout.max(Duration::from_secs(1));
         for (failover, units) in [
             (Failover::Immediate, 0),
@@ -430,7 +433,7 @@ impl Checks {
                 changes,
             },
         )?;
-        // A write may begin with a read.
+        // A pending write may be counted as a read instead, while its permissions are checked.
         let is_consistent =
             queues.writes <= writes && queues.writes + queues.reads <= writes + reads;
         ensure(is_consistent, "J4", &[node_index], || {

@@ -1,5 +1,7 @@
 //! Checks *throttling*: a member stops accepting new data exactly while too many of its applied
-//! entries wait for a checkpoint (property G8 in `docs/simulation.md`).
+//! entries wait for a checkpoint (property G8 in `docs/simulation.md`). Those entries are its
+//! *backlog*. A backlog that exceeds the limit by a further *margin*, `apply_backlog_max`, makes it
+//! refuse all writes.
 
 use quorate_core::raft::Entry;
 use quorate_core::{Index, Policy, Replica, Write};
@@ -7,7 +9,7 @@ use quorate_core::{Index, Policy, Replica, Write};
 use crate::check::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
 
-/// No run writes this much, so a higher limit needs no counting.
+/// No simulated run writes this much, so a limit at or above it is never reached.
 const REACHABLE_BYTES: usize = 64 << 20;
 
 /// Predicts when a process must throttle writes.
@@ -18,7 +20,7 @@ pub(super) struct Throttle {
     was_required: bool,
     /// Whether the backlog exceeded its limit then, with or without a checkpoint in flight.
     pub was_behind: bool,
-    /// Whether the backlog could exceed its limit by so much that all writes are refused.
+    /// Whether the margin is low enough for a simulated run to reach it.
     pub has_low_margin: bool,
 }
 
@@ -52,11 +54,11 @@ fn is_behind(replica: &Replica) -> bool {
     limit.is_some_and(|limit| {
         let backlog = replica.checkpointed().index.0 + 1..=replica.store().applied().index.0;
         let entries = backlog.filter_map(|index| replica.raft().entry(Index(index)));
-        let mut sums = entries.map(Entry::weight).scan(0, |sum, weight| {
+        let mut running_totals = entries.map(Entry::weight).scan(0, |sum, weight| {
             *sum += weight;
             Some(*sum)
         });
-        limit < REACHABLE_BYTES && sums.any(|sum| sum > limit)
+        limit < REACHABLE_BYTES && running_totals.any(|sum| sum > limit)
     })
 }
 

@@ -9,7 +9,8 @@ use super::{Model, Node};
 use crate::marks::CoverageMark;
 
 impl Model {
-    /// The target index, if `publish` encodes a request to advance the v2 index.
+    /// The target index, if `publish` encodes a request to advance the v2 index. The log stores
+    /// that request as the attributes of member 0, with the name `advance-index N`.
     pub(super) fn requested_index(&self, publish: &Publish) -> Option<u64> {
         let index = publish.name.strip_prefix("advance-index ")?.parse().ok();
         index.filter(|_| publish.member == NodeId::ZERO && self.format >= ClusterFormat::V2)

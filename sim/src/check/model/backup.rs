@@ -18,6 +18,7 @@ impl Model {
             };
             let node = self.backup_node(path, found);
             records.push(match found.value.clone() {
+                // Once v3 is active, keys are exported as `Record::Kv`, below.
                 Some(_) if has_v3 => continue,
                 Some(value) => Record::Key {
                     node,

@@ -29,7 +29,8 @@ impl Model {
                 self.marks.add_if(is_leased, CoverageMark::DetachedByV2);
                 self.v3.put(key, value, 0);
             }
-            // A directory may have replaced a key.
+            // The node is a directory. It has replaced any v3 key at its path, unless it shadows
+            // that key.
             None if !self.shadowed.contains_key(path) => self.v3.delete(key),
             Some(_) | None => {}
         }

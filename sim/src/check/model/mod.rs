@@ -3,8 +3,8 @@
 //!
 //! It keeps every version of every path, so a response can be checked at any past index.
 //!
-//! It counts in three ways. An [`Index`] is a position in the Raft log. The *v2 index* counts v2
-//! events; it is a `u64`, which this file often calls `revision`. The *v3 revision* is an `i64`.
+//! The model has three counters. An [`Index`] is a position in the Raft log. The *v2 index* counts
+//! v2 events; it is a `u64`, which this file often calls `revision`. The *v3 revision* is an `i64`.
 
 mod advance;
 mod backup;
@@ -414,7 +414,8 @@ impl Model {
     fn descendants(&self, path: &Path) -> impl Iterator<Item = (&Path, &Versions)> {
         let prefix = if path.is_root() { b"" } else { &path[..] };
         let end = |byte: u8| [prefix, &[byte]].concat();
-        // The root is not below itself.
+        // Descendants sort between `prefix/` and `prefix0`. The lower bound is excluded, because
+        // for the root it is the root itself.
         let range = (Bound::Excluded(end(b'/')), Bound::Excluded(end(b'/' + 1)));
         self.versions.range::<[u8], _>((
             range.0.as_ref().map(Vec::as_slice),

@@ -36,6 +36,7 @@ pub(crate) struct AllowedKinds {
 /// A key range: its first key, and its exclusive end if it has one.
 type Span = (Vec<u8>, Option<Vec<u8>>);
 
+/// Converts etcd's `key` and `range_end`: an empty end means one key, and a zero byte no end.
 fn span(key: &[u8], end: &[u8]) -> Span {
     let end = match end {
         [] => Some([key, b"\0"].concat()),
@@ -49,7 +50,8 @@ fn contains((first, end): &Span, key: &[u8]) -> bool {
     **first <= *key && end.as_ref().is_none_or(|end| *key < **end)
 }
 
-/// Whether `spans` cover all of `range`. A gap would begin at its first key or where a span ends.
+/// Whether `spans` cover all of `range`. An uncovered part would begin at the first key of `range`
+/// or where a span ends, so only those keys are tested.
 fn covers(spans: &[Span], range: &Span) -> bool {
     let ends = spans.iter().filter_map(|(_, end)| end.as_ref());
     let mut probes = ends.filter(|end| contains(range, end)).chain([&range.0]);

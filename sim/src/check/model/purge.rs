@@ -28,6 +28,7 @@ impl Model {
         }
         let purged = self.v3.purge(at).revision;
         if revision > purged {
+            // v2 history is cleared through the first event of the last purged revision.
             let revision_at = |index| self.v3.revision_at_v2_index(index);
             let is_purged =
                 |&index: &u64| revision_at(index) <= revision && revision_at(index - 1) < revision;

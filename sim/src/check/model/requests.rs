@@ -76,11 +76,12 @@ impl ResponseCache {
         let mut cached = self.responses.iter();
         let mut found = cached.position(|cached| same_request(request, &cached.request));
         // Eviction runs only when entries are applied, so an idle cluster keeps expired responses.
-        let is_expired =
-            |&mut position: &mut usize| now.since(self.responses[position].last_used_at) > age;
+        // One with an opaque ID is evicted here, instead of being returned.
         if !is_numbered(request)
-            && let Some(position) = found.take_if(is_expired)
+            && let Some(position) = found
+            && now.since(self.responses[position].last_used_at) > age
         {
+            found = None;
             self.last_opaque_evicted = self
                 .last_opaque_evicted
                 .max(self.responses.remove(position).last_used);

@@ -135,6 +135,7 @@ impl Model {
             }
             Op::Txn(txn) => {
                 let (succeeded, ops) = self.v3.branch(self.v3.revision_at(self.applied()), txn);
+                // For coverage only: note a transaction that is a compare-and-swap of one key.
                 if let ([compare], [Op::Put(put)]) = (&txn.compare[..], &txn.success[..])
                     && let (Relation::Equal, Target::Value(old)) =
                         (compare.relation, &compare.target)

@@ -51,6 +51,7 @@ pub(super) fn row_size(
 /// The bytes that a v3 response adds to [`CommandResult::Done`]. It is stored as the value of a
 /// blank event.
 pub(super) fn v3_response_size((revision, reply): &V3Response) -> u64 {
+    /// The encoded size of that event without its value, in bytes.
     const BLANK_EVENT: u64 = 14;
     let stored = if returns_keys(reply) {
         &Err(Error::ResultLost)

@@ -146,7 +146,11 @@ pub(crate) fn lease_checked(invocation: &Invocation) -> Option<&Call> {
 }
 
 fn require(is_allowed: bool) -> Result<(), Denial> {
-    is_allowed.then_some(()).ok_or(Denial::Forbidden)
+    if is_allowed {
+        Ok(())
+    } else {
+        Err(Denial::Forbidden)
+    }
 }
 
 fn allows_call(rights: Rights<'_>, user: Option<&str>, request: &Request) -> bool {

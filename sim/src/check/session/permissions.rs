@@ -144,7 +144,8 @@ impl RequestCheck {
         actual.ensure(refusal != Some(&Refusal::AuthChanged), "U4", || {
             format!("{intent:?} fails because users or roles changed, and is not repeated")
         })?;
-        // A member that forwarded a write may get its stored response from a later copy.
+        // A forwarded write may be in the log twice, and the response may carry the index of the
+        // duplicate. That index does not say when the write took effect, so it is ignored.
         let is_forwardable = matches!(intent, Intent::Edit(_) | Intent::Write(_, _, None))
             || matches!(intent, Intent::Call(it) if !Access::of_v3(it).is_read());
         let index = submission.and_then(Submission::index);
@@ -154,7 +155,8 @@ impl RequestCheck {
             Some(at) => at,
             None => self.applied,
         };
-        // A stored response says nothing about the node that is there now.
+        // A write with a request ID may get a cached response, which says nothing about the kind of
+        // node that is at its path now.
         let is_directory = self
             .found_directory
             .filter(|_| !matches!(intent, Intent::Write(_, _, Some(_))));
@@ -182,7 +184,8 @@ impl RequestCheck {
         intent: &Intent,
         denial: Denial,
     ) -> Verdict {
-        // A member judges the stored refusal of another copy by the permissions that it had itself.
+        // A write with a request ID may get the cached refusal of another copy of it. The member
+        // turns that into a denial by its own permissions, which may be stale.
         let may_be_stored = matches!(intent, Intent::Write(_, _, Some(_)))
             && denial == Denial::Forbidden
             && self.admitted.is_some();

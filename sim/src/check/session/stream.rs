@@ -84,6 +84,7 @@ impl StreamCheck {
         may_be_busy: bool,
     ) {
         let id = options.id;
+        // ID 0 lets the stream choose, so a pending request with ID 0 may take any ID.
         let is_pending = self
             .creating
             .iter()
@@ -191,7 +192,10 @@ impl StreamCheck {
 
     /// S1: a cancel request takes effect as soon as the earlier create requests are answered.
     pub(crate) fn check_cancel_handled(&mut self, actual: TrueState<'_>) -> Verdict {
-        let canceled = self.canceling.take_if(|_| self.creating.is_empty());
+        if !self.creating.is_empty() {
+            return Ok(());
+        }
+        let canceled = self.canceling.take();
         let is_ignored = canceled.is_some_and(|id| self.open.contains_key(&id));
         actual.ensure(!is_ignored, "S1", || {
             format!("the request to cancel {canceled:?} is ignored on {self:?}")
@@ -223,6 +227,7 @@ impl StreamCheck {
         })
     }
 
+    /// Whether the oldest create request justifies this response. Also records the watch as open.
     fn is_valid_creation(
         &mut self,
         actual: TrueState<'_>,
@@ -234,7 +239,12 @@ impl StreamCheck {
             return false;
         };
         let has_valid_id = match request.options.id {
-            0 => id >= 0 && self.last_assigned.replace(id) < Some(id),
+            0 if id < 0 => false,
+            // The stream assigns the ID, and must assign rising ones.
+            0 => {
+                let previous = self.last_assigned.replace(id);
+                previous < Some(id)
+            }
             chosen => id == chosen && id != WHOLE_STREAM,
         };
         let keys = &request.filter.keys;
@@ -294,6 +304,7 @@ impl StreamCheck {
         }
     }
 
+    /// Whether the progress was requested and skips no event. Also advances the watches it covers.
     fn is_valid_progress(&mut self, actual: TrueState<'_>, id: i64, revision: i64) -> bool {
         let advance = |watch: &mut OpenWatch| {
             let mut events = actual
@@ -311,8 +322,9 @@ impl StreamCheck {
                 watch.request.options.progress_notify && advance(watch)
             });
         }
-        self.awaited_revision
-            .take_if(|awaited_revision| *awaited_revision <= revision);
+        if self.awaited_revision.is_some_and(|it| it <= revision) {
+            self.awaited_revision = None;
+        }
         let was_requested = self.progress_requests > 0;
         self.progress_requests = self.progress_requests.saturating_sub(1);
         was_requested && self.open.values_mut().all(advance)

@@ -104,6 +104,7 @@ fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let mut floor_max = floor_min.max(model.v3.revision_at_v2_index(last_dropped) + 1);
     // The revision of an activation or import may have no v2 event.
     floor_max = floor_max.max(model.v3.revision_at_v2_index(last_dropped + 1));
+    // The newest revision must stay available, apart from the exceptions above.
     let last_change = model.change_at(store.revision().0);
     let last_event_has_newest_revision = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());

@@ -25,6 +25,8 @@ impl Checks {
         let (at, request) = (header.index(), &call.request);
         let (response_revision, reply) = response;
         let revision = self.model.v3.revision_at(at);
+        // The model computes no hashes. The first one reported for a revision is expected from then
+        // on.
         if let (&Request::HashKv(requested), &Ok(Reply::Hash { hash, .. })) = (request, reply) {
             self.v3
                 .hashes
@@ -84,6 +86,7 @@ impl Checks {
         };
         let (revision, reply) = self.model.v3_response(at)?;
         let is_same_request = match (request, &call_in(command)?.request, reply) {
+            // The entry renews a batch of leases, from which each keepalive gets its own result.
             (&Request::KeepAlive(id), Request::Renew(ids), Ok(Reply::Renewed(ttls))) => {
                 let ttl = ttls[ids.iter().position(|&other| other == id)?];
                 return Some((*revision, ttl.map(|ttl| Reply::Lease { id, ttl })));
@@ -101,6 +104,8 @@ impl Checks {
                 },
                 _,
             ) => {
+                // As in etcd, the member chooses an ID in place of 0, and raises the TTL to 1.5
+                // election timeouts, rounded up to seconds.
                 let ttl_min = (self.config.election_timeout * 3 / 2)
                     .as_nanos()
                     .div_ceil(1_000_000_000);

@@ -206,6 +206,8 @@ impl Checks {
         cursors.for_each(|cursor| cursor.may_lose_history = true);
     }
 
+    /// Checks an update that a member sends to a v3 watch or stream (A4 to A6), and its credit
+    /// (W11).
     pub(crate) fn check_v3_update(
         &mut self,
         node_index: usize,
@@ -253,6 +255,7 @@ impl Checks {
                     prev_kv: event.prev_kv,
                 };
                 let events: Vec<_> = batch.events().map(convert).collect();
+                // The rest, up to the delivery, only records coverage.
                 let has_multi_key_revision = events
                     .windows(2)
                     .any(|it| it[0].kv.mod_revision == it[1].kv.mod_revision);

@@ -4,7 +4,10 @@
 //! The order is verified operation by operation, so it cannot make an invalid history pass. It
 //! avoids an infeasible search when hundreds of writes have unknown outcomes.
 //!
-//! The parent module defines the terms *place*, *fit*, *gap* and *filler*.
+//! A *partition* is a top-level key or directory. To *place* an operation is to append it to the
+//! linearization, and it *fits* if the state there would produce its response. A *gap* is a v2
+//! index that responses show but no acknowledged write has. Its *filler* is the unacknowledged
+//! write that is assumed to have that index.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +55,8 @@ impl<'a> Guide<'a> {
     }
 }
 
-/// Maps the real paths of unobserved in-order keys to their placeholder IDs.
+/// For each in-order key (from a v2 POST) whose name no client saw: its real path, and the ID of
+/// the made-up path under which the search stores it.
 type Placeholders<'a> = BTreeMap<&'a Path, PathId>;
 
 impl Search<'_> {
@@ -61,11 +65,11 @@ impl Search<'_> {
     pub(in super::super) fn try_order(&mut self, changes: &[&Change]) -> bool {
         let mut placeholders = Placeholders::new();
         for change in changes {
-            let (_, deadline) = self.place_reads();
+            let (_, invoked_by) = self.place_reads();
             if self.required_left == 0 {
                 return true;
             }
-            if !self.place_change(change, deadline, &mut placeholders) {
+            if !self.place_change(change, invoked_by, &mut placeholders) {
                 return false;
             }
         }
@@ -73,11 +77,13 @@ impl Search<'_> {
         self.required_left == 0
     }
 
-    /// Places the operation that made `change`. It must have been invoked by `deadline`.
+    /// Places the operation that made `change`. Real-time order requires that it was invoked no
+    /// later than `invoked_by`, the earliest return time among the required operations still
+    /// unplaced.
     fn place_change<'c>(
         &mut self,
         change: &'c Change,
-        deadline: u64,
+        invoked_by: u64,
         placeholders: &mut Placeholders<'c>,
     ) -> bool {
         // An operation or a gap may already be known to have the index of this change.
@@ -85,17 +91,17 @@ impl Search<'_> {
         if let Some(indexed_op) = indexed_op
             && !matches!(self.ops[indexed_op].observed, Observed::Gap(..))
         {
-            let fits = self.ops[indexed_op].invoked <= deadline && self.try_apply(indexed_op);
+            let fits = self.ops[indexed_op].invoked <= invoked_by && self.try_apply(indexed_op);
             if fits {
                 self.mark_placed(indexed_op);
             }
             return fits;
         }
         if change.action == Action::Expire {
-            return self.place_expiry(change, deadline, placeholders);
+            return self.place_expiry(change, invoked_by, placeholders);
         }
         // Among identical writes use the earliest, since later changes may need the others.
-        let unacknowledged: Vec<usize> = self.placeable(&self.unindexed, deadline).collect();
+        let unacknowledged: Vec<usize> = self.placeable(&self.unindexed, invoked_by).collect();
         for op in unacknowledged {
             let request = self.ops[op].request;
             if !could_cause(&request, change, self.prepared) {
@@ -110,7 +116,9 @@ impl Search<'_> {
                 None => self.try_apply(op),
             };
             if fits && self.produced_node(&request, change) {
-                indexed_op.into_iter().for_each(|gap| self.mark_placed(gap));
+                if let Some(gap) = indexed_op {
+                    self.mark_placed(gap);
+                }
                 self.mark_placed(op);
                 if let Request::Append { child, .. } = request {
                     placeholders.insert(&change.path, child);
@@ -122,10 +130,12 @@ impl Search<'_> {
         false
     }
 
+    /// Expires the node of `change` if its TTL can have run out by the time `invoked_by`, and
+    /// returns whether it did.
     fn place_expiry(
         &mut self,
         change: &Change,
-        deadline: u64,
+        invoked_by: u64,
         placeholders: &Placeholders<'_>,
     ) -> bool {
         let placeholder = placeholders.get(&change.path).copied();
@@ -133,7 +143,7 @@ impl Search<'_> {
             return false;
         };
         let lease = self.state.node(path).and_then(|node| node.lease);
-        let is_due = lease.is_some_and(|lease| lease.earliest <= deadline);
+        let is_due = lease.is_some_and(|lease| lease.earliest <= invoked_by);
         if is_due {
             self.state.expire(path);
         }

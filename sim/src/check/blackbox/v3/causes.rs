@@ -21,10 +21,13 @@ enum Cause {
     /// The call at this position among those without a response.
     Unanswered(usize),
     LeaseEnded(i64),
-    /// A lock call or the expiry of a v2 key. The events themselves show that these happen once.
+    /// A lock call or the expiry of a v2 key. Neither needs to be marked as used, because the
+    /// events already show that it happens only once.
     Other,
 }
 
+/// Finds the possible causes of each revision that no acknowledged write created. Records in
+/// `leases` the lease ends that this reveals.
 pub(super) fn check(
     history: &History,
     log: &Log,
@@ -80,7 +83,8 @@ pub(super) fn check(
         {
             causes.push(cause);
         }
-        // With several possible causes, drawing conclusions from one could raise a false alarm.
+        // Use up a call, or record the end of a lease, only if it is the sole possible cause. A
+        // guess among several could raise a false alarm later.
         match causes[..] {
             [] => return Err(unexplained_revision(events, observed, deadline)),
             [Cause::Unanswered(position)] => _ = unanswered.swap_remove(position),

@@ -48,6 +48,7 @@ impl<'a> Leases<'a> {
             return;
         };
         match *response {
+            // A revocation succeeded, or TimeToLive did not find the lease.
             Response::V3(revision, Reply::Done | Reply::TimeToLive { granted: 0, .. }) => {
                 return self.on_ended(id, *at, Some(revision));
             }
@@ -58,7 +59,8 @@ impl<'a> Leases<'a> {
                 lease.deadline = lease.deadline.max(promised);
             }
             Response::V3(_, Reply::TimeToLive { .. }) | Response::Locked(..) => {}
-            // A transaction's events show whether it used the lease.
+            // These do not prove that the lease exists: a transaction may name it in a branch that
+            // did not run. `check` looks at the events instead.
             Response::V3(..) | Response::Rejected(_) | Response::V2Done | Response::V2Found(_) => {
                 return;
             }

@@ -65,6 +65,7 @@ impl Log {
         Ok(log)
     }
 
+    /// Adds the events of an unfiltered watch. It extends `last` only if it starts without a gap.
     fn merge(&mut self, watch: &WatchRecord) -> Verdict {
         for (_, update) in &watch.updates {
             if watch.filter.start_revision <= self.last + 1 {
@@ -169,6 +170,7 @@ impl Log {
         (result, events.cloned().collect())
     }
 
+    /// Runs `op` on `state`. As in etcd, all comparisons see the revision `before` the request.
     fn execute(&self, state: &mut Mvcc, before: i64, op: &Op) -> OpResult {
         match op {
             Op::Range(range @ Range { revision: 1.., .. }) => {

@@ -17,7 +17,8 @@ impl Order {
         let mut observations = Vec::from_iter(updates.map(|(at, update)| (*at, update.revision())));
         observations.push((Time(0), history.base));
         observations.extend(history.records.iter().filter_map(|it| observation(it, log)));
-        // A v2 read of a missing key names no revision. It saw at least the first one that fits.
+        // A v2 read of a missing key names no revision. It saw at least the first revision without
+        // that key, counting from the highest one observed before the read began.
         let order = Self::from_observations(observations.clone());
         for record in &history.records {
             if let (Call::V2Get(key), Some((at, Response::V2Found(None)))) =
@@ -33,7 +34,8 @@ impl Order {
 
     fn from_observations(mut observations: Vec<(Time, i64)>) -> Self {
         observations.sort_unstable();
-        observations.dedup_by(|later, earlier| later.1 <= earlier.1);
+        // Keep only the observations that raise the highest revision so far.
+        observations.dedup_by(|(_, later), (_, earlier)| *later <= *earlier);
         Self { observations }
     }
 
@@ -52,6 +54,7 @@ impl Order {
     }
 }
 
+/// When the response of `record` arrived, and the revision that it reveals, if any.
 fn observation(record: &Record, log: &Log) -> Option<(Time, i64)> {
     let (at, response) = record.response.as_ref()?;
     let revision = match (&record.call, response) {
