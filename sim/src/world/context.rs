@@ -79,7 +79,7 @@ impl Context {
         self.faults.try_inject(fault, place, count, is_drawn)
     }
 
-    /// The same for a fault that takes effect later, and is counted only then.
+    /// Like [`Self::injects`], for a fault that takes effect later and is counted only then.
     pub(super) fn arms(
         &mut self,
         fault: Fault,
@@ -96,7 +96,7 @@ impl Context {
         self.seed.draw(purpose, stream, count)
     }
 
-    /// The same with a node's own stream.
+    /// Like [`Self::draw`], with the node's index as the stream.
     pub(super) fn draw_at(&self, purpose: Purpose, node_index: usize, count: u64) -> Draw {
         self.seed.draw(purpose, node_index as u64, count)
     }

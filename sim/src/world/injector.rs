@@ -64,7 +64,7 @@ impl Injector<'_> {
         }
     }
 
-    /// The same for a kind that [`Fault`] does not have.
+    /// Schedules the `count`-th fault of an added kind, unless its intensity is zero.
     pub(super) fn schedule_added(&mut self, kind: &AddedKind, count: u64) {
         let (fault, intensity) = (kind.id, self.ctx.faults.intensity(kind.id));
         if let Some(mean) = (nanos(self.ctx.timeout_max()) * kind.gap * 100).checked_div(intensity)

@@ -132,8 +132,8 @@ impl Nodes {
         process.replica.handle_input_for(local, input, failover);
     }
 
-    /// A leader may activate a format on any input. This gives it an empty one, so that the
-    /// checkers do not attribute the new entry to the input that follows.
+    /// A leader may append the entry that activates a new cluster format on any input. This feeds
+    /// it a `Deadline` first, so that the checkers do not attribute that entry to the next input.
     pub(super) fn allow_activation(&mut self, ctx: &Context, node_index: usize) {
         let local = self[node_index].clock.read(ctx.now);
         let supported = self.versions[node_index].running.automatic();
@@ -212,8 +212,8 @@ impl Nodes {
         }
     }
 
-    /// Grants back the credit that a large event cost beyond the single unit that clients account
-    /// for.
+    /// A watch's *credit* limits the events that it may be sent. Simulated clients count one unit
+    /// per event, but a large event costs more, so this grants the watch the difference.
     pub(super) fn refund_credit(
         &mut self,
         ctx: &Context,

@@ -1,5 +1,5 @@
-//! Lends each kind of work the parts of a [`Simulation`] that it needs. None of these can poll a
-//! replica.
+//! Builds *views* of a [`Simulation`]: structs that borrow only the fields that one component
+//! needs, such as the peer transport or the fault injector. No view can poll a replica for outputs.
 
 use super::Simulation;
 use super::connections::Transport;

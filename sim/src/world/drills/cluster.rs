@@ -27,7 +27,7 @@ const WORK_UNIT: Duration = Duration::from_micros(10);
 const STEP_MIN: Duration = Duration::from_micros(50);
 /// The time for a sync, or for a message within a site.
 pub(super) const LATENCY: Duration = Duration::from_micros(300);
-/// The work that grows with the size of one request, for the largest one here.
+/// The extra work that a step may do for the largest single request of any drill.
 const REQUEST_WORK_MAX: u64 = 200;
 
 pub(super) struct Cluster {
@@ -35,6 +35,7 @@ pub(super) struct Cluster {
     pub(super) now: Instant,
     pub(super) config: Config,
     round_trip: Duration,
+    /// The number of inputs delivered, which orders those that arrive at the same time.
     inputs: u64,
 }
 
@@ -44,8 +45,9 @@ pub(super) struct Member {
     pub(super) work_unit: Duration,
     pub(super) sync_time: Duration,
     pub(super) checkpoint_time: Duration,
-    /// By time of arrival, then in order.
+    /// Pending inputs, by time of arrival and then by sequence number.
     inbox: BTreeMap<(Instant, u64), Input>,
+    /// The member takes no step before this time.
     pub(super) busy_until: Instant,
 }
 
@@ -195,6 +197,7 @@ impl Member {
         due.expect("a member has timers").max(self.busy_until)
     }
 
+    /// Handles the inputs and the timer that are due, and checks the bound on a step's work (B8).
     fn step(
         &mut self,
         now: Instant,
@@ -205,7 +208,8 @@ impl Member {
         let mut before = replica.work_done();
         let mut total = 0;
         let mut check = |replica: &Replica| {
-            let work = replica.work_done() - std::mem::replace(&mut before, replica.work_done());
+            let work = replica.work_done() - before;
+            before = replica.work_done();
             total += work;
             let bound = replica.policy().step_work_bound(config).unwrap_or(0);
             let bound = bound + REQUEST_WORK_MAX + replica.watches().len() as u64 / 4;

@@ -14,7 +14,7 @@ use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
-/// Enough retries that lost messages cannot use them all up.
+/// The time limit of each phase. It allows for many retries, since messages can be lost.
 const PHASE_MAX: Duration = Duration::from_secs(30);
 
 pub(super) fn run(mut draw: Draw) -> Verdict {

@@ -1,4 +1,7 @@
-//! Runs ordinary clients beside one kind of crowd on a small client budget.
+//! Runs ordinary clients beside a *crowd*, a group of clients that strains a small client budget.
+//!
+//! The *client budget* is the memory that all clients together may make a member hold. Core's
+//! [`Admission`] charges each connection and request to it, and evicts clients when it runs short.
 //!
 //! The ordinary clients are never refused or cut off, and the crowd neither exceeds the budget nor
 //! reconnects in a storm (B12). Once all have left, the budget holds nothing (B11).
@@ -24,7 +27,8 @@ const FOREVER: Duration = Duration::from_secs(3600);
 /// A common deadline of clients.
 const ORDINARY_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The pace of GOAWAY, and its burst. Each client that has waited 2 s may cause one more.
+/// The rate and the burst at which a member may close idle connections with GOAWAY. Each client
+/// that has waited 2 s for memory may cause one more.
 const RECONNECTS_PER_SECOND: usize = 50;
 
 /// A group of clients that repeat the same request.
@@ -41,8 +45,9 @@ struct Role {
     pause: Duration,
     /// Whether it neither sends nor reads during a request.
     stalls: bool,
-    /// The bytes per tick that its request is charged, and that a library allocates without that.
+    /// The bytes per tick by which its request's charge grows.
     growth: usize,
+    /// The bytes per tick that a library allocates for it, which are not charged to the budget.
     leak: usize,
 }
 
@@ -71,7 +76,7 @@ const GREEDY: Role = Role {
     ..WATCHER
 };
 
-/// All share the address of the ordinary clients.
+/// The kinds of crowd. All connect from the same address as the ordinary clients.
 #[rustfmt::skip]
 const CROWDS: [Role; 8] = [
     // Watchers that stop reading.
@@ -83,7 +88,7 @@ const CROWDS: [Role; 8] = [
     Role { count: 60, user: Some("greedy"), bytes: 300 << 10, ..GREEDY },
     // More clients with a watch than fit.
     Role { count: 700, ..GREEDY },
-    // Input that leaks.
+    // Clients whose input makes a library allocate memory that is not charged.
     Role { count: 30, has_login: false, leak: 100 << 10, ..GREEDY },
     // More uploads, and more connections, than fit at once.
     Role { count: 30, kind: ChargeKind::Upload, bytes: 1 << 20, pause: TICK, ..WRITER },
@@ -156,13 +161,14 @@ impl Drill {
         }
         self.measure();
         self.poll()?;
-        // Input and events are charged after they are allocated.
+        // Allow a small excess, since input and events are charged only after their allocation.
         let resident = self.resident();
         ensure(resident <= TOTAL + TOTAL / 16, "B12", &[], || {
             format!("clients hold {resident} bytes of {TOTAL}")
         })
     }
 
+    /// Advances one client, which connects, then repeatedly opens, holds and closes a request.
     fn step(&mut self, position: usize) -> Verdict {
         let (now, client) = (self.now, &mut self.clients[position]);
         let role = client.role;
@@ -181,6 +187,7 @@ impl Drill {
             (Some(connection), Some(request)) if now < client.due => {
                 self.admission.force_input(now, request, role.growth);
                 client.leaked += role.leak;
+                // A library can allocate a hundred times the size of such input.
                 if (self.admission).set_stray_input(connection, client.leaked / 100) {
                     self.measure();
                 }

@@ -1,8 +1,8 @@
 //! Drills: short runs of core's small state machines on their own, at the start of a seed.
 //!
-//! They use the same checkers as the cluster, and reach what an honest cluster rarely or never
-//! does: greedy clients, lasting overload, corrupt members, and distant members on a network
-//! without jitter.
+//! They use the same checkers as the main simulation, and cover what that rarely or never reaches:
+//! greedy clients, lasting overload, corrupt members, and distant members on a network without
+//! jitter.
 
 mod cluster;
 mod greedy;
@@ -22,9 +22,9 @@ const STREAM: u64 = 1 << 52;
 
 type Drill = fn(Draw) -> Verdict;
 
-/// Each drill, with the number of its random stream and the number of seeds per run.
+/// Rows of `(drill, its random stream, n)`. The drill runs in one of `n` seeds.
 const DRILLS: [(Drill, u64, u64); 7] = [
-    // This takes about as long as the rest of a seed.
+    // The greedy drill takes about as long as the rest of a seed.
     (greedy::run, 3, 4),
     (overload::run, 10, 3),
     (memory::run, 11, 4),

@@ -48,7 +48,8 @@ pub(super) fn path(key: &str) -> Path {
     Path::new(key.as_bytes()).expect("the key is a valid path")
 }
 
-/// Grants the user both directories, but not the keys between them.
+/// Enables authentication, and grants [`USER`] the prefixes `/k/a/` and `/k/c/`, but not the keys
+/// between them.
 pub(super) fn restrict_user() -> Operation {
     let user = User {
         password: String::new(),

@@ -1,4 +1,8 @@
-//! Checks the quotas of prefixes on a cluster (B13), and the rates of one member (B14).
+//! Checks the *rules* that limit a key prefix or a user: storage quotas on a cluster (B13), and
+//! rate limits on one member (B14).
+//!
+//! A member reserves quota for each write in flight. It replaces a transaction's branch that does
+//! not fit by a *fence*, an operation that fails the request if that branch is taken.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +21,19 @@ use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 use crate::world::command;
 
+/// Two nested prefixes that have rules.
 const OUTER: &str = "/q/";
 const INNER: &str = "/q/e/";
+/// What the store counts for each key besides its name and value.
+const KEY_OVERHEAD_BYTES: usize = 128;
 const WRITES: u64 = 120;
 const IN_FLIGHT_MAX: usize = 4;
 /// The most that one write adds: its key and value, and a directory.
 const WRITE_BYTES_MAX: u64 = 500;
 
+/// How long the flood of requests lasts.
 const FLOOD: Duration = Duration::from_secs(6);
+/// The memory of one request that waits for a rate limit, and the limit for all of them.
 const WAITER_BYTES: usize = 100;
 const WAITING_BYTES_MAX: usize = 4000;
 const RESPONSE_BYTES: u64 = 50;
@@ -57,7 +66,7 @@ fn measure(store: &Store) -> [u64; 2] {
     let snapshot = store.snapshot();
     let [outer, inner] = [OUTER, INNER].map(|it| KeyRange::of_prefix(it.as_bytes()));
     let list = |range| snapshot.value_lengths(range);
-    let sizes = list(&outer).map(|(key, length)| key.len() + length + 128);
+    let sizes = list(&outer).map(|(key, length)| key.len() + length + KEY_OVERHEAD_BYTES);
     [sizes.sum::<usize>() as u64, list(&inner).count() as u64]
 }
 
@@ -75,7 +84,8 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
     while (cluster.members.iter()).any(|it| it.replica.store().auth().rules().is_empty()) {
         cluster.step()?;
     }
-    // New keys through one member never exceed a quota.
+    // If all writes create new keys through one member, the quota must hold exactly. Otherwise it
+    // may be exceeded by the writes in flight.
     let is_exact = draw.one_in(2);
     let (mut in_flight, mut peaks) = ([0_u64; MEMBERS], [0; MEMBERS]);
     let mut quotas = [(); MEMBERS].map(|()| Quotas::default());
@@ -137,7 +147,7 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
     })
 }
 
-/// Also returns whether it may add data under a quota.
+/// A random put, delete or transaction, and whether it may add data under a prefix with a quota.
 fn random_write(draw: &mut Draw, name: u64) -> (Request, bool) {
     let directory = *draw.pick(&[OUTER, INNER, INNER, "/other/"]);
     let old = KeyRange::new(format!("{directory}{}", draw.below(24)).as_bytes(), b"");
@@ -159,7 +169,8 @@ fn random_write(draw: &mut Draw, name: u64) -> (Request, bool) {
     (Request::Kv(op), directory != "/other/")
 }
 
-/// One user floods [`INNER`], and also writes a few other keys under the wider rates.
+/// One user floods [`INNER`] with writes, which must be admitted at that prefix's rates. Root,
+/// keepalives and the user's occasional writes elsewhere under [`OUTER`] must not wait.
 fn flood_rates(draw: &mut Draw) -> Verdict {
     let [calls, bytes] = [draw.between(1, 20), draw.between(200, 5000)];
     let root = AuthEdit::User(Auth::ROOT.into(), Some(User::default()));
@@ -178,7 +189,9 @@ fn flood_rates(draw: &mut Draw) -> Verdict {
     };
     let (mut rates, mut now) = (Rates::default(), Instant::default());
     rates.configure(now, &auth);
-    let (mut next, mut arrivals, mut waiting, mut admitted) = (now, 0, 0, [0_u64; 2]);
+    let (mut next, mut arrivals, mut waiting) = (now, 0, 0);
+    // The calls and the bytes that have been admitted.
+    let mut admitted = [0_u64; 2];
     let end = now + FLOOD;
     while let Some(due) = rates
         .deadline()
@@ -190,7 +203,8 @@ fn flood_rates(draw: &mut Draw) -> Verdict {
         let mut started = Vec::new();
         for ((demand, deadline, timeout), verdict) in rates.poll(now) {
             waiting -= 1;
-            // The rule must have been busy for as long as the request has waited.
+            // A request may be refused only at its deadline, and only if the admitted requests have
+            // used up the rates for at least as long as it has waited.
             let busy = admitted[0] as f64 / calls as f64 + admitted[1] as f64 / bytes as f64;
             let is_fair = now == deadline && busy >= Duration::as_secs_f64(&timeout);
             ensure(verdict.is_ok() || is_fair, "B14", &[], || {
@@ -236,7 +250,8 @@ fn flood_rates(draw: &mut Draw) -> Verdict {
                 waiting += usize::from(has_room);
             }
         }
-        // Requests that start together have not seen each other's responses.
+        // Check the rates, with a burst of one second. Requests that start together are admitted
+        // before each other's responses are charged, so those bytes do not count.
         let (seconds, together) = (
             now.since(Instant::default()).as_secs_f64() + 1.0,
             started.len(),

@@ -1,8 +1,9 @@
 //! The part of the step-aside scenario in which checkpoints fail or hang, under enough writes to
-//! throttle the affected members.
+//! throttle the affected members (the *victims*). A member is *throttled*, and accepts no new data,
+//! while too much of its log is in no checkpoint. That part of the log is its *backlog*.
 //!
 //! If the others are a healthy majority, they must serve (V11). If not, leadership must stay where
-//! it is (V2). In both cases a client that keeps renewing its lease or TTL must keep it (T11).
+//! it is (V2). In both cases the *holder*, a client that renews a lease or TTL, must keep it (T11).
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::check::liveness::{self, Leader};
 use crate::check::{Verdict, Violation, ttl};
 use crate::rng::Draw;
 
-/// More than twice the large writes that the highest limit needs.
+/// More than twice the number of large writes needed to exceed the highest backlog limit.
 const FILL_WRITES_MAX: usize = 40;
 
 /// What happens to the checkpoints of a member.
@@ -30,7 +31,7 @@ pub(crate) enum Obstruction {
 /// The members whose log waits for a checkpoint, and the client that holds a TTL meanwhile.
 #[derive(Clone, Debug)]
 pub(super) struct Backlog {
-    /// Several victims include the leader, and leave no healthy majority.
+    /// If there are several victims, the first is the leader, and no healthy majority remains.
     pub(super) victims: Vec<usize>,
     pub(super) holder: Holder,
     /// Whether the victims go on to refuse keepalives too.
@@ -42,20 +43,21 @@ pub(super) struct Backlog {
 
 #[derive(Clone, Debug)]
 enum Phase {
-    /// Large writes are sent. This many were so far.
+    /// Large writes build up the backlog. Holds the number of attempts so far.
     Fill(usize),
     /// All victims are throttled, with these last checkpoints.
     Throttled(Vec<LogId>),
     Over,
 }
 
-/// What a step of the backlog leaves to the rest of the scenario.
+/// Tells the step-aside scenario how to proceed after [`Backlog::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// Nothing. Only one client sends at a time, because a seed may allow only one pending write.
+    /// This step is used up, so send no probe. A seed may allow only one pending write at a time.
     Taken,
-    /// The victims have just become throttled.
+    /// The victims have just become throttled, so the scenario's deadlines start now.
     Begin,
+    /// Probe the members as usual.
     Continue,
     /// The fault must end early, because a victim is not throttled.
     End,
@@ -66,6 +68,8 @@ impl Backlog {
         let (mut victims, leader) = (cluster.roster.voters(), cluster.nodes.leader());
         draw.shuffle(&mut victims);
         victims.sort_by_key(|&it| Some(it) != leader);
+        // The victims are a random voter, the leader, or the leader and enough followers to block
+        // a quorum.
         match draw.below(5) {
             0 => victims = vec![victim],
             1 | 2 => victims.truncate(1),
@@ -98,6 +102,7 @@ impl Backlog {
         }
     }
 
+    /// Alternates between renewing the holder's TTL and building up or observing the backlog.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<Turn, Violation> {
         let holder = &mut self.holder;
         if holder.is_granted && cluster.checks.is_enabled() {
@@ -115,8 +120,10 @@ impl Backlog {
             Phase::Fill(_) if are_throttled => {
                 self.phase = Phase::Throttled(checkpoints);
                 cluster.abandon(cluster.ctx.probe_client())?;
-                for &victim in self.victims.iter().filter(|_| self.refuses_all) {
-                    cluster.change_policy(victim, |it| it.apply_backlog_max = Some(0));
+                if self.refuses_all {
+                    for &victim in &self.victims {
+                        cluster.change_policy(victim, |it| it.apply_backlog_max = Some(0));
+                    }
                 }
                 Ok(Turn::Begin)
             }
@@ -128,14 +135,14 @@ impl Backlog {
                 }
                 Ok(Turn::Taken)
             }
-            // A snapshot replaces a victim's backlog.
+            // A victim's checkpoint changes only if it installs a snapshot, which ends its backlog.
             Phase::Throttled(before) if *before == checkpoints => Ok(Turn::Continue),
             Phase::Over => Ok(Turn::Continue),
             Phase::Fill(_) | Phase::Throttled(_) => Ok(Turn::End),
         }
     }
 
-    /// Checks that members which are all in the same trouble do not pass leadership around.
+    /// Checks that leadership does not move when the victims leave no healthy majority.
     pub(super) fn check_leader_stays(&mut self, cluster: &Cluster<'_>) -> Verdict {
         let voters = cluster.roster.voters();
         let current = cluster.nodes.leader_of(&voters);

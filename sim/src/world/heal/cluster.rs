@@ -1,4 +1,4 @@
-//! What the heal phase can do to the cluster.
+//! The interface through which the heal phase and its scenarios act on the simulation.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

@@ -123,8 +123,9 @@ impl Holder {
         let voters = cluster.roster.voters();
         self.attempts += 1;
         let next = voters[(self.client + self.attempts) % voters.len()];
-        // The guarantee assumes that a client finds a working member in its time to reconnect.
+        // Retries go to the leader, since T11 assumes that a client finds a working member in time.
         let leader = cluster.nodes.leader().filter(|_| self.is_failing);
+        // The attempt and the client together make the request unique.
         let serial = ((self.attempts << 8) + self.client) as u64;
         let request = self.timer.write(!self.is_granted, serial);
         cluster.send_request(self.client, request, leader.unwrap_or(next));
@@ -142,6 +143,7 @@ impl Cluster<'_> {
             self.ctx.options.run.has_v3() && self.roster.committed.format() >= ClusterFormat::V3;
         let is_lease = prefers_lease && has_v3;
         Timer {
+            // An arbitrary base, which sets these IDs apart from those of the workload.
             id: 0x401d_0000 + number.cast_signed(),
             is_lease,
             ttl: if is_lease {

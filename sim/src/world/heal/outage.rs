@@ -72,7 +72,7 @@ enum Phase {
     Grant,
     /// The holders renew them in a healthy cluster.
     Before,
-    /// The outage lasts.
+    /// The outage is in progress.
     During,
     /// The members return.
     After,
@@ -115,7 +115,8 @@ impl Outage {
             let timer = cluster.timer(client as u64, is_lease, ttl);
             let pause_max = match cause {
                 _ if draw.one_in(4) => Duration::ZERO,
-                // A member that has just started cannot know how long the outage was.
+                // A restarted member cannot know how long the outage was, so it cannot allow for a
+                // long backoff.
                 Cause::Crash { .. } | Cause::Restart => timer.ttl / 3,
                 Cause::Partition | Cause::StalledDisks | Cause::Pause => {
                     timer.ttl.min(timeout * 30) - timeout * 2
@@ -124,7 +125,7 @@ impl Outage {
             Holder::new(client, timer, pause_max)
         });
         let holders: Vec<_> = holders.collect();
-        // The grace period has a limit of 30 election timeouts.
+        // Sometimes use TTLs that exceed the grace period's limit of 30 election timeouts.
         let ttl_max = timeout * *draw.pick(&[0, 0, 0, 36]);
         let ttls = holders.iter().map(|holder| holder.timer.ttl);
         let is_idle = draw.percent(50);
@@ -285,6 +286,7 @@ impl Outage {
         Ok(())
     }
 
+    /// Chooses the victims, and starts the outage.
     fn begin(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) {
         let (mut victims, leader) = (cluster.roster.voters(), cluster.nodes.leader());
         draw.shuffle(&mut victims);

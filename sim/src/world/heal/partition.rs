@@ -24,7 +24,8 @@ impl Heal {
         let forces_snapshot = forces_snapshot
             && config.log_bytes_max.max(config.checkpoint_bytes) <= RETAINED_BYTES_MAX;
         if !forces_snapshot && draw.percent(50) {
-            // The TTL expires while the leader is isolated, adding an entry after the clients'.
+            // This TTL expires while the leader is isolated, so the leader appends an entry of its
+            // own after the clients' writes.
             cluster.send_probe(cluster.short_ttl_write(), node_index);
             self.enter_stage(cluster, Stage::GrantBeforeIsolation(node_index));
             return Ok(());

@@ -49,7 +49,8 @@ impl Heal {
         self.since = now;
     }
 
-    /// Sends the next probe.
+    /// Sends the next of the [`PROBES`]: 0 and 1 to the leader, 2 to the second follower if there
+    /// is one, and 3 and 4 to the first.
     pub(super) fn send_next_probe(&self, cluster: &mut Cluster<'_>, leader: usize) {
         let others = self
             .healthy

@@ -1,5 +1,5 @@
 //! Scenario: a member needs a snapshot while all keys keep being overwritten, and the leader's disk
-//! has no room for the garbage of the whole transfer (V13).
+//! is too small to keep all the values that are overwritten during the transfer (V13).
 //!
 //! The first snapshot must arrive, the leader must keep accepting writes, and the member must catch
 //! up with at most one more snapshot once the writes have ended.
@@ -23,7 +23,8 @@ use crate::rng::Draw;
 const KEYS: u64 = 16;
 const VALUE_BYTES: u64 = 12_000;
 
-/// The longest history and log with which the data is most of the disk, and a snapshot is needed.
+/// The scenario needs a short history, so that live data takes most of the disk, and a short log,
+/// so that the member needs a snapshot.
 const HISTORY_BYTES_MAX: u64 = 100_000;
 const LOG_BYTES_MAX: usize = 10_000;
 
@@ -40,14 +41,17 @@ pub(super) struct Rejoin {
     duration: Option<Duration>,
     /// Whether each snapshot since the member's return was delivered.
     snapshots: Vec<bool>,
+    /// Whether the member's partition has ended.
     has_returned: bool,
+    /// Whether to slow down the garbage collection of value files.
     pub(super) starves_collections: bool,
 }
 
 impl Rejoin {
     pub(super) fn on_snapshot(&mut self, is_delivered: bool) {
-        self.snapshots
-            .extend(self.has_returned.then_some(is_delivered));
+        if self.has_returned {
+            self.snapshots.push(is_delivered);
+        }
     }
 
     pub(super) const fn take_duration(&mut self) -> Option<Duration> {
@@ -78,15 +82,19 @@ impl Rejoin {
         })
     }
 
+    /// Isolates the member, writes each key twice, shrinks the leader's disk and reconnects the
+    /// member. Writes continue until the first snapshot transfer ends.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let (leader, member, voters) = (self.leader, self.member, cluster.roster.voters());
         let timeout_max = cluster.ctx.timeout_max();
         let is_full = cluster.nodes[leader].running().disk_full;
-        // The member refuses the second one while it is installing the first.
+        // Two snapshots may be delivered. One more may fail between them, since the member refuses
+        // a snapshot while it is installing the first.
         let is_steady = [&[true, true][..], &[true, false, true]]
             .iter()
             .any(|allowed| allowed.starts_with(&self.snapshots));
-        // History may fill the disk up to the headroom, which in production holds several writes.
+        // History may fill the disk except for the headroom. In production that holds several
+        // writes. If a seed's does not, the disk may fill up, and only convergence is checked.
         let headroom =
             SpaceLimits::new(&cluster.ctx.options.config, &cluster.ctx.limits, 0).headroom_bytes;
         let is_right = is_steady && !is_full || headroom < 2 * VALUE_BYTES;
@@ -116,7 +124,7 @@ impl Rejoin {
         if self.writes == 0 {
             cluster.network_mut().block(member, Direction::Both);
         } else if self.writes == 2 * KEYS {
-            // Room for three more copies of the data, while six are written.
+            // Leave space for three more copies of the data, while six are written.
             let spare = KEYS * VALUE_BYTES * 3 + 4 * cluster.ctx.limits.segment_bytes;
             let files = &cluster.storages[leader].files;
             files.set_capacity(files.used() + spare);

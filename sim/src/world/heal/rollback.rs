@@ -47,10 +47,13 @@ pub(super) struct Rollback {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
+    /// Copies the member's disk, unless the fault phase has left a copy to use.
     Copy,
     /// Waits for a leader, to commit a write that the copy lacks.
     Write,
+    /// Restarts the member on the copy.
     Restore,
+    /// Checks that the member has noticed the rollback and is repaired.
     Repair,
 }
 
@@ -125,6 +128,7 @@ impl Rollback {
         })
     }
 
+    /// Carries out the current phase once the cluster has converged and is idle.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let (node_index, voters) = (self.node_index, cluster.roster.voters());
         let timeout = cluster.ctx.timeout_max() * 20 + cluster.backlog_time(&voters);

@@ -1,4 +1,6 @@
 //! Selects and runs the scenarios that keep their own state and end the run.
+//!
+//! Each injects one fault into a cluster that has fully healed. A run has at most one.
 
 use std::time::Duration;
 
@@ -47,12 +49,13 @@ impl Heal {
         }
     }
 
-    /// How long the transfer that begins now is to take, if a scenario says so.
+    /// How long the snapshot transfer that begins now must take, if the scenario sets that.
     pub(crate) fn take_snapshot_duration(&mut self) -> Option<Duration> {
         self.rejoin()?.take_duration()
     }
 
-    /// Whether a collection makes hardly any progress unless a checkpoint waits for it.
+    /// Whether the garbage collection of value files is slowed down, so that it makes hardly any
+    /// progress unless a checkpoint waits for it.
     pub(in crate::world) fn starves_collections(&self) -> bool {
         matches!(&self.scenario, Some(Scenario::Rejoin(rejoin)) if rejoin.starves_collections)
     }

@@ -17,8 +17,8 @@ use crate::faults::kind::Fault;
 const LATENCY_MAX: Duration = Duration::from_millis(25);
 
 impl Heal {
-    /// Repeats the probes for latency, if a heartbeat interval is long enough to be distinguished
-    /// from a few messages and syncs.
+    /// Repeats the probes to measure their latency. Skips that if the heartbeat interval is so
+    /// short that waiting for a heartbeat would go unnoticed.
     pub(super) fn begin_latency_check(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let all = cluster.roster.voters();
         let is_too_short = cluster.ctx.options.config.heartbeat_interval < LATENCY_MAX * 2;
@@ -35,8 +35,8 @@ impl Heal {
     pub(super) fn check_latency(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let all = cluster.roster.voters();
         let leader = cluster.nodes.leader_of(&all);
-        let is_open = cluster.is_probe_pending();
-        let probe_latency = if is_open {
+        let is_pending = cluster.is_probe_pending();
+        let probe_latency = if is_pending {
             self.waited(cluster)
         } else {
             self.probe_latency

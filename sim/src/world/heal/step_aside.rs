@@ -30,9 +30,11 @@ const NEVER_REACHED: V2Index = V2Index(u64::MAX >> 2);
 pub(super) struct StepAside {
     cause: Cause,
     victim: usize,
-    /// When the fault begins, when clients may rely on the members again, and when it ends.
+    /// When the fault begins.
     start: Time,
+    /// From when each member must either serve or step aside.
     settled: Time,
+    /// When the fault ends.
     end: Time,
     is_injected: bool,
     writes: usize,
@@ -46,9 +48,9 @@ pub(super) struct StepAside {
 struct Probe {
     node_index: usize,
     sent: Time,
-    /// The latest revision of any member.
-    revision: V2Index,
-    /// The last class of clients that its member sent away.
+    /// The highest v2 index of any member.
+    index: V2Index,
+    /// The last of the [`Failover`] classes whose requests the member was refusing.
     sent_away: Option<Failover>,
 }
 
@@ -119,7 +121,8 @@ impl StepAside {
     }
 
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
-        if !std::mem::replace(&mut self.is_injected, true) {
+        if !self.is_injected {
+            self.is_injected = true;
             self.inject_fault(cluster)?;
         }
         if let Some(backlog) = &mut self.backlog {
@@ -136,6 +139,7 @@ impl StepAside {
         if cluster.ctx.now >= self.end {
             return self.await_victim_recovery(cluster);
         }
+        // Several victims leave no healthy majority to serve probes, so only leadership is checked.
         match self.backlog.as_mut().filter(|it| it.victims.len() > 1) {
             Some(_) if cluster.ctx.now < self.settled => Ok(()),
             Some(backlog) => backlog.check_leader_stays(cluster),
@@ -157,8 +161,8 @@ impl StepAside {
             let service = Service {
                 is_healthy: probe.node_index != self.victim,
                 has_responded: !is_pending,
-                has_written: replica.store().revision() > probe.revision,
-                is_current: replica.store().revision() >= probe.revision,
+                has_written: replica.store().revision() > probe.index,
+                is_current: replica.store().revision() >= probe.index,
                 impairment: replica.impairment(),
                 may_wait: probe.may_wait(cluster),
                 watches: watches.filter(|&it| it == Failover::Immediate).count(),
@@ -177,7 +181,7 @@ impl StepAside {
         self.last = Some(Probe {
             node_index,
             sent: cluster.ctx.now,
-            revision: latest.unwrap_or_default(),
+            index: latest.unwrap_or_default(),
             sent_away: classes.rfind(|&it| replica.sends_away(it)),
         });
         cluster.send_probe(cluster.unique_write(client), node_index);
@@ -236,8 +240,8 @@ impl StepAside {
 }
 
 impl Probe {
-    /// Whether a member that steps aside may leave the probe unanswered: it does not send its
-    /// client away, or began to only after it had forwarded the write, which may still succeed.
+    /// Whether a member that steps aside may leave the probe unanswered. It may if it does not yet
+    /// refuse this class of client, or if it had already forwarded the write, which may succeed.
     fn may_wait(&self, cluster: &Cluster<'_>) -> bool {
         let process = cluster.nodes[self.node_index].running();
         let mut requests = process.requests.iter();

@@ -44,8 +44,9 @@ impl Cluster<'_> {
         })
     }
 
-    /// The time that a cluster with minimal limits needs for its outstanding work, one entry at a
-    /// time: entries that a member of `healthy` has not applied or persisted, and expiries.
+    /// The time to allow for outstanding work: 20 ms for each entry that a member of `healthy` has
+    /// not applied or persisted, and for each TTL or lease that may expire. With the lowest limits,
+    /// a cluster handles these one at a time.
     pub(super) fn backlog_time(&self, healthy: &[usize]) -> Duration {
         let replicas = || {
             healthy
@@ -133,7 +134,8 @@ impl Nodes {
         let rafts = || healthy.iter().map(|&node_index| self.raft(node_index));
         let starts = rafts().flatten().map(Raft::log_start);
         let start = starts.max_by_key(|start| start.index).unwrap_or_default();
-        // A log can be long enough and still conflict.
+        // A member needs a snapshot if it lacks the entry at which the most compacted log starts.
+        // Compare IDs, since its log may reach that index with a conflicting entry.
         let is_behind = |raft: &Raft| {
             let first = raft.log_start();
             let entry = raft.entry(start.index).map(|entry| entry.id);

@@ -1,4 +1,7 @@
-//! The steps of tasks that reach a replica, and so run in the event loop.
+//! Handles session events in the event loop, and passes the messages of tasks to their replicas.
+//!
+//! A *task* simulates the server's handler of one call or stream (see the parent module). The
+//! `episodes` module decides what their clients do.
 
 use std::rc::Rc;
 

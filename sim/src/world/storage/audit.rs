@@ -1,11 +1,11 @@
-//! Checks what a member's files promise, by recovering copies of them.
+//! Checks a member's files by running recovery on copies of its volume.
 //!
-//! * **F5.** After a power cut, a member has its last checkpoint, all history that it has not
-//!   evicted, and the log that it had retained for a backup.
-//! * **F6.** Corruption stops a start only if live data needs the file. A running member finds and
+//! * **F5.** After a power cut, a member still has its last checkpoint, every history file
+//!   (*slice*) that it has not evicted to free space, and the log that it retains for backups.
+//! * **F6.** Corruption prevents a start only if it hits live data. A running member finds and
 //!   repairs all corruption by itself.
-//!
-//! Stray files violate B3, and purged values A8.
+//! * **B3.** An idle member keeps no *stray* file, that is, none that recovery would delete.
+//! * **A8.** Once a purge has finished, the values that it erased are in no file.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -32,12 +32,18 @@ use crate::env::tables::Tables;
 use crate::rng::{Draw, Purpose};
 use crate::world::power_cuts::Auditor;
 
-/// What a purge may keep, as of when its last stage began.
+/// The random streams for power cuts after a purge, and in the middle of a checkpoint.
+const PURGE_STREAM: u64 = STREAM | 1 << 32;
+const MIDWAY_STREAM: u64 = STREAM | 2 << 32;
+
+/// A member's state when it began to purge its tables. It determines what the purge may keep.
 #[derive(Debug)]
 pub(super) struct PurgeStart {
+    /// The volume's count of table changes. Rows overwritten or deleted until then must go.
     change_number: u64,
-    /// The v2 index of the checkpoint, and those of the values that it needs.
+    /// The v2 index of the checkpoint. Values written until then must go, unless they are needed.
     index: u64,
+    /// The v2 indexes of the values that the checkpoint or its history refers to.
     needed: BTreeSet<u64>,
 }
 
@@ -101,7 +107,7 @@ impl Storages {
         Ok(copy.state)
     }
 
-    /// A member that has lost its tables refuses to start, unless its log replaces them.
+    /// Deletes the tables. The member must refuse to start, unless its log can rebuild them.
     fn check_rebuild(&self, node_index: usize, intact: &Recovered) -> Verdict {
         let volume = intact.volume.copy();
         for (path, _) in volume.contents(FileKind::Tables) {
@@ -121,7 +127,8 @@ impl Storages {
         )
     }
 
-    /// A member whose log has lost entries before its last write does not vote as if it had them.
+    /// Flips a bit in the log. If the member then starts without some entries, it must know that it
+    /// needs repair (`held`), so that it does not vote as if it had them.
     fn check_corrupt_log(&self, node_index: usize, intact: &Recovered, draw: &mut Draw) -> Verdict {
         let volume = intact.volume.copy();
         let (path, bytes) = draw.pick(&volume.contents(FileKind::Log)).clone();
@@ -135,7 +142,8 @@ impl Storages {
             return Ok(());
         };
         let [found, expected] = [&state, &intact.state].map(|it| it.entries.last().map(|it| it.id));
-        // Corruption of the last write looks like a torn one. An emptied log takes another write.
+        // Recovery cannot tell a corrupt last write from a torn one, and drops it. That shows as a
+        // lower `persisted`, except if no entry is left: recovery then adds a write of its own.
         let is_torn = state.persisted < intact.state.persisted || found.is_none();
         ensure(
             found == expected || state.held.is_some() || is_torn,
@@ -169,9 +177,14 @@ impl Storages {
             .map(drop)
     }
 
-    /// Tries a start on a copy of `volume`, and undoes the corruption if live data or the open
-    /// slice needs that. The checkers cannot follow a store with placeholders in that slice.
-    /// Returns whether the start dropped history.
+    /// Makes sure that the simulation can continue from `volume` despite the injected `damage`.
+    ///
+    /// 1. Tries a start on a copy. If that gives a usable store, `volume` stays as it is.
+    /// 2. Otherwise restores the corrupt files on `volume`, as an operator would. That includes a
+    ///    start that loses events of the newest (open) slice, which the checkers cannot model.
+    /// 3. Checks that the damage justifies the result of the first start (F6).
+    ///
+    /// Returns whether the first start dropped history.
     pub(super) fn undo_fatal_damage(
         &self,
         node_index: usize,
@@ -193,20 +206,8 @@ impl Storages {
         let Ok((intact, _)) = self.recover_from(node_index, &volume.copy(), 0) else {
             return Ok(false);
         };
-        let is_right = match &tried {
-            Ok(store) if store.lost_slice().is_some() => {
-                store.hash() == intact.store.hash()
-                    && store.oldest_available() > store.revision()
-                    && rows(store)
-                        .filter(|it| !it.1)
-                        .eq(rows(&intact.store).filter(|it| !it.1))
-            }
-            // The log has replaced the tables.
-            Ok(_) => true,
-            Err(StartError::Damaged(_)) => hits_live_value(damage, &intact.store),
-            Err(_) => false,
-        };
-        ensure(is_right, "F6", &[node_index], || {
+        let is_justified = is_justified_by(damage, &tried, &intact.store);
+        ensure(is_justified, "F6", &[node_index], || {
             let (tried, paths) = (
                 tried.as_ref().map(Store::applied),
                 damage.iter().map(|it| (&it.path, it.offset)),
@@ -219,20 +220,22 @@ impl Storages {
         Ok(tried.is_ok_and(|store| store.lost_slice().is_some()))
     }
 
+    /// Checks that each slice of the store can be read and has the right events. Only the oldest
+    /// slices may have been evicted.
     fn check_history_files(
         &self,
         node_index: usize,
         copy: &Recovered,
         may_be_corrupt: bool,
     ) -> Verdict {
-        let (files, mut has_begun) = (&copy.shared.history, false);
+        let (files, mut is_past_evicted) = (&copy.shared.history, false);
         for info in copy.state.store.slices() {
-            let is_evicted = !has_begun && history::is_evicted(&files.directory, info.id);
+            let is_evicted = !is_past_evicted && history::is_evicted(&files.directory, info.id);
             if is_evicted || self.may_lose_history && history::is_marked(&files.directory, info.id)
             {
                 continue;
             }
-            has_begun = true;
+            is_past_evicted = true;
             let read = history::read(files, info.id).map(|events| info.describes(&events));
             ensure(
                 read == Ok(true) || read.is_err() && may_be_corrupt,
@@ -244,6 +247,7 @@ impl Storages {
         Ok(())
     }
 
+    /// Records what the purge that a node begins now may keep.
     pub(super) fn note_purge_start(&mut self, node_index: usize) -> Verdict {
         let copy = self.recover_copy(node_index, None)?;
         let store = &copy.state.store;
@@ -277,20 +281,18 @@ impl Auditor<'_> {
         self.check_backup_log(node_index, &copy)
     }
 
-    /// In some steps that write a checkpoint, prepares to check a power cut in the middle.
+    /// If the next step writes a checkpoint, sometimes has the volume copy itself partway through.
+    /// Returns the random numbers with which to audit that copy.
     pub(super) fn plan_midway_audit(&self, node_index: usize) -> Draw {
-        let stream = STREAM | 2 << 32 | node_index as u64;
+        let stream = MIDWAY_STREAM | node_index as u64;
         let mut draw = self
             .ctx
             .draw(Purpose::POWER_CUT_CHECK, stream, self.ctx.now.0);
         let node = &self.nodes[node_index];
-        if let Some(checkpoint) = node
-            .running()
-            .checkpoint
-            .as_ref()
-            .filter(|_| self.checks.is_enabled())
+        if let Some(checkpoint) = &node.running().checkpoint
+            && self.checks.is_enabled()
         {
-            // One that trims history also deletes files.
+            // A checkpoint that trims history also deletes files, so it is audited more often.
             let first = checkpoint.changes.slices.first().map(|slice| &slice.id);
             let trims = node
                 .tables
@@ -328,8 +330,9 @@ impl Auditor<'_> {
         Ok(copy)
     }
 
-    /// The retained log has only committed entries, without gaps. If it has the last entry of the
-    /// checkpoint, a power cut does not take that away, since the WAL may drop it.
+    /// Checks that the log retained for backups has only committed entries, without gaps. If it has
+    /// the checkpoint's last entry, that must survive the power cut (`cut`), since the WAL may have
+    /// dropped its own copy.
     fn check_backup_log(&self, node_index: usize, cut: &Recovered) -> Verdict {
         if self.storages[node_index]
             .files
@@ -339,6 +342,7 @@ impl Auditor<'_> {
         {
             return Ok(());
         }
+        // For comparison, `killed` is recovered after a process crash, which loses no written data.
         let (killed, last) = (
             self.storages.recover_copy(node_index, None)?,
             cut.state.store.applied().index.0,
@@ -417,7 +421,7 @@ impl Auditor<'_> {
             || !running.checkpoint_mail.is_empty()
             || process.writing.is_some();
         let stray =
-            strays(&storage.files, &copy).filter(|_| !is_busy && storage.files.failures() == 0);
+            find_stray(&storage.files, &copy).filter(|_| !is_busy && storage.files.failures() == 0);
         ensure(
             stray.is_none() && !process.disk_full,
             "B3",
@@ -435,7 +439,7 @@ impl Auditor<'_> {
     ) -> Verdict {
         let mut draw = self
             .ctx
-            .draw(Purpose::POWER_CUT_CHECK, STREAM | 1 << 32, self.ctx.now.0);
+            .draw(Purpose::POWER_CUT_CHECK, PURGE_STREAM, self.ctx.now.0);
         let (mut volume, copy) = (
             self.storages[node_index].files.copy(),
             self.storages.recover_copy(node_index, None)?,
@@ -444,14 +448,14 @@ impl Auditor<'_> {
         let values = volume.contents(FileKind::Values).into_iter();
         let mut indexes = values
             .flat_map(|(_, bytes)| values_in(&bytes))
-            .map(|it| it.0);
+            .map(|(index, _)| index);
         let value = indexes.find(|it| *it <= start.index && !start.needed.contains(it));
         let has_dead_rows = volume
             .oldest_dead_row()
             .is_some_and(|it| it <= start.change_number);
-        let stray = strays(&volume, &copy)
-            .filter(|path| !path.contains("/values/") && !may_stay(path, start.index, &copy));
-        // The purge does not wait for a slice that cannot be read here.
+        let stray = find_stray(&volume, &copy)
+            .filter(|path| !path.contains("/values/") && !survives_purge(path, start.index, &copy));
+        // A slice that could not be read is missing from `needed`, so its values would be reported.
         let value = value.filter(|_| !self.storages.may_lose_history);
         ensure(
             value.is_none() && !has_dead_rows && stray.is_none(),
@@ -479,8 +483,25 @@ impl Auditor<'_> {
     }
 }
 
-/// Whether `path` is a slice that began after the v2 index `index`, or that is still listed.
-fn may_stay(path: &str, index: u64, copy: &Recovered) -> bool {
+/// Whether `damage` justifies a start that gave no usable store. `intact` is the store that a start
+/// gives without the damage.
+fn is_justified_by(damage: &[Damage], tried: &Result<Store, StartError>, intact: &Store) -> bool {
+    match tried {
+        // The member may lose its history, but no live data.
+        Ok(store) if store.lost_slice().is_some() => {
+            store.hash() == intact.hash()
+                && store.oldest_available() > store.revision()
+                && live_rows(store).eq(live_rows(intact))
+        }
+        // The store is empty, and the member will rebuild it from its log.
+        Ok(_) => true,
+        Err(StartError::Damaged(_)) => hits_live_value(damage, intact),
+        Err(_) => false,
+    }
+}
+
+/// Whether `path` is a slice that began after the v2 index `index`, or that the store still lists.
+fn survives_purge(path: &str, index: u64, copy: &Recovered) -> bool {
     let id = path
         .strip_prefix("/history/")
         .and_then(|it| slice::id_of(it.trim_end_matches(".new")));
@@ -488,7 +509,7 @@ fn may_stay(path: &str, index: u64, copy: &Recovered) -> bool {
 }
 
 /// A file on `volume` that recovery has removed from its `copy`.
-fn strays(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
+fn find_stray(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
     let kinds = [
         FileKind::Tables,
         FileKind::Values,
@@ -507,8 +528,8 @@ fn strays(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
     let kept = paths(&copy.volume);
     let is_stray = |path: &PathBuf| {
         let is_marker = path.extension().is_some_and(|it| it == "lost");
-        let is_other = path.starts_with("/history") || path.starts_with(&current);
-        !(is_marker || is_other && kept.contains(path))
+        let is_in_use_directory = path.starts_with("/history") || path.starts_with(&current);
+        !(is_marker || is_in_use_directory && kept.contains(path))
     };
     paths(volume)
         .into_iter()
@@ -522,6 +543,11 @@ fn rows(store: &Store) -> impl Iterator<Item = (Row, bool)> {
         let key = RowKey::decode(&key)?;
         Some((Row::decode(&key, &row)?, matches!(key, RowKey::Event(_))))
     })
+}
+
+/// The rows of a store that are not history.
+fn live_rows(store: &Store) -> impl Iterator<Item = Row> {
+    rows(store).filter_map(|(row, is_history)| (!is_history).then_some(row))
 }
 
 /// The v2 indexes at which the values of a row were written.
@@ -549,7 +575,8 @@ fn nodes_written_at(event: &Event) -> Vec<u64> {
         .collect()
 }
 
-/// The v2 index and the position of each value in a value file. A corrupt list has none.
+/// The v2 index and the byte range of each value in a value file. The file ends with a list of its
+/// values, and a 16-byte trailer that starts with the list's length. A corrupt list gives nothing.
 fn values_in(file: &[u8]) -> Vec<(u64, Range<usize>)> {
     let contents = || {
         let (rest, trailer) = file.split_last_chunk::<16>()?;
@@ -568,8 +595,7 @@ fn values_in(file: &[u8]) -> Vec<(u64, Range<usize>)> {
 
 /// Whether any of the corruption affects a value of a key or of a stored response.
 fn hits_live_value(damage: &[Damage], store: &Store) -> bool {
-    let live = rows(store).filter(|(_, is_history)| !is_history);
-    let live = BTreeSet::from_iter(live.flat_map(|(row, _)| written_at(&row)));
+    let live = BTreeSet::from_iter(live_rows(store).flat_map(|row| written_at(&row)));
     let mut files = damage
         .iter()
         .filter(|it| FileKind::of(&it.path) == FileKind::Values);
@@ -578,9 +604,10 @@ fn hits_live_value(damage: &[Damage], store: &Store) -> bool {
         let hit = values
             .iter()
             .find(|(_, range)| damage.offset.is_some_and(|at| range.contains(&at)));
-        // Without its list, all values of a file are lost.
-        hit.map_or(values.iter().any(|it| live.contains(&it.0)), |it| {
-            live.contains(&it.0)
-        })
+        match hit {
+            Some((index, _)) => live.contains(index),
+            // The file was deleted or its list of values is corrupt, so all its values are lost.
+            None => values.iter().any(|(index, _)| live.contains(index)),
+        }
     })
 }

@@ -14,6 +14,14 @@ use crate::rng::Draw;
 use crate::world::context::Context;
 use crate::world::nodes::Nodes;
 
+/// A period in which the operations on one kind of file fail or hang.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FileFault {
+    pub(super) until: Time,
+    /// The kind of file that hangs, or `None` if operations fail instead.
+    hung: Option<FileKind>,
+}
+
 /// A file that was corrupted or deleted.
 #[derive(Clone, Debug)]
 pub(super) struct Damage {
@@ -44,8 +52,11 @@ impl Storages {
         node_index: usize,
         kinds: &[FileKind],
     ) -> Duration {
-        match self.get(node_index).and_then(|it| it.trouble) {
-            Some((until, Some(kind))) if kinds.contains(&kind) && until > now => until.since(now),
+        match self.get(node_index).and_then(|it| it.fault) {
+            Some(FileFault {
+                until,
+                hung: Some(kind),
+            }) if kinds.contains(&kind) && until > now => until.since(now),
             Some(_) | None => Duration::ZERO,
         }
     }
@@ -53,7 +64,7 @@ impl Storages {
     /// Ends the failures and the hangs at a node, and enlarges its volume.
     pub(in crate::world) fn end_faults(&mut self, node_index: usize) {
         if let Some(storage) = self.get_mut(node_index) {
-            storage.trouble = None;
+            storage.fault = None;
             storage.files.set_failure(None);
             storage.files.set_capacity(AMPLE_BYTES);
         }
@@ -66,7 +77,7 @@ impl Storages {
         }
     }
 
-    /// Replaces the volume of a node that is down by that copy.
+    /// Replaces the volume of a node that is down with the copy from `copy_volume`.
     pub(in crate::world) fn restore_volume(&mut self, node_index: usize) {
         if let Some(storage) = self.get_mut(node_index)
             && let Some(copy) = storage.older_copy.take()
@@ -94,19 +105,21 @@ impl Storages {
             operation: *draw.pick(&operations),
             percent: *draw.pick(&[10, 50, 100]),
         };
-        // A member takes an unreadable sector for a lost one.
+        // A member treats data that it cannot read as lost, so reads fail only in runs that allow
+        // corruption.
         let may_corrupt = ctx.options.intensities().level(FaultId::CORRUPT_FILE) > 0;
         if may_corrupt && draw.one_in(4) {
             (failure.operation, self.may_lose_history) = (Operation::Read, true);
         }
         let hangs = draw.one_in(4);
         let storage = &mut self[node_index];
-        storage.trouble = Some((until, hangs.then_some(kind)));
+        let hung = hangs.then_some(kind);
+        storage.fault = Some(FileFault { until, hung });
         storage.files.set_failure((!hangs).then_some(failure));
     }
 
     /// Flips a bit in a value file or a history slice, or deletes the file. New files are likelier,
-    /// since the open slice and the live keys need their values.
+    /// since they tend to hold the values of live keys and of the newest history.
     pub(in crate::world) fn corrupt_file(
         &mut self,
         ctx: &mut Context,
@@ -120,7 +133,7 @@ impl Storages {
         let mut files = storage.files.contents(kind);
         let is_damaged = |path: &PathBuf| storage.damage.iter().any(|it| it.path == *path);
         files.retain(|(path, bytes)| bytes.len() > 1 && !is_damaged(path));
-        // The files of a snapshot are verified once, between their arrival and their installation.
+        // Spare the files of a snapshot that is not installed yet: it is verified only once.
         let current = storage
             .layout()
             .generation()

@@ -1,4 +1,7 @@
 //! Reads history from disk for ranges and watches, as the runtime does.
+//!
+//! A *slice* is one file of history. Its *outline* is its events with a *locator* in place of each
+//! large value, and to *resolve* a locator is to read that value.
 
 use std::cell::Cell;
 
@@ -16,16 +19,19 @@ use crate::rng::Purpose;
 use crate::world::context::Context;
 use crate::world::nodes::Nodes;
 
+/// The random stream that decides about abandoned requests.
+const ABANDON_STREAM: u64 = super::STREAM | 2 << 32;
+
 /// The result of a v3 request.
 pub(in crate::world) struct Evaluated {
     pub(in crate::world) reply: Result<Reply, Error>,
-    /// For the replica's cache.
+    /// The keys at a past revision that the evaluation has built, for the replica to cache.
     pub(in crate::world) view: Option<View>,
-    /// Whether it has needed history that an injected fault has corrupted.
+    /// Whether a read of history failed, in a run whose injected faults can explain that.
     pub(in crate::world) is_lost: bool,
 }
 
-/// Records what a request reads.
+/// Wraps a slice reader to record what a request reads, for the coverage marks.
 struct Observed<R> {
     reader: R,
     usage: Usage,
@@ -70,15 +76,15 @@ impl Storages {
         let mut usage = Usage::default();
         let (reply, view) = if let Some(storage) = self.get(node_index) {
             let files = &storage.running().shared.history;
-            let mut draw = ctx.draw(Purpose::Checkpoint, super::STREAM | 2 << 32, ctx.now.0);
-            // Another client sends the same request, and gives up halfway.
+            let mut draw = ctx.draw(Purpose::Checkpoint, ABANDON_STREAM, ctx.now.0);
+            // Sometimes also evaluate the request for a client that gives up after a few reads. The
+            // replica then caches that partial view instead of the complete one.
             let reads_left = Cell::new(draw.below(3));
             let is_wanted = || reads_left.replace(reads_left.get().saturating_sub(1)) > 0;
             let abandoned = (outcome.reads_disk() && draw.one_in(3)).then(|| {
-                outcome
-                    .clone()
-                    .evaluate_from(&|| true, &mut files.reader(&is_wanted))
-                    .1
+                let copy = outcome.clone();
+                let (_, view) = copy.evaluate_from(&|| true, &mut files.reader(&is_wanted));
+                view
             });
             let mut reader = Observed {
                 reader: files.reader(&|| true),

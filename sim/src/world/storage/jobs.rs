@@ -1,4 +1,6 @@
 //! Steps the WAL writer, the checkpointer and its collections, and delivers what they report.
+//!
+//! A *collection* removes garbage from value files. *Mail* is the input of a worker thread.
 
 use std::mem;
 use std::sync::atomic::Ordering;
@@ -24,6 +26,10 @@ use crate::world::heal::Heal;
 use crate::world::node::{Checkpointing, LogTask, Retry, WalJob};
 use crate::world::{Simulation, streams};
 
+/// The random streams that decide when to defragment, and when to fill the disk before a WAL write.
+const DEFRAGMENT_STREAM: u64 = super::STREAM | 1 << 32;
+const FILL_LOG_STREAM: u64 = super::STREAM | 3 << 32;
+
 /// The files that the checkpoint thread and the collections write.
 pub(super) const CHECKPOINT_FILES: [FileKind; 4] = [
     FileKind::Tables,
@@ -32,7 +38,7 @@ pub(super) const CHECKPOINT_FILES: [FileKind; 4] = [
     FileKind::BackupLog,
 ];
 
-/// A step that no output of the replica waits for.
+/// A scheduled background step of the checkpointer or of a collection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StorageEvent {
     node_index: usize,
@@ -73,7 +79,8 @@ impl Simulation {
             return false;
         }
         if !is_fault_phase {
-            // The retry of a checkpoint can take 32 s, which is more than this phase allows for.
+            // Report success early: the retry of a failed checkpoint can take 32 s, which is longer
+            // than the deadlines of the heal phase.
             batch.push(LogMail::CheckpointSucceeded);
         }
         if process.retry == Retry::Now {
@@ -94,10 +101,11 @@ impl Simulation {
     /// Takes the WAL thread's step, whose latency has passed.
     pub(in crate::world) fn finish_log_step(&mut self, node_index: usize, job: &WalJob) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
-        // A snapshot has just taken much space, so the log is likely to find none.
+        // Often fill the disk before the write that installs a snapshot. That is a likely moment
+        // for it, since the snapshot has just taken much space.
         let mut draw = self
             .ctx
-            .draw(Purpose::Fault, super::STREAM | 3 << 32, self.ctx.now.0);
+            .draw(Purpose::Fault, FILL_LOG_STREAM, self.ctx.now.0);
         let is_filled = job.writes.iter().any(|write| write.install.is_some())
             && self.ctx.is_fault_phase()
             && draw.percent(self.ctx.faults.scale(Fault::FULL_DISK, 60));
@@ -115,11 +123,12 @@ impl Simulation {
             self.exit_on_sync_error(node_index);
             return Ok(());
         }
+        let (trim_requests, _) = job.trims;
         let was_full = self.nodes[node_index].running().disk_full;
         self.deliver_reports(node_index)?;
         let is_full = self.nodes[node_index].running().disk_full;
         self.checks
-            .on_trimmed(node_index, job.trims.0, was_full || is_full);
+            .on_trimmed(node_index, trim_requests, was_full || is_full);
         self.request_poll(node_index)?;
         if self.nodes.is_current_process(node_index, incarnation) {
             self.start_wal_job(node_index)?;
@@ -211,7 +220,7 @@ impl Simulation {
         self.ctx.trace(trace::STORAGE, node_index, used);
         match wake_up {
             None => self.step_collection(node_index),
-            // The step that writes the checkpoint takes all mail.
+            // A step that writes a checkpoint is already scheduled, and will handle all mail.
             Some(_) if self.nodes[node_index].running().checkpoint.is_some() => Ok(()),
             Some(_) => {
                 self.step_checkpointer(node_index)?;
@@ -222,7 +231,7 @@ impl Simulation {
 
     /// Now and then, does what the runtime does for an operator's `defrag`.
     fn maybe_defragment(&mut self, node_index: usize, incarnation: u64) -> Verdict {
-        let stream = super::STREAM | 1 << 32 | node_index as u64;
+        let stream = DEFRAGMENT_STREAM | node_index as u64;
         let is_due = (self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0)).one_in(60);
         if !is_due
             || !self.ctx.is_fault_phase()
@@ -243,6 +252,7 @@ impl Simulation {
         self.request_poll(node_index)
     }
 
+    /// Runs one step of the checkpointer, schedules the next, and delivers its reports.
     pub(in crate::world) fn step_checkpointer(&mut self, node_index: usize) -> Verdict {
         let now = self.nodes[node_index].clock.read(self.ctx.now);
         let mut draw = self.auditor().plan_midway_audit(node_index);
@@ -257,9 +267,8 @@ impl Simulation {
         let repaired = repairs.get();
         checkpointer.step(now, &mut running.checkpoint_mail);
         let (interval, has_repaired) = (checkpointer.check_interval(), repairs.get() > repaired);
-        if checkpointer.has_collection_work()
-            && !mem::replace(&mut running.is_collection_scheduled, true)
-        {
+        if checkpointer.has_collection_work() && !running.is_collection_scheduled {
+            running.is_collection_scheduled = true;
             self.schedule_storage(node_index, None, Duration::ZERO);
         }
         self.checks
@@ -396,7 +405,7 @@ impl Simulation {
     }
 
     /// Does what the runtime's driver does for the storage before it carries out `output`. Returns
-    /// the output unless that is all.
+    /// the output if the caller must still carry it out.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
     pub(in crate::world) fn route_to_storage(
         &mut self,

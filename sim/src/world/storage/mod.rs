@@ -1,10 +1,12 @@
 //! Runs the production storage code of each member on a simulated file system (D16).
 //!
-//! This stands in for the runtime's threads. A worker's step takes effect as a whole at the end of
-//! its latency. A crash before that runs a prefix of its operations, and reports nothing.
+//! Production runs the storage *workers* on threads: the WAL writer, the checkpointer, and the
+//! *collections*, which remove garbage from value files. Their input messages are called *mail*.
+//! Here, the event loop runs each step of a worker at once, when its simulated latency has passed.
+//! If the process crashes earlier, only some of the step's file operations happen.
 //!
-//! The members of the other runs have the production WAL on a sector-level disk, which can corrupt
-//! the log, and a model for the other files.
+//! Runs without D16 do not use this module's volumes. They have the production WAL on a simulated
+//! disk of sectors, which can corrupt the log, and a model of the other files.
 
 mod audit;
 mod faults;
@@ -46,20 +48,20 @@ use crate::rng::{Draw, Purpose, Seed};
 use crate::world::context::Context;
 use crate::world::host::Hosts;
 use crate::world::nodes::Nodes;
-use faults::Damage;
+use faults::{Damage, FileFault};
 use snapshots::Receiving;
 
 pub(super) use history::Evaluated;
 pub(crate) use jobs::StorageEvent;
 pub(super) use jobs::lookup;
 
-/// Separates these draws from those of the other options.
+/// The base of this module's random streams. Each use adds its own lower bits.
 const STREAM: u64 = 1 << 54;
 
 /// The reserved space: enough for a few small segments or for most checkpoints.
 const RESERVE_BYTES: u64 = 20_000;
 
-/// The storage of all nodes, and what it takes to recover one. It is empty in the other runs.
+/// The storage of all nodes, and what it takes to recover one. Without D16, it has no volumes.
 #[derive(Debug)]
 pub(super) struct Storages {
     volumes: Vec<Storage>,
@@ -77,8 +79,7 @@ pub(super) struct Storage {
     limits: Limits,
     /// The injected corruption that the member may not have noticed yet.
     damage: Vec<Damage>,
-    /// When the failure or the hang of one kind of file ends, and which kind hangs.
-    trouble: Option<(Time, Option<FileKind>)>,
+    fault: Option<FileFault>,
     /// A copy of the volume, for a later rollback (P8).
     older_copy: Option<(SimFileSystem, Vec<Damage>)>,
     /// The files that recovery has opened, until the process runs.
@@ -92,7 +93,7 @@ struct Running {
     workers: Workers,
     shared: Arc<Shared>,
     metrics: Arc<Metrics>,
-    /// The messages of the step that is being taken.
+    /// What the workers have reported, until the simulation delivers it.
     reports: Arc<Mutex<Vec<Report>>>,
     log_mail: Vec<LogMail>,
     /// The mail of the WAL job in progress.
@@ -100,20 +101,30 @@ struct Running {
     /// The writes that the WAL has been given, and that are not durable yet.
     unsynced: VecDeque<Write>,
     checkpoint_mail: Vec<CheckpointMail>,
-    /// The number of the only valid wake-up of the checkpoint thread.
+    /// The number of the checkpointer's latest scheduled wake-up. Earlier ones are ignored.
     wake_up: u64,
     is_collection_scheduled: bool,
     backup_cursor: Cursor,
-    /// The snapshot whose frames are arriving, and one that is being built, with its number.
+    /// The snapshot whose frames are arriving.
     receiving: Option<Receiving>,
+    /// The snapshot that is being written to disk, with the number of its transfer.
     building: Option<(u64, Receiving)>,
     /// Whether the replica has a snapshot that it has neither installed nor dropped.
     has_snapshot: bool,
     /// Whether a received snapshot has failed verification since the last installation.
     has_refused_snapshot: bool,
     purge: Option<audit::PurgeStart>,
-    /// The keys for which each requested slice is read, unless it is read in full.
+    /// For each requested history slice, the keys whose events to read. No entry means all keys.
     watched_keys: BTreeMap<SliceId, Arc<[KeyRange]>>,
+}
+
+/// The kinds of storage work that a crash can interrupt.
+#[derive(Clone, Copy)]
+enum Job {
+    Log,
+    Checkpoint,
+    Collection,
+    Snapshot,
 }
 
 impl Storage {
@@ -151,7 +162,7 @@ impl Storages {
                 files: SimFileSystem::new(*draw.pick(&[2, 8, 8, 100])),
                 limits: limits(options, seed, &mut draw),
                 damage: Vec::new(),
-                trouble: None,
+                fault: None,
                 older_copy: None,
                 recovered: None,
                 running: None,
@@ -160,6 +171,7 @@ impl Storages {
             let created = layout.create(wal, draw.next_u64());
             (created.and_then(|_| layout.finish_formatting()))
                 .expect("an empty volume takes a member");
+            // Some volumes are small enough for the run to fill them.
             if draw.percent(options.intensities().level(FaultId::REAL_STORAGE) * 2 / 3) {
                 let fixed = 5 * wal.segment_bytes + 2 * RESERVE_BYTES;
                 storage
@@ -221,17 +233,15 @@ impl Storages {
         storage.files.set_time(ctx.now);
         let fullness = nodes[node_index].disk.borrow_mut().fullness();
         storage.files.set_fullness(fullness);
-        if storage
-            .trouble
-            .take_if(|(until, _)| *until <= ctx.now)
-            .is_some()
-        {
+        if storage.fault.is_some_and(|fault| fault.until <= ctx.now) {
+            storage.fault = None;
             storage.files.set_failure(None);
         }
         storage
     }
 
-    /// Recovers a starting node. The log that this returns is an unused one, on its other disk.
+    /// Recovers a starting node, sometimes after a first attempt that crashes. The returned `Wal`
+    /// is an empty placeholder, since the storage code writes the real log.
     pub(super) fn recover(
         &mut self,
         ctx: &mut Context,
@@ -355,11 +365,12 @@ impl Storages {
         let storage = &mut self[node_index];
         // The destructors of a dead process do not run.
         storage.files.die_after(0);
-        (storage.running, storage.recovered, storage.trouble) = (None, None, None);
+        (storage.running, storage.recovered, storage.fault) = (None, None, None);
         storage.files.end_process(loses_power.then_some(draw));
     }
 
-    /// Runs one of the jobs in progress until the process dies.
+    /// Steps the workers in random order. The caller has arranged for the process to die after a
+    /// few file operations.
     fn run_unfinished_job(
         &mut self,
         ctx: &Context,
@@ -374,18 +385,18 @@ impl Storages {
             return;
         };
         process.checkpoint = None;
-        let mut jobs = [0, 1, 2, 3];
+        let mut jobs = [Job::Log, Job::Checkpoint, Job::Collection, Job::Snapshot];
         draw.shuffle(&mut jobs);
         for job in jobs {
             let workers = &mut running.workers;
             match job {
-                0 if process.writing.is_some() => drop(workers.log.step(&mut running.log_batch)),
-                1 => workers.checkpoints.step(now, &mut running.checkpoint_mail),
-                2 => workers
+                Job::Log if process.writing.is_none() => {}
+                Job::Log => drop(workers.log.step(&mut running.log_batch)),
+                Job::Checkpoint => workers.checkpoints.step(now, &mut running.checkpoint_mail),
+                Job::Collection => workers
                     .checkpoints
                     .step_collection(&lookup(process.replica.store())),
-                3 => running.build_unfinished(),
-                _ => {}
+                Job::Snapshot => running.build_unfinished(),
             }
         }
     }

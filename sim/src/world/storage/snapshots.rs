@@ -1,4 +1,7 @@
 //! Gives the frames of a snapshot to the production receiver and builder.
+//!
+//! The receiver decodes frames into parts: rows, and history files (*slices*). The builder writes
+//! the parts to disk and verifies the result.
 
 use std::sync::Arc;
 
@@ -34,6 +37,7 @@ pub(super) struct Receiving {
 }
 
 impl Receiving {
+    /// Flips one bit in a random part.
     fn corrupt(&mut self, draw: &mut Draw) {
         let position = draw.index(self.parts.len());
         let bytes = match &mut self.parts[position] {
@@ -88,6 +92,7 @@ impl Storages {
         }
     }
 
+    /// Hands an incomplete snapshot to the receiver, so that a later transfer can resume it.
     pub(in crate::world) fn interrupt_receiver(
         &mut self,
         ctx: &Context,
@@ -164,6 +169,8 @@ impl SnapshotIo<'_> {
         Ok(reply)
     }
 
+    /// Checks that the receiver asks the sender to skip each slice that it already has (H2).
+    /// `skipped` has positions in `header.slices`.
     fn check_reuse(
         &mut self,
         node_index: usize,

@@ -2,6 +2,9 @@
 //!
 //! The bounds follow from the limits and the size of the store, never from the length of the load.
 //!
+//! A *backlog* is accepted work that is not done yet: log entries to write, apply or checkpoint,
+//! changes to add to history, or keys to expire. A *throttled* member accepts no new data.
+//!
 //! An entry's *weight* is its approximate size in bytes. Entries are *unsaved* while they are
 //! applied but in no checkpoint.
 
