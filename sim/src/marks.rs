@@ -109,8 +109,9 @@ impl Reached {
         self.marks.extend(is_reached.then_some(mark));
     }
 
-    /// Records an attempt to replace `old`. `win_mark` is reached if this attempt succeeds, and a
-    /// later one through the other API fails.
+    /// Records a compare-and-swap of the value `old`. `win_mark` identifies its API, v2 or v3. The
+    /// mark is reached if this swap succeeds, and a later swap of `old` through the other API
+    /// fails.
     pub(crate) fn swap(&mut self, old: &Value, succeeded: bool, win_mark: CoverageMark) {
         if succeeded {
             self.swapped.insert(old.clone(), win_mark);

@@ -45,6 +45,7 @@ pub struct Plan {
     /// The faults of kinds that [`Fault`] does not have.
     #[serde(default)]
     pub(crate) added_faults: Vec<(Time, AnyOccasion)>,
+    /// The coverage mark that counts as a failure. See [`Plan::fail_at`].
     #[serde(skip)]
     pub(crate) fails_at: Option<CoverageMark>,
 }
@@ -363,6 +364,7 @@ impl Script {
             targets: BTreeMap::new(),
             added: plan.added_faults.clone(),
         };
+        // Only kinds with a `gap` are injected at scheduled times.
         script
             .added
             .retain(|(_, it)| it.fault.added().is_some_and(|kind| kind.gap > 0));

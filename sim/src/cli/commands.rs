@@ -208,7 +208,10 @@ fn shrink(
     name: Option<&str>,
     limit: Duration,
 ) -> io::Result<bool> {
-    let (mut plan, mark) = (subject.plan(), name.and_then(|name| name.parse().ok()));
+    let mut plan = subject.plan();
+    // `name` is either a `Mark`, which the shrinker takes, or a `CoverageMark`, which the plan
+    // does.
+    let mark = name.and_then(|name| name.parse().ok());
     if let (Some(name), None) = (name, mark) {
         plan.fail_at(name.parse().map_err(io::Error::other)?);
     }
@@ -278,6 +281,7 @@ fn run_one(
         }
     }
     print_statistics(out, &report, elapsed)?;
+    // Run it again to check determinism, and to log the last events of a failure.
     let second = subject.run(Instrumentation {
         lines: if report.failure.is_some() {
             FAILURE_LOG_LINES
@@ -358,6 +362,8 @@ fn run_sweep(
     seeds: u64,
     fail_fast: bool,
 ) -> io::Result<bool> {
+    // v3 clients and churn are encoded in a seed's high bits, so the name can change the first
+    // seed.
     let (profile, from) = match profile {
         Some(name) if name == "v3" => {
             let first = Run {

@@ -33,8 +33,8 @@ impl Bandwidth {
         self.idle_at[lane as usize].since(now)
     }
 
-    /// Queues a message and returns the time until its last byte is sent. Messages that it
-    /// overtakes are already scheduled, so its cost is charged to their successors.
+    /// Queues a message and returns the time until its last byte is sent. The lower-priority
+    /// messages that it overtakes already have their arrival times, so it delays only later ones.
     pub(crate) fn transmit(&mut self, now: Time, lane: Lane, bytes: usize) -> Duration {
         let duration = Duration::from_nanos(bytes as u64 * 1_000_000_000 / self.bytes_per_second);
         for idle_at in &mut self.idle_at[lane as usize..] {

@@ -65,12 +65,14 @@ impl Clock {
         let drifts = site.try_inject(Fault::CLOCK_DRIFT, drifts);
         let drifts_excessively = site.intensities().is_enabled(Fault::EXCESSIVE_DRIFT);
         let drifts_excessively = site.try_inject(Fault::EXCESSIVE_DRIFT, drifts_excessively);
-        let bound = site.intensities().scale(Fault::CLOCK_DRIFT, RATE_ERROR_PPM)
-            * u64::from(drifts)
-            + site
-                .intensities()
-                .scale(Fault::EXCESSIVE_DRIFT, EXCESSIVE_DRIFT_PPM)
-                * u64::from(drifts_excessively);
+        let intensities = site.intensities();
+        let mut bound = 0;
+        if drifts {
+            bound += intensities.scale(Fault::CLOCK_DRIFT, RATE_ERROR_PPM);
+        }
+        if drifts_excessively {
+            bound += intensities.scale(Fault::EXCESSIVE_DRIFT, EXCESSIVE_DRIFT_PPM);
+        }
         clock.change_rate(now, bound, draw);
         clock
     }

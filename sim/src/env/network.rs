@@ -148,6 +148,7 @@ impl Network {
             .seed
             .draw(Purpose::Message, link_index as u64, link.sent);
         if self.blocking_fault(now, from, to, kind).is_some() {
+            // The transport only occasionally notices that a link is blocked.
             return Arrivals {
                 noticed: draw.one_in(32),
                 ..Arrivals::default()
@@ -197,7 +198,7 @@ impl Network {
         let delivery = link.delivery_time(at);
         if delivery > at {
             site.count(Fault::LINK_STALL);
-            // Order is kept by the queue's insertion numbers.
+            // Messages released together stay in order: the event queue breaks ties by insertion.
             at = delivery;
         }
         link.in_flight.push_back(at);

@@ -193,7 +193,7 @@ impl Outgoing {
 pub struct Incoming {
     /// The number of the transfer that last delivered a part of it.
     pub transfer: Option<u64>,
-    /// Holds the header. Only the released `accept` advances it.
+    /// Holds the header. Its position is used only by the old API in `compat.rs`.
     pub(crate) assembly: Assembly,
     files: BTreeMap<SliceId, Vec<u8>>,
     /// The slices that are complete.

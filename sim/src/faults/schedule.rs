@@ -23,7 +23,7 @@ pub enum Place {
     Node(usize),
     /// The link from one node to another.
     Link(usize, usize),
-    /// A client request, by the number of its operation.
+    /// A client request. The high 32 bits are the client, and the low 32 count its operations.
     Request(u64),
     /// A snapshot transfer, by its number.
     Snapshot(u64),
@@ -214,7 +214,7 @@ pub struct FaultSchedule {
     planned: Option<BTreeSet<AnyOccasion>>,
     /// The faults that occurred and when, if they are being recorded.
     recorded: Option<Vec<(Time, Occasion)>>,
-    /// The same for the kinds that [`Fault`] does not have.
+    /// The recorded faults of the kinds that [`Fault`] does not have.
     pub(crate) recorded_added: Vec<(Time, AnyOccasion)>,
     /// True time.
     pub now: Time,

@@ -36,6 +36,7 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Each kind with its base weight, in the order of the variants.
     const ALL: [(Self, u64); 20] = [
         (Self::Get, 12),
         (Self::StaleGet, 5),
@@ -154,6 +155,7 @@ impl Mix {
 
     /// Picks a TTL.
     pub(crate) fn ttl(&self, draw: &mut Draw) -> Duration {
+        /// TTLs are multiples of 100 ms, given here in nanoseconds.
         const TICK: u64 = 100_000_000;
         let ticks = nanos(self.ttl_max) / TICK;
         let chosen = if self.equal_ttls {

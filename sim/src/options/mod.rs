@@ -6,8 +6,9 @@
 //!
 //! Five seeds in seven are mixed, with the prefix `v3-`: every second client uses the v3 API, on
 //! the v2 clients' keys and others. These runs add restricted clients (`world/session`) for
-//! permissions, watch streams, locks and elections. They skip the black-box checker, and a
-//! transaction that writes reads a past revision only where no history limit is reached.
+//! permissions, watch streams, locks and elections. They skip the black-box checker. Their write
+//! transactions read past revisions only if the run reaches no history limit, because the model
+//! cannot predict whether such a limit fails the transaction.
 //!
 //! Nine runs in ten use production's policy (`world/policy.rs`), and seeds only lower its numbers.
 //! Three in four start in cluster format 5, and most others upgrade under faults. Half of the links
@@ -307,8 +308,8 @@ impl Options {
         let members = *size.pick(&[1, 2, 3, 3, 3, 3, 4, 5, 5, 5]);
         let clients = usize::try_from(size.between(1, 16)).expect("the count fits usize");
         let operations = 300 + size.skewed(400).min(2_700);
-        // With client timeouts and the heal phase, this makes about 90 s, and at least about 25
-        // election timeouts.
+        // Spread the operations over `length`. Client timeouts and the heal phase then stretch a
+        // typical run to about 90 s.
         let length = Duration::from_secs(30).max(25 * timeout_max);
         let think = nanos(length) * clients as u64 / operations;
         let mut options = Self {
@@ -434,7 +435,7 @@ impl Options {
     /// The mean interval between power-cut checks in longest election timeouts, or `None` to check
     /// as often as possible.
     pub(crate) fn power_cut_interval(&self) -> Option<u64> {
-        Some(self.fork_every).filter(|&interval| interval > 0)
+        (self.fork_every > 0).then_some(self.fork_every)
     }
 
     pub(crate) const fn simulates_bootstrap(&self) -> bool {
@@ -495,6 +496,7 @@ fn config(profile: Profile, draw: &mut Draw) -> Config {
     let heartbeat = Duration::from_millis(draw.between(20, 150));
     let tiny = profile == Profile::Tiny;
     // Half of the limits keep their defaults. The others are so low that rare paths become common.
+    // The `tiny` profile always takes one of the two lowest choices.
     let mut lowered = |normal: usize, choices: &[usize]| {
         if tiny || draw.percent(50) {
             *draw.pick(if tiny { &choices[..2] } else { choices })

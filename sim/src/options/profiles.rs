@@ -13,13 +13,16 @@ impl Options {
     fn add_churn(&mut self, draw: &mut Draw) {
         self.members = *draw.pick(&[1, 2, 3, 3, 3, 4, 5]);
         // Changes need a responsive quorum, so other faults are rarer than in the swarm.
-        for kind in kinds().filter(|_| draw.percent(40)) {
-            self.set_intensity(kind.fault, 0);
+        for kind in kinds() {
+            if draw.percent(40) {
+                self.set_intensity(kind.fault, 0);
+            }
         }
         for kind in MEMBERSHIP {
             let is_on = matches!(kind.fault, Fault::ADD_MEMBER | Fault::INTERRUPTED_CHANGE)
                 || draw.percent(60);
-            self.set_intensity(kind.fault, u64::from(is_on) * draw.between(30, 100));
+            let intensity = draw.between(30, 100);
+            self.set_intensity(kind.fault, if is_on { intensity } else { 0 });
         }
         self.set_intensity(Fault::BIT_ROT, *draw.pick(&[0, 100, 100]));
         let operations = draw.between(150, 400);
@@ -34,7 +37,7 @@ impl Options {
         match self.run.profile {
             Profile::Swarm if self.has_churn() => self.add_churn(draw),
             Profile::Swarm | Profile::WatchChurn => {}
-            // Writes queued behind a slow disk then fill several segments at once.
+            // With WAL segments this small, writes queued behind a slow disk fill several at once.
             Profile::Tiny => self.segment_bytes = *draw.pick(&[512, 1_024]),
             // In half of the runs, responses are late and come from followers.
             Profile::TtlStorm if draw.percent(50) => {

@@ -137,6 +137,7 @@ impl Shrink {
     fn find_shorter_run(&mut self) {
         let options = self.plan.options();
         let length = self.plan.operations.len();
+        // Try 1/32 of the operations first, then 1/8, then half.
         for part in [32, 8, 2] {
             let candidates = (1..=SHORTER_RUNS_PER_LENGTH).map(|n| {
                 let mut shorter = options.clone();
@@ -153,8 +154,10 @@ impl Shrink {
                 let (plan, _) =
                     self.same_failure(run_and_record(options.clone(), self.instrumentation))?;
                 let is_shorter = plan.operations.len() < length;
-                is_shorter
-                    .then(|| self.same_failure(run_plan_and_record(&plan, self.instrumentation)))?
+                if !is_shorter {
+                    return None;
+                }
+                self.same_failure(run_plan_and_record(&plan, self.instrumentation))
             });
             if self.accept(found).is_some() {
                 return;
@@ -222,7 +225,10 @@ impl Shrink {
                     loop {
                         let index = next.fetch_add(1, Ordering::Relaxed);
                         let done = is_found.load(Ordering::Relaxed) || self.is_out_of_time();
-                        let Some(candidate) = candidates.get(index).filter(|_| !done) else {
+                        if done {
+                            return;
+                        }
+                        let Some(candidate) = candidates.get(index) else {
                             return;
                         };
                         let Some(failed) = attempt(candidate) else {
@@ -240,7 +246,7 @@ impl Shrink {
         found.into_inner().expect("the lock is not poisoned")
     }
 
-    /// Removes whole fault kinds, trying all of them first.
+    /// Removes whole fault kinds: first all at once, then smaller groups.
     fn remove_fault_kinds(&mut self) {
         self.remove_ranges(
             usize::MAX,
@@ -392,6 +398,7 @@ impl Shrink {
             // Start at the end, since removing later items does not affect earlier ones.
             let mut end = len(&self.plan);
             while end > 0 && !self.is_out_of_time() {
+                // Try the four pieces before `end` in parallel, each as its own candidate.
                 let starts: Vec<usize> = (0..4)
                     .map_while(|n| {
                         (end > n * piece).then(|| (end - n * piece).saturating_sub(piece))

@@ -236,7 +236,8 @@ impl Event {
         matches!(self, Self::Strike { .. } | Self::KillLeader { .. })
     }
 
-    /// The event's kind and subject, for the trace hash and for ordering simultaneous events.
+    /// The event's kind and subject, for the trace hash and for ordering simultaneous events. The
+    /// subject is usually a node or client. Changing a number changes the hashes of existing runs.
     #[must_use]
     pub fn kind_and_subject(&self) -> (u8, u64) {
         match *self {

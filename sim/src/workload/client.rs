@@ -56,7 +56,8 @@ pub struct Client {
     deaths: u64,
     /// The node that it tries first.
     pub favourite: usize,
-    /// Whether this is the probe client, which retries forever with a request ID and never without.
+    /// Whether this is the extra client that probes the cluster. It retries a request that has an
+    /// ID forever, and never retries one without.
     is_probe: bool,
 }
 
@@ -176,7 +177,7 @@ impl Attempt {
     }
 }
 
-/// One stream of events, over any number of watches.
+/// A client's stream of events. When its watch breaks, a new watch resumes it.
 #[derive(Clone, Debug)]
 pub struct Stream {
     /// The keys watched.
@@ -187,7 +188,7 @@ pub struct Stream {
     pub once: bool,
     /// How often it was opened.
     pub opened: u64,
-    /// The watch that is open now, and where.
+    /// The watch that is open now, and its node's index.
     pub open: Option<(WatchId, usize)>,
     /// The remaining credit in events.
     pub credit: u32,
@@ -267,6 +268,7 @@ impl Client {
                 purges: options.purges(),
                 draw: &mut draw,
             };
+            // This stream is the same for every client and operation of the run.
             let mut run_draw = seed.draw(Purpose::Workload, u64::MAX, 0);
             generator.generate(&mut run_draw, id, self.memory.authorized)
         } else if options.run.has_v3() && variation.percent(15) {
@@ -287,8 +289,10 @@ impl Client {
             self.vary_v2(&mut request, &tag, options, &mut variation);
             request
         };
-        let (mut node_index, mut credit, mut read_millis, mut early) =
-            (self.favourite, 1_000, 0, 0);
+        let mut node_index = self.favourite;
+        // These three matter only for a watch. `early` is the remaining credit at which it grants
+        // more.
+        let (mut credit, mut read_millis, mut early) = (1_000, 0, 0);
         if matches!(request, PlannedRequest::Watch { .. }) {
             credit = *draw.pick(&[1, 2, 10, 1_000]);
             read_millis = *draw.pick(&[0, 1, 20, SLOWEST_MILLIS]);
@@ -360,10 +364,11 @@ impl Client {
                     early: generated.early,
                 };
                 self.streams.insert(operation, stream);
-                let oldest = self.streams.first_key_value().map(|(&oldest, _)| oldest);
-                let closed = oldest
-                    .filter(|_| self.streams.len() > STREAMS_MAX)
-                    .and_then(|oldest| Some((oldest, self.streams.remove(&oldest)?)));
+                let closed = if self.streams.len() > STREAMS_MAX {
+                    self.streams.pop_first()
+                } else {
+                    None
+                };
                 return Started::Stream {
                     opened: operation,
                     closed,
@@ -544,6 +549,7 @@ impl Client {
         if !draw.percent(options.mix.named) {
             return None;
         }
+        // After each death, the client uses a new ID.
         let client = self.number as u64 + (self.deaths << 16);
         if draw.percent(30) {
             let text = format!("{client}:{number}");

@@ -186,8 +186,9 @@ fn value_of(operation: &mut Operation) -> Option<&mut Value> {
 /// What a v2 client remembers of its responses.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
+    /// The value and the modified index last seen for each key.
     seen: BTreeMap<Path, (Value, V2Index)>,
-    /// The highest store index seen.
+    /// The highest v2 index seen.
     pub revision: V2Index,
     /// The index of the last change to users and roles that the client has seen.
     pub authorized: Index,
@@ -258,6 +259,7 @@ pub fn generate(
     let path = choose(paths, draw);
     // Values are unique, so each identifies its write.
     let value = Value::from(format!("{client}.{sequence}").as_str());
+    // One comparison in five ignores what the client has seen of the key.
     let known = memory.seen.get(&path).cloned().filter(|_| draw.percent(80));
     let put = |path: Path, content, when, ttl| {
         Operation::Put(Put {
@@ -435,6 +437,7 @@ fn watch(path: Path, parent: Path, memory: &Memory, once: bool, draw: &mut Draw)
         _ => path,
     };
     let now = memory.revision.0;
+    // Start from now, anywhere in the past, in the future, or in the recent past.
     let since = match draw.below(4) {
         0 => None,
         1 => Some(1 + draw.below(now.max(1))),

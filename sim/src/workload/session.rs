@@ -2,7 +2,7 @@
 //! subject to permissions.
 //!
 //! The keys and the permitted ranges are few, and they nest and adjoin, so that about half of the
-//! requests are allowed.
+//! requests are allowed. A repeated entry in a list is picked more often.
 
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ const ROLES: [&str; 3] = ["one", "two", "guest"];
 const PATHS: [&str; 8] = [
     "/app", "/app", "/app/a", "/app/a", "/app/b", "/app/b/c", "/key", "/key/k",
 ];
+/// The key and range end of v3 grants and requests.
 const RANGES: [(&str, &str); 13] = [
     ("/app/", "/app0"),
     ("/app/", "/app0"),
@@ -50,6 +51,7 @@ const BOUNDS: [&str; 12] = [
     "\0", "\0", "/app", "/app\0", "/app/", "/app/a", "/app/a\0", "/app/b", "/app0", "/app0\0",
     "/key", "/key0",
 ];
+/// The key patterns of v2 permissions.
 const PATTERNS: [&str; 10] = [
     "/app/*", "/app", "/app", "/app/", "/app/a", "/app/b", "/app/b*", "/key", "*", "key*",
 ];
@@ -113,12 +115,16 @@ pub(crate) fn edit(draw: &mut Draw) -> Vec<AuthEdit> {
     }]
 }
 
-/// The credentials of a client that mostly knows its password in `auth`.
+/// Random credentials: the administrator's with a probability of `admin_percent`, and otherwise
+/// mostly a user's current password in `auth`.
 pub(crate) fn login(auth: &Auth, admin_percent: u64, draw: &mut Draw) -> Login {
     let name = *draw.pick(&USERS);
     let password = auth.users().get(name).map_or("first", |it| &it.password);
-    match draw.weighted(&[76, 4, 10, 2, 8]) {
-        _ if draw.percent(admin_percent) => Login::Certificate(ADMIN),
+    let choice = draw.weighted(&[76, 4, 10, 2, 8]);
+    if draw.percent(admin_percent) {
+        return Login::Certificate(ADMIN);
+    }
+    match choice {
         0 => Login::Password(name, password.to_owned()),
         1 => Login::Password(name, "second".to_owned()),
         2 => Login::Certificate(name),
@@ -308,7 +314,7 @@ pub(crate) fn write(value: &Value, draw: &mut Draw) -> (Value, Operation) {
 /// A request on a watch stream whose member is at `revision`.
 pub(crate) fn stream_request(revision: i64, draw: &mut Draw) -> StreamRequest {
     match draw.weighted(&[9, 4, 4, 3]) {
-        0 => {}
+        0 => {} // A new watch, which is generated below.
         1 => return StreamRequest::Cancel(draw.below(5).cast_signed()),
         2 => return StreamRequest::Progress,
         _ => return StreamRequest::Timer,

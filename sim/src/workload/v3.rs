@@ -150,14 +150,20 @@ impl Generator<'_> {
             };
         }
         let mut weights = KINDS.map(|(weight, _)| weight * run_draw.below(4));
+        // Every run has some puts.
         weights[0] += 10;
-        let keepalives = *run_draw.pick(&[0, 0, 0, 0, 40]);
+        let keepalive_percent = *run_draw.pick(&[0, 0, 0, 0, 40]);
         let request = loop {
-            let request = match self.memory.next_page.take_if(|_| self.draw.percent(40)) {
-                Some(page) => Request::Kv(Op::Range(page)),
-                None if self.purges && self.draw.one_in(25) => Request::Purge(self.revision()),
-                None if self.draw.percent(keepalives) => self.keepalives(),
-                None => KINDS[self.draw.weighted(&weights)].1(self),
+            let continues_listing = self.memory.next_page.is_some() && self.draw.percent(40);
+            let request = if continues_listing && let Some(page) = self.memory.next_page.take() {
+                Request::Kv(Op::Range(page))
+            } else if self.purges && self.draw.one_in(25) {
+                Request::Purge(self.revision())
+            } else if self.draw.percent(keepalive_percent) {
+                self.keepalives()
+            } else {
+                let (_, generate) = KINDS[self.draw.weighted(&weights)];
+                generate(self)
             };
             if request.validate(TXN_OPS_MAX).is_ok() {
                 break request;
@@ -165,8 +171,9 @@ impl Generator<'_> {
         };
         let is_grant = matches!(request, Request::Grant { .. });
         let is_write = Access::of_v3(&request) == Access::Write;
-        // The store ignores the user of these. It identifies them in the log, where grants are
-        // rewritten, compactions may be automatic, and purges may repeat.
+        // The store ignores the user of these requests, so that field can carry the tag that
+        // identifies them in the log. Their content cannot: grants are rewritten, compactions may
+        // be automatic, and purges may repeat.
         let has_user = is_grant || matches!(request, Request::Compact(_) | Request::Purge(_));
         let user = has_user.then(|| self.tag.clone());
         PlannedRequest::Write(Arc::new(Command {
@@ -217,11 +224,14 @@ impl Generator<'_> {
         Value::from(format!("{}.{}{padding}", self.tag, self.draw.below(100)).as_str())
     }
 
+    /// Usually the client's last lease, and otherwise a shared one.
     fn lease(&mut self) -> i64 {
-        self.memory
-            .lease
-            .filter(|_| self.draw.percent(70))
-            .unwrap_or_else(|| *self.draw.pick(&LEASES))
+        if let Some(lease) = self.memory.lease
+            && self.draw.percent(70)
+        {
+            return lease;
+        }
+        *self.draw.pick(&LEASES)
     }
 
     /// The keepalives of one stream as the server submits them, or now and then the single one that
@@ -233,6 +243,7 @@ impl Generator<'_> {
         }
     }
 
+    /// Usually a recent revision, and sometimes an old, future or extreme one.
     fn revision(&mut self) -> i64 {
         let known = self.memory.revision;
         match self.draw.below(20) {
@@ -449,6 +460,7 @@ pub(crate) fn watch(filter: &Filter, next: Option<V2Index>, draw: &mut Draw) -> 
     }
 }
 
+/// All keys, those from or before `key`, its children, or those that share a prefix with it.
 fn range_around(key: &[u8], draw: &mut Draw) -> KeyRange {
     let prefix = &key[..=draw.index(key.len())];
     match draw.below(7) {

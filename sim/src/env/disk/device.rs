@@ -17,6 +17,7 @@ pub(super) struct Device {
     /// Unsynced directory changes, in order.
     pub(super) volatile_names: Vec<NameChange>,
     pub(super) files: BTreeMap<Inode, StoredFile>,
+    /// The number of writes so far, to all files.
     pub(super) writes: u64,
 }
 
@@ -38,6 +39,7 @@ pub(super) struct StoredFile {
     pub(super) volatile: BTreeMap<usize, (u64, Vec<u8>)>,
     /// Unsynced sectors that a failed fsync dropped (D11). Later syncs skip them unless rewritten.
     pub(super) dropped: BTreeSet<usize>,
+    /// The number of sector writes so far, which gives the order in `volatile`.
     pub(super) writes: u64,
     /// Durable writes that have not been overwritten.
     pub(super) records: Vec<Written>,
@@ -91,7 +93,7 @@ impl PowerLossFaults {
         }
     }
 
-    /// Picks one of the kinds of loss that these faults allow.
+    /// Picks one of the kinds of loss that these faults allow. Repeated rows are more likely.
     fn loss(self, draw: &mut Draw) -> Loss {
         let choices = [
             (true, Loss::Nothing),

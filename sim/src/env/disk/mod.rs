@@ -27,7 +27,8 @@ use device::{Device, NameChange, StoredFile};
 /// The unit of atomic writes, unless writes are torn (D4).
 pub const SECTOR: usize = 512;
 
-/// The reserved space: enough for a few small segments or for most checkpoints.
+/// The space that a member reserves, and releases when its disk is full: enough for a few small
+/// segments or for most checkpoints.
 const RESERVE_BYTES: usize = 20_000;
 
 type Inode = u64;
@@ -177,7 +178,8 @@ impl Disk {
         self.full && self.free_bytes == Some(0)
     }
 
-    /// How full it is, for a member whose files are on a simulated file system instead.
+    /// Translates the full-disk state for a member that runs on `SimFileSystem` (D16). Like
+    /// `hold_reserve`, it takes the reserve back if the disk is no longer full.
     pub(crate) fn fullness(&mut self) -> Fullness {
         match (self.hold_reserve(), self.free_bytes) {
             (false, Some(bytes)) => Fullness::AllBut(bytes as u64),

@@ -3,6 +3,8 @@
 //! It promises only what POSIX does. A power cut loses and reorders unsynced data and directory
 //! entries, and tears writes. The volume can fill up, operations on one kind of file can fail, and
 //! the process can die after any operation. Operations take no time: the caller delays whole steps.
+//!
+//! A *change* is any operation but a read. A *table store* is the model of fjall in `rows.rs`.
 
 mod rows;
 mod tree;
@@ -85,13 +87,14 @@ pub(crate) struct Failure {
     pub(crate) percent: u64,
 }
 
-/// How much of the volume another program has taken.
+/// How much of the volume another program has taken, to simulate a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fullness {
     None,
     /// All that was free. The member can reuse what it frees.
     Full,
-    /// All but this much for the log and as much for the other files. The reserve does not fit.
+    /// All but this many bytes for the log, and as many again for the other files. The reserve
+    /// file, which a member releases when its disk is full, cannot be allocated.
     AllBut(u64),
 }
 
@@ -101,8 +104,10 @@ struct State {
     capacity: u64,
     used: u64,
     fullness: Fullness,
-    /// The free space of a full volume: for the other files, and for the log if it has its own.
-    free: [u64; 2],
+    /// The free bytes of a full volume.
+    free: u64,
+    /// The log's separate free bytes under `Fullness::AllBut`.
+    free_for_log: u64,
     now: Time,
     /// The number of the running process. The operations of earlier ones fail.
     process: u64,
@@ -133,7 +138,8 @@ impl SimFileSystem {
             capacity: AMPLE_BYTES,
             used: 0,
             fullness: Fullness::None,
-            free: [0; 2],
+            free: 0,
+            free_for_log: 0,
             now: Time(0),
             process: 0,
             changes_left: None,
@@ -186,7 +192,7 @@ impl SimFileSystem {
         self.lock().changes_until_copy = Some(changes);
     }
 
-    /// Takes that copy, or cancels it if there were fewer changes.
+    /// Takes the copy that `copy_after` requested, or cancels the request if it is not due yet.
     pub(crate) fn take_copy(&self) -> Option<Self> {
         let mut state = self.lock();
         state.changes_until_copy = None;
@@ -196,7 +202,7 @@ impl SimFileSystem {
     /// Leaves no free space for the log, until the fullness is next set.
     pub(crate) fn fill_log(&self) {
         self.set_fullness(Fullness::AllBut(AMPLE_BYTES));
-        self.lock().free[1] = 0;
+        self.lock().free_for_log = 0;
     }
 
     pub(crate) fn set_time(&self, now: Time) {
@@ -222,15 +228,17 @@ impl SimFileSystem {
 
     pub(crate) fn set_fullness(&self, fullness: Fullness) {
         let mut state = self.lock();
-        if std::mem::replace(&mut state.fullness, fullness) != fullness {
+        if state.fullness != fullness {
+            state.fullness = fullness;
             state.free = match fullness {
-                Fullness::None | Fullness::Full => [0; 2],
-                Fullness::AllBut(bytes) => [bytes; 2],
+                Fullness::None | Fullness::Full => 0,
+                Fullness::AllBut(bytes) => bytes,
             };
+            state.free_for_log = state.free;
         }
     }
 
-    /// The paths and contents of all files of a kind, without the effects of an operation.
+    /// The paths and contents of all files of a kind. This counts as no operation and never fails.
     pub(crate) fn contents(&self, kind: FileKind) -> Vec<(PathBuf, Arc<Vec<u8>>)> {
         let (tree, mut found) = (&self.lock().tree, Vec::new());
         let mut open = vec![PathBuf::from("/")];
@@ -273,7 +281,8 @@ impl SimFileSystem {
         self.lock().operations
     }
 
-    /// When the oldest overwritten or deleted row that a table store's files still have died.
+    /// The earliest `change_number` at which a row was overwritten or deleted, among the old rows
+    /// that are still in the files of a table store.
     pub(crate) fn oldest_dead_row(&self) -> Option<u64> {
         let state = self.lock();
         let files = state.tree.files.values().filter(|file| file.references > 0);
@@ -291,11 +300,8 @@ impl SimFileSystem {
         let mut state = self.inspect()?;
         state.operations += 1;
         if operation != Operation::Read {
-            if state
-                .changes_until_copy
-                .take_if(|left| *left == 0)
-                .is_some()
-            {
+            if state.changes_until_copy == Some(0) {
+                state.changes_until_copy = None;
                 state.copied = Some(Box::new(state.clone()));
             }
             state.changes_until_copy = state.changes_until_copy.map(|left| left - 1);
@@ -314,10 +320,10 @@ impl SimFileSystem {
     /// Begins an operation that only the death of the process can make fail.
     fn inspect(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.lock();
-        match state.process == self.process && state.changes_left != Some(0) {
-            true => Ok(state),
-            false => Err(io::Error::other("the process is dead")),
+        if state.process != self.process || state.changes_left == Some(0) {
+            return Err(io::Error::other("the process is dead"));
         }
+        Ok(state)
     }
 
     fn handle(&self, state: &mut State, inode: Inode, kind: FileKind) -> SimFile {
@@ -332,11 +338,12 @@ impl SimFileSystem {
 }
 
 impl State {
+    /// The free bytes that files of `kind` draw on, if the volume is full.
     fn pool(&mut self, kind: FileKind) -> Option<&mut u64> {
         match self.fullness {
             Fullness::None => None,
-            Fullness::Full => Some(&mut self.free[0]),
-            Fullness::AllBut(_) => Some(&mut self.free[usize::from(kind == FileKind::Log)]),
+            Fullness::AllBut(_) if kind == FileKind::Log => Some(&mut self.free_for_log),
+            Fullness::Full | Fullness::AllBut(_) => Some(&mut self.free),
         }
     }
 
@@ -368,6 +375,7 @@ impl State {
         }
     }
 
+    /// Drops one name or handle of a file, and frees its space with the last one.
     fn release(&mut self, inode: Inode, kind: FileKind) {
         let file = self.tree.file(inode);
         file.references -= 1;
@@ -383,6 +391,7 @@ impl State {
         if self.tree.files.contains_key(&inode) {
             self.release(inode, FileKind::of(path));
         }
+        // Now and then, free the memory of deleted files.
         if inode.is_multiple_of(256) {
             self.tree.forget_unreachable(true);
         }
@@ -394,9 +403,10 @@ impl FileSystem for SimFileSystem {
     fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn File>> {
         let kind = FileKind::of(path);
         let creates = !matches!(mode, Mode::Read | Mode::Write);
-        let mut state = match creates {
-            true => self.begin(kind, Operation::Name)?,
-            false => self.inspect()?,
+        let mut state = if creates {
+            self.begin(kind, Operation::Name)?
+        } else {
+            self.inspect()?
         };
         let inode = match state.tree.find(path) {
             Ok(_) if mode == Mode::CreateNew => return Err(ErrorKind::AlreadyExists.into()),
@@ -424,7 +434,7 @@ impl FileSystem for SimFileSystem {
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
-        // Not in order, which no caller may rely on.
+        // Reversed, to expose callers that expect a sorted listing.
         let names = self.inspect()?.tree.list(path)?.into_iter().rev();
         let describe = |(name, is_file): (String, bool)| Entry {
             name,
@@ -470,9 +480,10 @@ impl FileSystem for SimFileSystem {
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
         for entry in self.list(path)? {
-            match entry.is_file {
-                true => self.remove_file(&path.join(entry.name))?,
-                false => self.remove_directory(&path.join(entry.name))?,
+            if entry.is_file {
+                self.remove_file(&path.join(entry.name))?;
+            } else {
+                self.remove_directory(&path.join(entry.name))?;
             }
         }
         self.remove_file(path)
@@ -502,6 +513,7 @@ impl FileSystem for SimFileSystem {
     }
 }
 
+/// The wall-clock time at `nanos` into the run, which starts at an arbitrary date.
 fn date(nanos: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(1 << 30) + Duration::from_nanos(nanos)
 }
@@ -516,6 +528,7 @@ struct SimFile {
 }
 
 impl SimFile {
+    /// Sets the length. With `is_hole`, the added bytes take no disk space.
     fn resize(&self, bytes: u64, is_hole: bool) -> io::Result<()> {
         let mut state = self.volume.begin(self.kind, Operation::Write)?;
         let allocated = state.tree.file(self.inode).allocated;
@@ -563,11 +576,11 @@ impl File for SimFile {
     }
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {
-        // Some file systems lack this.
-        match self.inode.is_multiple_of(4) {
-            true => Err(ErrorKind::Unsupported.into()),
-            false => self.resize(bytes, false),
+        // Some file systems cannot preallocate, so one file in four refuses to.
+        if self.inode.is_multiple_of(4) {
+            return Err(ErrorKind::Unsupported.into());
         }
+        self.resize(bytes, false)
     }
 
     fn set_modified(&self, time: SystemTime) -> io::Result<()> {

@@ -15,7 +15,7 @@ use quorate_storage::rows::{
 
 use super::{FileKind, Operation, SimFile, SimFileSystem, State};
 
-/// The file that stands for the store.
+/// The one file of a simulated store. It carries the rows and their disk usage.
 pub(super) const FILE_NAME: &str = "version";
 
 /// How often a merge is polled before it has ended.
@@ -28,7 +28,7 @@ type Map = BTreeMap<Shared, Shared>;
 #[derive(Clone, Copy, Debug, Default)]
 struct Dead {
     bytes: u64,
-    /// The change number at which the first one died.
+    /// The `SimFileSystem::change_number` at which the first was overwritten or deleted.
     since: Option<u64>,
 }
 
@@ -49,8 +49,9 @@ pub(super) struct TableFiles {
     replaced: Dead,
     /// The files whose deletion is not durable, which take no space.
     deleted: Dead,
+    /// The number of ingested batches that are not merged. The result of a merge counts as one.
     unmerged: usize,
-    /// Alive while the store is open.
+    /// Has one strong reference for the open store, and one for each of its views.
     lock: Weak<()>,
 }
 
@@ -86,7 +87,7 @@ pub(super) struct SimRows {
     file: SimFile,
     mode: Compaction,
     lock: Arc<()>,
-    /// The polls until the merge has ended.
+    /// If a merge is running, the number of polls for which it still reports no result.
     merge: Option<u32>,
 }
 
@@ -101,10 +102,8 @@ impl SimRows {
                 inode
             }
         };
-        let (tables, lock) = (
-            state.tree.file(inode).tables.get_or_insert_default(),
-            Arc::new(()),
-        );
+        let tables = state.tree.file(inode).tables.get_or_insert_default();
+        let lock = Arc::new(());
         if tables.lock.strong_count() > 0 {
             return Err(io::Error::other("the tables are locked"));
         }

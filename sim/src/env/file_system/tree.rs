@@ -13,19 +13,22 @@ pub(super) type Inode = u64;
 
 const ROOT: Inode = 0;
 
-/// A change to a directory, which a power cut keeps or loses as a whole.
+/// A change to a directory, which a power cut keeps or loses as a whole. Each name gets a new
+/// inode, or is removed by `None`.
 type NameChange = Vec<(String, Option<Inode>)>;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileData {
+    /// The contents that a process reads.
     pub(super) bytes: Arc<Vec<u8>>,
+    /// The contents as of the last sync.
     pub(super) durable: Arc<Vec<u8>>,
     /// The disk space that it takes.
     pub(super) allocated: u64,
     pub(super) modified_nanos: u64,
     /// Its names and open handles. At zero, its space is free.
     pub(super) references: u32,
-    /// Set for the file that stands for a table store.
+    /// The rows, if this is the file of a simulated fjall store (see `rows.rs`).
     pub(super) tables: Option<TableFiles>,
 }
 
@@ -134,15 +137,19 @@ impl Tree {
         let percent = *draw.pick(&[0, 50, 90]);
         for file in self.files.values_mut() {
             if !Arc::ptr_eq(&file.bytes, &file.durable) {
-                file.durable = Arc::new(mix(&file.durable, &file.bytes, percent, draw));
+                file.durable = Arc::new(contents_after_power_cut(
+                    &file.durable,
+                    &file.bytes,
+                    percent,
+                    draw,
+                ));
                 file.bytes = Arc::clone(&file.durable);
                 file.allocated = file.allocated.min(file.bytes.len() as u64);
             }
         }
     }
 
-    /// Closes all files, and forgets those that no name has or can get back. Returns the space that
-    /// is in use.
+    /// Closes all files, and forgets the unreachable ones. Returns the space that is in use.
     pub(super) fn close_all(&mut self) -> u64 {
         self.forget_unreachable(false);
         for file in self.files.values_mut() {
@@ -160,6 +167,8 @@ impl Tree {
         named.map(|file| file.allocated).sum()
     }
 
+    /// Drops the files and directories that have no name now, and could have none after a power
+    /// cut.
     pub(super) fn forget_unreachable(&mut self, keeps_open_files: bool) {
         let (mut open, mut reached) = (vec![ROOT], BTreeSet::new());
         while let Some(inode) = open.pop() {
@@ -171,7 +180,8 @@ impl Tree {
             }
         }
         let is_open = |file: &FileData| keeps_open_files && file.references > 0;
-        (self.files).retain(|inode, file| reached.contains(inode) || is_open(file));
+        self.files
+            .retain(|inode, file| reached.contains(inode) || is_open(file));
         self.directories.retain(|inode, _| reached.contains(inode));
     }
 }
@@ -189,8 +199,10 @@ fn apply(names: &mut BTreeMap<String, Inode>, change: &NameChange) {
     }
 }
 
-/// A file that was `old` on the device and `new` in the cache, after `percent` of it was written.
-fn mix(old: &[u8], new: &[u8], percent: u64, draw: &mut Draw) -> Vec<u8> {
+/// The contents after a power cut of a file that was `old` on the device and `new` in the cache.
+/// Each changed sector is written with a probability of `percent`, and one in four of those is
+/// torn.
+fn contents_after_power_cut(old: &[u8], new: &[u8], percent: u64, draw: &mut Draw) -> Vec<u8> {
     let between = draw.between(
         old.len().min(new.len()) as u64,
         old.len().max(new.len()) as u64,

@@ -44,7 +44,8 @@ pub(super) struct Member {
 #[derive(Clone, Debug, Default)]
 struct Disk {
     hard_state: HardState,
-    /// The installed snapshot. The tables are empty until there is one.
+    /// The installed snapshot, if any. It is the only stored state, since a search has no
+    /// checkpoints.
     tables: Option<Rc<Store>>,
     entries: Vec<Entry>,
     last: WriteSeq,
@@ -62,7 +63,7 @@ pub(super) enum MemberEvent<'a> {
     ElectionTimeout,
     /// The minimum election timeout passes without a message, so the member accepts vote requests.
     LeaderContactLost,
-    /// Half of that passes at a leader, which sends heartbeats.
+    /// Half of the minimum election timeout passes at a leader, which sends heartbeats.
     Heartbeat,
     /// The write in flight becomes durable.
     WriteDone,
@@ -94,7 +95,8 @@ pub(super) struct Outcome {
 impl Member {
     /// Creates a member with an empty disk.
     pub(super) fn new(cluster: &Cluster, node_index: usize) -> Self {
-        // A pipeline's allowance for its first burst accrues from the clock's origin.
+        // With pipelining, start one quantum late: a leader's allowance for its first burst of
+        // appends accrues from the clock's origin.
         let now = Instant(0) + QUANTUM * u32::from(cluster.bounds.pipeline);
         let disk = Disk::default();
         Self {
@@ -256,7 +258,8 @@ impl Member {
         keeps_write: bool,
         checks: &mut Checks,
     ) -> Verdict {
-        if let Some(write) = self.disk.writing.take().filter(|_| keeps_write) {
+        let in_flight = self.disk.writing.take();
+        if keeps_write && let Some(write) = in_flight {
             self.disk.write(&write);
         }
         if cluster.disks_lose_data {
@@ -341,8 +344,7 @@ impl Member {
                     model,
                     ..
                 } = checks;
-                if let Some(submission) = cluster.submission_number(request).filter(|_| is_refused)
-                {
+                if is_refused && let Some(submission) = cluster.submission_number(request) {
                     witness.on_refusal(submission)?;
                 }
                 witness.on_response(request.0, node_index, &result, ledger, model)?;

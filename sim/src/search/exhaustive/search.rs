@@ -114,6 +114,7 @@ impl Search {
         let checker_state = search.intern_checks(checks);
         let inbox = search.intern_inbox(Vec::new());
         let first = State::new(members, inbox, checker_state, &search.cluster.bounds);
+        // The first state has no predecessor, so this event is a placeholder that is never read.
         let (kind, slow) = (EventKind::WriteDone, false);
         search.add_state(first, (0, 0, Event { kind, slow }));
         search
@@ -156,11 +157,10 @@ impl Search {
             for &message in self.effective_messages(&state, node_index)?.iter() {
                 self.explore_event(at, node_index, EventKind::Deliver(message))?;
             }
-            for sender in state
-                .members
-                .into_iter()
-                .filter(|_| state.remaining.snapshots > 0)
-            {
+            if state.remaining.snapshots == 0 {
+                continue;
+            }
+            for sender in state.members {
                 let (from, to) = (
                     self.members.get(sender),
                     self.members.get(state.members[node_index]),
@@ -288,9 +288,11 @@ impl Search {
         Ok(step.wrote)
     }
 
-    /// The inbox that remains after `event`. `member` is the member's new state.
+    /// The inbox that remains after `event`. `member` is the member's new state. A delivered
+    /// message normally stays, so that it can arrive again. Proposals and requests that start a
+    /// read round are consumed, because each copy would create new states.
     fn inbox_after(&mut self, state: &State, node_index: usize, event: Event, member: u32) -> u32 {
-        let arrived = match event.kind {
+        let consumed = match event.kind {
             EventKind::Deliver(message) => Some(message).filter(|&message| {
                 let body = &self.messages.get(message).message.body;
                 let has_effect = member != state.members[node_index];
@@ -307,8 +309,8 @@ impl Search {
             | EventKind::Crash { .. } => None,
         };
         let inbox = self.inboxes.get(state.inboxes[node_index]).iter().copied();
-        let remaining =
-            inbox.filter(|&message| Some(message) != arrived && !self.is_obsolete(message, member));
+        let remaining = inbox
+            .filter(|&message| Some(message) != consumed && !self.is_obsolete(message, member));
         let remaining = remaining.collect();
         self.intern_inbox(remaining)
     }
@@ -317,7 +319,8 @@ impl Search {
     fn is_obsolete(&self, message: u32, member: u32) -> bool {
         let message = &self.messages.get(message).message;
         let durable = self.members.get(member).hard_state();
-        // These two carry the prospective term.
+        // A pre-vote and its grant carry the term that the candidate would start, not its current
+        // one.
         let is_prospective = matches!(
             message.body,
             MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true }
