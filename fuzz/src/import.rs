@@ -7,8 +7,8 @@ use quorate::backup::format::{self, Contents, Header, Reader};
 use quorate::backup::tree;
 use quorate_core::store::backup::{Record, load};
 
-/// Parses `data` as a backup file, and checks that its records round-trip. They are used even if
-/// the checksum is wrong, which it nearly always is.
+/// Parses `data` as a backup file, and checks that its records round-trip. Errors are skipped,
+/// because a mutated file nearly always has a wrong checksum.
 pub fn backup(data: &[u8]) {
     if let Ok(reader) = Reader::new(data) {
         check_backup_round_trip(reader.header(), &reader.flatten().collect::<Vec<_>>());

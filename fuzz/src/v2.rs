@@ -53,6 +53,7 @@ fn check_path(raw: &[u8]) {
     let key = key.unwrap_or(&clean);
     let depth = key.split(|&byte| byte == b'/').count() - 1;
     let is_short = key.len() <= Path::BYTES_MAX && depth <= Path::NAMES_MAX;
+    // A key's depth times its length is limited too.
     let fits = is_short && depth * key.len() <= Path::WAY_MAX;
     assert_eq!(
         Path::new(key).is_some(),

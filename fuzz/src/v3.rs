@@ -191,8 +191,10 @@ impl Harness {
                     range.max_mod_revision,
                 )
         });
-        for kv in expected.iter_mut().filter(|_| range.keys_only) {
-            kv.value = Value::default();
+        if range.keys_only {
+            for kv in &mut expected {
+                kv.value = Value::default();
+            }
         }
         let limit = usize::try_from(range.limit).ok().filter(|&limit| limit > 0);
         assert_eq!(kvs.len(), expected.len().min(limit.unwrap_or(usize::MAX)));

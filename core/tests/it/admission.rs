@@ -215,7 +215,8 @@ fn a_peer_with_a_voucher_is_kept_only_while_it_is_connected() {
     assert_ne!(first, second, "a handle is never reused");
 }
 
-/// The claim of m4 may never have been committed.
+/// The entry that gave the ID to m4's disk may never have been committed, so another disk can get
+/// it.
 #[test]
 fn another_disk_with_a_members_id_replaces_its_entry() {
     let mut vouched = roster(3);

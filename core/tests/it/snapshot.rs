@@ -12,7 +12,7 @@ use quorate_core::{ChangeId, Duration, Instant, V2Index};
 
 use crate::fixtures::{id, millis};
 
-/// The sender has evicted the second slice.
+/// The content of each slice. The sender has evicted the second.
 const SLICES: [Option<&str>; 4] = [Some("abcd"), None, Some("efg"), Some("hi")];
 const ROWS: [(&str, &str); 3] = [("k", "1"), ("l", "234"), ("m", "")];
 

@@ -1,4 +1,7 @@
 //! Tests when a disk counts as full, the quota alarm, and the default limits for disk space.
+//!
+//! The *reserve* is a file that a member releases when its disk is full, so that deletes still
+//! work.
 
 use quorate_core::Config;
 use quorate_core::space::{FullDisk, QuotaAlarm, SpaceLimits};
@@ -29,6 +32,7 @@ fn the_alarm_is_raised_above_the_quota_and_from_a_refusal_until_the_data_shrinks
     let [nothing, refusal, disarm]: [fn(&mut QuotaAlarm); 3] =
         [|_| {}, QuotaAlarm::on_refusal, QuotaAlarm::disarm];
     let mut alarm = QuotaAlarm::default();
+    // The live bytes, the quota, an event, and whether the alarm is raised afterwards.
     let steps = [
         (0, Some(3), refusal, false),
         (3, Some(3), nothing, false),

@@ -59,7 +59,7 @@ fn imports(package: &str) -> Imports {
             .take_while(|line| !line.ends_with("mod tests {"));
         let code: String = lines
             .filter(|line| !line.trim_start().starts_with("//"))
-            // This only keeps a released path alive, and the module does not use what it names.
+            // Such a re-export only keeps an old public path working, and is no real dependency.
             .filter(|line| !line.starts_with("pub use crate::compat::"))
             .collect();
         let mut names = segments_after(&code, "crate::");

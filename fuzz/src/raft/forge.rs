@@ -98,7 +98,8 @@ fn make_plausible(body: &mut MessageBody, raft: &Raft) {
     }
 }
 
-/// Entries that could validly follow `previous`. Some match the receiver's log and some do not.
+/// Entries that could validly follow `previous`. Where the receiver's log has a suitable entry,
+/// three in four copy it.
 fn consecutive_entries(previous: LogId, entries: &[Entry], raft: &Raft) -> Vec<Entry> {
     let mut last = previous;
     let mut stamp = raft.entry(previous.index).map(|entry| entry.stamp);
@@ -143,7 +144,8 @@ fn narrow_payload(payload: &Payload) -> Payload {
     }
 }
 
-/// An entry of the receiver's log, or one near it.
+/// An entry ID near the end of the receiver's log. Three in four match the log, if it has that
+/// index.
 fn near_id(raw: LogId, raft: &Raft) -> LogId {
     let index = near_index(raw.index, raft);
     let existing = if index == raft.log_start().index {
@@ -169,7 +171,7 @@ fn near_index(raw: Index, raft: &Raft) -> Index {
     Index(end.saturating_sub(raw.0 % 12))
 }
 
-/// A term from one before to two after the receiver's.
+/// A term from one before to two after the receiver's. The two later terms are twice as likely.
 fn near_term(raw: Term, raft: &Raft) -> Term {
     if stays_huge(raw.0) {
         return raw;

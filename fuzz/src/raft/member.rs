@@ -34,6 +34,7 @@ pub(super) struct Member {
     /// The random seed of the current process.
     seed: u64,
     starts: u64,
+    /// The slices (files of watch history) that the replica wants read.
     requested_slices: Vec<SliceId>,
     /// The peers that need a snapshot.
     snapshot_receivers: Vec<NodeId>,
@@ -60,7 +61,10 @@ fn start(recovered: RecoveredState, now: Instant) -> Replica {
     let learns_peer_formats = recovered.seed % 4 != 1;
     let options = ClusterOptions::new(ClusterSecret([0; 32]));
     let mut replica = Replica::with_cluster(config(), recovered, options, now);
-    for (peer, member) in bootstrap.nodes().filter(|_| learns_peer_formats) {
+    if !learns_peer_formats {
+        return replica;
+    }
+    for (peer, member) in bootstrap.nodes() {
         let (disk, format_max) = (member.disk, ClusterFormat::LATEST);
         replica.handle_input(
             now,
@@ -172,11 +176,14 @@ impl Member {
 
     /// Ends the checkpoint in flight, if there is one.
     pub(super) fn end_checkpoint(&mut self, now: Instant, succeeds: bool) {
-        if let Some(changes) = self.driver.checkpoint_in_flight.take_if(|_| !succeeds) {
-            self.handle_input(now, Input::CheckpointFailed { changes });
-        } else if let Some(hash) = self.driver.checkpoint_in_flight.as_ref().map(|it| it.hash) {
+        let Some(hash) = self.driver.checkpoint_in_flight.as_ref().map(|it| it.hash) else {
+            return;
+        };
+        if succeeds {
             self.driver.complete_checkpoint(now);
             self.driver.disk.checkpoint.verify(hash);
+        } else if let Some(changes) = self.driver.checkpoint_in_flight.take() {
+            self.handle_input(now, Input::CheckpointFailed { changes });
         }
     }
 
@@ -222,14 +229,15 @@ impl Member {
     pub(super) fn restart(&mut self, now: Instant, corrupt_entries: u8) {
         let mut disk = mem::take(&mut self.driver.disk);
         if self.driver.is_installing() && corrupt_entries % 2 == 1 {
-            // Crash after the tables were replaced, but before the log was.
+            // An odd count also selects a crash after the snapshot has replaced the checkpoint, but
+            // before the log was reset.
             let snapshot = self.received_snapshot.take();
             disk.checkpoint = snapshot.expect("a snapshot is being installed");
         }
         let (log, applied) = (&mut disk.log, disk.checkpoint.last);
         let last_intact = log.last().index.0.saturating_sub(corrupt_entries.into());
         log.corrupt_after(Index(last_intact));
-        // Recovery restarts the log after the tables if it lacks their last entry.
+        // Recovery restarts the log after the checkpoint if it lacks the checkpoint's last entry.
         if log.entries_after(applied).is_none() {
             log.reset(applied);
             log.repair_target = log.repair_target.filter(|&target| target > applied.index);
@@ -275,7 +283,7 @@ impl Member {
                 Input::Read { request, query }
             }
             Input::Cancel { request } => Input::Cancel {
-                request: RequestId(request.0 % (self.last_id + 2)),
+                request: RequestId(self.narrow_id(request.0)),
             },
             Input::Watch {
                 filter,
@@ -299,17 +307,17 @@ impl Member {
                 }
             }
             Input::Credit { watch, events } => {
-                let watch = WatchId(watch.0 % (self.last_id + 2));
+                let watch = WatchId(self.narrow_id(watch.0));
                 if let Some(watcher) = self.watches.get_mut(&watch) {
                     watcher.credit += u64::from(events);
                 }
                 Input::Credit { watch, events }
             }
             Input::Progress { watch } => Input::Progress {
-                watch: WatchId(watch.0 % (self.last_id + 2)),
+                watch: WatchId(self.narrow_id(watch.0)),
             },
             Input::Unwatch { watch } => {
-                let watch = WatchId(watch.0 % (self.last_id + 2));
+                let watch = WatchId(self.narrow_id(watch.0));
                 self.watches.remove(&watch);
                 Input::Unwatch { watch }
             }
@@ -460,6 +468,11 @@ impl Member {
             | MessageBody::ReadIndexReply { .. } => {}
         }
         assert_eq!(message.term, term, "the message's term must be durable");
+    }
+
+    /// A request or watch ID that was given out, or one just outside that range.
+    const fn narrow_id(&self, raw: u64) -> u64 {
+        raw % (self.last_id + 2)
     }
 
     fn new_request(&mut self) -> RequestId {

@@ -1,4 +1,5 @@
-//! Replays the corpora. For tests in `fuzz/tests`, cargo would also link every libFuzzer program.
+//! Replays the corpora. These are unit tests, because an integration test in `fuzz/tests` would
+//! make cargo link every libFuzzer program too.
 
 mod corpus;
 mod mutations;

@@ -14,7 +14,7 @@ pub(super) struct WriteSpec {
     vote: Option<u8>,
     /// Selects how many of the last entries are overwritten.
     overwrites: u8,
-    /// The size of each entry's value.
+    /// Up to three entries, each given by the size of its value.
     entries: [Option<u8>; 3],
 }
 
@@ -62,7 +62,7 @@ impl WriteSpec {
     }
 }
 
-/// Applies a seal to `log`, and returns it.
+/// Applies a seal (an empty write that marks the end of the log) to `log`, and returns it.
 pub(super) fn seal(log: &mut Log) -> Write {
     let write = log.seal_write();
     log.apply(&write);

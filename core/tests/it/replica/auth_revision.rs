@@ -13,7 +13,7 @@ fn edit(cluster: &mut Cluster, member: NodeId, edit: AuthEdit) -> u64 {
         admitted: Some(cluster.store(member).auth().changed()),
         operation: Operation::Authorize(vec![edit]),
     };
-    // The entry's index must not follow from the previous change.
+    // An unrelated write keeps the edit's log index from directly following the previous edit's.
     cluster.write(member, set("/a")).unwrap();
     cluster.write(member, command).unwrap();
     cluster.run_for(Duration::from_secs(1));

@@ -201,7 +201,8 @@ fn writes_do_not_outrun_a_slow_checkpoint() {
         cluster.store(follower).applied().index.0
     };
 
-    // A follower falls behind, once the leader's window is full.
+    // A follower with a stalled checkpoint falls behind, once the leader has as many bytes in
+    // flight to it as it allows.
     let leading = cluster.member(leader);
     leading.update_policy(|policy| policy.thresholds.pipeline_bytes_max = LARGE_BYTES);
     stall_checkpoints(&mut cluster, follower);

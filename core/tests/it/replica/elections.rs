@@ -64,8 +64,8 @@ fn an_implausibly_high_term_is_not_adopted() {
     );
 }
 
-/// The rejection may arrive after the sender has become leader again, with a shorter log. It
-/// therefore names index 1, which every leader has.
+/// The rejection may arrive after the old leader has been elected again, with a shorter log. So the
+/// rejection names index 1, which every leader has.
 #[test]
 fn an_append_from_an_older_term_is_rejected_at_index_1() {
     let mut member = Member::first_of_recovered(3, |recovered| recovered.hard_state.term = Term(7));

@@ -2,6 +2,8 @@
 //!
 //! These tests count *message delays*: the messages that travel one after the other before a
 //! request gets its reply. Two of them are a round trip. Syncs take no time.
+//!
+//! The leader *announces* how far it has synced its log with a `Synced` message.
 
 use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipMessage};
 use quorate_core::raft::MessageBody;
@@ -41,15 +43,16 @@ fn read(cluster: &mut Cluster, member: NodeId) -> PendingRequest {
 
 /// The message delays until `request` succeeds, or `None` if it gets no reply.
 fn delays(cluster: &mut Cluster, request: PendingRequest) -> Option<usize> {
-    (0..10).find(|_| {
+    for delays in 0..10 {
         let member = cluster.member(request.member);
         member.poll();
-        let reply = member.outputs.reply(request.id).map(Result::unwrap);
-        if reply.is_none() {
-            cluster.exchange_messages();
+        if let Some(reply) = member.outputs.reply(request.id) {
+            reply.unwrap();
+            return Some(delays);
         }
-        reply.is_some()
-    })
+        cluster.exchange_messages();
+    }
+    None
 }
 
 fn has_announced(cluster: &Cluster) -> bool {
@@ -64,6 +67,7 @@ fn has_announced(cluster: &Cluster) -> bool {
 #[test]
 fn a_write_at_a_follower_takes_one_round_trip_among_three_distant_voters() {
     let near = Duration::from_micros(100);
+    // `expected` is the number of message delays.
     for (voters, has_learner, format, round_trip, expected) in [
         (3, false, ClusterFormat::V5, FAR, 2),
         (3, false, ClusterFormat::V5, near, 4),
@@ -120,6 +124,7 @@ fn a_read_waits_for_a_write_that_only_a_follower_knows_to_be_committed() {
 
 #[test]
 fn a_follower_needs_its_own_sync_and_the_leaders() {
+    // The member with the slow disk is the leader (0) or the follower (1).
     for slow in 0..2 {
         let (mut cluster, members @ [_, follower, other]) = distant_cluster();
         cluster.stop(other);

@@ -53,7 +53,7 @@ fn a_follower_forwards_writes_and_replies_when_it_has_applied_them() {
     assert_eq!(pending_writes, 0);
 }
 
-/// The second copy finds the stored response to the first.
+/// Both copies commit, but the store recognizes the request ID and returns its first response.
 #[test]
 fn a_write_forwarded_to_two_leaders_is_applied_once() {
     let mut member = follower();

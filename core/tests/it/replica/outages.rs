@@ -63,7 +63,7 @@ fn a_ttl_survives_when_members_return_one_after_another() {
     cluster.restart(second);
     force_election(&mut cluster, first, second);
     assert!(remaining_ttl(&mut cluster, first) > Some(seconds(8)));
-    // The first member saw most of the outage, so the grace period is the whole TTL.
+    // `first` was running for most of the outage, so it grants a grace period of the whole TTL.
     cluster.run_for(seconds(15));
     assert!(remaining_ttl(&mut cluster, second).is_some());
     cluster.run_for(seconds(2));

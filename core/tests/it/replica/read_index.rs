@@ -112,7 +112,7 @@ fn a_read_request_confirms_the_leader_if_the_two_form_a_quorum() {
     assert_eq!(granted_index(&leader), Some(Index(1)));
 }
 
-/// Until then, the leader may not know all that its predecessors committed.
+/// Until it commits in its own term, a leader may not know all that its predecessors committed.
 #[test]
 fn a_read_request_waits_for_a_commit_in_the_leaders_term() {
     let mut leader = Member::first_of(3);

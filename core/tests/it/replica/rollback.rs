@@ -7,13 +7,14 @@ use crate::harness::{Cluster, Completion};
 
 #[test]
 fn a_restored_leader_does_not_help_to_lose_a_write_that_a_connected_member_has() {
-    // The restored member can be sure only if it has reported the write as synced.
+    // The restored member notices its rollback only in cluster format 5, and only if it had time
+    // (`wait`) to report the write as synced.
     for (format, wait, is_noticed) in [
         (ClusterFormat::V5, millis(200), true),
         (ClusterFormat::V5, millis(0), false),
         (ClusterFormat::V3, millis(200), false),
     ] {
-        // Each wait gives the elections another timing.
+        // Each downtime gives the elections another timing.
         for downtime in (0..3_000).step_by(300).map(millis) {
             let mut cluster = Cluster::with_format(3, format);
             let members @ [restored, _, lagging] = cluster.leader_first();

@@ -161,7 +161,7 @@ fn a_snapshot_replaces_conflicting_entries() {
     assert_eq!(status.persisted, Index(9));
 }
 
-/// The tables on disk must not mix the checkpoint and the snapshot.
+/// The stored state must not mix the rows of the checkpoint with those of the snapshot.
 #[test]
 fn a_snapshot_waits_for_the_checkpoint_in_flight() {
     let mut member = follower();
@@ -377,6 +377,7 @@ fn a_rejection_right_after_a_delivery_causes_no_second_snapshot() {
     let mut leader = leader_with_lagging_follower();
     start_transfer(&mut leader);
     complete_transfer(&mut leader);
+    // After so many more heartbeats, the total number of snapshots requested.
     for (heartbeats, snapshots) in [(0, 1), (5, 1), (6, 2)] {
         (0..heartbeats).for_each(|_| heartbeat(&mut leader));
         report_lag(&mut leader);
@@ -448,7 +449,8 @@ fn entries_after_a_snapshot_are_retained_until_sent() {
     );
 }
 
-/// Otherwise the snapshots of a large store would repeat for as long as clients write.
+/// With a fixed limit, the log would be trimmed during each transfer of a large store, and
+/// snapshots would repeat for as long as clients write.
 #[test]
 fn the_log_retained_for_a_snapshot_grows_with_the_store_but_not_on_disk() {
     const VALUE_BYTES: usize = 8 << 10;

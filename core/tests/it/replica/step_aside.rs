@@ -1,4 +1,7 @@
 //! Tests how a member with a stalled disk treats each class of clients, and their leases.
+//!
+//! Such a member *steps aside*: it refuses requests, so that clients try another member. A client's
+//! class (`Failover`) decides how soon it is sent away.
 
 use quorate_core::replica::{Impairment, ReplyBody};
 use quorate_core::store::v3::{Reply, Request};
@@ -54,6 +57,7 @@ fn each_class_of_clients_is_served_until_its_time_has_come() {
         cluster.member(follower).watch(watch, "/", None, 100);
     }
     stall(&mut cluster, follower);
+    // After `wait` more seconds, the first `sent_away` classes are refused.
     for (wait, sent_away) in [(1, 0), (2, 1), (4, 2), (57, 3)] {
         cluster.run_for(seconds(wait));
         let ended = &cluster.member(follower).outputs.ended_watches;

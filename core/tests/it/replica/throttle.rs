@@ -1,4 +1,6 @@
-//! Tests members whose checkpoint hangs, so that they throttle writes for as long as it does.
+//! Tests members whose checkpoint hangs, so that they throttle writes until it ends.
+//!
+//! A member *steps aside* by refusing requests, so that clients try another member.
 
 use quorate_core::replica::{Impairment, Input};
 use quorate_core::store::v3::Request;
@@ -7,6 +9,7 @@ use quorate_core::{Config, NodeId, RequestError};
 use crate::fixtures::{millis, path, seconds, set, set_sized, set_with_ttl};
 use crate::harness::{Cluster, Completion};
 
+/// The bytes of changes that start a checkpoint, and the backlog at which writes are throttled.
 const LIMIT: usize = 4_000;
 
 fn start(size: u64) -> Cluster {
@@ -72,6 +75,7 @@ fn new_data_waits_while_a_checkpoint_waits_for_disk_space() {
 
 #[test]
 fn a_throttled_leader_hands_over_only_to_a_majority_that_is_not_throttled() {
+    // The cluster size, the number of throttled members, and the expected leader changes.
     for (size, throttled, terms) in [(1, 1, 0), (2, 1, 0), (3, 2, 0), (3, 3, 0), (5, 2, 1)] {
         let mut cluster = start(size);
         let leader = throttle(&mut cluster, throttled);

@@ -188,7 +188,8 @@ fn a_long_delete_keeps_the_leader_and_shows_no_partial_state() {
 fn a_read_estimates_the_memory_of_its_result_before_it_is_evaluated() {
     let mut cluster = Cluster::new(1);
     let [leader] = cluster.leader_first();
-    // A small read of the current keys would be evaluated at once.
+    // Write twice and read the older revision, since a small read of the current one would be
+    // evaluated at once.
     (0..2).for_each(|_| cluster.put_100_keys(leader, "v"));
     for (limit, returned) in [(0, 100), (10, 10)] {
         let range = Range {
@@ -366,6 +367,7 @@ fn cleanup_works_on_a_full_disk_and_over_the_quota() {
 #[test]
 fn automatic_compaction_keeps_the_configured_history() {
     let periodic = AutoCompaction::Periodic(Duration::from_secs(10));
+    // For each mode, the oldest readable revision after 9 s and after 18 s.
     for (mode, oldest_revisions) in [(periodic, [0, 4]), (AutoCompaction::Revisions(1), [3, 3])] {
         let mut cluster = Cluster::new(3);
         let [leader, follower, _] = cluster.leader_first();

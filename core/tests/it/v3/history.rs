@@ -146,6 +146,7 @@ fn a_batch_tells_whether_its_watch_has_caught_up() {
     for key in ["a", "a", "a", "a", "z"] {
         db.run(put(key, "")).unwrap();
     }
+    // The added credit, and the batches that follow: each with its revision and `caught_up_at`.
     let steps = [
         (0, vec![(2, Some(2)), (3, None)]),
         (200, vec![(4, None)]),

@@ -137,7 +137,8 @@ fn nesting_is_limited_in_validation_and_in_decoding() {
 #[test]
 fn revoking_a_lease_deletes_only_the_keys_still_attached_to_it() {
     let mut db = TestStore::new();
-    // The same bits as the ID of a v2 TTL.
+    // This ID has the same bits as the internal ID of a v2 key's TTL, and must not be confused with
+    // it.
     let id = i64::MIN + 4;
     db.call(Request::Grant { id, ttl: 5 }).unwrap();
     assert_eq!(

@@ -5,8 +5,6 @@
 //! History is stored in *slices* of consecutive events. The newest one is *open*, and the others
 //! are *closed* files. Keys are written as `key=value@create_revision/mod_revision/version`.
 
-use std::iter::from_fn;
-
 use quorate_core::codec::encode_frame;
 use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
 use quorate_core::raft::Payload;
@@ -169,7 +167,10 @@ fn a_retry_after_a_purge_is_refused_and_steps_do_not_change_the_result() {
         let purge = Request::Purge(db.store.v3_revision());
         let entry = db.next_entry(Payload::Command(v3_command(purge).into()));
         db.store.finish_backlog();
-        let steps = from_fn(|| (!db.store.prepare(&entry)).then_some(())).count();
+        let mut steps = 0;
+        while !db.store.prepare(&entry) {
+            steps += 1;
+        }
         db.store.replay(&entry);
         assert!(!db.disk_contains("secret"));
         (db, steps)

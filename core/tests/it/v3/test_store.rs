@@ -32,8 +32,9 @@ const TXN_OPS_MAX: usize = 128;
 pub(super) struct TestStore {
     pub(super) store: Store,
     pub(super) watches: Watches,
-    /// The stamp of the next entry.
+    /// The cluster time of the next entry.
     pub(super) now: ClusterTime,
+    /// The last checkpoint, with the closed slices.
     pub(super) tables: Checkpoint,
     /// What the watch of [`watch_v2`](Self::watch_v2) has received.
     pub(super) v2_events: Vec<Arc<Event>>,

@@ -354,7 +354,7 @@ fn reads_are_served_between_long_entries() {
     );
 }
 
-/// A leader of an older version may have accepted it.
+/// A leader of an older version, which had no cost limit, may have accepted the transaction.
 #[test]
 fn a_costly_transaction_that_is_in_a_log_still_applies() {
     let mut db = TestStore::new();

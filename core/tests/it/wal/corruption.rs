@@ -19,7 +19,8 @@ use super::logs::{
 };
 use super::recovery_check::{Recovery, check_recovery, repair};
 
-/// All offsets in a file, except most of the padding around the seals.
+/// All offsets in a file. In the file of seals, which is mostly padding, only the first 80 bytes of
+/// each 4,096-byte slot, and a sample of the rest.
 fn offsets_to_corrupt(files: &MemoryFiles, name: &str) -> Vec<usize> {
     let all = 0..files.bytes(name).len();
     let is_selected = |offset: &usize| name != SEALS || offset % 4096 < 80 || offset % 256 < 2;
@@ -343,6 +344,7 @@ fn a_lost_write_before_the_start_of_the_log_invalidates_all_entries() {
         let (mut wal, mut states) = (new_wal(), vec![Log::default()]);
         append(&mut wal, &mut states, 1, 1..5);
         let name = SECOND_SEGMENT;
+        // Write until the log reaches the second segment.
         while wal.files().bytes(name)[0] == 0 {
             append(&mut wal, &mut states, 1, NO_ENTRIES);
         }

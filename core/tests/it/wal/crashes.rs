@@ -131,7 +131,7 @@ fn run_until_failure(
 /// Fault D12: a full disk is reported before any of the write is on disk, and is recoverable.
 #[test]
 fn a_full_disk_loses_nothing_and_writing_resumes_after_trimming() {
-    /// The seals and eight segments.
+    /// The file of seals and eight segments.
     const CAPACITY: u64 = 8192 + 8 * TINY_LIMITS.segment_bytes;
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
