@@ -35,6 +35,7 @@ impl From<Event> for Scheduled {
     }
 }
 
+/// Orders simultaneous events by kind. Saved seeds and plans depend on these numbers.
 impl Ranked for Scheduled {
     fn rank(&self) -> (u8, u8) {
         match self {

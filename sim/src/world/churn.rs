@@ -50,6 +50,7 @@ impl Operator {
             .map(|&(&id, _)| id);
         let mut peer_urls = self.unique_urls();
         match (draw.below(12), unstarted, &info.identity) {
+            // A claim with the name or the disk of another member.
             (0..4, Some(id), Some(existing)) => {
                 let (name, disk) = if draw.percent(50) {
                     (existing.name.clone(), DiskId(draw.next_u64().into()))
@@ -61,6 +62,7 @@ impl Operator {
                     identity: Identity::new(name, disk, [0; 32]),
                 }
             }
+            // These four arms name an ID that may be in use, unknown or removed.
             (0 | 4, ..) => MembershipChange::Add {
                 id,
                 peer_urls,
@@ -71,6 +73,7 @@ impl Operator {
             },
             (2, ..) if !roster.is_member(machine) => roster.removal(machine),
             (2 | 6, ..) => MembershipChange::UpdateUrls { id, peer_urls },
+            // A peer URL that a member already has.
             (7, ..) => {
                 let duplicate_urls = info.peer_urls[..1].to_vec();
                 MembershipChange::Add {
@@ -84,6 +87,7 @@ impl Operator {
                 peer_urls,
                 learner: true,
             },
+            // No URLs, an overlong one, or too many.
             (9, ..) => {
                 match draw.below(3) {
                     0 => peer_urls.clear(),

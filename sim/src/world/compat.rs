@@ -37,7 +37,8 @@ pub struct World {
     pub log: Log,
     /// The timeline for the diagram.
     pub scene: Timeline,
-    /// Holds placeholders for the public fields, except during [`World::run`].
+    /// The state of the public fields is swapped into this for each [`World::run`], and back out
+    /// afterwards. In between, it holds placeholders for them.
     simulation: Simulation,
 }
 

@@ -114,7 +114,9 @@ impl Transport<'_> {
         connections.directory = current.clone();
         connections.roster.update(current);
         for link in &mut connections.admitted {
-            link.take_if(|(_, handle)| connections.roster.entry(*handle).is_none());
+            if link.is_some_and(|(_, handle)| connections.roster.entry(handle).is_none()) {
+                *link = None;
+            }
         }
     }
 

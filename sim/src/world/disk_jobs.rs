@@ -309,7 +309,8 @@ impl Simulation {
             process.abandoned.extend(written);
             process.backlog.push_back(LogTask::NoRoom);
             node.disk.borrow_mut().complete(job);
-            // The retry can take 32 s, which is more than the heal phase allows for.
+            // Keep the released reserve for the checkpoint's retry, but only in the fault phase:
+            // the retry can take 32 s, which is longer than the heal phase's deadlines.
             let is_waiting = self.ctx.is_fault_phase();
             self.hosts[node_index]
                 .space
@@ -436,7 +437,8 @@ impl Simulation {
         self.request_poll(node_index)
     }
 
-    /// May crash between a snapshot's replacing the tables and its WAL write, the hard case (P2).
+    /// May arm a crash (P2) in the WAL write that follows a snapshot. Recovery then finds tables
+    /// that are ahead of the log.
     pub(super) fn arm_crash_after_switch(&mut self, node_index: usize) {
         let (stream, jobs) = (streams::CRASH_AFTER_SWITCH, self.nodes[node_index].jobs);
         let mut draw = self

@@ -55,7 +55,8 @@ impl Cpus {
         }
     }
 
-    /// The time for a node's last poll, after which its counted work is `done`.
+    /// How long a node's last poll took. `done` is its replica's total count of work after the
+    /// poll.
     fn busy_time(&mut self, node_index: usize, done: u64) -> Duration {
         let before = std::mem::replace(&mut self.work_done[node_index], done);
         Duration::from_nanos(1_000 + done.saturating_sub(before) * WORK_UNIT_NANOS)
@@ -100,6 +101,8 @@ impl Simulation {
         self.ctx.log(&[to, from], description);
         self.watchdog.on_message(self.ctx.now, to, from);
         let replica = &process.replica;
+        // Capture the replica's state, to check afterwards that a message which must be ignored
+        // has changed nothing.
         let before = if replica.membership().is_removed(from_id) {
             // M7: a removed member has no influence, even with a higher term.
             let is_notice = matches!(message.body, MessageBody::Membership(_));

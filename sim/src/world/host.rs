@@ -54,7 +54,7 @@ pub(super) struct Host {
     pub(super) log_purge: LogPurging,
 }
 
-/// By node index. Indexing panics for a node that has never started.
+/// The [`Host`] of each node, by node index. Indexing panics for a node that has never started.
 #[derive(Debug)]
 pub(super) struct Hosts {
     all: Vec<Option<Host>>,

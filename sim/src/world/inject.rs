@@ -1,4 +1,7 @@
 //! Injects the faults that occur at scheduled times.
+//!
+//! A run either draws its faults at random or follows a *plan*, which also names their targets. The
+//! *added* kinds of fault are those that the published [`Fault`] enum does not have.
 
 use std::time::Duration;
 
@@ -185,7 +188,8 @@ impl Simulation {
 
     /// Requests a leadership transfer (M8).
     fn inject_transfer(&mut self, mut injection: Injection) -> Verdict {
-        // Some requests go to any node, or name any node, and must then be refused.
+        // Three of eight variants may have to be refused: 0 names a random target, 1 goes to a
+        // random node instead of the leader, and 2 is followed at once by a second request.
         let any_node = injection.draw.index(self.nodes.len());
         let variant = injection.draw.below(8);
         let target = if variant == 0 {
@@ -232,7 +236,9 @@ impl Simulation {
         self.network.reset(self.ctx.now, node_index, other);
         for (node_index, peer) in [(node_index, other), (other, node_index)] {
             let after = Duration::from_nanos(draw.below(2 * nanos(self.ctx.timeout_max())));
-            let notified_at = self.ctx.now + after.min(after * u32::from(draw.percent(80)));
+            // Each end usually notices the reset only after a delay.
+            let is_late = draw.percent(80);
+            let notified_at = self.ctx.now + if is_late { after } else { Duration::ZERO };
             self.ctx
                 .queue
                 .push(notified_at, Event::peer_unreachable(node_index, peer));

@@ -1,11 +1,12 @@
 //! The event loop: virtual time, the event queue, and the cluster and clients it drives.
 //!
 //! A run has a fault phase followed by a [`heal`] phase. Nodes are identified by their index in the
-//! node list. `dispatch` routes each event to its handler in another submodule.
+//! node list. `dispatch` routes each event to its handler in another submodule. A *plan* is an
+//! explicit list of faults and operations, which a run can follow instead of drawing them.
 //!
-//! Each part of a `Simulation` owns its state, and borrows the `Context` and the parts it needs.
-//! Work that spans several parts has a struct of references, which `views` creates. Code that polls
-//! a replica can reach any part through the replica's outputs, so it is a method of the whole.
+//! Each component of a `Simulation` owns its state, and borrows the `Context` and the components it
+//! needs, often through a struct of references from `views`. Code that polls a replica is a method
+//! of `Simulation` itself, since the replica's outputs can affect any component.
 
 mod agenda;
 pub mod bootstrap;

@@ -19,9 +19,10 @@ use crate::rng::{Draw, Purpose, Seed};
 /// Separates these draws from those of the other options.
 const STREAM: u64 = 1 << 32;
 
+// Added to `STREAM`, these give each choice its own random numbers.
 const INITIAL: u64 = 1;
 const QUOTA: u64 = 2;
-/// Plus the peer's index.
+/// The peer's node index is added to this one.
 const ROUND_TRIP: u64 = 3;
 
 /// The choices of a member that has a policy, which are the same throughout a run.

@@ -349,7 +349,8 @@ impl Simulation {
         };
         match result {
             Ok(reply) if is_deferred(&reply) => {
-                // The checkers of a member's own state need its replies in their order.
+                // Check it now, not after the evaluation: the checkers of a member's own state need
+                // its replies in the order in which it produced them.
                 let invocation = caller.attempt().request();
                 if invocation.v3().is_none() || !Access::of(invocation).is_read() {
                     let result = Ok(reply.clone().into_response());
@@ -430,8 +431,8 @@ impl Simulation {
             is_capable = *reply != Err(v3::Error::NotCapable);
             is_v3_read = is_read;
         }
-        // A "not capable" error and a v3 read look like the acknowledgement of a write, but are
-        // not.
+        // Skip "not capable" errors and v3 reads, which this checker would mistake for acknowledged
+        // writes. Deferred replies were checked in `on_reply`.
         if is_capable && !is_v3_read && !was_deferred {
             self.checks
                 .on_response(self.ctx.now, node_index, request, &result, queued_reads)?;

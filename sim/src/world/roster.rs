@@ -1,6 +1,7 @@
 //! Tracks the cluster's membership, to decide which faults it can tolerate.
 //!
-//! This reads the replicas and not the ledger, because a run must be the same with checks off.
+//! It reads the replicas instead of the checkers' record of committed entries, because a run must
+//! be the same with checks off.
 
 use std::sync::Arc;
 

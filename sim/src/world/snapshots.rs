@@ -57,7 +57,8 @@ impl SnapshotIo<'_> {
         if is_corrupt {
             self.ctx.faults.record(Fault::CORRUPT_SNAPSHOT, place, 0);
         }
-        // An evicted slice keeps its file here, so that recovery need not know the markers.
+        // The sender omits evicted slices. Add their files anyway, since the simulated recovery
+        // does not read eviction markers and would miss them.
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
         data.add_files(sent.data.with_only(&absent.map(|file| file.id).collect()));
         self.hosts[node_index].stored_header = Some(header);

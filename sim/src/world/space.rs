@@ -160,6 +160,8 @@ impl SpaceKeeper<'_> {
         usage.total_bytes = space.total_bytes;
         usage.table_bytes = live + space.dead_bytes;
         usage.is_full = space.full_disk.is_full();
+        // Often report free space at or just below a threshold of the reclaimer, short by amounts
+        // that evicting history can or cannot make up.
         let (needed, ample) = space.reclaimer.bounds(usage, checkpoint);
         let history = kept_bytes(&space.stored, &self.hosts.markers[node_index].evicted);
         let is_shared = space.total_bytes < 1 << 30 && self.ctx.is_fault_phase();
@@ -225,7 +227,7 @@ fn compact(space: &mut Space, live_bytes: u64, mut usage: Usage, draw: &mut Draw
     if draw.percent(20) {
         usage.available_bytes = draw.below(4 * live_bytes + 1);
     }
-    // The thread checks again soon, whether or not anything has changed.
+    // Ask twice, since the checkpoint thread checks again soon even if nothing has changed.
     for _ in 0..2 {
         let compacts = !space.is_compaction_paused && draw.percent(10);
         if reclaimer.should_rewrite(live_bytes, usage)? || compacts {

@@ -127,8 +127,8 @@ impl Versions {
         options
     }
 
-    /// Whether the software at `to` understands a message. Only a rollback that raced with the
-    /// activation of a format, or a removal, may keep it from that.
+    /// Whether the software at `to` understands a message. If not, that violates P9, unless `to` is
+    /// removed or was rolled back while the format was being activated.
     pub(super) fn understands(
         &self,
         roster: &Roster,

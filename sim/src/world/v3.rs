@@ -1,5 +1,8 @@
 //! Drives the replica's v3 interface as the runtime does. Timeouts, retries and reconnects are
 //! shared with v2. Each v3 client has one watch stream per member, numbered like the client.
+//!
+//! A watch's *credit* is the number of bytes that the member may send before the client grants
+//! more.
 
 use std::time::Duration;
 

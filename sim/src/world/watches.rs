@@ -107,12 +107,11 @@ impl Simulation {
             }
             Read::Pause(pause) => {
                 // No watcher is slow after the fault phase.
-                let pause = if !self.ctx.is_fault_phase() {
-                    Duration::ZERO
-                } else {
+                let delay = if self.ctx.is_fault_phase() {
                     pause
+                } else {
+                    Duration::ZERO
                 };
-                let delay = pause;
                 self.ctx
                     .schedule(delay, Event::watch_credit(client, stream, watch));
             }
@@ -249,8 +248,8 @@ impl Simulation {
         Ok(())
     }
 
-    /// Opens watches that need more history slices than `node_index` reads at once. One of two that
-    /// wait for the last slice leaves, and the other must still get it.
+    /// Opens watches that need more history slices than `node_index` reads at once. Two watches
+    /// wait for the last slice. One is then closed, and the other must still get its events.
     pub(crate) fn open_competing_watches(&mut self, node_index: usize) -> Verdict {
         let slices_max = self.ctx.options.config.cold_slices_max;
         let Some(process) = self.nodes[node_index].process() else {

@@ -20,7 +20,7 @@ use crate::env::clock::nanos;
 use crate::rng::Draw;
 use crate::workload::session::{self as workload, ADMIN, LEASES, QUEUES};
 
-/// The episodes of a run, and the actions of each.
+/// The number of episodes in a run, and of actions in each.
 const EPISODES: u64 = 10;
 const ACTIONS: u64 = 16;
 /// Beyond this number of streams and watches, a new one replaces the oldest.
@@ -55,7 +55,7 @@ pub(crate) enum Action {
     Observe,
 }
 
-/// The topic of episodes about locks, which is their position in `WEIGHTS`.
+/// An episode's *topic* is a column of `WEIGHTS`. This is the column for locks.
 pub(super) const LOCKS: usize = 2;
 
 /// The weight of each action in episodes about permissions, about streams, and about locks.
@@ -208,6 +208,8 @@ impl Tasks<'_> {
             }
             Action::Contend => {
                 let fresh = FIRST_LOCK_LEASE + memory.lock_leases.len() as i64;
+                // Mostly a new lease. Otherwise a negative ID, a recent contender's lease, the last
+                // holder's lease, or none.
                 let lease = match draw.weighted(&[12, 1, 4, 4, 1]) {
                     0 => fresh,
                     1 => -fresh,
@@ -215,7 +217,8 @@ impl Tasks<'_> {
                     3 => memory.tickets.last().map_or(fresh, |held| held.lease),
                     _ => 0,
                 };
-                // As with a lock queue that has drained, the earlier contender may be gone.
+                // Usually have the call expect to queue behind the previous contender. That guess
+                // may be wrong, since the contender may be gone.
                 let earlier = memory.lock_leases.last().copied().filter(|_| fresh % 3 > 0);
                 memory.lock_leases.push(lease);
                 let (ttl, value) = (*draw.pick(&[1, 3, 8]), draw.percent(50).then_some(value));

@@ -18,7 +18,7 @@ use crate::check::session::{DeliveryCheck, Login};
 /// Tasks number their streams, watches and operations from here, apart from the other clients.
 const FIRST_ID: u64 = 1 << 60;
 const IDS_PER_TASK: u64 = 1 << 20;
-/// The credit of a v2 watch.
+/// The number of events that a member may send to a v2 watch before the task grants more.
 pub(super) const V2_CREDIT: u32 = 3;
 
 /// The task that owns a stream, watch or operation.
@@ -50,6 +50,8 @@ pub(super) struct Link {
     /// Whether the member's inbox is full, so that it refuses new watches.
     pub is_full: bool,
     pub outgoing: RefCell<Vec<Outgoing>>,
+    /// v3 updates wait in the outbox until the pacer releases them, and then in the inbox until
+    /// the task reads them. The next two fields do the same for v2 events.
     pub outbox: Outbox<Notification>,
     pub inbox: VecDeque<Notification>,
     pub v2_outbox: Outbox<(WatchId, Arc<Event>)>,

@@ -28,6 +28,7 @@ pub(in crate::world) fn may_share_id(attempt: &Attempt) -> bool {
         && matches!(attempt.request(), Invocation::Write(command) if command.client.is_some())
 }
 
+/// A fingerprint with which the checker matches a delivered update to the queued one.
 fn digest(notification: &Notification) -> u64 {
     let position = match &notification.update {
         WatchUpdate::Events(batch) => batch.revision(),
@@ -43,8 +44,8 @@ impl Tasks<'_> {
         self.checks.streams.remove_stream(watch.0);
     }
 
-    /// Handles a refusal that may come from the check of a transaction's leases, and so may have
-    /// no log entry. `None` for all other results.
+    /// A member checks the permissions on a transaction's leases before it proposes it, so such a
+    /// refusal may have no log entry. Passes it to its task, and returns `None` for other results.
     pub(in crate::world) fn refused_before_proposal(
         &mut self,
         request: RequestId,
@@ -191,8 +192,9 @@ impl Tasks<'_> {
 
     fn schedule_delivery(&mut self) {
         if let Some(at) = self.sessions.pacer.deadline()
-            && !std::mem::replace(&mut self.sessions.is_delivery_scheduled, true)
+            && !self.sessions.is_delivery_scheduled
         {
+            self.sessions.is_delivery_scheduled = true;
             self.schedule_session(Time(at.0).max(self.ctx.now), SessionEvent::Deliver);
         }
     }

@@ -39,7 +39,8 @@ pub(super) use member::may_share_id;
 
 /// Separates these draws from those of the other clients.
 const STREAM: u64 = 1 << 59;
-/// Long enough that a delivery to a single task delays the next one.
+/// The pacer's pause per task that it delivers watch events to. It is long enough that even a
+/// delivery to a single task delays the next one.
 const PAUSE_PER_TASK: Duration = Duration::from_millis(5);
 
 /// The tasks of all members.
@@ -57,8 +58,9 @@ pub(super) struct Sessions {
 
 #[derive(Debug)]
 pub(crate) enum SessionEvent {
-    /// The episode with this number begins.
+    /// The episode (a burst of client actions) with this number begins.
     Episode(u64),
+    /// A client takes one of the episode's actions.
     Act(Action),
     /// A client releases its lock.
     Release(Ticket),
@@ -177,11 +179,12 @@ impl Tasks<'_> {
 
     /// Schedules a task to run after a random delay, unless it is already scheduled.
     fn wake(&mut self, id: u64) {
-        let task = self.sessions.tasks.get_mut(&id);
-        if task.is_none_or(|task| std::mem::replace(&mut task.is_scheduled, true)) {
-            return;
+        match self.sessions.tasks.get_mut(&id) {
+            Some(task) if !task.is_scheduled => task.is_scheduled = true,
+            Some(_) | None => return,
         }
         let mut draw = self.sessions.draw();
+        // In nanoseconds. Most delays are short, and a few let the member move far ahead.
         let delays_max = [100_000, 5_000_000, nanos(self.ctx.timeout_max()) / 4];
         let delay_max = delays_max[draw.weighted(&[75, 21, 4])];
         let at = self.ctx.now + Duration::from_nanos(1 + draw.below(delay_max));

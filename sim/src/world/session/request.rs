@@ -1,4 +1,7 @@
 //! Steps core's [`Authorization`] for one request, as the server's `auth::driver` does.
+//!
+//! The request identifies its client, is submitted with a [`Permit`], and is authorized again if
+//! users or roles change meanwhile. `cx.check` compares each decision with the committed state.
 
 use std::sync::Arc;
 

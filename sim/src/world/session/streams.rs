@@ -1,4 +1,7 @@
 //! Steps core's [`WatchSession`] and [`WatchGuard`], as the server's watch handlers do.
+//!
+//! The first serves a v3 watch stream, and the second rechecks a v2 watch's permissions when users
+//! or roles change. `cx.check` compares what they send with the committed state.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -151,6 +154,8 @@ impl Stream {
 pub(super) struct V2Watch {
     pub watch: WatchId,
     guard: WatchGuard,
+    /// The watched key, if the client may read only below it. An event with its value ends the
+    /// watch.
     hidden_key: Option<Path>,
     credit: Credit,
     /// An event that waits for a check to finish.

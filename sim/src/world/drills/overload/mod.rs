@@ -4,6 +4,9 @@
 //! The seed chooses the writes, whether their clients wait or give up, the large operations beside
 //! them, and which members have a slow CPU, log or checkpoint. Backlogs must stay bounded, and no
 //! other request may starve (B10). Afterwards, the members must release all resources (B11).
+//!
+//! [`backlogs`] defines backlogs and throttling. A *row* is one change within a write. The *light*
+//! clients send the occasional reads, keepalives and membership changes that must not starve.
 
 mod backlogs;
 mod workload;
@@ -186,6 +189,7 @@ impl<'a> Drill<'a> {
             self.load.slow = None;
         }
         let mut commands = workload::setup();
+        // Lease IDs from 10 on are not used by `workload::setup` or by the keepalives.
         for (id, large) in (10..).zip(self.load.large) {
             commands.extend(large.prepare(id, 4 + self.draw.index(5)));
         }
@@ -193,8 +197,8 @@ impl<'a> Drill<'a> {
             self.send_until_accepted(self.leader, command);
             self.run_until("B10", PHASE_MAX, |it| it.pending.is_empty())?;
         }
-        // Deletes add log without history, so only throttling bounds them. For other writes, it
-        // would hide that history falls behind.
+        // Deletes of missing keys grow the log but not the history, so only the checkpoint limit
+        // bounds them. With other writes, that limit would hide a history that falls behind.
         let needs_throttle = matches!(self.load.write, Write::Deletes)
             || matches!(self.load.slow, Some((Part::Checkpoint, _)));
         for member in 0..MEMBERS {
@@ -346,8 +350,9 @@ impl<'a> Drill<'a> {
         let (id, is_expected) = match &pending {
             Pending::Write { writer } => {
                 let writer = &mut self.writers[*writer];
-                if writer.request.take_if(|it| *it == request).is_some() {
-                    writer.due = Some(self.cluster.now + PAUSE * u32::from(is_busy));
+                if writer.request == Some(request) {
+                    let pause = if is_busy { PAUSE } else { Duration::ZERO };
+                    (writer.request, writer.due) = (None, Some(self.cluster.now + pause));
                 }
                 // Clients that wait are slowed down by their responses, and fill no queue.
                 let may_fill = self.load.timeout.is_some() || self.load.slow.is_some();
@@ -424,7 +429,7 @@ impl<'a> Drill<'a> {
         let member = self.draw.index(MEMBERS);
         let mut page = v3::Range::from(KeyRange::all());
         page.limit = 1;
-        let is_probing = |it: &(_, Pending)| matches!(it.1, Pending::Probe { .. });
+        let is_probing = |(_, it): &(_, Pending)| matches!(it, Pending::Probe { .. });
         let (member, name) = match self.draw.below(6) {
             0 | 1 => {
                 let revision = self.cluster.members[member].replica.store().v3_revision();

@@ -8,17 +8,19 @@ use crate::rng::Draw;
 use crate::world::command;
 use crate::world::drills::requests::{compare, delete, path, put, restrict_user};
 
-/// About the weight of one change in a write. Limits and bounds are multiples of it.
+/// The approximate size in the log of one change in a write. Limits and bounds are multiples of it.
 pub(super) const ROW_BYTES: usize = 300;
 const PADDING: [u8; 190] = [b'x'; 190];
 
-/// Leases from 1 to this one exist, each with its own TTL. The restricted user may not renew it.
+/// The last of the leases that `setup` creates, from 1 on, each with a different TTL. The
+/// restricted user may renew all but this one.
 pub(super) const PRIVATE_LEASE: i64 = 4;
 
 pub(super) const fn ttl_of(lease: i64) -> i64 {
     600 + lease
 }
 
+/// The kind of write that makes up the load.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Write {
     /// Overwrites a few keys.
@@ -61,6 +63,7 @@ impl Write {
     }
 }
 
+/// An operation on many keys, which runs beside the load.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Large {
     RemoveDirectory,
@@ -111,6 +114,7 @@ impl Large {
             Self::ExpireDirectory => with_ttl(&directory, Content::Directory, When::Exists),
             Self::DeleteRange => txn(vec![delete(keys)]),
             Self::RevokeLease => call(Request::Revoke(id)),
+            // The lease expires by itself.
             Self::ExpireLease => return None,
             Self::CompareRange => call(compare(keys, 6)),
             Self::ReadPastAndWrite => {
