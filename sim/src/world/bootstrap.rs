@@ -1,13 +1,22 @@
 //! Simulates static cluster bootstrap with wiped disks, crashes and unreliable messages.
 //!
 //! This is a separate small simulation before the main run. The seed picks the next pending action,
-//! so any order can occur. When an old disk is restored after being replaced (P8), two clusters may
-//! claim it and bootstrap may not finish; the other properties are still checked.
+//! so any order can occur.
 //!
 //! To bootstrap, the initial members must agree on one *record*, which lists each of them with its
-//! disk ID. Each member stores the record and sends its peers a confirmation.
+//! disk ID. A wiped disk gets a new ID. A member learns a peer's disk ID in a *handshake*: it sends
+//! a numbered *challenge*, and the peer responds with proof of its identity. Each member then
+//! stores the record and sends its peers a *confirmation* that it has done so.
+//!
+//! One fault puts a member's old disk back after a wipe (P8 in the fault catalog). That disk may
+//! then be listed in two clusters, and bootstrap may never finish, so those two checks are skipped.
+//!
+//! Core's published names use other words: a `founder` is an initial member, and `born` means that
+//! bootstrap has finished. The error `NotFounded` says that the cluster was bootstrapped with a
+//! different disk for this member.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use quorate_core::time::{Duration, Instant};
 use quorate_core::{
@@ -23,9 +32,24 @@ use crate::trace::coverage::{Mark, Marks};
 /// The number of clusters bootstrapped in each run.
 const CLUSTERS: u64 = 12;
 
-/// The maximum number of random events, normally and when disks are wiped late.
+/// The maximum number of random events for one cluster.
 const EVENTS_MAX: u64 = 150;
+/// The same limit for a cluster whose disks are wiped only after a member has bootstrapped.
 const LATE_EVENTS_MAX: u64 = 600;
+
+/// Each random event is chosen by a roll of a die with this many sides. The constants below give
+/// the rolls for each event. Any other roll delivers a confirmation, as does a roll for a fault
+/// that does not occur.
+const DIE_SIDES: u64 = 20;
+const WIPE_OR_RESTORE_DISK: u64 = 0;
+const CRASH: u64 = 1;
+const RETRY_TIMER: u64 = 2;
+const START_HANDSHAKE: Range<u64> = 3..8;
+const COMPLETE_HANDSHAKE: Range<u64> = 8..11;
+const COMPLETE_WRITE: Range<u64> = 11..14;
+
+/// The number of latest messages that count as recent.
+const RECENT_PACKETS: usize = 6;
 
 /// The number of rounds after the last fault. In each, all members retry and nothing is lost.
 const QUIET_ROUNDS: u64 = 16;
@@ -33,11 +57,14 @@ const QUIET_ROUNDS: u64 = 16;
 /// A member's retry interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The property's ID. Members bootstrap with the same record or get an error, and none uses a
-/// record that one of its listed disks never stored.
+/// The ID under which violations are reported. The property is that members bootstrap with the same
+/// record or get an error, and that none uses a record that one of its listed disks never stored.
 const ID: &str = "birth";
 
-/// Simulates the bootstrap of several clusters, restoring old disks at the intensity of P8.
+/// Simulates the bootstrap of several clusters, and adds the rare situations reached to `marks`.
+///
+/// `intensities` gives each fault a strength from 0 to 100. That of the fault that restores old
+/// disks sets the share of clusters in which this may happen: 80% at full strength.
 pub fn simulate(
     seed: Seed,
     intensities: &Intensities,
@@ -53,13 +80,15 @@ pub fn simulate(
         bootstrapping.wipes_late = variant.one_in(3);
         let verdict = bootstrapping.run(&mut draw);
         stats.events += bootstrapping.events;
+        // `returned` counts the clusters in which an old disk came back.
         stats.returned += u64::from(bootstrapping.has_restored_disk);
         let mut errors = bootstrapping
             .members
             .iter()
             .flat_map(|member| &member.errors);
-        let refused = errors.any(|error| matches!(error, InitialClusterError::NotFounded { .. }));
-        marks.add_if(refused, Mark::EmptyRefused);
+        let refused_wiped_disk =
+            errors.any(|error| matches!(error, InitialClusterError::NotFounded { .. }));
+        marks.add_if(refused_wiped_disk, Mark::EmptyRefused);
         if verdict.is_err() {
             return (stats, verdict);
         }
@@ -72,7 +101,7 @@ pub fn simulate(
 pub struct BootstrapStats {
     /// The number of events.
     pub events: u64,
-    /// The number of clusters in which an old disk was restored (P8).
+    /// The number of clusters in which an old disk was restored after a wipe.
     pub returned: u64,
 }
 
@@ -90,18 +119,20 @@ struct Bootstrapping {
     /// Whether wipes wait until a member has finished bootstrapping.
     wipes_late: bool,
     crashes_left: u64,
-    /// Replaced disks and their members, kept so that they can be restored (P8).
+    /// The member index, identity and content of each disk before it was wiped, kept so that it can
+    /// be restored.
     replaced_disks: Vec<(usize, MemberIdentity, BootstrapState)>,
-    /// Whether a replaced disk may be restored (P8).
+    /// Whether a replaced disk may be restored.
     may_restore_disk: bool,
     /// Whether a replaced disk was restored.
     has_restored_disk: bool,
-    /// Every record that was ever on a disk.
+    /// Every record that was ever on a disk, as the disk's ID and the record's hash.
     stored_records: BTreeSet<(DiskId, u128)>,
     now: Instant,
     events: u64,
 }
 
+/// An initial member: core's bootstrap state machine, and its simulated disk and connections.
 #[derive(Debug)]
 struct Member {
     bootstrap: Bootstrap,
@@ -112,6 +143,7 @@ struct Member {
     writing: Option<BootstrapState>,
     /// The responses to its challenges that are in flight, by challenge number.
     handshakes: Vec<(u64, MemberIdentity)>,
+    /// The number of challenges that it has sent since it last started.
     challenges: u64,
     /// The disk that each peer last proved to have.
     peer_disks: BTreeMap<String, DiskId>,
@@ -120,9 +152,11 @@ struct Member {
     errors: BTreeSet<InitialClusterError>,
 }
 
+/// A confirmation on its way between two members, which are given by their indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Packet {
     from: usize,
+    /// The disk that the sender had when it sent this.
     disk: DiskId,
     to: usize,
     confirmation: Confirmation,
@@ -167,6 +201,7 @@ impl Bootstrapping {
         }
     }
 
+    /// Runs random events and then fault-free rounds, and checks safety after each.
     fn run(&mut self, draw: &mut Draw) -> Verdict {
         for index in 0..self.members.len() {
             self.poll(index)?;
@@ -191,31 +226,32 @@ impl Bootstrapping {
     fn random_event(&mut self, draw: &mut Draw) -> Verdict {
         self.events += 1;
         let index = draw.index(self.members.len());
-        match draw.below(20) {
-            0 if self.may_wipe() && draw.one_in(2) => {
+        match draw.below(DIE_SIDES) {
+            WIPE_OR_RESTORE_DISK if self.may_wipe() && draw.one_in(2) => {
                 self.wipes_left -= 1;
-                // Wiping a member that has already bootstrapped is the hardest case.
+                // Wiping a member that has already bootstrapped is the hardest case, so if there is
+                // one, it is chosen half of the time.
                 let initialized = (0..self.members.len())
                     .find(|&index| is_initialized(&self.members[index].disk));
-                let index = initialized.filter(|_| draw.percent(50)).unwrap_or(index);
+                let victim = initialized.filter(|_| draw.percent(50)).unwrap_or(index);
                 let format_count = self.wipes - self.wipes_left;
-                let member = &mut self.members[index];
+                let member = &mut self.members[victim];
                 let identity =
-                    std::mem::replace(&mut member.identity, initial_member(index, format_count));
+                    std::mem::replace(&mut member.identity, initial_member(victim, format_count));
                 let disk = std::mem::take(&mut member.disk);
-                self.replaced_disks.push((index, identity, disk));
-                self.restart(index)
+                self.replaced_disks.push((victim, identity, disk));
+                self.restart(victim)
             }
-            0 if self.may_restore_disk && !self.replaced_disks.is_empty() => {
-                let (index, identity, disk) = self
+            WIPE_OR_RESTORE_DISK if self.may_restore_disk && !self.replaced_disks.is_empty() => {
+                let (owner, identity, disk) = self
                     .replaced_disks
                     .remove(draw.index(self.replaced_disks.len()));
-                let member = &mut self.members[index];
+                let member = &mut self.members[owner];
                 (member.identity, member.disk) = (identity, disk);
                 self.has_restored_disk = true;
-                self.restart(index)
+                self.restart(owner)
             }
-            1 if self.crashes_left > 0 => {
+            CRASH if self.crashes_left > 0 => {
                 self.crashes_left -= 1;
                 // The write in flight may have completed without being acknowledged.
                 if draw.percent(50) {
@@ -223,16 +259,16 @@ impl Bootstrapping {
                 }
                 self.restart(index)
             }
-            2 => {
+            RETRY_TIMER => {
                 self.now = self.now + INTERVAL;
                 self.members[index].bootstrap.step(BootstrapInput::Deadline);
                 self.poll(index)
             }
-            3..8 => {
+            roll if START_HANDSHAKE.contains(&roll) => {
                 self.challenge(index, draw.index(self.members.len()));
                 Ok(())
             }
-            8..11 => {
+            roll if COMPLETE_HANDSHAKE.contains(&roll) => {
                 let handshakes = self.members[index].handshakes.len();
                 if handshakes == 0 {
                     return Ok(());
@@ -240,7 +276,7 @@ impl Bootstrapping {
                 let nth = draw.index(handshakes);
                 self.complete_handshake(index, nth)
             }
-            11..14 => self.persist(index),
+            roll if COMPLETE_WRITE.contains(&roll) => self.persist(index),
             _ if self.packets.is_empty() => Ok(()),
             _ => {
                 let nth = self.next_packet(draw);
@@ -263,7 +299,7 @@ impl Bootstrapping {
     /// bootstrapped members are the most dangerous, so they are preferred.
     fn next_packet(&self, draw: &mut Draw) -> usize {
         let count = self.packets.len();
-        let recent = count.saturating_sub(6);
+        let recent = count.saturating_sub(RECENT_PACKETS);
         if draw.percent(60) {
             return recent + draw.index(count - recent);
         }
@@ -301,7 +337,8 @@ impl Bootstrapping {
             // One write stores the record, and a second that all members have confirmed it.
             self.persist(index)?;
             self.persist(index)?;
-            // Responses trigger no further messages, so this terminates.
+            // A delivery can add a response to `packets`, but a response triggers no further
+            // message, so this loop ends.
             while delivered < self.packets.len() {
                 let packet = self.packets[delivered].clone();
                 delivered += 1;
@@ -322,6 +359,7 @@ impl Bootstrapping {
         member.handshakes.push((member.challenges, peer));
     }
 
+    /// Delivers the `nth` pending challenge response to the member at `index`.
     fn complete_handshake(&mut self, index: usize, nth: usize) -> Verdict {
         let member = &mut self.members[index];
         let (challenge, initial_member) = member.handshakes.remove(nth);
@@ -350,6 +388,7 @@ impl Bootstrapping {
         self.poll(to)
     }
 
+    /// Completes the member's write in flight, if any, and tells the member that it is durable.
     fn persist(&mut self, index: usize) -> Verdict {
         if !self.write(index) {
             return Ok(());
@@ -390,6 +429,8 @@ impl Bootstrapping {
         self.poll(index)
     }
 
+    /// Carries out a member's outputs. Checks that it never changes its record once bootstrapped,
+    /// and that it confirms or uses only what is on its disk.
     fn poll(&mut self, index: usize) -> Verdict {
         while let Some(output) = self.members[index].bootstrap.poll(self.now) {
             let member = &mut self.members[index];
@@ -408,8 +449,9 @@ impl Bootstrapping {
                 }
                 BootstrapOutput::Send { to, confirmation } => {
                     let on_disk = member.disk.record.as_ref().map(BootstrapRecord::hash);
-                    let initialized = is_initialized(&member.disk) || !is_final(&confirmation);
-                    let is_durable = on_disk == Some(confirmation.hash) && initialized;
+                    // A member may claim to have finished bootstrap only if its disk says so.
+                    let is_claim_durable = is_initialized(&member.disk) || !is_final(&confirmation);
+                    let is_durable = on_disk == Some(confirmation.hash) && is_claim_durable;
                     ensure(is_durable, ID, &[index], || {
                         format!(
                             "n{index} confirms {confirmation:?}, but its disk has {:?}",
@@ -424,6 +466,7 @@ impl Bootstrapping {
                     };
                     self.packets.push(packet);
                 }
+                // The member has finished bootstrap, and starts to serve with this record.
                 BootstrapOutput::Born(record) => {
                     let disk = &member.disk;
                     let is_durable = is_initialized(disk) && disk.record.as_ref() == Some(&record);
@@ -441,7 +484,8 @@ impl Bootstrapping {
     }
 
     /// Checks that every disk listed in a record in use has stored that record, and that no disk is
-    /// in two such records. Restoring an old disk (P8) undetectably breaks the latter.
+    /// in two such records. The second check is skipped once an old disk was restored, because that
+    /// can put the disk into two records without any member being able to notice.
     fn check_safety(&self) -> Verdict {
         let initialized: BTreeSet<_> = self
             .members
@@ -529,7 +573,8 @@ fn index_of(name: &str) -> usize {
     name[1..].parse().expect("a name is `n` and an index")
 }
 
-/// A member whose disk has been formatted `format_count` times before.
+/// The identity of the member at `index`. `format_count` is 0 for its first disk, and n for the
+/// disk that it gets at the cluster's n-th wipe. Member 0 thus has the disk IDs 100, 101 and so on.
 fn initial_member(index: usize, format_count: u64) -> MemberIdentity {
     MemberIdentity {
         name: name(index),
@@ -555,7 +600,7 @@ fn start(
     )
 }
 
-// Released names.
+// The former name of `simulate`, which is published API.
 #[doc(hidden)]
 pub use self::simulate as found;
 

@@ -1,7 +1,22 @@
 //! Observes a run, and records the rare situations that it reaches as coverage marks.
 //!
-//! [`Mark`] describes each situation. A sweep of many seeds fails if none of them reaches a
-//! required one.
+//! A sweep of many seeds fails if none of them reaches a required mark. Two enums list the marks
+//! and describe each one: [`Mark`] is published and cannot gain variants, so marks that were
+//! *added* later are in [`CoverageMark`]. Some of the published names need a translation:
+//!
+//! | Name | Meaning |
+//! |---|---|
+//! | `HandedOver` | A leadership transfer succeeded. |
+//! | `AnswerForgotten` | A retry arrived after its cached response was evicted. |
+//! | `NameForgotten` | A forwarded write arrived after its request ID had expired. |
+//! | `Impaired`, `Damage` | The member's log is corrupt and not yet repaired. |
+//! | `FullRecovered` | A full disk has space again. |
+//! | `HistoryMoved`, `Cleared` | Old watch events were dropped. |
+//! | `Switch` | A snapshot is replacing the *tables*, which hold the store's checkpoint on disk. |
+//!
+//! A node's *incarnation* numbers its processes, so it changes with each restart. The *model* is
+//! the checkers' reference store, and their *ledger* lists the committed entries. The `revision()`
+//! of a store is its v2 index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +46,9 @@ const FIRST_ENTRIES: u64 = 2;
 pub(crate) struct CoverageTracker {
     /// The marks reached so far.
     pub marks: Marks,
-    /// The marks that fail the run when they are reached.
+    /// A mark that the user wants reported as a violation, in order to find a run that reaches it.
     pub failing_mark: Option<Mark>,
+    /// The same for a [`CoverageMark`].
     pub failing_added_mark: Option<CoverageMark>,
     records: Vec<NodeRecord>,
     /// The last committed entry that was examined.
@@ -43,7 +59,7 @@ pub(crate) struct CoverageTracker {
     term_start: LogId,
     /// The term in which each request was last forwarded, by node, incarnation and request.
     forwarded: BTreeMap<(usize, u64, RequestId), Term>,
-    /// Vote responses that will be replayed (N4): sender, receiver and time.
+    /// Vote responses that the network will deliver again: sender, receiver and arrival time.
     replays: BTreeSet<(usize, usize, Time)>,
     /// Watches that have begun.
     started_watches: BTreeSet<WatchId>,
@@ -54,13 +70,16 @@ pub(crate) struct CoverageTracker {
 /// The tracked state of one member.
 #[derive(Clone, Debug, Default)]
 struct NodeRecord {
-    /// Its incarnation, role and number of pending reads when last observed.
+    /// Its incarnation when last observed.
     incarnation: u64,
+    /// `None` while it is not running.
     role_and_term: Option<(Role, Term)>,
+    /// The number of reads pending in Raft.
     reads: usize,
     /// Whether its log was corrupt and not yet repaired.
     impaired: bool,
     is_disk_full: bool,
+    /// The v2 index at which its retained watch history begins.
     oldest_index: V2Index,
     /// The term in which leadership was last transferred to it.
     transfer_term: Term,
@@ -70,14 +89,16 @@ struct NodeRecord {
     configurations: Vec<Index>,
     /// The terms in which it led.
     terms_led: BTreeSet<Term>,
-    /// The v2 index of the last installed snapshot, and whether no entry was written since.
+    /// The v2 index of the last installed snapshot.
     installed: Option<V2Index>,
+    /// Whether it has installed a snapshot and written no entry since.
     just_installed: bool,
     /// Whether a snapshot has replaced its tables but not yet its log.
     installing: bool,
     /// The watches that were open when a snapshot was installed.
     watches_across_snapshot: BTreeSet<WatchId>,
-    /// The disk faults that its next recovery must handle.
+    // The disk faults that its next recovery must handle: a torn sector, sectors that were written
+    // out of order, and a failed fsync.
     torn: bool,
     reordered: bool,
     sync_failed: bool,
@@ -142,15 +163,15 @@ impl CoverageTracker {
         raft: &Raft,
     ) {
         let Some(ElectionMessage {
-            from: id,
+            from: sender,
             message,
-            before: (before, role),
+            before: (before, role_before),
         }) = election
         else {
             return;
         };
         let marks = &mut self.marks;
-        let became_follower = |previous| role == previous && raft.role() == Role::Follower;
+        let became_follower = |previous| role_before == previous && raft.role() == Role::Follower;
         match message.body {
             MessageBody::PreVoteReply { .. } => {
                 marks.add_if(became_follower(Role::PreCandidate), Mark::PreVoteLost);
@@ -161,14 +182,20 @@ impl CoverageTracker {
                 let is_old = granted && message.term < before.term;
                 marks.add_if(is_repeated && is_old, Mark::VoteReplayed);
             }
-            MessageBody::Vote { last, transfer } => {
+            MessageBody::Vote {
+                last: candidate_last,
+                transfer,
+            } => {
+                // Infer why the vote was refused, if it was, from the receiver's state.
                 let after = raft.hard_state();
                 let is_current = after.term == message.term;
-                let by_vote = before.vote.is_some_and(|vote| vote != id);
-                let by_vote = by_vote && before.term == message.term;
+                let voted_for_other = before.vote.is_some_and(|vote| vote != sender);
+                let by_vote = voted_for_other && before.term == message.term;
                 marks.add_if(by_vote, Mark::VoteRefusedByVote);
-                let by_log = is_current && after.vote.is_none() && last < raft.last();
+                let by_log = is_current && after.vote.is_none() && candidate_last < raft.last();
                 marks.add_if(by_log, Mark::VoteRefusedByLog);
+                // A member that still hears from its leader ignores the candidate's higher term,
+                // unless the election is a leadership transfer.
                 let by_lease = message.term > after.term && !transfer;
                 marks.add_if(by_lease, Mark::VoteRefusedByLease);
             }
@@ -177,9 +204,18 @@ impl CoverageTracker {
         }
     }
 
-    /// Records when a vote response will be replayed (N4).
-    pub(super) fn on_replay(&mut self, from: usize, to: usize, kind: u8, last: Option<&Time>) {
-        if let Some(&at) = last.filter(|_| kind == VOTE_REPLY) {
+    /// Notes that the network will deliver a message again at `replay_at` (fault N4).
+    /// `message_kind` is the network's code for its type. Only vote responses are tracked.
+    pub(super) fn on_replay(
+        &mut self,
+        from: usize,
+        to: usize,
+        message_kind: u8,
+        replay_at: Option<&Time>,
+    ) {
+        if message_kind == VOTE_REPLY
+            && let Some(&at) = replay_at
+        {
             self.replays.insert((from, to, at));
         }
     }
@@ -267,8 +303,9 @@ impl CoverageTracker {
                 marks.add_if(is_late, Mark::ForwardOutlivesLeader);
                 if let (Body::Changed(event), true) = (&response.body, is_write) {
                     let installed = self.records[node_index].installed;
-                    let is_old = installed.is_some_and(|at| event.id.index() <= at);
-                    marks.add_if(is_old, Mark::RetryAfterSnapshot);
+                    // A write whose effect the snapshot already held must be a retry.
+                    let is_in_snapshot = installed.is_some_and(|at| event.id.index() <= at);
+                    marks.add_if(is_in_snapshot, Mark::RetryAfterSnapshot);
                 }
             }
             Err(RequestError::Busy) if is_write => marks.add(Mark::WritesFull),
@@ -297,29 +334,35 @@ impl CoverageTracker {
     /// Adds the marks for newly committed entries.
     fn examine_commits(&mut self, checks: &Checks) {
         let Self {
-            examined_through: through,
-            examined_changes: changes,
-            term_start: first,
+            examined_through,
+            examined_changes,
+            term_start,
             ..
         } = self;
-        while let Some(entry) = checks.ledger.get(through.next()) {
-            *through = entry.id.index;
-            if entry.id.term > first.term {
-                *first = entry.id;
+        while let Some(entry) = checks.ledger.get(examined_through.next()) {
+            let index = entry.id.index;
+            *examined_through = index;
+            if entry.id.term > term_start.term {
+                *term_start = entry.id;
             }
             let marks = &mut self.marks;
             marks.add_if(entry.committed_in > entry.id.term, Mark::OlderTermCommitted);
             let has_id = matches!(&entry.payload, Payload::Command(c) if c.client.is_some());
-            let is_repeated = has_id && !checks.model.was_executed(*through);
+            let is_repeated = has_id && !checks.model.was_executed(index);
             marks.add_if(is_repeated, Mark::RepeatedInLog);
             let has_generated_id =
                 matches!(&entry.payload, Payload::Command(c) if member_request_id(c).is_some());
-            let is_late = has_generated_id && checks.model.was_id_expired(*through);
+            let is_late = has_generated_id && checks.model.was_id_expired(index);
             marks.add_if(is_late, Mark::NameForgotten);
-            let new_changes = checks.model.changes().get(*changes..).unwrap_or_default();
+            let unexamined = checks
+                .model
+                .changes()
+                .get(*examined_changes..)
+                .unwrap_or_default();
+            // `change.by` is the index of the entry that made the change.
             let new_changes =
-                &new_changes[..new_changes.partition_point(|change| change.by <= *through)];
-            *changes += new_changes.len();
+                &unexamined[..unexamined.partition_point(|change| change.by <= index)];
+            *examined_changes += new_changes.len();
             let expired = new_changes
                 .iter()
                 .filter(|change| change.action == Action::Expire);
@@ -327,9 +370,10 @@ impl CoverageTracker {
                 .filter_map(|change| change.previous.as_ref()?.lease)
                 .map(|lease| lease.deadline)
                 .collect();
-            let is_first = first.term.0 > 1 && through.0 <= first.index.0 + FIRST_ENTRIES;
-            let is_first = is_first && !deadlines.is_empty();
-            marks.add_if(is_first, Mark::ExpiryAfterElection);
+            let follows_election =
+                term_start.term.0 > 1 && index.0 <= term_start.index.0 + FIRST_ENTRIES;
+            let expires_keys = !deadlines.is_empty();
+            marks.add_if(follows_election && expires_keys, Mark::ExpiryAfterElection);
             let equal = deadlines.windows(2).any(|pair| pair[0] == pair[1]);
             marks.add_if(equal, Mark::EqualDeadlines);
         }
@@ -351,7 +395,9 @@ impl CoverageTracker {
         let before = record.role_and_term.replace((role, term));
         if record.incarnation == incarnation {
             let steps_down = matches!(before, Some((Role::Leader, _))) && role != Role::Leader;
-            let in_term = before.is_some_and(|(_, before)| before == term);
+            // A leader that steps down without seeing a higher term counts as having lost its
+            // quorum.
+            let in_term = before.is_some_and(|(_, term_before)| term_before == term);
             marks.add_if(steps_down && in_term, Mark::QuorumLost);
             marks.add_if(steps_down && record.reads > 0, Mark::ReadDropped);
             marks.add_if(record.impaired && !impaired, Mark::DamageRecovered);
@@ -377,7 +423,9 @@ impl CoverageTracker {
         let is_rival = |role_and_term| role_and_term == (role, term);
         match role {
             Role::Leader => {
-                let has_two = others.any(|(other, at)| other == Role::Leader && at != term);
+                let has_two = others.any(|(other_role, other_term)| {
+                    other_role == Role::Leader && other_term != term
+                });
                 marks.add_if(has_two, Mark::TwoLeaders);
             }
             Role::Candidate => marks.add_if(others.any(is_rival), Mark::TwoCandidates),
@@ -386,7 +434,8 @@ impl CoverageTracker {
     }
 
     /// Adds the marks for an imminent crash. Returns whether the node has unsynced entries that
-    /// were acknowledged to clients.
+    /// were acknowledged to clients. `acknowledged` is the highest such index in the cluster, and
+    /// `is_sending` says whether the node is sending a snapshot.
     pub(super) fn before_crash(
         &mut self,
         node_index: usize,
@@ -538,15 +587,16 @@ impl CoverageTracker {
         }
     }
 
-    /// Adds the marks for a watch request.
+    /// Adds the mark for a request to watch from the v2 index `since`, if that is beyond the next.
     pub(super) fn on_watch(&mut self, nodes: &[Node], node_index: usize, since: Option<V2Index>) {
         let store = nodes[node_index].process().map(|p| p.replica.store());
-        let now = store.map(quorate_core::store::Store::revision);
-        let future = since > now.map(V2Index::next) && now.is_some();
-        self.marks.add_if(future, Mark::WatchFromFuture);
+        let v2_index = store.map(quorate_core::store::Store::revision);
+        let next_index = v2_index.map(V2Index::next);
+        let is_future = matches!((since, next_index), (Some(start), Some(next)) if start > next);
+        self.marks.add_if(is_future, Mark::WatchFromFuture);
     }
 
-    /// Fails if the run has reached a mark at which it is meant to.
+    /// Reports a violation if the run has reached `failing_mark` or `failing_added_mark`.
     pub(super) fn check_failing_marks(&self, checks: &Checks) -> Verdict {
         if let Some(mark) = self
             .failing_added_mark
@@ -563,6 +613,7 @@ impl CoverageTracker {
     }
 }
 
+/// Whether `entry` refreshes a key's TTL, which is a put that keeps the value.
 fn is_refresh(entry: &Entry) -> bool {
     let Payload::Command(command) = &entry.payload else {
         return false;

@@ -1,7 +1,17 @@
 //! Runs WAL writes, checkpoints, snapshot installations and history reads in virtual time.
 //!
 //! A *job* is a batch of disk operations that completes after one simulated latency. A *slice* is
-//! an immutable file that holds a part of the event history.
+//! an immutable file that holds a part of the event history. The *tables* hold the store's last
+//! checkpoint. The *reserve* is disk space that is set aside, and released when the disk fills up.
+//!
+//! If `storages.are_used()`, members run the production storage code, and most functions here
+//! delegate to the `storage` module. Otherwise only the WAL is production code.
+//!
+//! A node's *incarnation* numbers its processes. A fault's `site` is its node and a *sequence
+//! number* (`count`), by which a saved plan refers to that occurrence. To *arm* a fault is to
+//! decide on it now, although it takes effect later. The number passed with a fault to `injects`,
+//! `arms` or `scale` is its probability in percent at full intensity. IDs such as D11 name faults
+//! in `faults::catalog`.
 
 use std::time::Duration;
 
@@ -28,6 +38,8 @@ use crate::world::node::{Checkpointing, LogTask, Retry, WalJob};
 const SLICE_READ_BIT: u64 = 1 << 42;
 /// Set in the sequence number of the power-cut checks around a snapshot installation.
 const INSTALL_BIT: u64 = 1 << 40;
+/// At full intensity, one WAL job in this many gets a sync error.
+const JOBS_PER_SYNC_ERROR: u64 = 100;
 
 impl Simulation {
     /// Starts the WAL thread's next job, if it is idle.
@@ -45,7 +57,7 @@ impl Simulation {
             }
             return Ok(());
         }
-        self.arm_sync_error(node_index, job, 100);
+        self.arm_sync_error(node_index, job, JOBS_PER_SYNC_ERROR);
         let disk = self.nodes[node_index].disk.clone();
         let process = self.nodes[node_index].running_mut();
         let host = &mut self.hosts[node_index];
@@ -61,6 +73,7 @@ impl Simulation {
                 number: job,
                 job: disk.borrow_mut().take_job(),
                 writes: Vec::new(),
+                // No trim requests, and so no lack of space for them.
                 trims: (0, true),
                 full: false,
                 replaces: false,
@@ -106,6 +119,7 @@ impl Simulation {
         }
         let stream = streams::SYNC_ERROR | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::DiskLatency, stream, job);
+        // `intensity` is a percentage.
         let chance = draw.below(100 * one_in) < intensity;
         if self
             .ctx
@@ -183,8 +197,9 @@ impl Simulation {
         if finished.replaces {
             // Crash soon (P2), to check that overwritten entries do not come back.
             let (within, stream) = (self.ctx.timeout_max() / 4, streams::CRASH_AFTER_OVERWRITE);
+            let crash_percent = 50;
             self.nodes
-                .arm_crash_within(&mut self.ctx, node_index, within, 50, stream);
+                .arm_crash_within(&mut self.ctx, node_index, within, crash_percent, stream);
         }
         if fullness_changed {
             self.feed_input(node_index, Input::DiskFull(finished.full));
@@ -206,6 +221,8 @@ impl Simulation {
         } else if fullness_changed {
             self.request_poll(node_index)?;
         }
+        // A job that wrote nothing to a full disk is not followed by another at once. The retry
+        // scheduled above starts the next one.
         let is_stuck = finished.full && finished.writes.is_empty();
         if is_stuck || !self.nodes.is_current_process(node_index, incarnation) {
             Ok(())
@@ -265,12 +282,13 @@ impl Simulation {
         let has_no_space = node.disk.borrow().has_no_space();
         let full = write_slices(&mut files, &changes).is_err() || has_no_space;
         let job = node.disk.borrow_mut().take_job();
-        let fails = draw.percent(self.ctx.faults.scale(Fault::FULL_DISK, 30)) && !full;
+        // Besides failing on a disk that is really full, a checkpoint can fail at random.
+        let is_failure_drawn = draw.percent(self.ctx.faults.scale(Fault::FULL_DISK, 30)) && !full;
         let (place, count) = (Place::Node(node_index), streams::FAILED_CHECKPOINT | jobs);
         let fails = self
             .ctx
             .faults
-            .try_inject(Fault::FULL_DISK, place, count, fails)
+            .try_inject(Fault::FULL_DISK, place, count, is_failure_drawn)
             || full;
         let process = node.running_mut();
         assert!(
@@ -290,7 +308,7 @@ impl Simulation {
 
     /// Completes a checkpoint, and reports its result to the replica.
     pub(super) fn on_checkpoint_done(&mut self, node_index: usize) -> Verdict {
-        // The heal phase may have completed this job early.
+        // When the faults end, stalled jobs are completed early, so this event may be stale.
         if self.nodes[node_index].running().checkpoint.is_none() {
             return Ok(());
         }
@@ -307,10 +325,12 @@ impl Simulation {
         if fails {
             let written = changes.slices.iter().map(|info| info.id);
             process.abandoned.extend(written);
+            // Tell the WAL thread that the checkpoint found the disk full.
             process.backlog.push_back(LogTask::NoRoom);
             node.disk.borrow_mut().complete(job);
-            // Keep the released reserve for the checkpoint's retry, but only in the fault phase:
-            // the retry can take 32 s, which is longer than the heal phase's deadlines.
+            // While a checkpoint is waiting, the reserve stays released so that its retry can use
+            // the space. Do that only while faults are injected: the retry can take 32 s, which is
+            // longer than the deadlines for recovery once the faults have ended.
             let is_waiting = self.ctx.is_fault_phase();
             self.hosts[node_index]
                 .space
@@ -332,7 +352,7 @@ impl Simulation {
     /// Completes the read of a history slice, which may fail (D10).
     pub(super) fn on_slice_read(&mut self, node_index: usize, slice: SliceId) -> Verdict {
         let node = &mut self.nodes[node_index];
-        // The heal phase may have completed this job early.
+        // When the faults end, stalled jobs are completed early, so this event may be stale.
         if !node.running_mut().reading.remove(&slice) {
             return Ok(());
         }
@@ -402,6 +422,8 @@ impl Simulation {
             20,
             streams::CRASH_IN_SWITCH,
         );
+        // Check that a power cut now would lose nothing. This check has an even number, and the one
+        // after the tables are replaced has an odd one.
         let count = INSTALL_BIT | (2 * self.transfers.installed);
         self.auditor().check_power_cut(count)
     }
@@ -427,6 +449,7 @@ impl Simulation {
         let host = &mut self.hosts[node_index];
         host.receiver.on_installed();
         let (header, slices) = host.verified.take().expect("the snapshot was verified");
+        // Slices that the snapshot lists without their content count as evicted.
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
         self.hosts.markers[node_index]
             .evicted

@@ -2,6 +2,12 @@
 //!
 //! This stands in for the runtime's driver. `ctx.now` is the simulator's true time, and `local` is
 //! the reading of a node's own clock.
+//!
+//! To *poll* a replica is to take its outputs. A node's *incarnation* numbers its processes. The
+//! *roster* tracks the cluster's membership, and `heal` is set in the fault-free phase that ends a
+//! run. A message's `kind` is the network's code for its type. If `storages.are_used()`, members
+//! run the production storage code instead of a model of it. IDs such as M8 name faults in
+//! `faults::catalog`.
 
 use std::time::Duration;
 
@@ -104,7 +110,8 @@ impl Simulation {
         // Capture the replica's state, to check afterwards that a message which must be ignored
         // has changed nothing.
         let before = if replica.membership().is_removed(from_id) {
-            // M7: a removed member has no influence, even with a higher term.
+            // A removed member that keeps running (M7) must have no influence, even with a higher
+            // term. Membership messages are exempt from this check.
             let is_notice = matches!(message.body, MessageBody::Membership(_));
             (
                 Term::ZERO,
@@ -380,6 +387,7 @@ impl Simulation {
                 }
             }
             Output::Watching { watch, header } => {
+                // `header.revision` is the v2 index at which the watch started.
                 self.checks.streams.on_started(watch, header.revision);
                 self.schedule_progress_request(node_index, watch);
                 if let Some((client, stream)) = self.nodes.watcher(node_index, watch)
@@ -415,7 +423,8 @@ impl Simulation {
                 Ok(())
             }
             Output::Fault { peer, fault } => {
-                // All peers here are honest.
+                // Simulated members follow the protocol, so apart from the injected unknown peers
+                // of the previous arm, such a report is a bug.
                 let description =
                     format!("n{node_index} reports a protocol violation by {peer}: {fault}");
                 Err(Violation::new("peer-fault", &[node_index], description))
@@ -448,7 +457,8 @@ impl Simulation {
         }
         self.timeline.record_outgoing(from, to, message);
         let (checks, replica) = (&mut self.checks, self.nodes.replica(from));
-        // A removed leader has already stepped down, so any successor will do.
+        // Check the target of a leadership transfer. A leader that was removed has stepped down
+        // before it sends this message and may pick any successor, so it is not checked.
         if matches!(message.body, MessageBody::TimeoutNow)
             && replica.raft().is_leader()
             && let Some(to) = self.nodes.index_of(to)
@@ -470,7 +480,8 @@ impl Simulation {
         let mut arrivals = self
             .network
             .send(self.ctx.now, from, to, kind, &mut self.ctx.faults);
-        // The old version sends everything on one stream.
+        // Control messages have their own stream (lane), on which they overtake bulk data. The old
+        // version sends everything on one stream.
         let has_lanes = !self.nodes.versions[from].is_old() && !self.nodes.versions[to].is_old();
         let lane = if has_lanes && body.is_control() {
             Lane::Control
@@ -527,15 +538,18 @@ impl Simulation {
         let Some(deadline) = process.replica.deadline() else {
             return;
         };
-        // Anything already due ran in the last poll, and the next step begins once its work is
-        // done. A coarse clock can give a deadline equal to now.
+        // The timer fires no earlier than the end of the last poll's simulated CPU time. This also
+        // keeps virtual time moving if a coarse clock gives a deadline equal to now.
         let idle_at = now + self.cpus.busy_time(node_index, process.replica.work_done());
         let at = node.clock.true_time_of(deadline).max(idle_at);
-        if let Some(number) = node.running_mut().set_timer(now, at) {
-            let number = (node.incarnation << 32) | number;
-            let at = self.delay_timer(node_index, number, at)
+        if let Some(number_in_process) = node.running_mut().set_timer(now, at) {
+            // With the incarnation in its high bits, the number is unique across restarts.
+            let number = (node.incarnation << 32) | number_in_process;
+            let fires_at = self.delay_timer(node_index, number, at)
                 + self.injector().step_delay(node_index, number);
-            self.ctx.queue.push(at, Event::timer(node_index, number));
+            self.ctx
+                .queue
+                .push(fires_at, Event::timer(node_index, number));
         }
     }
 
@@ -602,12 +616,12 @@ impl Process {
         if self.replica.store().is_mid_entry() || self.replica.has_deferred_reads() {
             return Ok(());
         }
-        let revision = self.replica.store().revision();
+        let v2_index = self.replica.store().revision();
         for caller in self.requests.values() {
             if let Invocation::Read(query) = caller.attempt().request()
                 && let Consistency::Local { at_least } = query.consistency
             {
-                liveness::check_local_read(node_index, at_least, revision)?;
+                liveness::check_local_read(node_index, at_least, v2_index)?;
             }
         }
         Ok(())
@@ -624,6 +638,7 @@ impl Process {
 /// Corrupts a frame by flipping one bit (N13).
 fn with_a_bit_flipped(packet: &[u8], bit_choice: u64) -> Vec<u8> {
     let mut bytes = packet.to_vec();
+    // The low three bits choose the bit, and the others choose the byte.
     let position = usize::try_from(bit_choice >> 3).unwrap_or(0) % bytes.len().max(1);
     if let Some(byte) = bytes.get_mut(position) {
         *byte ^= 1 << (bit_choice & 7);

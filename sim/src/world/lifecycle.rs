@@ -3,6 +3,15 @@
 //! A member that has lost log entries is under *repair*: it neither votes nor counts toward a
 //! quorum until the leader has sent them again. A node is `impaired` from the corruption until
 //! then.
+//!
+//! A node's *incarnation* numbers its processes, and a `dead` node is kept from starting. A fault's
+//! `site` is its node and a *sequence number*, by which a saved plan refers to that occurrence. To
+//! *arm* a fault is to decide on it now, although it takes effect later. The number passed with a
+//! fault to `injects`, `arms` or `scale` is its probability in percent at full intensity.
+//!
+//! If `storages.are_used()`, members run the production storage code on a simulated file system.
+//! Otherwise they run only the production WAL, and the other files are modelled. IDs such as D11
+//! name faults in `faults::catalog`; R11 and R13 are properties in `docs/simulation.md`.
 
 use std::time::Duration;
 
@@ -29,6 +38,8 @@ use crate::world::node::{Process, Waiting};
 const REPAIR_BIT: u64 = 1 << 32;
 /// Set in the sequence number of a sync error during recovery, to tell it from those of WAL jobs.
 const RECOVERY_BIT: u64 = 1 << 45;
+/// At full intensity, one recovery in this many gets a sync error.
+const RECOVERIES_PER_SYNC_ERROR: u64 = 8;
 
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,7 +57,11 @@ impl Simulation {
             return Ok(());
         }
         let incarnation = self.nodes[node_index].incarnation;
-        self.arm_sync_error(node_index, RECOVERY_BIT | incarnation, 8);
+        self.arm_sync_error(
+            node_index,
+            RECOVERY_BIT | incarnation,
+            RECOVERIES_PER_SYNC_ERROR,
+        );
         let node = &mut self.nodes[node_index];
         let mut draw = self.ctx.draw_at(Purpose::Replica, node_index, incarnation);
         let mut clock_draw = self
@@ -59,8 +74,8 @@ impl Simulation {
         node.clock = Clock::new(self.ctx.now, site, &mut clock_draw);
         let (bootstrap, id, limits) = (&self.ctx.bootstrap, node.id, self.ctx.limits);
         if node.impaired {
-            // Discarding corrupt entries needs a new segment, so assume that the operator freed
-            // space.
+            // To discard corrupt entries, recovery must create a WAL segment, which a full disk
+            // would prevent. Assume that the operator has freed space.
             node.disk.borrow_mut().set_full(false);
         }
         let (impaired, replica_seed) = (node.impaired, draw.next_u64());
@@ -125,7 +140,8 @@ impl Simulation {
     /// Ends a node's recovery and starts its replica.
     pub(super) fn on_recovery_done(&mut self, node_index: usize, incarnation: u64) -> Verdict {
         let node = &mut self.nodes[node_index];
-        // The heal phase may have completed this job early.
+        // The event may be stale: the node has crashed since, or `end_stalls` completed the
+        // recovery early.
         if node.incarnation != incarnation {
             return Ok(());
         }
@@ -176,7 +192,8 @@ impl Simulation {
             self.wake_checkpointer(node_index, Duration::ZERO);
             self.deliver_reports(node_index)?;
         } else if !self.nodes[node_index].disk.borrow_mut().hold_reserve() {
-            // The previous process released the reserve, and the disk is still full (D12).
+            // The reserve is disk space set aside for use when the disk fills up. The previous
+            // process released it, and it cannot be taken back, so the disk is still full (D12).
             let process = self.nodes[node_index].running_mut();
             process.disk_full = true;
             self.hosts[node_index].space.full_disk.on_no_space();
@@ -199,7 +216,8 @@ impl Simulation {
         }
     }
 
-    /// Crashes the node (P3) if it is still recovering.
+    /// Crashes the node (P3) if it is still recovering from its disk or, before the final
+    /// fault-free (heal) phase, still under repair.
     pub(super) fn on_crash_in_recovery(&mut self, node_index: usize, incarnation: u64) {
         if self.nodes[node_index].incarnation != incarnation {
             return;
@@ -267,8 +285,9 @@ impl Simulation {
             .on_crash(&self.ctx, &self.nodes, &mut self.storages, node_index);
         self.nodes[node_index].paused_until = Time(0);
         self.nodes.resume(&mut self.ctx, node_index);
-        let incarnation = self.nodes[node_index].incarnation;
-        self.ctx.trace(trace::PROCESS_END, node_index, incarnation);
+        let next_incarnation = self.nodes[node_index].incarnation;
+        self.ctx
+            .trace(trace::PROCESS_END, node_index, next_incarnation);
         for caller in callers {
             let AttemptId {
                 client,
@@ -307,8 +326,9 @@ impl Simulation {
         self.end_process(node_index, Termination::ProcessExit, None);
     }
 
-    /// May corrupt the disk of a stopped node (D6 to D10). Except in the `beyond` profile, a
-    /// majority is spared so that committed entries survive.
+    /// May corrupt the disk of a stopped node (D6 to D10). A majority is spared so that committed
+    /// entries survive, except in the `beyond` profile, which exceeds the tolerated faults on
+    /// purpose.
     fn maybe_corrupt_disk(&mut self, node_index: usize, incarnation: u64) {
         for fault in [
             Fault::BIT_ROT,
@@ -391,7 +411,8 @@ impl Simulation {
         if let Some(process) = self.nodes[node_index].process_mut() {
             process.disarm_crashes();
         }
-        // A timer can be two election timeouts late (C7), which would depose a leader.
+        // The pending timer may have been delayed by up to two election timeouts (C7). A leader
+        // would miss its heartbeats and be deposed after the faults have ended, so set it anew.
         self.reset_timer(node_index);
         self.end_stalls(node_index);
     }
@@ -475,7 +496,7 @@ impl Simulation {
         self.nodes[node_index].dead = true;
     }
 
-    /// P10: begins a graceful shutdown, and kills the process if that takes too long.
+    /// Begins a graceful shutdown (P10), and kills the process if that takes too long.
     pub(super) fn shut_down(&mut self, node_index: usize) -> Verdict {
         let is_unpaused = self.is_unpaused(node_index);
         let incarnation = self.nodes[node_index].incarnation;

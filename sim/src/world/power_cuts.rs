@@ -1,4 +1,10 @@
-//! Recovers copies of all disks to check that a power cut would lose nothing (R11).
+//! Recovers copies of all disks to check that a power cut would lose nothing (property R11).
+//!
+//! An `Image` summarizes the state that one node recovers. The *tables* hold its last checkpoint,
+//! and it is `impaired` if its log was corrupted and may need repair. If `storages.are_used()`,
+//! members run the production storage code. Otherwise only the WAL is production code.
+//!
+//! Checks are numbered by `count`, which selects their random numbers and the extra work they do.
 
 use std::time::Duration;
 
@@ -22,6 +28,8 @@ use crate::trace::event::Event;
 const TABLES_EVERY: u64 = 8;
 /// One check in this many also tries a forced recovery.
 const RECOVERY_EVERY: u64 = 4;
+/// The random seed passed to recovery. Its value is arbitrary, since no replica is started.
+const REPLICA_SEED: u64 = 0;
 
 /// Recovers copies of the disks for the checkers. It cannot change the run.
 pub(super) struct Auditor<'a> {
@@ -68,7 +76,7 @@ impl Auditor<'_> {
             &tables,
             self.ctx.limits,
             node.impaired,
-            0,
+            REPLICA_SEED,
         ) {
             Ok((recovered, _)) => {
                 self.checks
@@ -81,7 +89,8 @@ impl Auditor<'_> {
 
     /// Runs the `count`-th check that a power cut now would lose no acknowledged write (R11).
     pub(super) fn check_power_cut(&self, count: u64) -> Verdict {
-        // Beyond the fault model, an acknowledged write may have no intact copy.
+        // Some runs deliberately corrupt more disks than Raft tolerates. An acknowledged write may
+        // then have no intact copy, so the check does not apply.
         if !self.checks.is_enabled() || self.ctx.options.exceeds_fault_model() {
             return Ok(());
         }
@@ -117,8 +126,8 @@ impl Auditor<'_> {
         self.check_unreadable_tail(node_index, count, &images[node_index])
     }
 
-    /// Repeats the recovery of `node_index` with an unreadable WAL tail (D10). Without that fault
-    /// it recovers `intact`.
+    /// Repeats the recovery of `node_index` with an unreadable WAL tail (D10). `intact` is the
+    /// state that the node recovers without that fault, for comparison.
     fn check_unreadable_tail(&self, node_index: usize, count: u64, intact: &Image) -> Verdict {
         let node = &self.nodes[node_index];
         let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, count, 0);
@@ -169,7 +178,15 @@ impl Auditor<'_> {
             || self.ctx.options.power_cut_interval().is_none()
             || self.ctx.options.has_churn()
         {
-            let (recovered, _) = recover(bootstrap, node.id, &disk, &tables, limits, impaired, 0)?;
+            let (recovered, _) = recover(
+                bootstrap,
+                node.id,
+                &disk,
+                &tables,
+                limits,
+                impaired,
+                REPLICA_SEED,
+            )?;
             return Ok(image_of(recovered));
         }
         let log = recover_log(bootstrap, &disk, &tables, limits, impaired)?;

@@ -4,7 +4,10 @@
 //! event history. It also decides when to compact the tables that hold the checkpoint.
 //!
 //! Here the volume and the size of the tables are only numbers. An evicted slice is marked and no
-//! longer counts, but its file stays.
+//! longer counts, but its file stays. The marks are in `hosts.markers`, and outlive the process.
+//!
+//! Each random choice of a limit below mixes small values, which a short run can reach, with
+//! production's. A *checkpoint* writes the store's changes to the tables.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +25,11 @@ use crate::check::reclaim::{CheckedReclaimer, check_eviction, payload_bytes};
 use crate::check::{Checks, Verdict};
 use crate::rng::{Draw, Purpose, Seed};
 
-/// Separates these draws from those of the options.
+/// The high bit of the random streams used here, which keeps them apart from those of the options.
+/// The low bits are 0 for the limits, 1 for snapshots, and 2 plus the node index for measurements.
 const STREAM: u64 = 1 << 51;
+/// The size of a large volume, which no other program fills.
+const LARGE_VOLUME_BYTES: u64 = 1 << 30;
 
 /// The space policy of one process.
 #[derive(Debug)]
@@ -36,6 +42,7 @@ pub(super) struct Space {
     /// The bytes in the tables that a compaction would free.
     dead_bytes: u64,
     is_compaction_paused: bool,
+    /// How often the volume was measured, which selects the random numbers for the next time.
     measurements: u64,
 }
 
@@ -51,7 +58,7 @@ impl Space {
         Self {
             full_disk: FullDisk::default(),
             reclaimer: CheckedReclaimer::new(node_index, limits),
-            total_bytes: *draw.pick(&[20_000, 100_000, 1 << 30]),
+            total_bytes: *draw.pick(&[20_000, 100_000, LARGE_VOLUME_BYTES]),
             stored: Vec::new(),
             dead_bytes: 0,
             is_compaction_paused: false,
@@ -88,6 +95,7 @@ impl SpaceKeeper<'_> {
             &self.hosts.markers[node_index].evicted,
         );
         let eviction = Eviction::marked(stored, |id| marked.contains(&id));
+        // History is evicted oldest first, so only the marked slices at the front are expected.
         let kept = stored.iter().position(|slice| !marked.contains(&slice.id));
         let expected = &stored[..kept.unwrap_or(stored.len())];
         check_eviction(node_index, eviction.as_ref(), expected)?;
@@ -144,7 +152,10 @@ impl SpaceKeeper<'_> {
         Ok(())
     }
 
-    /// Measures the volume. During faults, another program often fills it until space is short.
+    /// Makes up a measurement of the volume, and returns it with the random stream for further
+    /// choices. While faults are injected, it often pretends that another program has filled a
+    /// small volume until space is short. `live` is the size of the live rows in the tables, in
+    /// bytes.
     fn measure(
         &mut self,
         node_index: usize,
@@ -164,7 +175,7 @@ impl SpaceKeeper<'_> {
         // that evicting history can or cannot make up.
         let (needed, ample) = space.reclaimer.bounds(usage, checkpoint);
         let history = kept_bytes(&space.stored, &self.hosts.markers[node_index].evicted);
-        let is_shared = space.total_bytes < 1 << 30 && self.ctx.is_fault_phase();
+        let is_shared = space.total_bytes < LARGE_VOLUME_BYTES && self.ctx.is_fault_phase();
         usage.available_bytes = if node.disk.borrow().is_full() {
             0
         } else if is_shared && draw.percent(25) {
@@ -198,6 +209,7 @@ impl SpaceKeeper<'_> {
 
 impl Nodes {
     /// Whether `node_index` runs with production's resource policy, which includes eviction.
+    /// Only that policy sets `removal_step`, so the field serves to recognize it.
     fn reclaims(&self, node_index: usize) -> bool {
         self[node_index]
             .process()
@@ -221,6 +233,7 @@ impl Nodes {
 fn compact(space: &mut Space, live_bytes: u64, mut usage: Usage, draw: &mut Draw) -> Verdict {
     let reclaimer = &mut space.reclaimer;
     space.is_compaction_paused = reclaimer.pauses_compaction(space.is_compaction_paused)?;
+    // Sometimes replace the measurements with random ones, to vary the reclaimer's decision.
     if draw.percent(30) {
         usage.table_bytes = live_bytes + draw.below(4 * live_bytes + 1_000);
     }

@@ -1,7 +1,22 @@
-//! Records the run on its timeline, if a diagram was requested.
+//! Records a run's messages, roles, disk jobs, requests and faults on its *timeline*, from which
+//! the HTML diagram is drawn. Nothing is recorded unless a diagram was requested.
 //!
-//! The item types have published names such as `Standing`, `Sign` and `Try`, which
-//! [`crate::trace::timeline`] explains. A message's `fate` is the reason why it was not delivered.
+//! The items are defined in [`crate::trace::timeline`], and their names are published API:
+//!
+//! | Name | Meaning |
+//! |---|---|
+//! | `Standing`, `Part` | A node's role, term, vote and leader; the role alone |
+//! | `Sign`, `Sign::Strike` | The kind of a point event; the injection of a fault |
+//! | `Try` | One attempt of a client operation |
+//! | `seat` | A node's index |
+//! | `asked`, `answered`, `over` | When a request was sent, a response sent, an operation ended |
+//! | `unsure` | An attempt of this operation had an unknown outcome |
+//! | `fate` | Why a message was not delivered; empty if it was |
+//! | `indexes` | The log entries concerned, as `(after, through)`: `(4, 6)` is entries 5 and 6 |
+//!
+//! A *step* is the handling of one simulator event, and the *heal phase* is the fault-free end of a
+//! run. A `Cut` is a fault that blocks network links. A message's `kind` is an index into
+//! [`MESSAGE_KINDS`].
 
 use std::time::Duration;
 
@@ -29,6 +44,9 @@ use crate::trace::timeline::{
 use crate::workload::client::AttemptId;
 use crate::world::node::{Node, ProcessState};
 
+/// The `indexes` of an item that concerns no log entry.
+const NO_ENTRIES: (u64, u64) = (0, 0);
+
 /// Writes to the timeline, and only reads the rest of the run.
 pub(super) struct Recorder<'a> {
     pub(super) ctx: &'a Context,
@@ -51,6 +69,7 @@ impl Recorder<'_> {
         let Timeline::On(recording) = self.timeline else {
             return;
         };
+        // The counters say how often each fault has occurred so far.
         let before = std::mem::replace(&mut recording.counters, self.ctx.faults.counters.clone());
         for (node_index, node) in self.nodes.iter().enumerate() {
             let cause = || crash_causes(&before, &self.ctx.faults.counters);
@@ -66,7 +85,8 @@ impl Recorder<'_> {
         recording.set_transfers(transfers);
     }
 
-    /// Records the message whose sending was a violation, if any.
+    /// Records the message that a checker rejected just before it was sent, if any. That ended the
+    /// run, so the diagram would otherwise lack the message at fault.
     fn record_unsent_message(&mut self) {
         let outgoing_message = self
             .timeline
@@ -77,7 +97,7 @@ impl Recorder<'_> {
         };
         let (kind, packet) = (kind_of(&unsent.body), encode_message(&unsent).into());
         if let (Some(to), Some(recording)) = (self.nodes.index_of(to), self.timeline.recording())
-            && let Some(message) = message(from, to, kind, &packet, recording.now)
+            && let Some(message) = message_item(from, to, kind, &packet, recording.now)
         {
             let (step, loss_reason) = (recording.step, "about to be sent".to_owned());
             recording.record_message(Message {
@@ -91,6 +111,9 @@ impl Recorder<'_> {
     /// The lasting faults that affect each node now.
     fn active_faults(&self) -> Vec<ActiveFault> {
         const UNKNOWN_END: Time = Time(u64::MAX);
+        // `since` only tells overlapping faults of one kind apart. The kinds that cannot overlap
+        // on a node use this placeholder.
+        const NO_START: Time = Time(0);
         let mut active = Vec::new();
         for (node_index, node) in self.nodes.iter().enumerate() {
             let mut add = |fault, since, until, text: &str| {
@@ -108,18 +131,19 @@ impl Recorder<'_> {
                 } else {
                     (Fault::PAUSE, "the process is paused")
                 };
-                add(fault, Time(0), node.paused_until, text);
+                add(fault, NO_START, node.paused_until, text);
             }
             if node.disk.borrow().is_full() {
-                add(Fault::FULL_DISK, Time(0), UNKNOWN_END, "the disk is full");
+                add(Fault::FULL_DISK, NO_START, UNKNOWN_END, "the disk is full");
             }
             if node.is_impaired() {
-                // It may be another kind of corruption. The preceding crash shows which.
+                // The node's log is corrupt. Every kind of corruption is drawn as bit rot here, and
+                // the label of the preceding crash names the actual fault.
                 let text = "corrupt log: cannot vote until repaired";
-                add(Fault::BIT_ROT, Time(0), UNKNOWN_END, text);
+                add(Fault::BIT_ROT, NO_START, UNKNOWN_END, text);
             }
             if let Some(until) = self.network.stalled_until(node_index, self.ctx.now) {
-                add(Fault::LINK_STALL, Time(0), until, "its links are stalled");
+                add(Fault::LINK_STALL, NO_START, until, "its links are stalled");
             }
             for cut in self.network.cuts(self.ctx.now) {
                 if let Some(text) = describe_cut(cut, node_index, self.nodes.len()) {
@@ -130,7 +154,8 @@ impl Recorder<'_> {
         active
     }
 
-    /// Records a packet that is lost when sent.
+    /// Called for every packet sent, but records it only if it `is_lost` at once. The others are
+    /// recorded when they arrive.
     pub(super) fn record_send(
         &mut self,
         from: usize,
@@ -143,26 +168,28 @@ impl Recorder<'_> {
             return;
         }
         let cut = self.network.blocking_fault(self.ctx.now, from, to, kind);
-        let (sent, overflows) = (
+        let (sent, overflows_now) = (
             self.ctx.now,
             self.ctx.faults.counters.of(Fault::QUEUE_OVERFLOW),
         );
         let Some(recording) = self.timeline.recording() else {
             return;
         };
+        // The message passed the checks, so `record_unsent_message` must not record it.
         recording.outgoing = None;
         if !is_lost {
             return;
         }
-        // If a queue overflow dropped it, that counter has just risen.
-        let overflows = std::mem::replace(&mut recording.overflows, overflows);
-        let lost = if overflows < recording.overflows {
+        // The network does not say why it dropped the packet. If no cut explains the loss, it was a
+        // queue overflow if their count has risen since the last loss, and otherwise a random loss.
+        let overflows_before = std::mem::replace(&mut recording.overflows, overflows_now);
+        let cause = if overflows_before < overflows_now {
             Fault::QUEUE_OVERFLOW
         } else {
             Fault::MESSAGE_LOSS
         };
-        if let Some(message) = message(from, to, kind, packet, sent) {
-            let (step, loss_reason) = (recording.step, cut.unwrap_or(lost).to_string());
+        if let Some(message) = message_item(from, to, kind, packet, sent) {
+            let (step, loss_reason) = (recording.step, cut.unwrap_or(cause).to_string());
             recording.record_message(Message {
                 step,
                 fate: loss_reason,
@@ -200,7 +227,7 @@ impl Recorder<'_> {
             String::new()
         };
         if let Some(recording) = self.timeline.recording()
-            && let Some(message) = message(from, to, kind, packet, sent)
+            && let Some(message) = message_item(from, to, kind, packet, sent)
         {
             let (arrived, step) = (Some(recording.now), recording.step);
             recording.record_message(Message {
@@ -225,7 +252,7 @@ impl Recorder<'_> {
         if let Some(last) = write.install {
             text += &format!(" log reset after {last}");
         }
-        let mut indexes = (0, 0);
+        let mut indexes = NO_ENTRIES;
         if let (Some(first), Some(last)) = (write.entries.first(), write.entries.last()) {
             text += &format!(" entries {} to {}", first.id, last.id);
             indexes = (first.id.index.0 - 1, last.id.index.0);
@@ -240,7 +267,8 @@ impl Recorder<'_> {
     /// Records that `writes` became durable.
     pub(super) fn record_durable(&mut self, node_index: usize, writes: &[Write]) {
         if let (Some(recording), Some(last)) = (self.timeline.recording(), writes.last()) {
-            recording.finish_jobs(node_index, Job::Log, last.seq.0, true);
+            let is_durable = true;
+            recording.finish_jobs(node_index, Job::Log, last.seq.0, is_durable);
         }
     }
 
@@ -326,19 +354,22 @@ impl Recorder<'_> {
         let Some(recording) = self.timeline.recording() else {
             return;
         };
-        let (text, at) = labels::response(result);
+        let (text, produced_at_entry) = labels::response(result);
         if let Some(attempt) = recording.attempt(id.operation, id.number) {
             (attempt.ended, attempt.text) = (Some(now), text.clone());
         }
         if let Some(operation) = recording.operation(id.operation) {
             operation.unsure |= matches!(result, Err(RequestError::Dropped));
+            // An error from the store is the operation's definite result. Any other error covers
+            // only this attempt, so the outcome stays unknown if some attempt may have taken
+            // effect.
             operation.outcome = match result {
                 Ok(_) => Outcome::Done,
                 Err(RequestError::Store { .. }) => Outcome::Refused,
                 Err(_) if operation.unsure => Outcome::Unknown,
                 Err(_) => Outcome::Refused,
             };
-            (operation.answer, operation.at) = (text, at);
+            (operation.answer, operation.at) = (text, produced_at_entry);
         }
     }
 
@@ -373,8 +404,8 @@ impl Recorder<'_> {
 
     /// Records an event that is sent to a watcher.
     pub(super) fn record_event(&mut self, node_index: usize, watch: WatchId, event: &StoreEvent) {
-        let index = event.id.index().0;
-        self.record_notification(node_index, watch, index, || labels::event(event));
+        let v2_index = event.id.index().0;
+        self.record_notification(node_index, watch, v2_index, || labels::event(event));
     }
 
     /// Records the start or end of a watch.
@@ -384,19 +415,20 @@ impl Recorder<'_> {
         watch: WatchId,
         text: impl FnOnce() -> String,
     ) {
-        self.record_notification(node_index, watch, 0, text);
+        const NO_EVENT_INDEX: u64 = 0;
+        self.record_notification(node_index, watch, NO_EVENT_INDEX, text);
     }
 
     fn record_notification(
         &mut self,
         node_index: usize,
         watch: WatchId,
-        index: u64,
+        v2_index: u64,
         text: impl FnOnce() -> String,
     ) {
         let watcher = self.nodes.watcher(node_index, watch);
         if let (Some(recording), Some((client, _))) = (self.timeline.recording(), watcher) {
-            recording.record_notification(client, node_index, text(), index);
+            recording.record_notification(client, node_index, text(), v2_index);
         }
     }
 
@@ -416,7 +448,7 @@ impl Recorder<'_> {
                 packet,
                 sent,
             }) = event
-                && let Some(message) = message(from, to, kind, &packet, sent)
+                && let Some(message) = message_item(from, to, kind, &packet, sent)
             {
                 recording.record_message(Message {
                     arrived: Some(at),
@@ -491,10 +523,14 @@ fn record_log_indexes(recording: &mut Recording, node_index: usize, node: &Node)
     recording.record_progress(node_index, indexes, truncation);
 }
 
+/// Records the start or end of a node's checkpoint, of storing a received snapshot, and of
+/// installing one. Each job is identified by the last entry that its state includes.
 fn record_disk_jobs(recording: &mut Recording, node_index: usize, node: &Node) {
     let Some(process) = node.process() else {
         return;
     };
+    // The tables hold the store's state on disk. A checkpoint or installation that has ended became
+    // durable if they are now at its index. Storing a snapshot is drawn as durable when it ends.
     let in_tables = |index| node.tables.applied.index.0 == index;
     let checkpoint = process.checkpoint.as_ref().map(|c| c.changes.applied);
     recording.track_job(node_index, Job::Checkpoint, checkpoint, in_tables);
@@ -513,6 +549,7 @@ fn record_disk_jobs(recording: &mut Recording, node_index: usize, node: &Node) {
 /// Describes which peers `cut` keeps `node_index` from sending to or receiving from.
 fn describe_cut(cut: &Cut, node_index: usize, node_count: usize) -> Option<String> {
     let others = || (0..node_count).filter(|&other| other != node_index);
+    // `links` is a matrix with a row per sender and a column per receiver; `true` means blocked.
     let blocks_to = |other: &usize| cut.links[node_index * node_count + other];
     let blocks_from = |other: &usize| cut.links[other * node_count + node_index];
     let names = |is_blocked: &dyn Fn(&usize) -> bool| {
@@ -546,21 +583,28 @@ fn describe_cut(cut: &Cut, node_index: usize, node_count: usize) -> Option<Strin
     is_any.then(|| parts.join(", "))
 }
 
-/// The timeline item for a packet that has not arrived yet.
+/// Builds the timeline item for a packet, or `None` if it cannot be decoded. The caller fills in
+/// `arrived`, `step` and `fate`.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the others concern no entries"
 )]
-fn message(from: usize, to: usize, kind: u8, packet: &Packet, sent: Time) -> Option<Message> {
+fn message_item(
+    from: usize,
+    to: usize,
+    packet_kind: u8,
+    packet: &Packet,
+    sent: Time,
+) -> Option<Message> {
     let message = decode_message(packet).ok()?;
-    let mut kind = kind;
+    let mut kind = packet_kind;
     let mut text = message.body.to_string();
     let indexes = match &message.body {
         MessageBody::Append { entries, .. } => match (entries.first(), entries.last()) {
             (Some(first), Some(last)) => (first.id.index.0 - 1, last.id.index.0),
             (None, _) | (_, None) => {
                 kind = HEARTBEAT;
-                (0, 0)
+                NO_ENTRIES
             }
         },
         MessageBody::AppendReply { outcome, .. } => match outcome {
@@ -579,9 +623,9 @@ fn message(from: usize, to: usize, kind: u8, packet: &Packet, sent: Time) -> Opt
                 .map(|request| labels::command(&request.command).0)
                 .collect();
             text = labels::truncate(format!("propose {}", commands.join(", ")));
-            (0, 0)
+            NO_ENTRIES
         }
-        _ => (0, 0),
+        _ => NO_ENTRIES,
     };
     Some(Message {
         from,
