@@ -1,5 +1,11 @@
-//! The [`Account`] of one connection or request: its charges against the client memory budget, the
-//! limits that it has met, and its usage counts. The parent module defines the terms.
+//! The [`Account`] of one connection or request: the memory that it holds, the limits that it has
+//! met, and its usage counts.
+//!
+//! The *budget* is the memory that all clients together may hold, and a [`Charge`] reserves bytes
+//! in it for one account. *Core* is the state machine in `quorate_core` that grants, queues or
+//! refuses charges, and picks the clients to evict. A *guest* is a connection without a login, and
+//! is evicted first. *Rates* and *quotas* are the operator's rules. The parent module has the
+//! overview.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -32,11 +38,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The gRPC metadata with a v3 token.
 static TOKEN: HeaderName = HeaderName::from_static("token");
 
-/// Whose credentials a request carries.
+/// The user whose credentials a request carries.
 pub(crate) enum User {
     Anonymous,
     Named(String),
-    /// They are invalid, or have not been checked yet.
+    /// The credentials are invalid, or have not been checked yet.
     Unverified,
 }
 
@@ -68,11 +74,12 @@ struct State {
     /// The longest chunk of the response that needs no charge of its own.
     covered_bytes: AtomicUsize,
     deadline: OnceLock<Instant>,
-    /// The first limit that has refused or ended it.
+    /// The first limit that has refused or ended this request or connection.
     limit: OnceLock<Limit>,
-    /// The label of the quota or rate that has refused it. Boxed, because few requests have one.
+    /// The label of the quota or rate that has refused the request. Boxed, because few requests
+    /// have one.
     rule: OnceLock<Box<HeaderValue>>,
-    /// Set once its rates have admitted it. Boxed for the same reason.
+    /// Set once the request has passed its rate limits. Boxed for the same reason.
     metered: OnceLock<Box<Metered>>,
     trace: Mutex<Trace>,
 }
@@ -195,10 +202,12 @@ impl Account {
         &self.0.budget
     }
 
-    /// Attributes this request to its client (user, address and library) in the counts for `top`.
-    /// The connection caches that client, so `user` is called only if the headers or
-    /// `auth_version`, the version of the users and roles, have changed. That is `None` while
+    /// Attributes this request to its client (user, address and library) in the counts for
+    /// `quoratectl top`. `auth_version` is the version of the users and roles, or `None` while
     /// authentication is off.
+    ///
+    /// The connection caches its client under a fingerprint of `auth_version` and the relevant
+    /// headers, so `user` is called only if one of them has changed.
     pub(crate) fn identify(
         &self,
         headers: &HeaderMap,
@@ -220,6 +229,7 @@ impl Account {
             let (name, fingerprint) = match user() {
                 User::Anonymous => (None, fingerprint),
                 User::Named(name) => (Some(name), fingerprint),
+                // Without a fingerprint, the next request looks its user up again.
                 User::Unverified => (None, None),
             };
             let client = activity.client(name, self.0.client.map(|it| it.ip()), agent);
@@ -255,13 +265,16 @@ impl Account {
 
     /// Waits for `bytes`, and keeps them until the account closes.
     pub(crate) async fn hold(&self, kind: ChargeKind, bytes: usize) -> Result<(), Refused> {
-        // The charge is emptied, so that dropping it releases nothing.
+        // Empty the charge, so that dropping it releases nothing. Core releases the bytes when the
+        // account closes.
         self.reserve(kind, bytes).await?.bytes = 0;
         Ok(())
     }
 
-    /// Waits for the memory of the chunks, of about `bytes` each, that a streamed response has in
-    /// its connection. A burst of such responses would otherwise overdraw the budget.
+    /// Reserves memory in advance for a response that is streamed in chunks of about `bytes`:
+    /// enough for four chunks on their way to the client. Chunks of up to twice that size then need
+    /// no charge of their own. Without this wait, a burst of such responses would overdraw the
+    /// budget.
     pub(crate) async fn hold_chunks(&self, bytes: usize) -> Result<(), Refused> {
         self.hold(ChargeKind::Brief, 4 * bytes).await?;
         self.0.covered_bytes.store(2 * bytes, Ordering::Relaxed);
@@ -295,8 +308,8 @@ impl Account {
     /// `bytes`, so that a huge message does not wait forever.
     pub(crate) async fn wait_for(&self, bytes: usize) -> Charge {
         let kind = ChargeKind::Brief;
-        // Add a quarter for the pieces in which it is sent. Core grants messages of up to a
-        // thirty-second of the budget even while memory is scarce.
+        // Add a quarter for the pieces in which the message is sent. Cap the result at 1/32 of the
+        // budget, because core grants that much even while memory is scarce.
         let bytes = (bytes / 4 * 5).min(self.0.budget.total() / 32);
         loop {
             if let Some(charge) = self.try_reserve(kind, bytes) {
@@ -304,7 +317,8 @@ impl Account {
             }
             match self.wait(kind, bytes).await {
                 Ok(charge) => return charge,
-                // Core revokes a wait to free memory, so end a stream that holds much.
+                // Core revokes a wait when it needs to free memory. If this stream holds much, end
+                // it. Otherwise queue again after a pause.
                 Err(NoCharge::Revoked) if self.update(|core, _, id| core.is_large(id)) => {
                     self.end(Limit::Memory);
                 }
@@ -314,7 +328,7 @@ impl Account {
         }
     }
 
-    /// Counts a buffer that already exists.
+    /// Charges a buffer that already exists. Never waits, and so may overdraw the budget.
     pub(crate) fn charge(&self, bytes: usize) -> Charge {
         let mut charge = self.granted(0);
         charge.resize(bytes);
@@ -330,7 +344,7 @@ impl Account {
         })
     }
 
-    /// See [`Budget::is_plentiful`].
+    /// Whether so much of the budget is free that buffers may grow just to gain speed.
     pub(crate) fn is_plentiful(&self) -> bool {
         self.0.budget.is_plentiful()
     }
@@ -412,7 +426,9 @@ impl Account {
         (self.0.budget).update(|core, now| change(core, now, self.0.id))
     }
 
-    /// Reports how much of a connection's input belongs to no request, for the backstop.
+    /// Reports how much of a connection's input belongs to no request, such as trailers and unknown
+    /// frames. It can make an HTTP library allocate a hundred times its size, so core may ask to
+    /// measure the memory of the process at once.
     pub(crate) fn set_stray_input(&self, bytes: usize) {
         if self.update(|core, _, id| core.set_stray_input(id, bytes)) {
             self.0.budget.measure();
@@ -436,6 +452,7 @@ impl Account {
         receiver.await.or(Err(NoCharge::Revoked))
     }
 
+    /// Wraps `bytes` that core has already counted, so that dropping the result releases them.
     fn granted(&self, bytes: usize) -> Charge {
         let account = self.clone();
         Charge { account, bytes }
@@ -505,7 +522,8 @@ impl Charge {
         }
     }
 
-    /// Like [`Self::resize`], for a buffer that the client fills.
+    /// Like [`Self::resize`], for a buffer that the client fills. If the growth takes guests beyond
+    /// their share of the budget, a large guest connection is closed at once.
     pub(crate) fn resize_input(&mut self, bytes: usize) {
         let Some(more @ 1..) = bytes.checked_sub(self.bytes) else {
             return self.resize(bytes);

@@ -1,6 +1,14 @@
-//! The memory budget and connection limit of one set of listeners. Core's [`Admission`] decides
-//! which clients wait or are evicted; [`Budget`] gives it the time and carries out its decisions.
-//! The parent module defines the terms.
+//! The memory budget and connection limit of one set of listeners. [`Admission`], called *core*
+//! here, decides which clients wait or are evicted; [`Budget`] gives it the time and carries out
+//! its decisions.
+//!
+//! Terms (the parent module has the overview):
+//! - A *charge* reserves bytes in the budget for the *account* of a connection or request.
+//! - A *slot* is the permit for one open connection.
+//! - A *guest* is a connection without a login, and a *victim* is a connection or request that can
+//!   be evicted.
+//! - The *backstop* measures the process, to catch memory that libraries allocate without a charge.
+//! - The *activity* holds the usage counts that `quoratectl top` shows.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,8 +51,10 @@ pub(crate) struct Budget {
     total: usize,
     core: Mutex<Core>,
     started: Instant,
+    /// A copy of [`Admission::is_plentiful`] that can be read without the lock.
     is_plentiful: AtomicBool,
-    /// [`Admission::pauses_input`] for connections with a login, and for guests.
+    /// Whether connections must stop reading for now: at index 0 for those with a login, at index 1
+    /// for guests. A copy of [`Admission::pauses_input`].
     pauses_input: [AtomicBool; 2],
     /// Wakes [`Self::run`] when core has waiting charges or memory to free, and must be polled.
     strained: Notify,
@@ -78,6 +88,7 @@ impl Budget {
 
     /// A budget that limits only the number of connections.
     pub(crate) fn for_connections(connections_max: usize) -> Arc<Self> {
+        // In effect unlimited memory.
         Self::new(usize::MAX / 4, connections_max)
     }
 
@@ -170,7 +181,7 @@ impl Budget {
         self.report.register_metrics(registry);
     }
 
-    /// See [`Admission::is_plentiful`].
+    /// Whether so much memory is free that buffers may grow just to gain speed.
     pub(crate) fn is_plentiful(&self) -> bool {
         self.is_plentiful.load(Ordering::Relaxed)
     }
@@ -192,7 +203,8 @@ impl Budget {
         Arc::clone(&self.slots).try_acquire_owned().ok()
     }
 
-    /// A slot for a new connection, or `None` if no other may be evicted for it.
+    /// Waits for a slot for a new connection. `None` if all are taken and no other connection may
+    /// be evicted, in which case the caller closes the new one.
     pub(crate) async fn acquire_slot(
         &self,
         client: Option<SocketAddr>,
@@ -246,8 +258,10 @@ impl Budget {
         change: impl FnOnce(&mut Core, quorate_core::Instant) -> T,
     ) -> T {
         let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
+        // Core's clock starts at zero when the budget is created.
         let now = quorate_core::Instant::default() + self.started.elapsed();
         let result = change(&mut core, now);
+        // Core is strained while charges wait or memory must be freed.
         let outputs = core.is_strained().then(|| core.poll(now));
         self.metrics.used.set(core.used() as i64);
         self.is_plentiful

@@ -2,8 +2,12 @@
 //! and a *rate* the calls and bytes a second of a user or prefix. Core's [`Quotas`] and [`Rates`]
 //! make the decisions, and this module adds the locks, the clock and the waiting.
 //!
-//! A request gets here after it is authorized, so that no client can use up the rate of a prefix
-//! that it may not access, and only if the cluster has a rule.
+//! Requests pass through this module only if the cluster has a rule. They are authorized first, so
+//! that no client can use up the rate of a prefix that it may not access.
+//!
+//! A request's *demand* is what it takes from the rates that apply to it. A write's *reservation*
+//! is the part of a quota that is set aside for it until it is applied, so that concurrent writes
+//! cannot together exceed the quota.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -59,11 +63,12 @@ struct Pacing {
 pub(crate) enum Stopped {
     Quota(Rule),
     Rate(Rule),
-    /// The member could not check it.
+    /// The member could not check the request against its rules.
     Request(RequestError),
 }
 
-/// A request that its rates have admitted, and whose response is yet to be charged.
+/// A request that has passed its rates. The bytes of its response are counted against the same
+/// rates once they are known.
 #[derive(Debug)]
 pub(super) struct Metered(Arc<Rules>, Demand);
 
@@ -102,11 +107,13 @@ impl Rules {
         }
         if let Some((_queued, verdict)) = self.enqueue(node, account, &demand)? {
             let (since, mut changes) = (std::time::Instant::now(), node.member_changes());
+            // The channel closes when the member stops.
             let shutdown = async { while changes.changed().await.is_ok() {} };
             let verdict = tokio::select! {
                 Ok(verdict) = verdict => verdict,
                 () = shutdown => return Err(Stopped::Request(RequestError::Stopping)),
-                // Most likely the client has given up, and must not take a later one's turn.
+                // The client has closed its side of the connection, so it has most likely given up.
+                // Its request must not use up the rate that later requests wait for.
                 () = account.input_end() => return Err(Stopped::Request(RequestError::Busy)),
             };
             account.trace(|trace| trace.on_rate_wait(since));
@@ -204,10 +211,10 @@ impl Rules {
         }
         let bytes = usize::try_from(demand.bytes()).unwrap_or_default();
         let memory_max = account.budget().total() / WAITING_DIVISOR;
-        let memory = (WAITER_BYTES + BODY_COPIES * bytes, memory_max);
+        let memory_and_max = (WAITER_BYTES + BODY_COPIES * bytes, memory_max);
         let deadline = CoreInstant::default() + (account.deadline() - self.started);
         let (sender, receiver) = oneshot::channel();
-        let place = (pacing.rates).wait(now, demand.clone(), deadline, memory, sender);
+        let place = (pacing.rates).wait(now, demand.clone(), deadline, memory_and_max, sender);
         if pacing.has_timer {
             self.queued.notify_one();
         } else {
@@ -241,8 +248,10 @@ impl Rules {
         deadline.map(|it| it.since(now))
     }
 
-    /// Reserves on the member's thread, where no write can be applied between the measurement and
-    /// the reservation. Returns the write as `reserve` has changed it.
+    /// Reserves quota for `write`. This runs on the member's thread, so that no other write is
+    /// applied between measuring a prefix and reserving. `reserve` may add a *fence* to a
+    /// transaction, which makes it fail if it takes a branch that would exceed a quota. The write
+    /// is returned with that change.
     async fn reserve<W: Clone + Send + 'static>(
         self: &Arc<Self>,
         node: &Node,
@@ -264,7 +273,7 @@ impl Rules {
             })
         };
         let first = attempt(write.clone()).await.map_err(Stopped::Request)?;
-        // A fence makes a transaction fail if it takes a branch that would exceed a quota.
+        // Accept the first attempt only if the write fits whichever branch it takes.
         let fitting = first
             .ok()
             .filter(|(_, reserved)| !reserved.reservation.has_fence());
@@ -306,7 +315,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Clients match etcd's exact texts, so the rule is named in a header instead.
+/// Maps to errors that etcd has too. Clients match their exact texts, so the rule is named in a
+/// response header instead of the message.
 impl From<Stopped> for V3Error {
     fn from(stopped: Stopped) -> Self {
         Self::Request(match stopped {

@@ -18,7 +18,8 @@ use super::{Account, Limit};
 /// The most changes in flight. A slow member applies them in a quarter of a second.
 const CHANGES_MAX: usize = 8192;
 
-/// Further changes for clients that have none in flight.
+/// Capacity beyond `CHANGES_MAX`, only for clients that have no changes in flight, so that a busy
+/// client cannot shut them out.
 const SPARE_CHANGES: usize = 1024;
 
 /// A write waits no longer than this without a leader, so that its client tries another member.

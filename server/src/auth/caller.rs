@@ -53,7 +53,8 @@ pub(crate) enum AuthError {
 impl Caller {
     /// Reads the credentials of a new request, which counts as a use of its token.
     ///
-    /// The checks below disregard the token's expiry, so that an open watch outlives it.
+    /// The token's expiry is checked only here and in [`Self::renew`]. Permission checks disregard
+    /// it, so that an open watch outlives its token.
     pub(crate) fn new(
         head: &Parts,
         address: Option<IpAddr>,
@@ -94,7 +95,8 @@ impl Caller {
         Ok(())
     }
 
-    /// The name in the credentials, for logs. A token that nothing checks may name anyone.
+    /// The user name in the credentials, for logs. Anyone can put any name in a token, so a token's
+    /// name is returned only if `is_checked`: the call's credentials get verified.
     pub(crate) fn claimed_user(&self, is_checked: bool) -> Option<String> {
         match self.0.as_ref().ok()? {
             Credential::Token(token) => is_checked.then(|| token.claimed_user().to_owned()),
@@ -131,7 +133,8 @@ impl Caller {
 }
 
 impl Credential {
-    /// The cluster's own tokens are accepted with a JWT key too, since some members may issue them.
+    /// Parses one of the cluster's own tokens, or else a JWT. The former are accepted even if this
+    /// member has a JWT key, because other members may still issue them.
     fn from_token(
         text: &str,
         address: Option<IpAddr>,
@@ -238,8 +241,10 @@ impl From<AuthError> for Status {
     }
 }
 
-/// Whether an outdated JWT is refused. etcd compares revisions only when it checks the permission
-/// for a key, which for the keys of a lease it skips for root. Open watches are not affected.
+/// Whether this request is refused if its JWT is *outdated*: issued at an older revision of the
+/// users and roles. This follows etcd, which compares those revisions only when it checks the
+/// permission for a key. Lease requests check the lease's keys, except for root. Open watches are
+/// not affected.
 const fn needs_current_revision(need: Need<'_>, is_root: bool) -> bool {
     let Need::Call(request) = need else {
         return matches!(need, Need::Range(_));

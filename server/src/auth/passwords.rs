@@ -1,17 +1,23 @@
 //! Hashes and verifies passwords. Hashing is deliberately slow, so it runs on a blocking thread,
 //! one password at a time, and results are cached.
 //!
-//! - A repeated wrong password delays the next attempt for that user, which limits such guessing to
-//!   a tenth of a core per user. All unknown users share one queue.
-//! - Queues take turns, so guessing mostly delays the targeted user, and only on a cache miss.
-//! - Within a queue, addresses take turns, so a guesser cannot lock the user out from elsewhere.
-//! - An address whose last password for the user was not wrong waits in a queue without delays.
+//! A check that misses the cache passes three stages: the queue of its address, the queue of its
+//! user, and the single hash worker. That limits guessing without locking users out:
+//! - After a repeated wrong password, the user's queue pauses for nine times as long as the check
+//!   took (the *penalty*). Guessing thus gets a tenth of a core per user. All unknown users share
+//!   one queue.
+//! - Only the head of each queue competes for the worker, so guessing mostly delays the targeted
+//!   user, and only on a cache miss.
+//! - An address has one check at a time in a user's queue, so a guesser cannot crowd out the user's
+//!   logins from other addresses.
+//! - An address whose last password for the user was not wrong uses a separate queue, which has no
+//!   penalties.
 //! - Cache keys are HMACs under a per-process key. They cover the stored hash, so a password change
 //!   invalidates them.
 //! - A check and its penalty run to completion even if the client disconnects.
 //!
-//! Limitation: an unknown user takes as long to check as a native hash, but timing can distinguish
-//! users with imported hashes.
+//! Limitation: checking an unknown user takes as long as checking a hash that quorate has made. An
+//! imported hash may have another cost, so timing can reveal that its user exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -70,7 +76,8 @@ pub enum PasswordError {
 #[derive(Clone, Debug)]
 pub struct Passwords(Arc<Shared>);
 
-// Part of the released API. A panic returns the permits of the semaphores inside.
+// These impls are part of the released API. They hold because unwinding releases the permits of the
+// semaphores inside.
 impl std::panic::RefUnwindSafe for Passwords {}
 impl std::panic::UnwindSafe for Passwords {}
 
@@ -183,11 +190,13 @@ impl Passwords {
         if let Some(known) = self.0.worker.cached_result(&cache_key) {
             return Ok(known);
         }
+        // The index of the user's queue. `None` if the user does not exist.
         let position = hash.map(|_| self.0.name_hasher.hash_one(name) % QUEUE_COUNT as u64);
         let position = position.map(|it| usize::try_from(it).expect("there are few lanes"));
         let address_queue = lock(&self.0.address_queues).get(address, position);
         let address_head = address_queue.wait().await?;
-        // Keyed by user name, or a login as another user in the same queue would clear the record.
+        // The key in `guessers` has the user's name, not the queue's index. Otherwise a guesser
+        // could clear its record by logging in as another user who shares the queue.
         let guesser_key = self.cache_key(name, format!("{address:?}").as_bytes(), None);
         // An address whose last password for this user was not wrong uses a queue without delays.
         let is_first_attempt =

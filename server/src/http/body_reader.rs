@@ -1,4 +1,8 @@
 //! Reads request bodies under limits on size, total memory and time.
+//!
+//! A request with an [`Account`] *charges* its body to the memory budget that all clients share: it
+//! waits until the bytes are reserved there (see `crate::admission`). Any other request takes a
+//! `Share` of the reader's own limit, and fails at once if that is used up.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -36,7 +40,8 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
 
 /// Beyond this size, a body of unknown length is charged in steps of `STEP_BYTES`. With small
-/// steps, many uploads could each hold a part of what they need, and wait for each other.
+/// steps, many uploads could each hold a part of the memory that they need, and all wait for the
+/// others to release the rest.
 const PIECEMEAL_BYTES_MAX: usize = 4 << 10;
 const STEP_BYTES: usize = 1 << 20;
 
@@ -78,7 +83,7 @@ pub enum BodyError {
 pub struct BodyReader {
     body_bytes_max: usize,
     total_bytes_max: usize,
-    /// The corresponding limits for response bodies.
+    /// Sends large response bodies, under its own limits on memory and time.
     pub(crate) streamer: Arc<Streamer>,
     held: Arc<AtomicUsize>,
 }
@@ -157,6 +162,7 @@ impl BodyReader {
     {
         let mut rate_check = RateCheck::begin();
         if body.size_hint().lower() > self.body_bytes_max as u64 {
+            // Unless the client waits for `100 Continue`, it is already sending the body.
             if !expects_continue {
                 drain(&mut body, &mut rate_check).await?;
             }
@@ -186,7 +192,9 @@ impl BodyReader {
                 held = needed;
                 // The wait for memory does not count against the client's rate.
                 rate_check.began += began.elapsed();
-                // An HTTP/1 client may send everything before it reads the refusal.
+                // An HTTP/1 client may send its whole body before it reads the refusal, so discard
+                // the body. That is needless for gRPC (`declared_length`), and for a client that
+                // still waits for `100 Continue`.
                 if result.is_err() && declared_length.is_none() && is_sending {
                     drain(&mut body, &mut rate_check).await?;
                 }
@@ -317,6 +325,8 @@ impl RateCheck {
         }
     }
 
+    /// When the next frame is due. Each `RATE_MIN` bytes earn the body one more second: after 160
+    /// KiB, it may take 30 + 10 s in total. No single wait exceeds `TIMEOUT`.
     fn deadline(&self) -> Instant {
         let time_allowed = Duration::from_secs(self.bytes / RATE_MIN) + TIMEOUT;
         (self.began + time_allowed).min(Instant::now() + TIMEOUT)
@@ -341,6 +351,7 @@ where
     let _ = tokio::time::timeout(DISCARD_TIMEOUT, rest).await;
 }
 
+/// Discards up to `DRAIN_MAX` of a refused body, so that its client gets to read the error.
 async fn drain<B>(body: &mut B, rate_check: &mut RateCheck) -> Result<(), BodyError>
 where
     B: http_body::Body<Data = Bytes> + Unpin,

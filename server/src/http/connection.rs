@@ -1,5 +1,8 @@
 //! Serves one connection: detects TLS, HTTP/1.1 or HTTP/2 from its first bytes, and limits header
 //! size, idle time and write buffers, so that a slow client delays only itself.
+//!
+//! A connection's memory is *charged* to the budget that all clients share, which may evict it (see
+//! `crate::admission`). Its `Meter` keeps that charge up to date, and counts its requests.
 
 use std::convert::Infallible;
 use std::io;
@@ -36,17 +39,19 @@ use crate::config::Http2Options;
 use crate::net::socket::Stream;
 use crate::tls::{CommonName, DeferredTls};
 
-/// The buffers and state of a new TCP connection, and what each further protocol adds.
+/// The estimated memory of a new TCP connection, and what each further protocol adds.
 const CONNECTION_BYTES: usize = 16 << 10;
 const TLS_BYTES: usize = 16 << 10;
 const HTTP2_BYTES: usize = 8 << 10;
 const WEBSOCKET_BYTES: usize = 16 << 10;
 
-/// How long a connection without requests stays open after GOAWAY, unless its client confirms.
+/// How long a connection without requests stays open after GOAWAY, if its client does not complete
+/// the graceful shutdown.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Disables hyper's own keepalive timeout, which only a pong resets, although a download can delay
-/// the pong. [`keepalive_timeout`] takes its place.
+/// So long that it disables hyper's own keepalive timeout. Only a pong resets that timeout, and the
+/// ping can be stuck behind a large download, so it would close healthy connections.
+/// [`keepalive_timeout`] takes its place.
 const PONG_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// How long a connection may wait for a complete request head, whether it is idle or the head is
@@ -60,9 +65,10 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// The longest headers of HTTP/2 and HTTP/3, after decompression.
 pub(super) const HEADER_LIST_BYTES: u32 = 64 << 10;
 
-/// Streams that a client may cancel before the server has accepted them. A canceled stream takes
-/// more than 20 bytes, so the [`TURN_BYTES`] of one poll, plus the read that overshoots them,
-/// cannot reach this limit.
+/// Streams that a client may cancel before the server has accepted them; beyond this, h2 closes the
+/// connection. Opening and canceling a stream takes more than 20 bytes, and one poll reads less
+/// than twice [`TURN_BYTES`] before the server accepts its streams. So no client can reach this
+/// limit.
 const EARLY_RESETS_MAX: usize = 2 * TURN_BYTES / 20;
 
 /// Streams that h2 may reset in the lifetime of a connection, as it does when a request's data
@@ -70,9 +76,10 @@ const EARLY_RESETS_MAX: usize = 2 * TURN_BYTES / 20;
 /// reads.
 const ERROR_RESETS_MAX: usize = 32_768;
 
-/// The size of the connection's receive window, as a multiple of a stream's. It is large, because
-/// bodies that wait for memory must not use it up and block those that have theirs. h2 also closes
-/// a connection whose unread small frames, counted as 256 bytes each, exceed half of it.
+/// The size of the connection's receive window, as a multiple of a stream's. It is large for two
+/// reasons. Unread bodies of requests that wait for memory must not use it up, or they would block
+/// the requests that already have their memory. And h2 closes a connection whose unread small
+/// frames, counted as 256 bytes each, exceed half of it.
 const CONNECTION_WINDOW_STREAMS: u32 = 8000;
 
 /// HTTP/2's send buffer for one response.
@@ -135,7 +142,8 @@ pub(super) async fn connection(
     service: Service<impl Handler>,
     _slot: OwnedSemaphorePermit,
 ) {
-    // Until its protocol is known, it is charged for the largest that the listener allows.
+    // Until its protocol is known, the connection is charged for the most expensive one that the
+    // listener allows.
     let protocol_bytes = HTTP2_BYTES + TLS_BYTES * usize::from(service.tls.is_some());
     let serve = || serve(stream, &handle, service, protocol_bytes);
     handle.run(CONNECTION_BYTES, protocol_bytes, serve).await;
@@ -340,6 +348,8 @@ where
 {
     (session.meter).update(|it| it.protocol_bytes = session.tls_bytes());
     let socket = LenientStream::new(session.meter.observe_http1(stream));
+    // Tells the socket how far the current request is: `hear` wraps the body while it is read, and
+    // `answer` returns a guard that is held while the response is produced.
     let phase = socket.turn();
     let session = Arc::new(session);
     // A WebSocket upgrade that a handler has accepted. It is served after hyper has finished.
@@ -362,8 +372,10 @@ where
                     Some((upgrade, messages));
             }
             let request_guard = request_guard.unwrap_or_else(|| phase.answer());
-            // A client that has half-closed may still be waiting for its response. For a watch,
-            // though, the end of input is the only sign that the client has gone.
+            // A client that has half-closed may still be waiting for its response, so the guard is
+            // kept until that is sent. A watch, though, never ends by itself, and the end of input
+            // is the only sign that its client has gone. It releases the guard, so that hyper sees
+            // it.
             let is_open_ended = http_body::Body::size_hint(reply.body()).exact().is_none();
             let is_streamed = reply.extensions().get::<Streamed>().is_some();
             let request_guard = if is_open_ended && !is_streamed {
@@ -477,6 +489,7 @@ where
 /// Completes once two checks, `period` apart, have found the connection idle with no request
 /// between them, and `may_close` returns true.
 async fn idle(meter: &Meter, period: Duration, may_close: impl Fn() -> bool) {
+    // The number of requests begun so far at the previous check, if the connection was idle then.
     let mut before = None;
     loop {
         let begun = meter.is_idle().then(|| meter.begun.load(Relaxed));

@@ -2,8 +2,14 @@
 //! An [`Exchange`] opens the request's account, charges its response, reports whether its client
 //! makes progress, and lets the budget evict the request.
 //!
-//! A transport does not poll a response while the client does not read. The response therefore
-//! lives in a slot, from which an eviction can drop it.
+//! A transport does not poll a response while the client does not read, so a stalled response could
+//! not notice its eviction and free itself. It is therefore kept in `Shared::response`, from which
+//! an eviction can drop it.
+//!
+//! The *account* is the request's entry in the budget, and a *charge* reserves bytes for it. `core`
+//! in the closures is the budget's state machine. It is told when the server starts to wait for the
+//! client (`await_client`) and when the client reads or sends (`record_progress`), because it
+//! evicts stalled clients first. *Multiplexed* means HTTP/2 or HTTP/3.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -31,12 +37,13 @@ const COVERED_BYTES_MAX: usize = 4 << 10;
 /// The memory overhead of a chunk that is queued in its connection.
 const CHUNK_OVERHEAD_BYTES: usize = 512;
 
-/// A larger chunk of a multiplexed response is copied out in pieces. Each shows that the client
-/// reads, and the transport does not keep the whole chunk alive after an eviction.
+/// A larger chunk of a multiplexed response is copied out in pieces of `PIECE_BYTES`. The transport
+/// asks for each piece, which shows that the client still reads. It also holds only copies, so an
+/// eviction frees the chunk.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 const PIECE_BYTES: usize = 32 << 10;
 
-/// Less of a request body does not count as progress.
+/// A client must send this much of a request body, or its end, to count as making progress.
 const PROGRESS_BYTES: usize = 16 << 10;
 
 /// The body of a request, as its transport delivers it.
@@ -50,8 +57,9 @@ pub(super) struct Exchange {
     is_grpc: bool,
     /// Whether the chunks are encoded events that v2 watches share. The watch charges those itself.
     is_shared: bool,
+    /// Whether any data of the response body has been passed to the transport.
     has_sent: bool,
-    /// Whether the client has yet to take the last chunk.
+    /// Whether the server waits for the client to take the most recent chunk.
     is_awaited: bool,
     is_done: bool,
 }
@@ -201,6 +209,8 @@ impl Exchange {
         if is_small && !self.shared.is_multiplexed {
             return chunk;
         }
+        // A small first chunk is part of the request's own charge, and a streamed response may have
+        // reserved its chunks in advance. They get an empty charge, which keeps the account open.
         let is_covered = is_small && !self.has_sent || self.account().covers_chunk(chunk.len());
         let bytes = if is_covered {
             0
@@ -296,6 +306,7 @@ impl Victim for Shared {
 
     fn evict(self: Arc<Self>, _: Measure, limit: Limit) {
         self.account.name_limit(limit);
+        // HTTP/1 can end a request only by closing its connection.
         if !self.is_multiplexed {
             return self.meter.connection.close();
         }
@@ -328,7 +339,8 @@ impl<B: Incoming> http_body::Body for MeteredBody<B> {
             Poll::Ready(end) => this.is_done = end.is_none(),
             Poll::Pending => {}
         }
-        // Once the response has begun, this is a stream such as a watch, whose client may be idle.
+        // Count as waiting for the client only before the response begins. A body that is read
+        // later belongs to a stream such as a watch, whose client may rightly be idle.
         let is_awaited = polled.is_pending() && !shared.has_responded.load(Relaxed);
         let has_progressed =
             (this.awaited).is_some_and(|bytes| this.is_done || bytes >= PROGRESS_BYTES);

@@ -19,7 +19,8 @@ const READ_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// h2's memory overhead for a queued DATA frame.
 const FRAME_BYTES: usize = 256;
 
-/// The most that one body has unread: the largest window, in frames of an ordinary size.
+/// The most that can be unread of one request body: the largest HTTP/2 flow-control window, plus
+/// h2's overhead for frames of an ordinary size.
 const UNREAD_BYTES_MAX: usize = 272 << 10;
 
 /// One byte of HPACK can decode to a whole header field of this size. A decoded block is charged up
@@ -27,17 +28,21 @@ const UNREAD_BYTES_MAX: usize = 272 << 10;
 const FIELD_BYTES: usize = 128;
 const HEADER_BLOCK_BYTES_MAX: usize = 256 << 10;
 
-/// Smaller frames of other kinds, such as pings and priorities, are part of ordinary traffic.
+/// A frame other than DATA, HEADERS and SETTINGS counts as stray input if it is larger than this.
+/// Smaller ones, such as pings and priorities, are part of ordinary traffic.
 const CONTROL_FRAME_BYTES_MAX: usize = 256;
 
-/// hyper parses a head from its start whenever a read ends an empty line, and accepts any number of
-/// those before a request. A valid head has at most four line-break bytes in a row.
+/// The most consecutive reads that may hold only line breaks. hyper accepts any number of empty
+/// lines before a request, and parses them all again after each such read, which is quadratic work.
+/// A valid head has at most four line-break bytes in a row, so it stays below this limit.
 const BLANK_READS_MAX: usize = 16;
 
-/// h2 visits every open stream for a SETTINGS frame. gRPC clients send a few to tune their windows.
+/// The most SETTINGS frames per `SETTINGS_PERIOD`. Each makes h2 visit every open stream. gRPC
+/// clients send a few to tune their windows.
 const SETTINGS_MAX: usize = 64;
 const SETTINGS_PERIOD: Duration = Duration::from_secs(4);
 
+// From RFC 9113: the sizes of the connection preface and of a frame header, frame types and a flag.
 const PREFACE_BYTES: usize = 24;
 const HEAD_BYTES: usize = 9;
 const DATA: u8 = 0;
@@ -51,7 +56,8 @@ const END_HEADERS: u8 = 0x04;
 /// The undelivered input of one TCP connection.
 #[derive(Debug, Default)]
 pub(super) struct Input {
-    /// The bytes since a handler last received any, or HTTP/2's unread DATA frames.
+    /// For HTTP/2, the memory of the unread DATA frames. Otherwise, the bytes that were read since
+    /// a handler last received any.
     undelivered: usize,
     /// The most that was ever undelivered outside HTTP/2, because those buffers never shrink.
     peak: usize,
@@ -231,6 +237,8 @@ impl FrameScanner {
         (self.preface, input) = (self.preface - skipped, &input[skipped..]);
         while !input.is_empty() {
             parse_work::count(1);
+            // Read up to the end of the header first, and then, knowing the length, to the end of
+            // the payload. Only the first bytes are kept in `self.frame`.
             let has_head = self.seen >= HEAD_BYTES;
             let end = HEAD_BYTES + self.frame.length() * usize::from(has_head);
             let (part, rest) = input.split_at(input.len().min(end - self.seen));
@@ -245,6 +253,8 @@ impl FrameScanner {
     }
 }
 
+// A frame header has the length in bytes 0 to 2, the type in byte 3, the flags in byte 4, and a
+// reserved bit and the stream ID in bytes 5 to 8.
 impl Frame {
     pub(super) const fn kind(&self) -> u8 {
         self.0[3]

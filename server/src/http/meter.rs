@@ -1,6 +1,9 @@
 //! Estimates the memory that TLS and the HTTP libraries hold for a connection, by observing its
 //! reads and writes, and charges it to the client memory budget (see `crate::admission`). Also
 //! notes whether the client is active, for the idle and keepalive timeouts.
+//!
+//! A *charge* is the bytes reserved in that budget for the connection's *account*. `core` in the
+//! closures is the budget's state machine, which picks the clients to evict.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -41,8 +44,9 @@ pub(super) struct Meter {
     pub(super) connection: Connection,
     pub(super) runtime: Handle,
     state: Mutex<State>,
-    /// The requests so far, and those that are still open.
+    /// The number of requests that have begun on this connection.
     pub(super) begun: AtomicU64,
+    /// The number of requests that have not ended.
     pub(super) open: AtomicU64,
     /// Set whenever the client sends anything, or takes output that was blocked.
     pub(super) has_activity: AtomicBool,
@@ -58,7 +62,9 @@ pub(super) struct State {
     /// Whether TLS has yet to yield any plaintext.
     is_handshaking: bool,
     is_write_blocked: bool,
+    /// The responses without a body that have ended since writing became blocked.
     unsent_responses: usize,
+    /// The input that belongs to no request, such as trailers, as last reported to the budget.
     stray_bytes: usize,
     charge: Charge,
 }
@@ -99,6 +105,7 @@ impl Meter {
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
+        // Only TLS, HTTP/2 and WebSockets buffer output here. Plain HTTP/1 has no `protocol_bytes`.
         let unsent = if state.is_write_blocked && state.protocol_bytes > 0 {
             UNSENT_BYTES + state.unsent_responses * UNSENT_RESPONSE_BYTES
         } else {
@@ -157,6 +164,7 @@ impl Meter {
 
     /// Reports the errors with which h2 resets a stream or a connection by itself.
     fn on_output(&self, frame: &Frame) {
+        // The error code is at payload offset 0 in RST_STREAM, and 4 in GOAWAY. 0 means no error.
         let (limit, action) = match (frame.kind(), frame.payload_word(0)) {
             (RST_STREAM, PROTOCOL_ERROR | FLOW_CONTROL_ERROR) => (Limit::Protocol, Action::Ended),
             (RST_STREAM, REFUSED_STREAM) => (Limit::Streams, Action::Refused),
@@ -215,6 +223,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // Stop reading for as long as the budget pauses input to save memory.
         while self.pause.is_some() || self.meter.connection.account().pauses_input() {
             let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(PAUSE)));
             ready!(pause.as_mut().poll(context));
@@ -226,6 +235,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         if !input.is_empty() {
             meter.has_activity.store(true, Relaxed);
         } else if polled.is_ready() && free > 0 {
+            // Nothing was read although the buffer had space: the client has closed its side.
             meter.connection.account().on_input_end();
         }
         let is_idle = meter.open.load(Relaxed) == 0;

@@ -33,9 +33,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A client counts as slow once its response has waited this long for it in total.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 
-/// A snapshot is stale once the store has overwritten or removed this many bytes since it was
-/// taken, because it keeps those in memory. The stale snapshots of slow clients may together have
-/// this size too. A larger one counts as exactly this size, and so excludes all others.
+/// A snapshot shares its data with the store, and costs memory only as the store overwrites or
+/// removes that data. It is *stale* once more than this many bytes have been overwritten or
+/// removed.
+///
+/// The same number limits the total size of the stale snapshots that slow clients may keep; further
+/// responses are aborted. A larger snapshot counts as exactly this size, so one slow client can
+/// keep it, but no other can keep a stale snapshot meanwhile.
 const STALE_BYTES_MAX: u32 = 128 << 20;
 
 /// The content of a response, read from a snapshot.
@@ -112,7 +116,7 @@ impl Streamer {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let turn = self.encoders.acquire(owner, 1).await;
-        // The work goes on if its client leaves, so it keeps the turn.
+        // Blocking work cannot be canceled if its client leaves, so the closure owns the permit.
         let work = move || {
             let _turn = turn;
             work()
@@ -150,7 +154,8 @@ impl Streamer {
         Some(reply)
     }
 
-    /// Feeds the connection until the response is complete, abandoned or aborted.
+    /// Feeds the connection until the response is complete, abandoned or aborted. Returns `source`
+    /// for the caller to free on another thread, or `None` if the runtime is shutting down.
     async fn pump<S: ChunkSource>(
         &self,
         mut source: S,
@@ -161,6 +166,8 @@ impl Streamer {
         let mut stale_permit = None;
         loop {
             let began = Instant::now();
+            // Wait only briefly for space in the channel, to repeat the checks below while the
+            // client does not read.
             let slot = timeout(SLOW_AFTER / 4, sender.reserve()).await;
             waited += began.elapsed();
             // A slow client keeps a stale snapshot only if it fits within `STALE_BYTES_MAX`.
@@ -192,6 +199,7 @@ impl Streamer {
             }
             last_chunk = Instant::now();
         }
+        // Each `break` above gives up on a slow client.
         self.aborted.inc();
         if let Some(account) = account {
             account.end(Limit::SlowClient);

@@ -4,6 +4,10 @@
 //!
 //! Each thread counts in its own table, so a request takes no lock that other requests want. The
 //! tables are drained into the open frame every few seconds, and for each report.
+//!
+//! A *row* holds the counts of one client, prefix, method, request or limit, and these five kinds
+//! are the *groupings*. Only the *heaviest* rows are kept: those with the most traffic and memory
+//! (`Counts::weight`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -154,6 +158,7 @@ impl Activity {
         let (method, key) = (trace.method, key.map(Name::bytes));
         self.update(|table| {
             table.total.add(counts);
+            // Under load, most small requests skip the rows, and the others count several times.
             let sampled = match latency {
                 Some(latency) => {
                     table.latencies.record(latency, method.starts_with("v2"));
@@ -203,6 +208,8 @@ impl Activity {
                 table.drain(&mut drained.rows);
             }
         }
+        // The threads' rows cover the same period, so their gauges add up (`Counts::add`). Across
+        // periods, gauges keep their peak (`Counts::append`).
         drained.merge_rows(Counts::add, usize::MAX);
         let open = &mut lock(&self.frames).open;
         open.append(&drained, true);
@@ -220,8 +227,8 @@ impl Activity {
         closed.push_back(frame);
     }
 
-    /// The sum of the frames that overlap a period of this `length` that ended `ago`. It has only
-    /// the totals unless `has_rows`.
+    /// The sum of the frames that overlap a period of this `length` that ended `ago`. Without
+    /// `has_rows`, only the totals are summed and the result has no rows.
     pub(super) fn sum(&self, ago: Duration, length: Duration, has_rows: bool) -> Frame {
         let (frames, now) = (lock(&self.frames), Instant::now());
         let mut sum: Option<Frame> = None;

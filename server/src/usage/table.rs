@@ -4,6 +4,9 @@
 //! `SETS` sets with `WAYS` rows. Each set runs the Space-Saving algorithm: a new row replaces the
 //! lightest one and inherits its priority. A row with more than an eighth of its set's load is
 //! therefore never lost, however many others pass through. Its counts are a lower bound.
+//!
+//! For example, if the lightest row of a set has priority 10 and a new client arrives with weight
+//! 3, the client takes that row with priority 13, but with only its own counts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +18,9 @@ use super::trace::{Client, Name};
 const SETS: usize = 16;
 const WAYS: usize = 8;
 
-/// Beyond this many small requests between two drains, only one in `SAMPLING` updates the rows, and
-/// counts that many times. Totals, and large or slow requests, are always exact.
+/// The first `EXACT_REQUESTS_MAX` small requests after each [`Table::drain`] all update the rows.
+/// After that only one in `SAMPLING` does, and counts `SAMPLING` times. A request is small if it is
+/// fast and its load is at most `SMALL_LOAD_MAX`. Totals and all other requests are always exact.
 const EXACT_REQUESTS_MAX: u64 = 256;
 const SAMPLING: u64 = 16;
 const SMALL_LOAD_MAX: u64 = 16 << 10;
@@ -91,7 +95,8 @@ pub(super) struct Table {
 
 #[derive(Debug, Default)]
 struct Set {
-    /// The hashes are seeded with a secret, so they can stand for the keys.
+    /// Rows are found by hash alone. The hashes are seeded with a secret, so a client cannot cause
+    /// a collision on purpose.
     hashes: [u64; WAYS],
     priorities: [u64; WAYS],
     rows: [Option<(Key, Counts)>; WAYS],
@@ -132,13 +137,15 @@ impl Counts {
         (self.watches, self.memory) = peaks;
     }
 
-    /// A rough measure of the work, in bytes.
+    /// A rough measure of the work, in bytes. A call counts as 4 KiB, and a watch event as 256
+    /// bytes.
     pub(super) const fn load(&self) -> u64 {
         self.received + self.sent + 4096 * (self.calls + self.refused) + 256 * self.events
     }
 
     /// The priority of a row in its set: its load, plus a heuristic for what it holds, so that an
-    /// idle client with many watches, much memory or a stalled stream is listed too.
+    /// idle client with many watches, much memory or a stalled stream is listed too. A watch counts
+    /// as 1 KiB of load, and each second of a stall as 16 MiB.
     pub(super) const fn weight(&self) -> u64 {
         self.load() + 1024 * self.watches + self.memory / 4 + (self.stalled_seconds << 24)
     }
@@ -208,7 +215,8 @@ impl Table {
         if !is_small || self.small_requests <= EXACT_REQUESTS_MAX {
             return Some(*counts);
         }
-        // Knuth's MMIX generator. Taking every nth request could always miss a periodic client.
+        // Sample at random, with Knuth's MMIX multiplier. Taking every nth request could always
+        // miss a periodic client.
         self.random = (self.random.wrapping_mul(6_364_136_223_846_793_005)).wrapping_add(1);
         (self.random <= u64::MAX / SAMPLING).then(|| Counts {
             calls: counts.calls * SAMPLING,

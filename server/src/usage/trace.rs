@@ -1,6 +1,10 @@
 //! A [`Trace`] collects the client, keys and timings of one request, for `top` and the log of slow
 //! requests. Its counts move to the member's [`Activity`] when the request ends, and periodically
 //! while a stream is open.
+//!
+//! `top` is `quoratectl top`. [`Activity`] keeps its *tables*, which have a *row* of counts for
+//! each of the busiest clients, prefixes and methods. A *limit* is one of those in
+//! `crate::admission`, such as the client memory budget or a rate.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -37,10 +41,11 @@ pub(crate) struct Name {
     length: u8,
 }
 
-/// Runs when the client has taken the whole response, or has gone.
+/// A callback that runs when the client has taken the whole response, or has gone.
 pub(crate) struct Epilogue(Box<dyn FnOnce(&Trace) + Send>);
 
-/// Handlers fill in what they know. A request without a client is not counted.
+/// What is known about one request or connection. Handlers fill in the fields as they learn them.
+/// Nothing is counted while `client` is `None`.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     pub(crate) client: Option<Arc<Client>>,
@@ -54,14 +59,15 @@ pub(crate) struct Trace {
     pub(crate) is_write: bool,
     /// The counts that are not in the tables yet.
     pub(crate) counts: Counts,
-    /// The received and sent bytes that have been counted.
+    /// The received and the sent bytes that have already moved from `counts` to the tables.
     counted_bytes: (u64, u64),
     /// The latency of a key request that the member has served.
     pub(super) latency: Option<Duration>,
     /// The total time spent waiting at limits, and when the first such wait began.
     pub(crate) admission: Duration,
     first_wait: Option<Instant>,
-    /// Whether it has waited for a rate. Its latency then says nothing about the member.
+    /// Whether the request has waited at a rate limit. Its latency then says nothing about the
+    /// member.
     is_paced: bool,
     /// When the request went to the replica, and when that replied.
     pub(crate) submitted: Option<Instant>,
@@ -69,7 +75,7 @@ pub(crate) struct Trace {
     pub(crate) watches: usize,
     /// The common prefix of all keys that the stream has watched.
     watched: Option<Name>,
-    /// The revision through which the latest response of a v3 watch reaches.
+    /// For a v3 watch, the revision up to which events have been sent.
     delivered: Option<i64>,
     epilogue: Option<Epilogue>,
 }
@@ -136,8 +142,11 @@ impl Trace {
     }
 
     /// Records `count` events of a v3 watch on `key`, up to the revision `through`, while the store
-    /// is at `revision`. An event is much cheaper than a request, so a stream's counts go to the
-    /// tables only when its prefix changes. Events of several keys are counted under that prefix.
+    /// is at `revision`.
+    ///
+    /// Updating the tables for each event would cost too much, so the counts collect here until the
+    /// prefix changes. Meanwhile `self.key` names them: events on `/a/b/x` alone count under that
+    /// key, but together with events on `/a/b/y` they count under `/a/b/`.
     pub(crate) fn on_events(
         &mut self,
         activity: &Activity,
@@ -174,8 +183,9 @@ impl Trace {
         (received + self.counts.received, sent + self.counts.sent)
     }
 
-    /// Counts what an open connection or request has done, and what it holds. `stalled` is how long
-    /// it has waited for its client, and `revision` is the store's.
+    /// Called periodically for a connection or request that is still open. Adds its counts so far
+    /// to the tables, along with its watches and its `memory`. `stalled` is how long it has waited
+    /// for its client, and `revision` is the store's.
     pub(crate) fn survey(
         &mut self,
         activity: &Activity,
@@ -184,6 +194,7 @@ impl Trace {
         revision: i64,
     ) {
         self.flush(activity);
+        // Only a stalled watch lags. An idle one has an old `delivered` just for lack of events.
         let delivered = self.delivered.filter(|_| !stalled.is_zero());
         let held = Counts {
             watches: self.watches as u64,
@@ -206,6 +217,7 @@ impl Trace {
         }
     }
 
+    /// Moves `counts` to the tables.
     fn flush(&mut self, activity: &Activity) {
         if self.client.is_some() {
             let latency = self.latency.take();
@@ -215,6 +227,7 @@ impl Trace {
     }
 }
 
+/// By how many revisions a watch that has been sent events `through` a revision trails the store.
 fn behind(through: i64, revision: i64) -> u64 {
     revision.saturating_sub(through).max(0).unsigned_abs()
 }

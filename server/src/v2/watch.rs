@@ -1,4 +1,8 @@
 //! Serves v2 watches (`wait=true`) as long polls, JSON streams or server-sent events.
+//!
+//! In this file, `header.revision` is the v2 index (`X-Etcd-Index`), not a v3 revision. A *block*
+//! is one message of a server-sent event stream, and `Cleared` means that history no longer holds
+//! the events that a watch needs next.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -64,7 +68,8 @@ impl Form {
         every.map(Heartbeat::new)
     }
 
-    /// Converts an event's shared encoding, a server-sent event, to this format.
+    /// Each event is encoded once for all watchers, as a server-sent event. This converts that
+    /// encoding to this format.
     pub(crate) fn convert(self, event: Bytes) -> Bytes {
         match self {
             Self::Poll | Self::Documents => event_stream::document(&event),
@@ -127,7 +132,8 @@ pub(super) async fn serve_restricted(
     Ok(reply)
 }
 
-/// Makes a watch end with error 110 when its client loses `access`.
+/// Makes a watch end with v2's "insufficient credentials" error (110) when its client loses
+/// `access`.
 pub(super) fn revocable(reply: Reply, access: WatchAccess, headers: &HeaderMap) -> Reply {
     let refusal = denial_encoder(event_stream::is_wanted(headers));
     reply.map(|body| {
@@ -229,6 +235,7 @@ struct WatchStream {
     heartbeat: Option<Heartbeat>,
     /// The watched path, if the client may see it as a directory but not as a key.
     denied_key: Option<Path>,
+    /// The request's entry in the client memory budget and the usage statistics.
     account: Option<Account>,
 }
 
@@ -266,8 +273,9 @@ impl WatchStream {
     /// Encodes an event. The encoding is shared by all its watchers, whatever their format.
     fn event(&self, notice: &Notice) -> Bytes {
         let event = notice.rendered(|event: &Event| {
-            // Date the event by the clocks when it was queued. That uses a copy of the calendar,
-            // because the notice may be older than the calendar's last observation.
+            // The calendar converts cluster time (the replicated clock for TTLs) to the dates in
+            // the document. Use the two clocks as they were when the event was queued. They go into
+            // a copy of the calendar, because the shared one may already have newer readings.
             let (calendar, (time, wall_clock)) = (self.calendar.frozen(), notice.queued_at());
             calendar.observe_at(time, unix_nanos(wall_clock));
             event_stream::event(event.id.index(), |out| json::event(out, event, &calendar))
@@ -359,14 +367,14 @@ impl EventSource for WatchStream {
 /// The final block of a server-sent event stream. A browser then reconnects by itself, with the
 /// last ID that it received.
 fn last_block(end: &WatchEnd) -> Bytes {
-    let now = end.header.revision;
+    let current_index = end.header.revision;
     let gap = match end.reason {
-        EndReason::Cleared { oldest } => Error::cleared(oldest, end.resume, now),
+        EndReason::Cleared { oldest } => Error::cleared(oldest, end.resume, current_index),
         // Report a gap, because a retry could not read that history either.
         EndReason::HistoryLost => Error {
             code: Code::WatcherCleared,
             cause: b"history could not be read".to_vec(),
-            index: now,
+            index: current_index,
         },
         EndReason::Stopping | EndReason::Busy => {
             return event_stream::position(last_id_before(end.resume));

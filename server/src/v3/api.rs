@@ -102,8 +102,9 @@ impl Api {
         owner: Owner,
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        // Wait in a task: a stream whose client stops reading is no longer polled, and would keep
-        // its permit.
+        // Acquire the permit in a separate task. The caller's future is not polled while its client
+        // does not read, so a permit granted to that future would stay unused and block other
+        // clients.
         let (workers, mut task) = (self.workers.clone(), JoinSet::new());
         task.spawn(async move {
             let permit = workers.acquire(owner, 1).await;

@@ -1,4 +1,7 @@
 //! The context of one call, and the encoding of its responses.
+//!
+//! A call's *account* is its entry in the memory budget that all clients share, and a *charge*
+//! reserves bytes in that budget until it is dropped (see `crate::admission`).
 
 use std::sync::{Arc, OnceLock};
 
@@ -36,7 +39,8 @@ pub(super) type Messages<T> = BoxStream<'static, Result<T, Status>>;
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) api: Arc<Api>,
-    /// The handle to the member, with this client's failover class. See [`super::failover`].
+    /// The handle to the member. It knows how soon this client should be sent to another member if
+    /// this one cannot keep up. See [`super::failover`].
     pub(super) node: Node,
     /// The request's headers, which hold the metadata.
     pub(super) head: Parts,
@@ -64,6 +68,7 @@ pub(super) enum Format {
 #[derive(Debug)]
 pub(super) enum Unary {
     Encoded(Encoded),
+    /// Encoded piece by piece, as the client reads it.
     Large(Box<LargeResponse>),
 }
 
@@ -71,7 +76,8 @@ pub(super) enum Unary {
 #[derive(Debug)]
 pub(super) struct Encoded {
     pub(super) bytes: Vec<u8>,
-    /// Covers a large message from before it is encoded until its connection takes it.
+    /// Reserves the memory of a large message, from before it is encoded until its connection takes
+    /// it.
     pub(super) charge: Option<Charge>,
 }
 
@@ -99,19 +105,21 @@ impl Call {
         self.header(self.node().v3_header())
     }
 
-    /// Admits only root, by the cluster's current users and roles even if this member lags.
+    /// Fails unless the caller is root. The member first catches up with the leader, so that the
+    /// check uses the cluster's current users and roles even if this member lags.
     pub(super) async fn authorize_root_with_quorum(&self) -> Result<Permit, Status> {
         self.node().catch_up().await.map_err(error::from_request)?;
         Ok(self.caller.check(self.node().auth(), Need::Root)?)
     }
 
-    /// Counts a further request on this stream as a use of its token, unless that has expired.
+    /// Restarts the idle timeout of the stream's token for a further request, unless the token has
+    /// expired.
     pub(super) fn renew_token(&self) -> Result<(), AuthError> {
         self.caller.renew(self.node(), &self.app().passwords)
     }
 
-    /// The client that this call counts as when threads and memory for large messages are shared
-    /// fairly.
+    /// The user or address behind this call. Worker threads and memory for large messages are
+    /// shared fairly between such *owners*.
     pub(super) fn owner(&self) -> Owner {
         let owner = owner::of_caller(self.node(), &self.caller, self.connection.client());
         owner.unwrap_or(Owner::Client(None))

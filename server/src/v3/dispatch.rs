@@ -1,4 +1,11 @@
 //! Routes a gRPC or gateway request to its handler, and applies the checks common to all methods.
+//!
+//! A call passes through [`respond`] (routing), `begin` (memory and credentials), `serve`
+//! (deadline, metrics and audit record) and `invoke` (request body and handler).
+//!
+//! Each call has an *account* in the memory budget that all clients share (see `crate::admission`).
+//! Its *owner* is the user or address that it counts against. A connection without a known owner is
+//! a *guest*, and is evicted first when memory is scarce.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -68,7 +75,8 @@ pub(crate) async fn respond(
     mut body: impl RequestBody,
     connection: &Connection,
 ) -> Reply {
-    // `--host-whitelist` restricts web pages without TLS, which cannot send gRPC.
+    // gRPC skips the gatekeeper's checks, such as `--host-whitelist`. Those protect against web
+    // pages without TLS, which cannot send gRPC.
     if grpc::is_grpc(&head) {
         connection.keep_open();
         let path = head.uri.path();
@@ -100,6 +108,7 @@ pub(crate) async fn respond(
             begin(api, head, body, connection, format, method).await
         }
         Err(reply) => {
+            // Discard the body, so that the connection can be reused.
             pass_over(&mut body).await;
             *reply
         }
@@ -108,7 +117,7 @@ pub(crate) async fn respond(
     reply::signed(reply)
 }
 
-/// Finds the method of a gateway request, or the response to send instead.
+/// Returns the index in `METHODS` of a gateway request's method, or the response to send instead.
 fn route_gateway(api: &Api, head: &Parts) -> Result<usize, Box<Reply>> {
     if let Some(refusal) = api.app.gatekeeper.refuse(head) {
         return Err(refusal.into());
@@ -137,7 +146,8 @@ enum Output {
     Stream(Messages<Encoded>),
 }
 
-/// Serves a call once there is memory for it.
+/// Waits for the memory of a call, checks its credentials, and serves it. `method` is an index in
+/// `METHODS`.
 async fn begin(
     api: &Arc<Api>,
     head: Parts,
@@ -150,28 +160,34 @@ async fn begin(
     let address = connection.client().map(|client| client.ip());
     let mut caller = Caller::new(&head, address, node, &api.app.passwords);
     let account = Account::of(&head).unwrap_or(connection.account()).clone();
-    let (proves_login, kind) = METHODS[method].admission();
-    // A connection whose calls have no owner stays a guest, and is evicted before others.
-    let owner = |caller: &Caller| owner::of_caller(node, caller, None).filter(|_| proves_login);
+    let (can_end_guest_status, charge_kind) = METHODS[method].admission();
+    // `account.trust` ends the connection's guest status if this returns an owner. It never does
+    // for a login or a health check.
+    let owner =
+        |caller: &Caller| owner::of_caller(node, caller, None).filter(|_| can_end_guest_status);
     let timeout = grpc::timeout(&head.headers);
     if let (Ok(Some(timeout)), Handler::Unary(_)) = (&timeout, METHODS[method].handler) {
         account.set_timeout(*timeout);
     }
     account.trust(|| owner(&caller));
     let path = METHODS[method].path;
+    // Attributes the call to its client in the usage statistics, even if it is refused.
     let identify = |it: &Caller| owner::identify(node, &api.app.passwords, &head, path, Some(it));
-    if let Err(refused) = account.admit(kind).await {
+    if let Err(refused) = account.admit(charge_kind).await {
         identify(&caller);
         let mut status = Status::from(refused);
         let is_stream = matches!(METHODS[method].handler, Handler::BidiStream(_));
         if is_stream && v3_failover(&head.headers) != Failover::LastResort {
-            // A client that resumes streams does so after `Unavailable`, and after no other code.
+            // Clients reopen a stream only after `Unavailable`, so send that code. A `LastResort`
+            // client may never reopen one, and keeps the original code.
             status = Status::unavailable(status.message());
         }
         api.metrics.begin(method, &head.headers).code = status.code();
         return response::failure(format, status);
     }
-    // A postponed check of a JWT runs only now, so that the budget limits the calls that wait.
+    // `Caller::new` may have postponed the check of a JWT. It runs only after admission, so that
+    // the memory budget bounds the number of calls that wait for one. It may reveal the owner,
+    // hence the second `trust`.
     caller.finish(&head, &api.app.passwords).await;
     account.trust(|| owner(&caller));
     identify(&caller);
@@ -200,6 +216,8 @@ async fn serve(
     let method = &METHODS[call.method];
     let mut record = PendingRecord::begin(&call);
     let mut deadline = None;
+    // Why the member cannot keep up as the call arrives, if so. It may recover before the call
+    // fails.
     let impairment = call.node().impairment();
     let output = {
         let invocation = std::pin::pin!(invoke(&call, method, body, &metrics.method, &mut record));
@@ -216,19 +234,20 @@ async fn serve(
         }
     };
     record.finish(output.as_ref().err());
-    let observe = |status, length| {
+    let observe_latency = |status, length| {
         let times = Times {
             whole: metrics.started.elapsed(),
             parts: None,
         };
         (call.app().slow).observe(call.node(), &call.head, status, &times, length);
     };
-    // Locks and elections are meant to wait, so they have no latency.
+    // Only etcd's core services are timed. Locks and elections are meant to wait, so their duration
+    // says nothing about the member's speed.
     let is_timed = method.path.starts_with("/etcdserverpb.");
     match output {
         Ok(Output::Stream(messages)) => {
             if method.path.starts_with("/etcdserverpb.KV/") {
-                observe(StatusCode::OK, None);
+                observe_latency(StatusCode::OK, None);
             }
             let age = call
                 .stale_age_ms
@@ -244,7 +263,7 @@ async fn serve(
                     Unary::Encoded(message) => Some(message.bytes.len() as u64),
                     Unary::Large(_) => None,
                 };
-                observe(StatusCode::OK, length);
+                observe_latency(StatusCode::OK, length);
             }
             metrics.code = Code::Ok;
             response::unary(&call, message, &metrics.method)
@@ -253,7 +272,7 @@ async fn serve(
             let status = failover::redirect(&call, impairment, status);
             error::report_overload(&call.account, &status);
             if is_timed {
-                observe(json::http_status(&status), Some(0));
+                observe_latency(json::http_status(&status), Some(0));
             }
             metrics.code = status.code();
             response::failure(call.format, status)
@@ -322,6 +341,7 @@ async fn handle(call: &Call, handler: UnaryHandler, request: Bytes) -> Result<Un
     handler(call, request).await
 }
 
+/// The number of comparisons and operations in an encoded transaction. 0 for other methods.
 fn operations(call: &Call, request: &[u8]) -> usize {
     match METHODS[call.method].path {
         "/etcdserverpb.KV/Txn" => count_operations(request),
@@ -338,7 +358,8 @@ async fn check_available(call: &Call, method: &Method) -> Result<(), Status> {
     if call.node().impairment() == Some(Impairment::Corrupt)
         && method.path.starts_with("/etcdserverpb.KV/")
     {
-        // Core would still serve a serializable read.
+        // This member's data is corrupt. Core would still serve a serializable read from it, so
+        // refuse all KV calls here.
         return Err(error::from_request(RequestError::Busy));
     }
     if is_v3_active(call.node()) {
@@ -346,7 +367,8 @@ async fn check_available(call: &Call, method: &Method) -> Result<(), Status> {
     }
     match method.labels() {
         ["grpc.health.v1.Health", ..] => Ok(()),
-        // After a restart without a quorum, the activation may not have been applied again yet.
+        // The v3 API is activated by a log entry. A member that restarts without a quorum may be
+        // unable to apply that entry again, so these methods do not wait for it.
         [_, "Status" | "MemberList" | "Authenticate" | "Snapshot", _] if !api.has_leader() => {
             Ok(())
         }

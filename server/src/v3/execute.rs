@@ -1,4 +1,14 @@
 //! Validates and authorizes a request, and submits it to the member.
+//!
+//! On its way, a request may wait at these limits of `crate::admission`:
+//! - The operator's *rules*: *rates* of calls and bytes, and *quotas* of bytes and keys under a
+//!   prefix.
+//! - The *write window*, which bounds the puts and deletes in flight from transactions with several
+//!   of them.
+//! - The client memory budget, in which a *charge* reserves the memory of a large result.
+//!
+//! A request's *trace* collects its key, counts and times for `quoratectl top` and the log of slow
+//! requests.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,7 +36,7 @@ pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response,
     Ok(execute_charged(call, request).await?.0)
 }
 
-/// Also returns the charge that covers a large result.
+/// Like [`execute`], and also returns the charge that reserves the memory of a large result.
 pub(super) async fn execute_charged(
     call: &Call,
     request: Request,
@@ -35,9 +45,11 @@ pub(super) async fn execute_charged(
         .validate(call.api.options.txn_ops_max)
         .map_err(error::rejected)?;
     let mut timer = call.api.metrics.time(&request);
+    // `None` if the request has at most one put or delete, and so bypasses the write window.
     let changes = write_window::changes(&request);
     call.account.trace(|trace| describe(trace, &request));
-    // Only the usual case, without quotas, rates or the write window, avoids a boxed future.
+    // `driver::run` calls this with a permit once the request is authorized. The usual case,
+    // without rules or the write window, returns `Left` to avoid boxing its future.
     let submit = |permit: Permit| {
         if !permit.auth().rules().is_empty() {
             return Either::Right(submit_under_rules(call, permit, &request, changes).boxed());
@@ -102,7 +114,8 @@ async fn submit_under_rules(
     };
     match changes {
         Some(changes) => run_in_window(call, changes, submission).await,
-        // The write keeps its reservation even if the client leaves.
+        // A separate task, so that the write keeps its reserved part of the quota even if the
+        // client leaves: the write may be in the log by then.
         None => (tokio::spawn(submission).await).or(Err(RequestError::Dropped))?,
     }
 }
@@ -117,7 +130,8 @@ async fn run_in_window(
     (window.run(&call.account, call.owner(), changes, has_leader, write)).await
 }
 
-/// When [`result_reader`] is called.
+/// When [`result_reader`] is called, relative to the request. Only a call after the reply can
+/// measure how long the result waits for a thread.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReaderBuilt {
     /// Before the request is submitted, because it runs in a task that cannot borrow the call.
@@ -126,8 +140,9 @@ enum ReaderBuilt {
     AfterReply,
 }
 
-/// What the member needs to evaluate a large result: the client whose turn on a thread it takes,
-/// and the function that reserves its memory.
+/// The two things that the member needs to build a large result on a worker thread: the client
+/// (`Owner`), because clients take turns on those threads, and a function that waits for the given
+/// bytes of memory. That function yields `None` if the budget refuses them.
 fn result_reader(
     call: &Call,
     built: ReaderBuilt,
@@ -185,6 +200,8 @@ fn count_keys(result: &OpResult) -> usize {
     }
 }
 
+/// Tells the authorization driver how an attempt ended. A request that the store rejected was still
+/// evaluated, and so counts as done.
 pub(super) const fn completion<T>(result: &Result<T, V3Error>) -> Completion<'_> {
     match result {
         Err(V3Error::Request(error)) => Completion::Failed(error),

@@ -3,10 +3,10 @@
 //! client's [`Failover`].
 //!
 //! clientv3 sends each call to the next endpoint in turn. It retries reads and streams on code 14
-//! (`Unavailable`). It retries a write only if the message is one with which gRPC reports that it
-//! never sent the call. Go clients therefore get that message for every call that had no effect
-//! here. Clients that stay with one connection are moved by GOAWAY, together with
-//! [`HANDSHAKE_DELAY`].
+//! (`Unavailable`). It retries a write only if the error text is one with which gRPC reports that
+//! it never sent the call. Go clients therefore get such a text (`NOT_SENT`) for every call that
+//! had no effect here. Other clients stay with one connection. They get GOAWAY, and when they
+//! reconnect, [`HANDSHAKE_DELAY`] makes another member accept them first.
 
 use std::time::Duration;
 
@@ -54,13 +54,16 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
         || is_error(RequestError::Busy)
         || is_error(RequestError::Stopping)
         || is_error(RequestError::NotLeader { leader: None });
-    let may_be_stale = at_start.is_some_and(|it| may_be_stale(it, &status));
+    let may_be_stale_denial = at_start.is_some_and(|it| may_be_stale(it, &status));
     let has_timed_out = is_error(RequestError::Dropped) && !impairment.keeps_up();
-    if !is_refusal && !may_be_stale && !has_timed_out || is_about_this_member(call) {
+    let may_succeed_elsewhere = is_refusal || may_be_stale_denial || has_timed_out;
+    if !may_succeed_elsewhere || is_about_this_member(call) {
         return status;
     }
-    // The connection's other streams continue, but its client may pick another address.
+    // Send GOAWAY. The connection's other streams continue, but its client may pick another address
+    // for new calls.
     call.connection.drain();
+    // A write that timed out may still take effect, so it must not be reported as safe to retry.
     if has_timed_out {
         return status;
     }
@@ -86,7 +89,8 @@ fn may_be_stale(impairment: Impairment, status: &Status) -> bool {
         status.code(),
         Code::Unauthenticated | Code::PermissionDenied
     );
-    // An isolated member may be the last one, and its operator must learn of a wrong password.
+    // An isolated member may be the only one still running. A failed login there keeps its error,
+    // or else an operator with a wrong password would only be told to use another member.
     let is_login = is_failed_login(status) && impairment != Impairment::Isolated;
     !impairment.keeps_up() && (is_denial || is_login)
 }

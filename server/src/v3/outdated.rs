@@ -4,6 +4,10 @@
 //! overwrites or deletes one, it is *outdated*, and only the response holds it. Every second, a
 //! sample of the unsent keys is compared with the store, and the estimated outdated bytes are
 //! charged to the client memory budget.
+//!
+//! For example, a response of 64 MiB has one sample per MiB. If 10 of its unsent samples have
+//! changed in the store, its *charge* (the bytes that it reserves in the budget) grows by 10 MiB,
+//! or by all that the store has overwritten or deleted meanwhile if that is less.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +22,8 @@ use crate::admission::Charge;
 
 const SAMPLES: usize = 64;
 
-/// A smaller response is not watched, because its own charge is of the same order.
+/// A smaller response is not sampled: it can keep alive only about as much as it is already charged
+/// for.
 const WATCHED_BYTES_MIN: usize = 256 << 10;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,17 +75,23 @@ impl Unsent {
         tokio::spawn(async move {
             while weak.strong_count() > 0 {
                 sleep(UPDATE_INTERVAL).await;
-                // All that the store has overwritten or removed since, which bounds the estimate.
+                // The bytes that the store has overwritten or deleted since the response began. No
+                // more than that can be outdated, so at 0 there is nothing to compare.
                 let displaced = node.displaced_bytes().saturating_sub(start);
                 if let Ok(displaced @ 1..) = usize::try_from(displaced)
                     && weak.strong_count() > 0
                     && let Ok(store) = node.snapshot().await
                     && let Some(unsent) = weak.upgrade()
                 {
-                    let sent = unsent.sent_bytes.load(Relaxed) / sample.step;
-                    let outdated = sample.keys.iter().skip(sent).filter(|(key, revision)| {
-                        (store.key_value(key)).is_none_or(|it| it.mod_revision != *revision)
-                    });
+                    let sent_samples = unsent.sent_bytes.load(Relaxed) / sample.step;
+                    let outdated =
+                        sample
+                            .keys
+                            .iter()
+                            .skip(sent_samples)
+                            .filter(|(key, revision)| {
+                                (store.key_value(key)).is_none_or(|it| it.mod_revision != *revision)
+                            });
                     let bytes = own_bytes + displaced.min(outdated.count() * sample.step);
                     let charge = unsent.charge.lock();
                     charge.unwrap_or_else(PoisonError::into_inner).resize(bytes);

@@ -1,12 +1,13 @@
 //! Runs an HTTP/2 connection in turns, each of which reads a limited amount and writes in batches.
 //!
-//! h2 reads everything that has arrived before it hands out a new stream, and closes the connection
-//! if too many of those streams are canceled already. After a pause of the server, the socket of a
-//! well-behaved client holds thousands of them.
+//! Reads are limited because h2 reads everything that has arrived before it hands out a new stream,
+//! and closes the connection if too many of those streams are canceled already. After a pause of
+//! the server, even a well-behaved client's socket holds thousands of requests that have timed out
+//! and been canceled.
 //!
-//! A write to the socket costs more than building a small response. Left alone, h2 writes once per
-//! response: the first stream that responds wakes the connection ahead of the other streams, and h2
-//! flushes after each DATA frame of 256 bytes or more.
+//! Writes are batched because a write to the socket costs more than building a small response. Left
+//! alone, h2 writes once per response: the first stream that responds wakes the connection ahead of
+//! the other streams, and h2 flushes after each DATA frame of 256 bytes or more.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -146,7 +147,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
         if is_large {
             return Pin::new(&mut state.stream).poll_write_vectored(context, slices);
         }
-        // Powers of two keep the capacity within the limit.
+        // Grow to the next power of two. `BATCH_BYTES_MAX` is one too, so the capacity never
+        // exceeds it.
         let batch = &mut state.batch;
         batch.reserve_exact((batch.len() + length).next_power_of_two() - batch.len());
         for slice in slices {
@@ -159,6 +161,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
         true
     }
 
+    /// Ignores h2's flushes. [`PacedStream::drive`] flushes once at the end of the turn.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

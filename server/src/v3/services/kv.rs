@@ -1,4 +1,10 @@
 //! The KV service.
+//!
+//! Larger results first wait for a *charge*, which reserves their memory in the budget that all
+//! clients share (see `crate::admission`). A result is encoded according to its size:
+//! - Up to `UNCHECKED_BYTES_MAX`: at once, without a charge.
+//! - Up to `INLINE_BYTES_MAX`: on this thread, once it has its charge.
+//! - Larger: by `respond_large`.
 
 use std::sync::atomic::Ordering;
 
@@ -25,7 +31,7 @@ pub(crate) struct Evaluated {
     pub(crate) result: OpResult,
     pub(crate) header: Option<pb::ResponseHeader>,
     is_write: bool,
-    /// Covers the memory of a large result.
+    /// Reserves the memory of a large result.
     pub(crate) charge: Option<Charge>,
 }
 
@@ -51,6 +57,7 @@ pub(crate) async fn run(call: &Call, request: pb::request_op::Request) -> Result
     Box::pin(respond_large(call, result, header, is_write, charge)).await
 }
 
+/// Runs a request on the member, and records it for the metrics and the audit log.
 pub(crate) async fn evaluate(
     call: &Call,
     request: pb::request_op::Request,
@@ -89,7 +96,8 @@ async fn respond_large(
     charge: Option<Charge>,
 ) -> Result<Unary, Status> {
     let mut charge = charge.unwrap_or_else(|| call.account.charge(0));
-    // `ResourceExhausted` would tell the client that its write was not applied.
+    // The request has already run, but there may be no memory for its result. The usual refusal,
+    // `ResourceExhausted`, would wrongly tell the client that its write was not applied.
     let refusal = |refused: Refused| match is_write {
         true => error::rejected(Error::ResultLost),
         false => refused.into(),
@@ -156,7 +164,8 @@ fn size(result: &OpResult) -> usize {
     usize::MAX - subtract_size(usize::MAX, result).unwrap_or(0)
 }
 
-/// Subtracts the approximate size of a result from `bytes`. `None` as soon as it is larger.
+/// Subtracts the approximate size of a result from `bytes`. Returns `None` as soon as the result
+/// proves larger, so that comparing a huge result with a limit does not visit all its keys.
 fn subtract_size(bytes: usize, result: &OpResult) -> Option<usize> {
     let kvs = match result {
         OpResult::Range { kvs, .. } | OpResult::Delete { prev_kvs: kvs, .. } => kvs.as_slice(),

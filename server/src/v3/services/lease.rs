@@ -97,9 +97,11 @@ pub(crate) fn keep_alive(
 /// One response for each keepalive of a group.
 struct Responses {
     messages: std::vec::IntoIter<Result<Encoded, Status>>,
+    /// Reserves the group's memory in the client memory budget until its responses are sent.
     _charge: Charge,
 }
 
+/// Renews a group of keepalives, each a lease ID or the error from reading its request.
 async fn respond(call: Arc<Call>, group: Vec<Result<i64, Status>>) -> Responses {
     let _charge = call.account.charge(group.len() * KEEPALIVE_BYTES);
     call.account.trace(|trace| {
@@ -148,8 +150,10 @@ async fn renew(
     let need = Renewal::NEED;
     let response = loop {
         match driver::run(call.node(), &call.caller, need, submit, completion).await? {
-            // A lagging member still forwards renewals to the leader, so retry after a timeout
-            // instead of ending the stream. Core refuses them once the client should fail over.
+            // A lagging member still forwards renewals to the leader, so after a timeout or a
+            // change of leader, retry instead of ending the stream. The loop ends: once the member
+            // has lagged so long that the client should use another, core refuses the renewal with
+            // a different error.
             Err(V3Error::Request(
                 RequestError::Dropped | RequestError::NotLeader { leader: Some(_) },
             )) if is_behind(call) => {}

@@ -28,6 +28,7 @@ use crate::version::Versions;
 
 /// The timeout of a defragmentation whose client has set none.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest that a defragmentation first waits for this member to catch up with the leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn status(
@@ -46,7 +47,8 @@ pub(crate) async fn status(
         let (member, kind) = (alarm.member_id, alarm.alarm().as_str_name());
         errors.push(format!("memberID:{member} alarm:{kind} "));
     }
-    // Tools compare the size with the quota, and defragment if the size in use is smaller.
+    // Tools compare `db_size` with the quota, and defragment if `db_size_in_use` is smaller. So
+    // both report the size of the current keys and values, which is what the quota limits.
     let size = i64::try_from(node.live_bytes()).unwrap_or(i64::MAX);
     let quota = node.quota_bytes().unwrap_or(0);
     let reported = call.api.options.etcd_version;
@@ -101,6 +103,7 @@ pub(crate) async fn alarm(
                 }
                 pb::AlarmType::Nospace | pb::AlarmType::None => {}
             }
+            // The response lists the alarms that this call has cleared.
             let remaining = alarms(node, &diagnostics);
             listed.retain(|it| !remaining.contains(it));
         }
@@ -128,8 +131,9 @@ fn alarms(node: &Node, diagnostics: &Diagnostics) -> Vec<pb::AlarmMember> {
         .collect()
 }
 
-/// Frees disk space. If that outlasts the call, the call succeeds and the work continues, because
-/// jobs that run it routinely must not fail with the size of the store.
+/// Frees disk space. If that takes longer than the client's timeout, the call still succeeds and
+/// the work continues. Otherwise a routine defragmentation job would start to fail as the store
+/// grows.
 pub(crate) async fn defragment(
     call: &Call,
     _: pb::DefragmentRequest,
@@ -139,7 +143,8 @@ pub(crate) async fn defragment(
     let limit = grpc::timeout(&call.head.headers).ok().flatten();
     let limit = limit.unwrap_or(DEFRAGMENT_TIMEOUT);
     let defragmentation = async {
-        // The client has probably just compacted. Like etcd's, this call needs no quorum.
+        // The client has probably just compacted, so try to apply that compaction first. A failure
+        // is ignored because, as in etcd, this call must work without a quorum.
         let _ = timeout(CATCH_UP_TIMEOUT.min(limit / 4), node.catch_up()).await;
         node.defragment().await
     };
@@ -209,6 +214,8 @@ pub(crate) async fn snapshot(
         .local_header()
         .map(|header| pb::ResponseHeader { revision, ..header });
     let version = Versions::of(call.node(), call.api.options.etcd_version).cluster;
+    // The snapshot is in etcd's file format or in quorate's own. The former needs memory for each
+    // key, so only a few may be sent at once.
     let reply = if call.api.options.etcd_snapshots {
         let turn = Arc::clone(&call.api.snapshots).acquire_owned();
         let Ok(Ok(permit)) = tokio::time::timeout_at(call.account.deadline(), turn).await else {

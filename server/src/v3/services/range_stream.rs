@@ -1,8 +1,10 @@
 //! RangeStream: a range whose keys are sent in small messages, as the client reads.
 //!
 //! The range is read once, so neither a write nor a compaction affects a stream that has started.
-//! Its keys and values stay shared with the store, and are charged as in a large unary response
-//! until they are sent. The stream holds no snapshot of the store, so it keeps nothing else alive.
+//! Its keys and values stay shared with the store. Until they are sent, the list of keys and any
+//! values that the store overwrites meanwhile count against the client memory budget (see
+//! `crate::v3::outdated`). The stream holds no snapshot of the store, so it keeps nothing else
+//! alive.
 
 use std::sync::Arc;
 
@@ -43,6 +45,7 @@ pub(crate) async fn range_stream(
         more,
         count,
     });
+    // Sampling visits every key, so a large range does that on a worker thread.
     let start = move || {
         let unsent = Unsent::watch(charge, Sample::of(kvs.iter()), &node);
         let kvs = kvs.into_iter();
@@ -75,6 +78,7 @@ impl Iterator for RangeMessages {
             kvs.push(convert::key_value(kv));
         }
         self.unsent.on_sent(bytes);
+        // Only the last message has the header, `more` and `count`. The iteration ends after it.
         let others = match self.kvs.len() {
             0 => self.last.take()?,
             _ => pb::RangeResponse::default(),
@@ -86,6 +90,7 @@ impl Iterator for RangeMessages {
 
 impl Drop for RangeMessages {
     fn drop(&mut self) {
+        // Freeing many keys would delay the other connections of this thread.
         if self.kvs.len() > INLINE_FREES_MAX
             && let Ok(runtime) = Handle::try_current()
         {

@@ -37,6 +37,7 @@ pub(crate) async fn acquire(
     let (call, name) = (call.clone(), Bytes::copy_from_slice(name));
     // The task outlives a canceled call, in order to delete its key.
     tokio::spawn(async move {
+        // `contend` sets this to the lease with which the contender has joined the queue.
         let mut lease = None;
         let result = contend(&call, &name, contender, &mut lease, &mut sender).await;
         // Forget the queue's last contender, unless another has joined after this one.
@@ -49,6 +50,8 @@ pub(crate) async fn acquire(
     receiver.await.map_err(|_| stopped())?
 }
 
+/// For each lock or election, the lease of the contender that last joined it through this member.
+/// It is a hint about the next contender's predecessor, and a wrong hint only costs a read.
 fn last_contenders(call: &Call) -> MutexGuard<'_, BTreeMap<Bytes, i64>> {
     let last = call.api.last_contenders.lock();
     last.unwrap_or_else(PoisonError::into_inner)
@@ -97,6 +100,7 @@ async fn contend(
                 return Ok((header, ticket));
             }
             ContenderStep::Failed(error) => {
+                // Core only knows that a request failed, so return that request's own error.
                 let cause = first_error.filter(|_| error == QueueError::Call);
                 return Err(cause.unwrap_or_else(|| status(error)));
             }

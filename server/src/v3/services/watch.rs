@@ -1,7 +1,13 @@
 //! The Watch service: runs core's [`WatchSession`] and encodes its responses.
 //!
-//! A stream runs only while its connection can take more data. Each watch has *credit*: the bytes
-//! of events that the member may queue for it before the client has read them.
+//! A stream runs only while its connection can take more data. Its memory counts against the
+//! *client memory budget*, which all clients share (see `crate::admission`):
+//! - A *charge* is a number of bytes reserved in that budget, through the call's *account*.
+//! - A watch's *credit* is the bytes of events that the member may queue for it before the client
+//!   has read them. The stream's charge includes that credit.
+//! - *Extra credit* is credit beyond the initial amount, which speeds up a busy watch. It is
+//!   granted only while much of the budget is free (`is_plentiful`), and a timer takes back what is
+//!   unused.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -39,7 +45,9 @@ pub(crate) fn watch(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Me
     .boxed()
 }
 
+/// What a stream waits for.
 enum Input {
+    /// An update of a watch from the member. `None` if the member has stopped.
     Notification(Option<Notification>),
     Request(Result<pb::WatchRequest, Status>),
     Tick(Tick),
@@ -50,14 +58,17 @@ struct Session {
     call: Arc<Call>,
     requests: Messages<pb::WatchRequest>,
     channel: WatchChannel,
+    /// Core's state machine, which decides what to respond and does no I/O.
     machine: WatchSession,
     /// The watches that this stream has added to the gauge of open watches.
-    counted: usize,
+    gauged_watches: usize,
     ticks: Ticks,
+    /// Whether [`Self::poll_input`] last polled the requests, rather than the notifications.
     is_requests_turn: bool,
-    /// Covers the watches and their credit.
+    /// Reserves the memory of the watches and of their credit.
     charge: Charge,
-    /// The fragments of one response.
+    /// The encoded messages of one response that are yet to be sent. There are several if it is
+    /// fragmented.
     outbox: VecDeque<Encoded>,
 }
 
@@ -69,7 +80,7 @@ impl Session {
             requests: requests.chain(stream::pending()).boxed(),
             channel: call.watch_channel(),
             machine: WatchSession::new(StreamLimits::default()),
-            counted: 0,
+            gauged_watches: 0,
             ticks: Ticks::new(
                 call.node().auth_changes(),
                 call.api.options.progress_interval,
@@ -81,6 +92,7 @@ impl Session {
         }
     }
 
+    /// Processes inputs until there is a message for the client. An error ends the stream.
     async fn next(&mut self) -> Result<Encoded, Status> {
         let mut was_large = false;
         loop {
@@ -91,14 +103,15 @@ impl Session {
             self.count_watches(self.machine.watch_count());
             self.charge.resize(self.machine.held_bytes());
             // Filtering a large notification may take milliseconds and leave nothing to send, so
-            // yield to other tasks. The charge is updated first. Otherwise all streams would still
-            // see plenty of free memory, and take extra credit at the same time.
+            // yield to other tasks. The charge must be updated before that. Otherwise the other
+            // streams would not see this one's new credit in the budget, and all of them would take
+            // extra credit from the same free memory.
             if was_large {
                 was_large = false;
                 tokio::task::yield_now().await;
             }
             if let Some(response) = response {
-                self.encode(response).await?;
+                self.queue_response(response).await?;
                 continue;
             }
             match poll_fn(|context| self.poll_input(context)).await {
@@ -137,8 +150,8 @@ impl Session {
         Poll::Pending
     }
 
-    /// Passes `first`, and the notifications that are ready after it, to core's session. Returns
-    /// whether the last one was large.
+    /// Passes `first`, and the notifications that are ready after it, to core's session. Stops
+    /// after a large one and returns `true`, so that the caller yields to other tasks.
     fn on_notifications(&mut self, first: Notification) -> bool {
         self.machine
             .allow_extra_credit(self.call.account.is_plentiful());
@@ -173,6 +186,8 @@ impl Session {
         }
     }
 
+    /// Authorizes a new watch, reserves its memory, and passes it to core's session. That session
+    /// also sends the rejection if the watch is not authorized.
     async fn create(&mut self, request: &pb::WatchCreateRequest) {
         let (call, filter) = (&self.call, convert::watch(request));
         let authorized = async {
@@ -184,11 +199,13 @@ impl Session {
             Denial::from(error)
         });
         let bytes = self.charge.bytes() + WatchSession::watch_bytes(&filter.keys);
-        // The stream's own charge covers a small first watch. That must not wait again, because
-        // clients do not retry a rejected watch.
-        let is_covered = self.counted == 0 && bytes <= UNCHECKED_BYTES_MAX;
+        // The call has already waited for memory when the stream was admitted, and that amount is
+        // enough for one small watch. Such a first watch skips the wait below: a wait can end in a
+        // rejection, and clients do not retry a rejected watch. Any other watch waits for a
+        // `Lasting` charge, the kind for memory that a client may hold as long as it wants.
+        let is_small_first_watch = self.gauged_watches == 0 && bytes <= UNCHECKED_BYTES_MAX;
         if authorized.is_ok() {
-            if !is_covered && self.charge.set(ChargeKind::Lasting, bytes).await.is_err() {
+            if !is_small_first_watch && self.charge.set(ChargeKind::Lasting, bytes).await.is_err() {
                 return self.machine.reject_busy();
             }
             (self.call.account).trace(|trace| trace.on_watch(&filter.keys.key));
@@ -202,10 +219,11 @@ impl Session {
             .create(&mut self.channel, filter, options, authorized);
     }
 
-    async fn encode(&mut self, response: session::WatchResponse) -> Result<(), Status> {
+    /// Converts a response of core's session to protobuf, and adds it to the outbox.
+    async fn queue_response(&mut self, response: session::WatchResponse) -> Result<(), Status> {
         let message = match response {
             session::WatchResponse::Events { id, options, batch } => {
-                return self.send_events(id, options, batch).await;
+                return self.queue_events(id, options, batch).await;
             }
             session::WatchResponse::Created { id, revision } => WatchResponse {
                 created: true,
@@ -223,7 +241,12 @@ impl Session {
         Ok(())
     }
 
-    async fn send_events(
+    /// Encodes a batch of events into the outbox, which must be empty. How depends on its size:
+    /// - Up to `UNCHECKED_BYTES_MAX`: at once, without a charge.
+    /// - Up to `INLINE_BYTES_MAX`: on this thread, after waiting for memory in the budget.
+    /// - Larger: after the same wait, on a worker thread, so that other connections are not
+    ///   delayed.
+    async fn queue_events(
         &mut self,
         id: i64,
         options: WatchOptions,
@@ -232,31 +255,33 @@ impl Session {
         // As in etcd, live events carry their own revision. A watch that is behind gets the
         // store's, so that its client can tell that more may follow.
         let response = self.response(id, batch.caught_up_at());
+        // The credit that a batch uses up is its approximate size in bytes.
         let length = batch.credit() as usize;
-        let encode = move |call: &Call, outbox: &mut VecDeque<Encoded>| {
+        let encode_into = move |call: &Call, outbox: &mut VecDeque<Encoded>| {
             watch_events::encode(call, response, &batch, options, outbox)
         };
         if length <= UNCHECKED_BYTES_MAX {
-            return encode(&self.call, &mut self.outbox);
+            return encode_into(&self.call, &mut self.outbox);
         }
         let call = Arc::clone(&self.call);
         let mut charge = Box::pin(call.account.wait_for(call.format.encoding_bytes(length))).await;
-        let encode = move || {
+        let encode_and_charge = move || {
             let mut messages = VecDeque::new();
-            encode(&call, &mut messages)?;
+            encode_into(&call, &mut messages)?;
             charge.resize(
                 charge
                     .bytes()
                     .max(messages.iter().map(|it| it.bytes.capacity()).sum()),
             );
+            // The last fragment carries the charge, so the memory is released once all are sent.
             if let Some(last) = messages.back_mut() {
                 last.charge = Some(charge);
             }
             Ok(messages)
         };
         self.outbox = match length <= INLINE_BYTES_MAX {
-            true => encode()?,
-            false => Box::pin(self.call.offload(encode)).await?,
+            true => encode_and_charge()?,
+            false => Box::pin(self.call.offload(encode_and_charge)).await?,
         };
         Ok(())
     }
@@ -284,12 +309,13 @@ impl Session {
         response
     }
 
+    /// Reports that the stream now has `count` watches, to the gauge and the usage statistics.
     fn count_watches(&mut self, count: usize) {
-        if count != self.counted {
-            let added = count as i64 - self.counted as i64;
+        if count != self.gauged_watches {
+            let added = count as i64 - self.gauged_watches as i64;
             self.call.api.metrics.watches.inc_by(added);
             self.call.account.trace(|trace| trace.watches = count);
-            self.counted = count;
+            self.gauged_watches = count;
         }
     }
 

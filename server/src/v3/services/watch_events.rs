@@ -1,7 +1,8 @@
 //! Encodes watch events straight from the store's rows.
 //!
-//! Each event is encoded for each of its watches. Without the generated message types, that costs
-//! little more than copying a shared encoding would.
+//! An event is encoded anew for each watch that receives it. Writing the protobuf fields directly,
+//! instead of building the generated message types, makes that nearly as cheap as copying an
+//! encoding that the watches share.
 
 use std::collections::VecDeque;
 
@@ -36,6 +37,7 @@ pub(crate) fn encode(
     let events: Vec<_> = events.collect();
     call.api.metrics.events.inc_by(events.len() as u64);
     if let (Some((last, _)), Some(activity)) = (events.last(), call.account.activity()) {
+        // For `quoratectl top`: the watch has now been sent all events up to revision `through`.
         let through = batch.caught_up_at().unwrap_or(last.kv.mod_revision);
         let (key, revision) = (&last.kv.key, call.node().v3_header().revision);
         (call.account).trace(|it| it.on_events(activity, key, events.len(), through, revision));

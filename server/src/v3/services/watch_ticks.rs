@@ -10,13 +10,16 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sle
 
 use crate::v3::wake_filter::WakeFilter;
 
-/// How often unused extra credit is taken back from a watch. Credit is the bytes of events that the
-/// member may queue for the watch.
+/// How often unused extra credit is taken back from a watch. *Credit* is the bytes of events that
+/// the member may queue for the watch, and a busy watch gets *extra* credit while memory is
+/// plentiful.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) enum Tick {
     AuthChange,
+    /// It is time to take back unused extra credit.
     Trim,
+    /// It is time to send progress notifications.
     Progress,
 }
 

@@ -33,8 +33,11 @@ pub(crate) struct LargeResponse {
     /// The rest of a large value, which precedes `pieces`.
     value: Bytes,
     length: usize,
+    /// The total capacity of the lists of keys in `pieces`.
     keys: usize,
+    /// Some of the keys, to estimate how many values the store overwrites during the transfer.
     sample: Sample,
+    /// Reserves the response's memory in the client memory budget. See `crate::v3::outdated`.
     unsent: Option<Arc<Unsent>>,
 }
 
@@ -77,6 +80,7 @@ impl LargeResponse {
 
     /// The memory that the response needs while it shares its keys and values with the store.
     pub(crate) fn own_bytes(&self) -> usize {
+        // 32 bytes are an allowance for the content of a `Piece::Encoded`.
         let pieces = self.pieces.len() * (size_of::<Piece>() + 32);
         self.keys * size_of::<KeyValue>() + pieces
     }
@@ -116,8 +120,9 @@ impl LargeResponse {
             self.pieces.push_back(Piece::Keys(kvs_tag, kvs.into_iter()));
         }
         for step in steps {
-            // A step is a `ResponseOp` in field 3 of the `TxnResponse`. Both lengths precede it but
-            // are known only afterwards, so an empty piece keeps their place.
+            // The result of each operation of a transaction is a `ResponseOp` in field 3 of the
+            // `TxnResponse`. The lengths of that `ResponseOp` and of the message in it come first
+            // on the wire, but are known only afterwards, so an empty piece keeps their place.
             let position = self.pieces.len();
             self.pieces.push_back(Piece::Encoded(Vec::new()));
             let (step_tag, step_length) = self.append(step, None);
@@ -140,7 +145,10 @@ impl LargeResponse {
             match piece {
                 Piece::Encoded(bytes) => chunk.append(bytes),
                 Piece::Keys(tag, kvs) => {
-                    // Allocate the chunk once and never exceed it, since growing copies it.
+                    // Look at the encoded length of the next key. If it would overflow the chunk,
+                    // leave it for the next one. Otherwise allocate the whole chunk at once, since
+                    // growing copies it. A key with a huge value needs neither, because that value
+                    // is sent separately.
                     match kvs.as_slice().first().map(kv_length).map(field_length) {
                         None | Some(CHUNK_BYTES..) => {}
                         Some(length) if chunk.len() + length > CHUNK_BYTES => break,

@@ -2,6 +2,9 @@
 //!
 //! The thread that serves connections decodes only what costs little more than receiving it. Any
 //! other message needs a login, and is decoded on a worker thread.
+//!
+//! Buffers are *charged*: their bytes are reserved in the memory budget that all clients share,
+//! through the call's *account* (see `crate::admission`).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
@@ -32,8 +35,9 @@ const STREAM_MESSAGE_BYTES_MAX: usize = 128 << 10;
 /// The requests of a stream that are read before its handler asks for them: 75,000 keepalives.
 const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
 
-/// A compressed message of up to this size is decompressed inline, if it grows by no more than the
-/// ratio plus the allowance. Deflate can reach a ratio of 1,000.
+/// A compressed message of up to this size is decompressed on the current thread, as long as the
+/// output is at most `INLINE_RATIO_MAX` times its size plus `INLINE_ALLOWANCE_BYTES`: 17 KiB for a
+/// message of 1 KiB. Without that bound, deflate could expand it 1,000 times.
 const INLINE_COMPRESSED_BYTES_MAX: usize = 16 << 10;
 const INLINE_RATIO_MAX: usize = 16;
 const INLINE_ALLOWANCE_BYTES: usize = 1 << 10;
@@ -68,6 +72,7 @@ pub(crate) async fn read_one(call: &Call, body: &mut impl RequestBody) -> Result
                 hold(declared).await?;
                 let message = decode(call, Payload::Gzip(compressed), limit).await?;
                 if message.len() > declared {
+                    // The message already exists, so count it during the wait.
                     let _decompressed = call.account.charge(message.len());
                     hold(message.len() - declared).await?;
                 }
@@ -125,7 +130,8 @@ async fn decode_offloaded(call: &Call, payload: Payload, limit: usize) -> Result
             call.offload(decode).await
         }
         (Format::Grpc(_), Payload::Plain(message)) => Ok(message),
-        // The few worker threads bound what is being decompressed.
+        // This needs no charge: there are few worker threads, so few messages are being
+        // decompressed at once.
         (_, Payload::Gzip(compressed)) => {
             let gunzip = move || Ok(grpc::gunzip(&compressed, limit)?.into());
             call.offload(gunzip).await
@@ -193,7 +199,8 @@ impl RequestStream {
         })))
     }
 
-    /// The messages, which only the stream passed to [`Self::read_ahead_of`] may poll.
+    /// The request messages. Only the response stream that is passed to [`Self::read_ahead_of`] may
+    /// poll them, so that a single task reads the body and receives its wakeups.
     pub(crate) fn messages(&self, call: Arc<Call>) -> Messages<Bytes> {
         let this = self.clone();
         let payloads = stream::poll_fn(move |context| this.reader().poll_message(context));
@@ -214,8 +221,9 @@ impl RequestStream {
         payloads.and_then(decode).boxed()
     }
 
-    /// Keeps reading the body while the handler is busy. h2 counts 256 bytes for each unread frame,
-    /// however small, and closes the whole connection when they add up.
+    /// Wraps `responses` so that each poll also buffers the request body, even while the handler
+    /// takes no requests. Unread frames would otherwise pile up in h2, which counts 256 bytes for
+    /// each, however small, and closes the whole connection when they exceed its limit.
     pub(crate) fn read_ahead_of<T: 'static>(self, mut responses: Messages<T>) -> Messages<T> {
         stream::poll_fn(move |context| {
             self.reader().fill(context);
@@ -259,7 +267,7 @@ impl Reader {
                 self.framer.buffer = BytesMut::new();
                 self.charge.resize(0);
             }
-            let result = match (message, &self.end) {
+            let error = match (message, &self.end) {
                 (Ok(Some(message)), _) => return Poll::Ready(Some(Ok(message))),
                 (Err(status), _) => status,
                 (Ok(None), Some(Err(status))) => status.clone(),
@@ -274,7 +282,7 @@ impl Reader {
             };
             // The first error ends the stream.
             (self.framer, self.end) = (Framer::new(self.framer.format), Some(Ok(())));
-            return Poll::Ready(Some(Err(result)));
+            return Poll::Ready(Some(Err(error)));
         }
     }
 }

@@ -120,7 +120,9 @@ struct ResponseStream {
     call: Arc<Call>,
     messages: Messages<Encoded>,
     interruption: BoxFuture<'static, Status>,
+    /// Avoids polling `interruption` for every message.
     interruption_filter: WakeFilter,
+    /// An item that was taken from `messages` too early, and is the next to be sent.
     peeked: Option<Item>,
     metrics: CallMetrics,
 }
