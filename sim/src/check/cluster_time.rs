@@ -6,6 +6,10 @@
 //!
 //! Every remaining TTL and expiration date that a client sees is the distance from the time in the
 //! response's header to a deadline, so checking the header covers them all.
+//!
+//! The *ledger* is the simulator's list of committed entries. For each, `stamp` is its cluster
+//! time, `stamped` the true time at which the leader appended it, and `committed` that of its
+//! commit.
 
 use std::time::Duration;
 
@@ -26,11 +30,14 @@ pub(super) const RULES: Rules = Rules {
 /// The longest interval between two entries of a healthy cluster that has TTLs. An idle leader
 /// appends an entry this often, only to record cluster time.
 pub(crate) fn tick(config: &Config) -> Duration {
+    // An idle log is *sealed* with an empty write after `seal_after`. Ticks are several times rarer
+    // than that, so that the log does become idle between them.
     let seal_delay = config.seal_after.saturating_mul(4);
     config.election_timeout.max(seal_delay)
 }
 
-/// How long after the last committed entry cluster time stops.
+/// How long after the last committed entry cluster time stops: one and a half ticks. With a tick of
+/// 1 s, an outage of a minute takes only 1.5 s off each TTL.
 pub(super) fn outage_threshold(config: &Config) -> Duration {
     tick(config).saturating_add(tick(config) / 2)
 }
@@ -120,7 +127,7 @@ impl Checks {
         })?;
 
         // The remaining checks apply only while TTLs exist and the member has applied its whole
-        // log.
+        // log. `position` is its last entry and its applied index.
         let (position, progressed_at) = (member.position, member.progressed_at);
         let arrived = member.request.filter(|&(id, _)| id == request);
         let has_ttls = self.ttl_periods.range_start(header.index()).is_some();
@@ -132,6 +139,8 @@ impl Checks {
         ensure(header.now <= stops_at, "T8", &[node_index], || {
             format!("the TTLs at n{node_index} run on in an outage: {header:?} is past {stops_at}")
         })?;
+        // The member had applied nothing new for `idle_for` when the request arrived. Its time must
+        // have run on from the last stamp by that much, or have reached `stops_at`.
         let idle_for = arrived.map_or(Duration::ZERO, |(_, at)| at.since(progressed_at));
         let earliest =
             stops_at.min(stamp + idle_for) - self.clock_error(idle_for, header.term, header.term);
@@ -142,8 +151,9 @@ impl Checks {
         })
     }
 
-    /// The time that the clock of the leader lost shortly before `entry`, as when it was suspended.
-    /// A follower's estimate may have run on meanwhile.
+    /// How far the leader's clock fell behind true time shortly before `entry`, as when its machine
+    /// was suspended. A follower's estimate of cluster time may have run on meanwhile, and so be
+    /// ahead by this much. Two entries appended 1 s apart, with stamps 0.2 s apart, give 0.8 s.
     fn time_lost(&self, entry: &Committed) -> Duration {
         let (entries, threshold) = (self.ledger.entries(), outage_threshold(&self.config));
         let is_old =

@@ -3,6 +3,9 @@
 //!
 //! Each member's [`HashCheck`] samples its real store, as in the runtime. Its messages are delayed
 //! and lost at random. A member counts as corrupt while one bit of its samples is flipped.
+//!
+//! A *sample* is an applied index with the state hash at that index. E6 is defined in
+//! `docs/simulation.md`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -51,6 +54,7 @@ impl HashChecks {
         }
     }
 
+    /// Whether the member `id` reports a wrong hash for the applied index `index`.
     fn is_corrupt(&self, id: NodeId, index: Index) -> bool {
         (self.corruption.as_ref()).is_some_and(|(member, at)| *member == id && at.contains(&index))
     }
@@ -87,10 +91,10 @@ impl HashChecks {
                     // The alarm may name an intact member in two cases. If the corrupt member is
                     // the only voter, its hash is the majority's. And a member whose own state has
                     // just been repaired suspects the peers that it has not compared with since.
-                    Some((corrupt, at)) => {
+                    Some((corrupt, indexes)) => {
                         alarm.corrupt.iter().all(|named| named == corrupt)
                             || members.voters.iter().eq([corrupt])
-                            || id == *corrupt && replica.store().applied().index >= at.end
+                            || id == *corrupt && replica.store().applied().index >= indexes.end
                     }
                 },
                 _ => true,
@@ -125,6 +129,7 @@ impl HashChecks {
         for (_, from, message) in member.inbox.extract_if(.., |(arrival, ..)| *arrival <= now) {
             check.receive(now, from, message, recent);
         }
+        // Take one sample per applied index, once the store has no unfinished work on that entry.
         if !store.has_backlog() && recent.back().is_none_or(|&(index, _)| index != applied) {
             if recent.len() == self.samples_max {
                 recent.pop_front();

@@ -1,5 +1,9 @@
 //! Checks for leaks: a member releases the resources of each request that has ended, and lifts the
 //! restrictions of each fault that is over (property B11 in `docs/simulation.md`).
+//!
+//! `Replica::holdings` reports the resources that a member holds. A member is *throttled* while it
+//! refuses new data because its checkpoint is too far behind, and *under pressure* while its next
+//! writes may not fit on its disk. The *quorum is full* if no quorum has disk space for a write.
 
 use quorate_core::Replica;
 
@@ -28,6 +32,7 @@ impl Checks {
     ) -> Verdict {
         let (record, held) = (&self.records[node_index], replica.holdings());
         let has_applied_all = replica.store().applied().index >= replica.raft().committed();
+        // Each resource's name, and whether the member holds it without a reason.
         let leaks = [
             ("quota", held.quota_bytes > 0 && writes == 0),
             ("the cost of a write", held.write_cost > 0 && writes == 0),

@@ -16,7 +16,7 @@ use crate::env::clock::Time;
 /// One member's period as leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderTenure {
-    /// The leader's node index.
+    /// The leader's node index: its position among the simulated nodes.
     pub seat: usize,
     /// The term in which it leads.
     pub term: Term,
@@ -79,7 +79,7 @@ pub fn check_stalled_leader(
 /// # Errors
 /// Fails with L6 if it understates its staleness.
 pub fn check_staleness(node_index: usize, age: Duration, silence: Duration) -> Verdict {
-    // Allow for coarse and slow clocks.
+    // Allow 1% for a slow clock and 50 ms for a coarse one.
     let age_min = (silence - silence / 100).saturating_sub(Duration::from_millis(50));
     ensure(age >= age_min, "L6", &[node_index], || {
         format!("n{node_index} reports staleness {age:?} but had no peer contact for {silence:?}")
@@ -96,6 +96,7 @@ pub fn check_contact_monotonic(
     before: Option<Instant>,
     now: Option<Instant>,
 ) -> Verdict {
+    // `None` (no contact yet) sorts before every time, so forgetting a contact fails too.
     ensure(now >= before, "L6", &[node_index], || {
         format!("the last leader contact of n{node_index} moved back from {before:?} to {now:?}")
     })

@@ -3,6 +3,9 @@
 //!
 //! A *purge* is a v3 command that erases history through a revision, including its copies in the
 //! log and in cached responses. A store's *floor* is the oldest revision that it serves.
+//!
+//! In core's rows, `Row::Answer` is a cached response, `Row::Slice` describes a file of history,
+//! and `id.revision` is a v2 index. `Model::revision_at` returns a v2 index too.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
@@ -25,6 +28,8 @@ pub(super) const RULES: Rules = Rules {
 /// The length of the prefix by which encoded entries are looked up.
 const PREFIX_BYTES: usize = 8;
 
+/// Checks that the store has recorded the model's latest purge, and serves none of its revisions.
+/// The store may purge more than the model, because it removes history in whole files.
 fn purged_revisions_are_gone(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store) = (apply.node_index, apply.replica.store());
     let purge = checks.model.v3.purge(apply.index);
@@ -106,6 +111,8 @@ impl Checks {
             self.is_purged(index, &row).then_some(row)
         });
         require_gone(stale_row.is_none(), format!("{stale_row:?}"))?;
+        // No WAL file may still contain a command that was committed up to the purge. The ledger is
+        // the simulator's list of all committed entries.
         let commands = self.ledger.iter().filter(|it| it.id.index <= index);
         let commands = commands.filter(|it| matches!(it.payload, Payload::Command(_)));
         let encode = |entry| postcard::to_allocvec(&entry).expect("an entry encodes");
@@ -122,9 +129,13 @@ impl Checks {
     fn is_purged(&self, index: Index, row: &Row) -> bool {
         let cleared_through = self.model.cleared_through(index);
         if let Row::Answer(answer) = row {
-            let last = self.model.revision_at(index).unwrap_or(0);
+            let v2_index_at_purge = self.model.revision_at(index).unwrap_or(0);
+            // A response from before the purge can hold an old value in its event or its error. An
+            // event at the root is only a placeholder, and `Expired` is the redacted form.
             return match &answer.outcome {
-                Ok(Some(event)) => !event.path.is_root() && event.id.revision.0 <= last,
+                Ok(Some(event)) => {
+                    !event.path.is_root() && event.id.revision.0 <= v2_index_at_purge
+                }
                 Ok(None) => false,
                 Err(error) => answer.at <= index && error.reason != Refusal::Expired,
             };

@@ -63,7 +63,8 @@ pub(super) struct Writes {
     must_refuse: BTreeMap<RequestId, bool>,
     /// The bytes that the member has reserved for each.
     reserved: BTreeMap<RequestId, Bounds>,
-    /// Whether the member has no unsent response, so that it still counts all of `reserved`.
+    /// Whether the member's own reservations are known to match `reserved`. That holds only while
+    /// it is idle: otherwise it may have released one for a response that it has not yet sent.
     pub is_exact: bool,
 }
 
@@ -81,7 +82,8 @@ impl Writes {
             return;
         };
         let Bounds { min, max } = write_bounds(command, replica, model);
-        // A retry that has a stored response adds nothing.
+        // A write with a request ID may be a retry, which gets its cached response and adds
+        // nothing.
         let min = if command.client.is_some() { 0 } else { min };
         let reserved = self
             .reserved
@@ -90,6 +92,9 @@ impl Writes {
             .fold(Bounds::ZERO, Bounds::plus);
         let reserved_min = if self.is_exact { reserved.min } else { 0 };
         let exceeds = |bytes: usize| replica.store().live_bytes() + bytes as u64 > quota;
+        // The write must be accepted if even the upper bounds fit, and refused if even the lower
+        // bounds do not. With 100 bytes of quota left and no reservations, a write of 40 to 90
+        // bytes must pass, one of 110 to 200 must fail, and one of 90 to 110 may do either.
         if max == 0 || !exceeds(reserved.max + max) {
             self.must_refuse.insert(request, false);
         } else if min > 0 && exceeds(reserved_min + min) {
@@ -130,10 +135,12 @@ impl Writes {
 /// The bytes that the member may count against the quota for `command`.
 fn write_bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
     let at = replica.store().applied().index;
+    // The value matched is the v3 request, or `None` for any other command.
     match call_in(command).map(|call| &call.request) {
         Some(request) if !adds_data(request) => Bounds::exactly(0),
+        // The store has applied part of an entry, and the model has no such state to compare with.
         _ if replica.store().is_mid_entry() => Bounds::UNKNOWN,
-        // Such a put cannot add data, so it does not matter which error it gets.
+        // A v2 put on a shadowed key adds no data, so a quota error is as good as any other.
         None if targets_shadowed_key(&command.operation, at, model) => Bounds::UNKNOWN,
         None if matches!(command.operation, Operation::Guarded { .. }) => Bounds::UNKNOWN,
         None => Bounds::exactly(growth(&command.operation, at, model)),
@@ -142,6 +149,7 @@ fn write_bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
             .iter()
             .map(|kv| put_bounds(&kv.key, &kv.value, at, model))
             .fold(Bounds::ZERO, Bounds::plus),
+        // The only other request that adds data is a lease grant.
         Some(_) => Bounds::exactly(LEASE_BYTES),
     }
 }
@@ -217,6 +225,8 @@ fn targets_shadowed_key(operation: &Operation, at: Index, model: &Model) -> bool
         && model.v3.get_at(at, put.path.as_key()).is_some()
 }
 
+/// The size of the live data after the entry `at`: the v2 tree, the v3 keys that the tree does not
+/// show, and the leases.
 fn live_bytes(at: Index, model: &Model) -> usize {
     let tree: usize = model
         .paths()

@@ -22,7 +22,8 @@ pub(super) const RULES: Rules = Rules {
 #[derive(Clone, Debug)]
 pub struct ReadRounds {
     records: Vec<NodeRecord>,
-    /// The number of requests so far.
+    /// The number of read-index requests so far. Each request's *position* is this count at its
+    /// arrival.
     count: u64,
 }
 
@@ -108,6 +109,8 @@ impl ReadRounds {
         self.check_no_backlog(node_index, term, is_follower)
     }
 
+    /// `is_follower` is whether the node must confirm rounds: it follows a known leader, and is not
+    /// refetching log entries that it lost to corruption.
     fn check_no_backlog(&mut self, node_index: usize, term: Term, is_follower: bool) -> Verdict {
         let record = &mut self.records[node_index];
         if record.term != term {
@@ -120,7 +123,8 @@ impl ReadRounds {
         ensure(overtaken.is_none(), "V3", &[node_index], || {
             format!("n{node_index} serves later read-index requests before {overtaken:?}")
         })?;
-        // Reset, since a snapshot or a lost leader can make an unconfirmed round obsolete.
+        // Each received round is checked only once, hence the reset. A snapshot or the loss of the
+        // leader can make a round obsolete, and the follower then never confirms it.
         let received_round = std::mem::take(&mut record.received_round);
         let confirmed_round = record.confirmed_round;
         let is_confirmed = !is_follower || confirmed_round >= received_round;

@@ -66,6 +66,7 @@ impl CheckedReclaimer {
     /// the reserve require, and the amount that is ample.
     pub(crate) fn bounds(&self, usage: Usage, checkpoint: Option<&Changes>) -> (u64, u64) {
         let limits = &self.limits;
+        // A member whose disk was full has released its reserve, and must allocate it again.
         let mut write_bytes = if usage.is_full {
             limits.reserve_bytes
         } else {
@@ -78,6 +79,9 @@ impl CheckedReclaimer {
             write_bytes += written.map(|slice| slice.bytes).sum::<u64>() + payload_bytes(changes);
             row_overhead = changes.len() as u64 * limits.row_overhead_bytes;
         }
+        // The log's headroom is free space kept for its next writes. The two bounds leave a factor
+        // of two on either side. With 8 MB of headroom, 1 MB to write and 10 MB of tables, the
+        // member needs 4 + 1 = 5 MB, and 2 * (8 + 1 + 10) = 38 MB plus row overhead is ample.
         let log_headroom = limits.headroom_bytes.min(usage.total_bytes / 4);
         let required = log_headroom / 2 + write_bytes;
         let ample = 2 * (log_headroom + write_bytes + row_overhead + usage.table_bytes);
@@ -94,20 +98,23 @@ impl CheckedReclaimer {
     ) -> Result<Option<Eviction>, Violation> {
         let eviction = self.reclaimer.make_room(usage, stored, checkpoint);
         let (required, ample) = self.bounds(usage, checkpoint);
+        // List the slices that still exist, oldest first, including those that the checkpoint is
+        // about to write. The eviction must be a prefix of that list.
         let closed = checkpoint.iter().flat_map(|changes| &changes.closed);
         let slices = stored.iter().chain(closed.map(|slice| &slice.info));
         let is_deleted = |slice: &SliceInfo| slice.last_index <= self.deleted_through;
         let is_tracked = |slice| self.reclaimer.is_evicted(slice) == is_deleted(slice);
-        let tracks_all = slices.clone().all(|slice| is_tracked(slice));
+        let agrees_on_deleted = slices.clone().all(|slice| is_tracked(slice));
         let existing = Vec::from_iter(slices.filter(|slice| !is_deleted(slice)).cloned());
         let count = eviction.as_ref().map_or(0, |it| it.slices.len());
         let (evicted, kept) = existing.split_at(count.min(existing.len()));
         check_eviction(self.node_index, eviction.as_ref(), evicted)?;
 
         let free = usage.available_bytes + evicted.iter().map(|it| it.bytes).sum::<u64>();
+        // The eviction is excessive if space would have been ample without its last slice.
         let is_excessive = evicted.last().is_some_and(|it| free - it.bytes >= ample);
         let is_enough = free >= required || kept.is_empty();
-        self.ensure(tracks_all && is_enough && !is_excessive, "F1", || {
+        self.ensure(agrees_on_deleted && is_enough && !is_excessive, "F1", || {
             format!(
                 "evicts {count} of {existing:?} at {usage:?}; it needs {required} to {ample} bytes"
             )
@@ -139,8 +146,8 @@ impl CheckedReclaimer {
         self.was_rewritten = false;
     }
 
-    /// F2: compaction of the tables never runs under pressure, resumes only if it fits, and runs in
-    /// ample space.
+    /// Returns whether to pause compaction of the tables, given whether it `is_paused` now. F2: it
+    /// never runs under pressure, resumes only if it fits, and runs in ample space.
     pub(crate) fn pauses_compaction(&self, is_paused: bool) -> Result<bool, Violation> {
         let pauses = self.reclaimer.pauses_compaction(is_paused);
         let fits = self.free_bytes >= self.usage.table_bytes.min(self.limits.compaction_bytes_max);
@@ -162,6 +169,8 @@ impl CheckedReclaimer {
         let rewrites = self.reclaimer.should_rewrite(live, || Some(usage));
         let free = usage.available_bytes;
         let dead_bytes = usage.table_bytes.saturating_sub(live);
+        // These limits are deliberately far apart. A rewrite is allowed once the dead rows exceed
+        // an eighth of the live ones, but is required only when they exceed all of them.
         let is_allowed = if rewrites {
             !self.was_rewritten && !self.has_stayed_ample && free >= live && dead_bytes > live / 8
         } else {
@@ -206,6 +215,7 @@ pub(crate) fn check_eviction(
 /// The bytes of users' data in a checkpoint's rows.
 pub(crate) fn payload_bytes(changes: &Changes) -> u64 {
     let rows = changes.rows.values().flatten().map(|row| {
+        // `Row::Answer` is a cached response, which may hold an event.
         if let Row::Answer(answer) = row {
             let event = answer.outcome.iter().flatten();
             event.map(|event| event.payload_bytes()).sum()

@@ -2,7 +2,12 @@
 //! snapshots. `docs/simulation.md` defines the IDs.
 //!
 //! A *slice* is a run of consecutive watch events, stored in one file once it is closed. An
-//! [`Image`] is the durable state of one node.
+//! [`Image`] is the durable state of one node. The *ledger* is the simulator's list of committed
+//! entries, and the *tables* hold a node's checkpointed store, as rows.
+//!
+//! `records` holds the checkers' state for each running process, and `machines` the state that
+//! survives a restart. The exhaustive search turns `keeps_counters` off, because counters would
+//! make every state distinct.
 
 use std::collections::BTreeSet;
 
@@ -39,6 +44,7 @@ impl Checks {
             self.logs
                 .check_overwrite(node_index, first.id, existing_term)?;
         }
+        // This image is the log as it will be once all submitted writes are durable.
         submitted.on_synced(write);
         self.records[node_index].maintenance.on_write_submitted();
         self.records[node_index].is_installing |= write.install.is_some();
@@ -82,7 +88,7 @@ impl Checks {
     /// Checks a WAL that takes `bytes` on disk, in segments of `segment` bytes.
     ///
     /// # Errors
-    /// Fails with B2 if it retains too much.
+    /// Fails if the WAL exceeds its size bound (B2).
     pub fn check_wal_size(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
         if !self.enabled {
             return Ok(());
@@ -113,8 +119,8 @@ impl Checks {
     /// Checks a checkpoint that `node_index` starts.
     ///
     /// # Errors
-    /// Fails with B3 or W6 if it breaks the rules for checkpoints or history slices, and with E4 if
-    /// a snapshot is being installed.
+    /// Fails if it breaks the rules for checkpoints or history slices (B3, W6), or starts while a
+    /// snapshot is being installed (E4).
     pub fn on_checkpoint_start(
         &mut self,
         now: Time,
@@ -175,7 +181,7 @@ impl Checks {
             .allow_early_checkpoint();
     }
 
-    /// Whether the last checkpoint of `node_index` has succeeded, so that it waits for no retry.
+    /// Whether checkpoints work at `node_index`: false while it waits to retry one that failed.
     pub(crate) fn has_checkpoints(&self, node_index: usize) -> bool {
         !self.records[node_index].maintenance.is_failing()
     }
@@ -186,6 +192,7 @@ impl Checks {
     /// Fails with R11 if an acknowledged write could be lost.
     pub fn check_power_loss(&self, recovered: &[Image]) -> Verdict {
         let acknowledged = self.ledger.get(self.witness.acknowledged());
+        // Whether `voters` are a quorum of the configuration in the log of `image`.
         let is_electable = |image: &Image, voters: &[usize]| {
             let term_at = |index| image.term_at(index);
             let (_, configuration) = self.configuration_of(image.start.index, &term_at);

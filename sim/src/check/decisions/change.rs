@@ -3,6 +3,9 @@
 //!
 //! An added member is a learner without an identity, until a starting process *claims* its ID. The
 //! *cluster format* is the version of the log and peer protocol that the whole cluster uses.
+//!
+//! A change of voters takes two steps (Raft's joint consensus). In the first, `outgoing` holds the
+//! old voters; `finalized` is the second.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -142,6 +145,7 @@ impl Members {
             errors.push(MembershipError::TooManyMembers);
         }
         for (&other, member) in &self.members {
+            // Only one future voter at a time may be waiting for its process to start.
             if auto_promote && member.auto_promote && member.identity.is_none() {
                 errors.push(MembershipError::UnstartedMember(other));
             }
@@ -167,6 +171,8 @@ impl Members {
         self.member(id).urls.extend(urls.iter().cloned());
     }
 
+    /// Gives the member `id` its identity. Repeating the same claim is allowed, so the member's own
+    /// identity is taken out before the search for another member with that disk or name.
     fn claim(&mut self, id: NodeId, identity: &Identity, errors: &mut Vec<MembershipError>) {
         if self
             .member(id)

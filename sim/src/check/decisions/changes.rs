@@ -119,12 +119,14 @@ impl Checks {
                 format!("n{node_index} changes {old:?} to {new:?} without a valid request"),
             )
         };
+        // A joint configuration (one with outgoing voters) can only be ended.
         if !old.configuration.outgoing.is_empty() {
             if old.finalized() != *new {
                 return Err(no_valid_request());
             }
             return Ok(());
         }
+        // Test whether the format is the only difference.
         let mut activated = old.clone();
         activated.format = new.format;
         if new.format > old.format && activated == *new {
@@ -135,6 +137,9 @@ impl Checks {
             }
         }
         let changes = &self.records[node_index].decisions.changes;
+        // Find the requests that turn `old` into `new`. An automatic promotion has no request, and
+        // counts as having arrived at time 0. If several fit, the earliest gives the weakest
+        // condition on the quorum's responses, so it cannot raise a false alarm.
         let requested = changes
             .local
             .iter()
@@ -235,6 +240,7 @@ impl Checks {
                 continue;
             }
             let before = member.changes.formats.get(other).copied().flatten();
+            // The higher of the announcements before and after this step. `None` sorts below all.
             let announced = before.max(step.replica.peer_format(id));
             let is_up = member.peers.get(id).last_response.is_some()
                 && member.peers.silence(member.changes.clock, id)
@@ -368,11 +374,14 @@ impl Checks {
         })
     }
 
-    /// Whether `id` is silent, repairs its log, or has a full disk and a backlog that may not fit.
+    /// Whether the leader may count `id` as unavailable: it is silent, is repairing its log, or has
+    /// a full disk that may not hold what it still has to receive.
     fn may_be_unavailable(&self, node_index: usize, id: NodeId, replica: &Replica) -> bool {
         let (member, raft) = (&self.records[node_index].decisions, replica.raft());
         let (peer, silence) = (member.peers.get(id), member.peers.silence(member.now(), id));
         let (limits, default_limits) = (replica.policy().thresholds, Thresholds::default());
+        // That can happen if the run has lowered the byte limits for a full disk, or if the peer is
+        // behind the start of the leader's log, and so needs a snapshot.
         let may_not_fit = limits.leftover_bytes_max < default_limits.leftover_bytes_max
             || limits.drain_bytes_max < default_limits.drain_bytes_max
             || raft.matched().get(&id) < Some(&raft.log_start().index);

@@ -27,7 +27,8 @@ pub(super) struct EntryContext {
 }
 
 impl EntryContext {
-    /// The highest revision that automatic compaction may discard history up to.
+    /// The highest revision that automatic compaction may discard history up to, or `None` if no
+    /// compaction is allowed yet. A period allows the revision that was current that long ago.
     fn compaction_limit(&self, now: Instant, replica: &Replica) -> Option<i64> {
         match replica.policy().auto_compaction? {
             AutoCompaction::Revisions(count) => Some(replica.store().v3_revision() - count),
@@ -43,6 +44,8 @@ impl EntryContext {
 }
 
 impl Checks {
+    /// Checks the entries that a leader appended in this step, and records the state that the next
+    /// step's check needs.
     pub(super) fn check_new_entries(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica) = (step.node_index, step.replica);
         if step.is_still_leader() {
@@ -76,6 +79,8 @@ impl Checks {
             ensure(!is_throttled, "G8", &[node_index], || {
                 format!("n{node_index} accepts {at} although its checkpoint is too far behind")
             })?;
+            // The entry was appended at some point during this step, so the refusal was required
+            // only if the quorum was full both before and after the step.
             let is_quorum_full = context.was_quorum_full && replica.is_quorum_full();
             ensure(!is_quorum_full, "G9", &[node_index], || {
                 format!("n{node_index} accepts {at} although no quorum has disk space")
@@ -91,7 +96,8 @@ impl Checks {
         {
             let highest = context.compaction_limit(member.now(), replica);
             self.model.marks.add(CoverageMark::AutoCompacted);
-            return ensure(Some(revision) <= highest, "G6", &[node_index], || {
+            let is_allowed = highest.is_some_and(|highest| revision <= highest);
+            return ensure(is_allowed, "G6", &[node_index], || {
                 format!("n{node_index} compacts to {revision}; its policy allows {highest:?}")
             });
         }

@@ -4,6 +4,9 @@
 //! The checkers see only a member's inputs: requests, messages and disk reports. From these,
 //! [`peers`] rebuilds what a leader can know, without the leader's own bookkeeping. Time limits
 //! have a margin of a factor of two either way, so that retuning a timeout is not a violation.
+//!
+//! The *driver* is the code that feeds a replica and carries out its outputs. A member is
+//! *throttled* while it refuses new data because too many applied entries await a checkpoint.
 
 mod change;
 mod changes;
@@ -46,7 +49,8 @@ pub(super) struct Member {
     /// Its local time. `None` under a driver without these hooks, such as the exhaustive search.
     clock: Option<Instant>,
     requests: refusals::Requests,
-    /// Since when it has reported that it does not keep up.
+    /// Since when it has reported an *impairment* (a reason to refuse requests) under which it
+    /// cannot keep up with the cluster.
     impaired_since: Option<Instant>,
     peers: peers::Peers,
     changes: changes::Changes,
@@ -109,6 +113,7 @@ impl Checks {
         }
         match output {
             Output::Reply { request, result } => {
+                // Check the cluster time in the response's header, from which clients compute TTLs.
                 let header = match result {
                     Ok(Reply { header, .. }) | Err(RequestError::Store { header, .. }) => {
                         self.check_header(now, node_index, *header)?;
@@ -151,6 +156,7 @@ impl Checks {
         }
     }
 
+    /// Runs the checks that are valid only when the member has sent all its outputs.
     fn check_idle(&mut self, node_index: usize, replica: &Replica) -> Verdict {
         let record = &mut self.records[node_index];
         if record.decisions.clock.is_none() {

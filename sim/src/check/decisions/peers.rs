@@ -38,6 +38,8 @@ pub(super) struct Arrival {
 
 /// A series of prompt acknowledgements of the leader's whole log.
 #[derive(Clone, Copy, Debug)]
+/// The first and last arrival in a series of acknowledgements of the leader's whole log, each
+/// within half an election timeout of the one before.
 struct CaughtUp {
     first: Instant,
     last: Instant,
@@ -73,7 +75,8 @@ impl Peers {
         self.peers.get(&id).copied().unwrap_or_default()
     }
 
-    /// How long the leader has gone without a response from `id`.
+    /// How long the leader has gone without a response from `id`, counted from its election at
+    /// most.
     pub(super) fn silence(&self, now: Instant, id: NodeId) -> Duration {
         now.since(
             self.get(id)
@@ -94,6 +97,7 @@ impl Checks {
         replica: &Replica,
     ) {
         let (record, raft) = (&mut self.records[node_index], replica.raft());
+        // The message may complete a write, whose quota the member releases before it responds.
         record.quota.is_exact = false;
         let (member, term) = (&mut record.decisions, raft.hard_state().term);
         let Some(local) = member.clock else { return };
@@ -159,7 +163,9 @@ impl Checks {
         let (peers, now) = (&record.decisions.peers, record.decisions.now());
         let (own_id, timeout) = (self.ids[node_index], self.config.election_timeout);
         // A leader decides from its peers' reports, and a follower from its leader's heartbeats. A
-        // report of borderline age may count or not, so there are two bounds.
+        // report younger than half an election timeout must count, but an older one may or may not.
+        // So the checker computes both when the member may, and when it must, treat the quorum as
+        // full.
         let (may_be_full, must_be_full) = if raft.is_leader() {
             let configuration = raft.configuration();
             let is_full = |id| {
@@ -174,12 +180,13 @@ impl Checks {
                 .iter()
                 .chain(&configuration.outgoing)
                 .any(|&id| is_full(id));
+            // Whether the members that are up and have disk space form a quorum.
             let has_space = |is_up: &dyn Fn(NodeId) -> bool| {
                 is_quorum(configuration, |id| {
                     !is_full(id) && (id == own_id || is_up(id))
                 })
             };
-            let is_up = |id| {
+            let is_surely_up = |id| {
                 peers
                     .get(id)
                     .disk_reported_at
@@ -188,7 +195,7 @@ impl Checks {
             let may_be_up = |id| peers.silence(now, id) < 2 * timeout;
             let has_led_for_a_timeout = now.since(peers.elected_at) > timeout;
             (
-                is_any_full && !has_space(&is_up),
+                is_any_full && !has_space(&is_surely_up),
                 is_any_full && has_led_for_a_timeout && !has_space(&may_be_up),
             )
         } else {

@@ -16,7 +16,8 @@ const REACHABLE_BYTES: usize = 64 << 20;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Throttle {
     pub is_checkpointing: bool,
-    /// Whether throttling was required when the member was last idle.
+    /// Whether throttling was required when the member was last idle: its backlog exceeded the
+    /// limit although a checkpoint was in flight.
     was_required: bool,
     /// Whether the backlog exceeded its limit then, with or without a checkpoint in flight.
     pub was_behind: bool,
@@ -31,7 +32,8 @@ impl Throttle {
         self.was_required = self.was_behind && self.is_checkpointing;
     }
 
-    /// A lower margin counts at once, and a higher one when the member is next idle.
+    /// Records a change of the margin. The checker errs toward allowing refusals: it assumes a low
+    /// margin as soon as one is set, but a high one only once the member is next idle.
     pub(super) fn on_new_policy(&mut self, policy: &Policy) {
         self.has_low_margin |= has_low_margin(policy);
     }
@@ -71,6 +73,8 @@ impl Checks {
         replica: &Replica,
     ) -> Verdict {
         let record = &self.records[node_index];
+        // A leader's new entries are checked in `entries.rs`. A follower with a full disk is
+        // exempt.
         if replica.raft().is_leader() || record.is_disk_full {
             return Ok(());
         }

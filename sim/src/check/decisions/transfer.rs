@@ -14,6 +14,7 @@ use crate::check::{Checks, Verdict, ensure};
 #[derive(Clone, Debug)]
 pub(super) struct AllowedReplies {
     to: NodeId,
+    /// Whether the leader may carry out the transfer.
     may_start: bool,
     errors: Vec<RequestError>,
     membership_errors: Vec<MembershipError>,
@@ -74,6 +75,10 @@ impl Checks {
             let (peer, silence) = (member.peers.get(to), member.peers.silence(now, to));
             let cannot_store = peer.is_full || peer.is_repairing;
             let timeout = self.config.election_timeout;
+            // `silence` is the time since the target last responded. Below half an election timeout
+            // the target counts as available, and from two timeouts on as unavailable. In between,
+            // both results are allowed. A *repairing* target is refetching entries lost to
+            // corruption.
             may_start = !cannot_store && silence < 2 * timeout;
             if cannot_store || silence >= timeout / 2 {
                 membership_errors.push(MembershipError::Unavailable(to));

@@ -1,5 +1,8 @@
 //! Applies [`Operation::advance_index`](quorate_core::store::Operation::advance_index) to the
 //! reference model. That operation raises the v2 index, and clears the history before it.
+//!
+//! `self.revision()` is the v2 index, and `self.v3.revision` the v3 revision (0 until v3 is
+//! active).
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::{Action, Path, Publish};
@@ -23,11 +26,19 @@ impl Model {
             return;
         }
         self.marks.add(CoverageMark::IndexAdvanced);
+        // The v3 history is cleared too, and starts again at the next revision.
         if self.v3.revision > 0 {
             self.v3.restart(self.current_entry(), self.v3.revision + 1);
         }
+        let visible = false;
         while self.revision() < to {
-            self.record_change(Action::Set, false, &Path::root(), Node::directory(0), None);
+            self.record_change(
+                Action::Set,
+                visible,
+                &Path::root(),
+                Node::directory(0),
+                None,
+            );
         }
         self.cleared.set(self.current_entry(), Some(to));
     }

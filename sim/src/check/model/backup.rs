@@ -7,8 +7,9 @@ use quorate_core::store::{Path, Value};
 use super::{Model, Node};
 
 impl Model {
-    /// The revision, keys, directories and leases, in any order. No directory is marked explicit,
-    /// because nothing depends on that field.
+    /// The v3 revision, keys, directories and leases, in any order. A *transient* directory exists
+    /// only as the parent of v3 keys. The model does not track `Record::Directory::explicit`, and
+    /// always sets it to false.
     pub(crate) fn backup_records(&self) -> Vec<Record> {
         let has_v3 = self.v3.revision > 0;
         let mut records = Vec::from_iter(has_v3.then_some(Record::Revision(self.v3.revision)));
@@ -56,6 +57,7 @@ impl Model {
         since.filter(|it| it.path == *path).count() as u64
     }
 
+    /// The v2 fields of a v3 key, or `None` if the key is not a valid v2 path.
     fn node_of_key(&self, key: &Value) -> Option<backup::Node> {
         let path = Path::new(key)?;
         Some(self.backup_node(&path, &self.key_node(&path)?))

@@ -4,6 +4,10 @@
 //! A v3 key is *shadowed* if a v2 directory has the same path: v2 then shows only the directory. A
 //! directory is *transient* if it exists only as the parent of v3 keys, and it disappears with its
 //! last child. `v3.revision` is 0 until v3 is activated.
+//!
+//! `self.revision()` is the v2 index, so `self.revision() + 1` is the index of the next v2 event.
+//! The second argument of `record_change` and `record_removal` says whether v2 watches see the
+//! event. The calls on `marks` only record test coverage.
 
 use quorate_core::store::{Action, Path, Value};
 
@@ -19,12 +23,15 @@ impl Model {
         if self.v3.revision == 0 {
             return;
         }
+        // A directory that v2 has written to, or below, is no longer transient.
         for written in path.ancestors().chain([path.clone()]) {
             self.transient.remove(&written);
         }
         let key = path.as_key();
         let is_leased = self.v3.get(key).is_some_and(|kv| kv.lease != 0);
         match self.node(path).and_then(|node| node.value.clone()) {
+            // A v2 write detaches the key from its v3 lease (0 means none). So even a TTL refresh,
+            // which otherwise changes nothing in v3, is a v3 put if the key had a lease.
             Some(value) if is_leased || !is_refresh => {
                 self.marks.add_if(is_leased, CoverageMark::DetachedByV2);
                 self.v3.put(key, value, 0);
@@ -32,16 +39,20 @@ impl Model {
             // The node is a directory. It has replaced any v3 key at its path, unless it shadows
             // that key.
             None if !self.shadowed.contains_key(path) => self.v3.delete(key),
+            // A refresh of a key without a lease, or a directory that shadows a key.
             Some(_) | None => {}
         }
     }
 
-    /// Mirrors a v3 put of `key`.
+    /// Mirrors a v3 put of `key`. With `keeps_ttl`, a key that has a v2 TTL keeps that TTL and its
+    /// creation index.
     pub(super) fn mirror_put_to_v2(&mut self, key: &Value, keeps_ttl: bool) {
         self.written_by_v2.remove(key);
         let Some(path) = path_of(key) else {
             return self.consume_v2_index();
         };
+        // Every ancestor must be a v2 directory. If `/a` is a key and v3 puts `/a/b`, v2 sees `/a`
+        // deleted, and a transient directory `/a` then shadows that key.
         for parent in path.ancestors() {
             if let Some(node) = self.node(&parent).filter(|it| it.value.is_some()).cloned() {
                 self.marks.add(CoverageMark::Shadowed);
@@ -53,14 +64,14 @@ impl Model {
                 self.transient.insert(parent);
             }
         }
-        let index = self.revision() + 1;
-        self.make_parents(&path, index);
+        let v2_index = self.revision() + 1;
+        self.make_parents(&path, v2_index);
         let kv = self.v3.get(key).expect("just written");
         let old = self.key_node(&path);
         let mut node = Node {
             value: Some(kv.value.clone()),
-            created: index,
-            modified: index,
+            created: v2_index,
+            modified: v2_index,
             lease: self
                 .v3
                 .lease(self.current_entry(), kv.lease)

@@ -68,7 +68,7 @@ pub struct Model {
     settings: Settings,
     /// The entry that last changed the settings.
     configured: Index,
-    /// The oldest event that the count limit retains after each entry.
+    /// The v2 index of the oldest event that `Settings::history_events` retains after each entry.
     oldest_by_count: Vec<u64>,
     response_cache: ResponseCache,
     /// The statistics after each entry, with the initial ones at position 0.
@@ -158,7 +158,8 @@ impl Model {
     /// Applies the next committed entry, whose timestamp is `stamp`.
     pub fn apply(&mut self, stamp: ClusterTime, payload: &Payload) {
         self.clock = stamp;
-        let first = self.revision() + 1;
+        let first_v2_index = self.revision() + 1;
+        // Begin this entry's state as a copy of the previous one. Its command then updates it.
         self.revisions.push(self.revision());
         self.stats
             .push(*self.stats.last().expect("starts with the initial state"));
@@ -179,6 +180,7 @@ impl Model {
             }
             Payload::Empty | Payload::Configuration(_) | Payload::Membership(_) => None,
             Payload::Expire { limit, until } => {
+                // v2 TTLs expire first, and v3 leases use what is left of the entry's limit.
                 let (until, limit) = (stamp.min(*until), *limit as usize);
                 let nodes = self.expire(until, limit);
                 let expired = nodes + self.expire_leases(until, limit - nodes);
@@ -187,6 +189,7 @@ impl Model {
                 None
             }
             Payload::Renew { since } => {
+                // Restart the v2 TTLs, then the v3 leases, that were granted at or after `since`.
                 self.renew(*since);
                 self.restart_leases(*since);
                 None
@@ -195,12 +198,15 @@ impl Model {
         };
         self.response_cache.evict(stamp, &self.settings);
         self.cached_counts.push(self.response_cache.responses.len());
-        // Raising the limit does not bring evicted events back.
+        // Compute the oldest v2 event that the `history_events` limit (0 for none) retains. It
+        // never moves back, because raising the limit does not restore evicted events.
         let before = self.oldest_by_count.last().copied().unwrap_or_default();
         let by_count = match self.settings.history_events {
             0 => 0,
             // The current entry's events stay, for watchers that are caught up.
-            events_max => (self.revision() + 1).saturating_sub(events_max).min(first),
+            events_max => (self.revision() + 1)
+                .saturating_sub(events_max)
+                .min(first_v2_index),
         };
         self.oldest_by_count.push(before.max(by_count));
         self.results.push(result);
@@ -304,7 +310,7 @@ impl Model {
         latest.expect("the first version is at index 0")
     }
 
-    /// The oldest event that the count limit retains at `index`.
+    /// The v2 index of the oldest event that `Settings::history_events` retains at `index`.
     #[must_use]
     pub fn oldest_by_count(&self, index: Index) -> Option<u64> {
         self.oldest_by_count.get(to_usize(index.0)).copied()
@@ -389,6 +395,8 @@ impl Model {
         if change.path == *path {
             return true;
         }
+        // A recursive watch omits hidden nodes below its path: those with a name that starts with
+        // `_`.
         if let Some(names) = relative_path(&change.path, path) {
             return recursive
                 && !names
@@ -449,6 +457,8 @@ impl Model {
         Refusal::NotFound(first)
     }
 
+    /// `node` with `depth` levels of its children, without hidden ones (whose names start with
+    /// `_`).
     fn listing(&self, at: Index, path: &Path, node: &Node, depth: usize) -> Found {
         let mut children = Vec::new();
         if node.value.is_none() && depth > 0 {

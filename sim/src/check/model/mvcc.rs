@@ -29,6 +29,7 @@ impl<At: Ord, T> Timeline<At, T> {
         self.0.push((at, value));
     }
 
+    /// The latest value that was set at or before `at`. Setting `None` deletes the item.
     pub(super) fn get(&self, at: At) -> Option<&T> {
         let after = self.0.partition_point(|(since, _)| *since <= at);
         self.0[..after].last()?.1.as_ref()
@@ -177,10 +178,12 @@ impl Mvcc {
             .filter_map(move |(&id, lease)| Some((id, *lease.get(at)?)))
     }
 
+    /// All keys that exist at `revision`.
     pub(crate) fn all(&self, revision: i64) -> impl Iterator<Item = &KeyValue> {
         self.keys.values().filter_map(move |key| key.get(revision))
     }
 
+    /// The keys that are attached to `lease` at `revision`.
     pub(crate) fn attached(&self, revision: i64, lease: i64) -> Vec<Value> {
         self.all(revision)
             .filter(|kv| lease != 0 && kv.lease == lease)
@@ -267,6 +270,7 @@ impl Mvcc {
         Ok(())
     }
 
+    /// Checks that `revision` can be read after the entry `at`. Zero or less means the current one.
     pub(crate) fn check_revision(&self, at: Index, revision: i64) -> Result<(), Error> {
         if revision > self.revision_at(at) {
             Err(Error::FutureRevision)
@@ -296,13 +300,14 @@ impl Mvcc {
 
     /// Counts, filters, sorts and limits, in that order. `revision` is the current one.
     pub(crate) fn range(&self, revision: i64, range: &Range) -> OpResult {
-        let at = if range.revision > 0 {
+        let read_revision = if range.revision > 0 {
             range.revision
         } else {
             revision
         };
-        let mut kvs = self.scan(at, &range.keys);
+        let mut kvs = self.scan(read_revision, &range.keys);
         let count = kvs.len() as i64;
+        // As in etcd, a maximum or a `limit` of 0 means that there is none.
         let is_within = |value, min, max| value >= min && (max == 0 || value <= max);
         kvs.retain(|kv| {
             !range.count_only
@@ -348,6 +353,8 @@ impl Mvcc {
 
     fn compare_holds(&self, revision: i64, compare: &Compare) -> bool {
         let mut kvs = self.scan(revision, &compare.keys);
+        // As in etcd, a missing key fails every comparison of its value, and has 0 in all other
+        // fields.
         if kvs.is_empty() {
             if matches!(compare.target, Target::Value(_)) {
                 return false;
@@ -372,6 +379,8 @@ impl Mvcc {
     }
 }
 
+/// As in etcd, an empty `end` selects one key, and an `end` of one zero byte all keys from `key`
+/// on.
 fn contains(range: &KeyRange, key: &Value) -> bool {
     if range.end.is_empty() {
         return *key == range.key;

@@ -3,6 +3,9 @@
 //!
 //! The real store removes history in whole files (slices), which the model does not have. So the
 //! model knows only the minimum that a purge must remove.
+//!
+//! In this file, `revision` is a v3 revision. `self.revision()` and `self.revision_at()`, despite
+//! their names, return v2 indexes.
 
 use quorate_core::Index;
 use quorate_core::store::Refusal;
@@ -28,10 +31,12 @@ impl Model {
         }
         let purged = self.v3.purge(at).revision;
         if revision > purged {
-            // v2 history is cleared through the first event of the last purged revision.
-            let revision_at = |index| self.v3.revision_at_v2_index(index);
-            let is_purged =
-                |&index: &u64| revision_at(index) <= revision && revision_at(index - 1) < revision;
+            // v2 history is cleared through the first event of the last purged revision. If the v2
+            // events 7, 8 and 9 have the revisions 4, 5 and 5, a purge of 5 clears through 8.
+            let v3_revision_of = |index| self.v3.revision_at_v2_index(index);
+            let is_purged = |&index: &u64| {
+                v3_revision_of(index) <= revision && v3_revision_of(index - 1) < revision
+            };
             let last = (1..=self.revision()).rfind(is_purged).unwrap_or(0);
             let cleared = self.cleared_through(at).max(last);
             self.cleared.set(self.current_entry(), Some(cleared));
@@ -45,21 +50,22 @@ impl Model {
         Ok(Reply::Done)
     }
 
-    /// Replaces each cached response that has an event or an error with the error `Expired`.
+    /// Replaces each cached response that has an event or an error with the error `Expired`,
+    /// because both can contain an old value.
     fn redact_responses(&mut self) {
         let mut cached = std::mem::take(&mut self.response_cache.responses);
         for response in cached
             .iter_mut()
             .filter(|it| it.result != CommandResult::Done)
         {
-            let revision = self
+            let v2_index = self
                 .revision_at(response.origin)
                 .expect("the entry was applied");
-            response.result = CommandResult::Refused(Refusal::Expired, revision);
+            response.result = CommandResult::Refused(Refusal::Expired, v2_index);
             response.bytes = weight::row_size(
                 &response.request,
                 (response.last_used, response.last_used_at),
-                revision,
+                v2_index,
                 &response.result,
                 None,
             );

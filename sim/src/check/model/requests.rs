@@ -1,7 +1,8 @@
 //! The reference model's cache of responses, which makes retried requests idempotent.
 //!
 //! A request ID is *numbered* (a session and a sequence number) or *opaque* (arbitrary bytes).
-//! `ClientRequest::Passed` is an opaque ID on a forwarded write.
+//! `ClientRequest::Passed` is an opaque ID on a forwarded write. A numbered request also carries
+//! `acked`, the sequence number through which its session needs no more responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +56,8 @@ impl ResponseCache {
             .map(|cached| cached.origin)
     }
 
-    /// Looks up the cached response to `request` for the entry `at`, stamped `now`.
+    /// Looks up the cached response to `request` for the entry `at`, stamped `now`. Also drops the
+    /// responses that `request` acknowledges. `age` is how long a response may be cached.
     pub(super) fn lookup(
         &mut self,
         request: &ClientRequest,
@@ -63,7 +65,7 @@ impl ResponseCache {
         now: ClusterTime,
         age: Duration,
     ) -> Lookup {
-        let mut evicted = 0;
+        let mut evicted_sequence = 0;
         if let ClientRequest::Numbered {
             client,
             sequence,
@@ -71,7 +73,7 @@ impl ResponseCache {
         } = request
         {
             // A request cannot acknowledge its own response or later ones.
-            evicted = self.drop_through(*client, (*acked).min(sequence.saturating_sub(1)));
+            evicted_sequence = self.drop_through(*client, (*acked).min(sequence.saturating_sub(1)));
         }
         let mut cached = self.responses.iter();
         let mut found = cached.position(|cached| same_request(request, &cached.request));
@@ -99,7 +101,9 @@ impl ResponseCache {
             return Lookup::Cached(result);
         }
         let was_evicted = match request {
-            ClientRequest::Numbered { sequence, .. } => *sequence <= evicted,
+            ClientRequest::Numbered { sequence, .. } => *sequence <= evicted_sequence,
+            // The cache does not remember which opaque IDs it evicted. So any evicted response from
+            // after the entry `since` may have been this request's.
             ClientRequest::Passed { since, .. } => self.last_opaque_evicted > *since,
             ClientRequest::Opaque(_) => false,
         };
@@ -113,8 +117,9 @@ impl ResponseCache {
     /// Evicts responses over the age, count or size limit, oldest first and a bounded number per
     /// entry. The limits apply separately to numbered and opaque requests.
     pub(super) fn evict(&mut self, now: ClusterTime, settings: &Settings) {
-        self.evict_kind(false, now, settings);
-        self.evict_kind(true, now, settings);
+        for numbered in [false, true] {
+            self.evict_kind(numbered, now, settings);
+        }
     }
 
     fn evict_kind(&mut self, numbered: bool, now: ClusterTime, settings: &Settings) {

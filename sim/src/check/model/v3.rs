@@ -1,6 +1,12 @@
 //! Applies v3 requests, lease expiries and the activation of the v3 API (cluster format 3) to the
 //! reference model.
 //!
+//! The model has three counters. `self.v3.revision` is the v3 revision, or 0 before activation.
+//! `self.revision()`, despite its name, is the v2 index. An [`Index`] is a position in the Raft
+//! log: the model keeps its state after each entry, so `self.applied()` selects the state before
+//! the current command, and `self.current_entry()` the state that this command is building.
+//!
+//! The model stores v2 nodes and v3 keys apart, so each v3 change is *mirrored* to the v2 tree.
 //! The calls on `marks` only record which rare situations a run has covered.
 
 use std::time::Duration;
@@ -14,6 +20,9 @@ use quorate_core::{ClusterTime, Index};
 use super::{Lease, Model};
 use crate::marks::CoverageMark;
 
+/// The v2 indexes that a new cluster uses up without writing a key.
+const RESERVED_V2_INDEXES: u64 = 2;
+
 /// The revision in a response's header, and the response.
 pub(crate) type V3Response = (i64, Result<Reply, Error>);
 
@@ -23,7 +32,8 @@ impl Model {
         self.v3_responses.get(&index)
     }
 
-    /// Activates v3. Each existing v2 key gets revisions that are derived from its v2 indexes.
+    /// Activates v3. The v2 index `i` becomes the revision `i + 1`, both for the store and for each
+    /// existing key, because v2 counts from 0 and v3 from 1.
     pub(super) fn activate_v3(&mut self) {
         let keys = self.paths().filter_map(|path| {
             let node = self.node(path)?;
@@ -39,14 +49,15 @@ impl Model {
         let keys: Vec<_> = keys.collect();
         self.marks
             .add_if(keys.len() > 2, CoverageMark::ActivatedWithKeys);
-        // A new cluster uses up two v2 indexes, and still starts at revision 1.
-        let is_new = keys.is_empty() && self.revision() <= 2;
-        let last = if is_new {
-            0
+        // A new cluster starts at revision 1, as in etcd, although its v2 index may be above 0.
+        let v2_index = self.revision();
+        let is_new = keys.is_empty() && v2_index <= RESERVED_V2_INDEXES;
+        let first_revision = if is_new {
+            1
         } else {
-            self.revision().cast_signed()
+            v2_index.cast_signed() + 1
         };
-        self.v3.restart(self.current_entry(), last + 1);
+        self.v3.restart(self.current_entry(), first_revision);
         keys.into_iter().for_each(|kv| self.v3.insert(kv));
     }
 
@@ -55,24 +66,28 @@ impl Model {
         reason = "the other requests never enter the log"
     )]
     pub(super) fn v3_request(&mut self, call: &Call) -> Result<Reply, Error> {
-        let at = self.applied();
+        let last_applied = self.applied();
         match call.request {
             _ if self.v3.revision == 0 => Err(Error::NotCapable),
             _ if self.forbids_write(call) => Err(Error::PermissionDenied),
             Request::Kv(ref op) => {
-                self.v3.check(at, op)?;
+                self.v3.check(last_applied, op)?;
                 Ok(Reply::Kv(self.execute(op)))
             }
-            Request::Compact(revision) if revision <= self.v3.compacted(at) => {
+            Request::Compact(revision) if revision <= self.v3.compacted(last_applied) => {
                 Err(Error::Compacted)
             }
             Request::Compact(revision) if revision > self.v3.revision => Err(Error::FutureRevision),
             Request::Compact(revision) => {
-                self.v3.compactions.set(at.next(), Some(revision));
+                self.v3
+                    .compactions
+                    .set(self.current_entry(), Some(revision));
                 Ok(Reply::Done)
             }
             Request::Purge(revision) => self.purge(revision),
-            Request::Grant { id, .. } if self.v3.lease(at, id).is_some() => Err(Error::LeaseExists),
+            Request::Grant { id, .. } if self.v3.lease(last_applied, id).is_some() => {
+                Err(Error::LeaseExists)
+            }
             Request::Grant { id, ttl } => {
                 self.start_lease(
                     id,
@@ -82,15 +97,19 @@ impl Model {
                 Ok(Reply::Lease { id, ttl })
             }
             Request::Revoke(id) => {
-                self.v3.lease(at, id).ok_or(Error::LeaseNotFound)?;
+                self.v3
+                    .lease(last_applied, id)
+                    .ok_or(Error::LeaseNotFound)?;
                 self.end_lease(id, Action::Delete);
                 Ok(Reply::Done)
             }
             Request::Renew(ref ids) => {
                 self.marks
                     .add_if(ids.len() > 1, CoverageMark::KeepalivesBatched);
+                // A keepalive needs write permission on every key that is attached to the lease.
+                let needs_write = true;
                 let renew = |&id| {
-                    if self.may_use_lease(at, call.user.as_deref(), true, id) {
+                    if self.may_use_lease(last_applied, call.user.as_deref(), needs_write, id) {
                         Ok(self.keep_alive(id))
                     } else {
                         Err(Error::PermissionDenied)
@@ -101,16 +120,20 @@ impl Model {
             Request::Import { revision, ref kvs } => {
                 if kvs
                     .iter()
-                    .any(|kv| kv.lease != 0 && self.v3.lease(at, kv.lease).is_none())
+                    .any(|kv| kv.lease != 0 && self.v3.lease(last_applied, kv.lease).is_none())
                 {
                     return Err(Error::LeaseNotFound);
                 }
-                self.v3
-                    .restart(at.next(), (self.v3.revision + 2).max(revision + 1));
+                // An import makes no watch events. The store therefore skips at least one revision:
+                // the gap ends open watches, which would otherwise miss the imported keys.
+                let skipped_revision = self.v3.revision + 1;
+                let new_revision = skipped_revision.max(revision) + 1;
+                self.v3.restart(self.current_entry(), new_revision);
                 self.marks.add_if(!kvs.is_empty(), CoverageMark::Imported);
                 for kv in kvs {
                     self.v3.insert(kv.clone());
-                    self.mirror_put_to_v2(&kv.key, false);
+                    let keeps_v2_ttl = false;
+                    self.mirror_put_to_v2(&kv.key, keeps_v2_ttl);
                 }
                 Ok(Reply::Done)
             }
@@ -118,6 +141,7 @@ impl Model {
         }
     }
 
+    /// Runs an operation that `Mvcc::check` has accepted.
     fn execute(&mut self, op: &Op) -> OpResult {
         match op {
             Op::Range(range) => self.v3.range(self.v3.revision, range),
@@ -134,6 +158,7 @@ impl Model {
                 }
             }
             Op::Txn(txn) => {
+                // As in etcd, even a nested transaction compares with the state before the request.
                 let (succeeded, ops) = self.v3.branch(self.v3.revision_at(self.applied()), txn);
                 // For coverage only: note a transaction that is a compare-and-swap of one key.
                 if let ([compare], [Op::Put(put)]) = (&txn.compare[..], &txn.success[..])
@@ -153,9 +178,14 @@ impl Model {
 
     fn put_key(&mut self, put: &Put) -> OpResult {
         let old = self.v3.get(&put.key).cloned();
-        let previous_if = |is_reused| old.as_ref().filter(|_| is_reused);
-        let value = previous_if(put.ignore_value).map_or(&put.value, |old| &old.value);
-        let lease = previous_if(put.ignore_lease).map_or(put.lease, |old| old.lease);
+        let value = match &old {
+            Some(old) if put.ignore_value => &old.value,
+            Some(_) | None => &put.value,
+        };
+        let lease = match &old {
+            Some(old) if put.ignore_lease => old.lease,
+            Some(_) | None => put.lease,
+        };
         self.v3.put(&put.key, value.clone(), lease);
         self.mirror_put_to_v2(&put.key, put.ignore_lease);
         OpResult::Put {
@@ -164,7 +194,7 @@ impl Model {
         }
     }
 
-    /// Returns the TTL, or 0 for an unknown lease.
+    /// Renews a lease. Returns its TTL in seconds, or 0 for an unknown lease.
     fn keep_alive(&mut self, id: i64) -> i64 {
         let Some(lease) = self.v3.lease(self.current_entry(), id) else {
             return 0;
@@ -186,20 +216,27 @@ impl Model {
         }
     }
 
+    /// Sets the deadline of lease `id` to `granted` from now. `by` is the log entry to record as
+    /// having granted it.
     fn start_lease(&mut self, id: i64, granted: Duration, by: Index) {
-        let (at, deadline) = (self.current_entry(), self.clock + granted);
+        let (entry, deadline) = (self.current_entry(), self.clock + granted);
         let lease = Lease {
             granted,
             deadline,
             by,
         };
-        self.v3.leases.entry(id).or_default().set(at, Some(lease));
+        self.v3
+            .leases
+            .entry(id)
+            .or_default()
+            .set(entry, Some(lease));
         for key in self.v3.attached(self.v3.revision, id) {
             self.mirror_lease_to_v2(&key, lease);
         }
     }
 
-    /// Expires up to `limit` leases, each in its own revision, and returns their number.
+    /// Expires up to `limit` leases that are due by `until`, each in its own revision, and returns
+    /// their number.
     pub(super) fn expire_leases(&mut self, until: ClusterTime, limit: usize) -> usize {
         let mut due = Vec::from_iter(
             self.v3
@@ -216,7 +253,7 @@ impl Model {
     }
 
     fn end_lease(&mut self, id: i64, action: Action) {
-        let (at, keys) = (self.current_entry(), self.v3.attached(self.v3.revision, id));
+        let (entry, keys) = (self.current_entry(), self.v3.attached(self.v3.revision, id));
         self.marks.add_if(
             action == Action::Expire && keys.len() > 1,
             CoverageMark::SharedLeaseExpired,
@@ -224,7 +261,7 @@ impl Model {
         for key in keys {
             self.delete_key(&key, action);
         }
-        self.v3.leases.entry(id).or_default().set(at, None);
+        self.v3.leases.entry(id).or_default().set(entry, None);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Computes the stored size of the model's cached responses, on which their eviction depends. The
 //! store caches the response to each request that has an ID, as one row of its tables.
+//!
+//! `Row::Answer` is that row. The `revision` fields of core's types below hold a v2 index.
 
 use std::sync::Arc;
 
@@ -12,13 +14,14 @@ use serde::Serialize;
 
 use super::{Change, CommandResult, Node, V3Response, returns_keys};
 
-/// The size of the row that caches `result` to `request`. `at` and `stamp` identify the entry,
-/// `revision` is the v2 index after it, and `change` is the response's event, if any.
+/// The size of the row that caches `result` to `request`. `at` and `stamp` are the index and
+/// the timestamp of the log entry,
+/// `v2_index` is the v2 index after it, and `change` is the response's event, if any.
 #[must_use]
 pub(super) fn row_size(
     request: &ClientRequest,
     (at, stamp): (Index, ClusterTime),
-    revision: u64,
+    v2_index: u64,
     result: &CommandResult,
     change: Option<&Change>,
 ) -> u64 {
@@ -34,25 +37,26 @@ pub(super) fn row_size(
             let change = change.expect("a change has an event");
             Ok(Some(Arc::new(event(change, stamp))))
         }
-        CommandResult::Refused(reason, revision) => Err(StoreError {
+        CommandResult::Refused(reason, v2_index) => Err(StoreError {
             reason: reason.clone(),
-            revision: V2Index(*revision),
+            revision: V2Index(*v2_index),
         }),
     };
     let row = Row::Answer(Arc::new(CachedResponse {
         at,
         stamp,
-        revision: V2Index(revision),
+        revision: V2Index(v2_index),
         outcome,
     }));
     (key.encode().len() + row.encode().len()) as u64
 }
 
-/// The bytes that a v3 response adds to [`CommandResult::Done`]. It is stored as the value of a
-/// blank event.
+/// The bytes that a v3 response adds to the row for [`CommandResult::Done`]. The store encodes the
+/// response, and keeps it as the value of an otherwise blank event.
 pub(super) fn v3_response_size((revision, reply): &V3Response) -> u64 {
     /// The encoded size of that event without its value, in bytes.
     const BLANK_EVENT: u64 = 14;
+    // A response that returns keys is too large to cache, so a retry gets `ResultLost`.
     let stored = if returns_keys(reply) {
         &Err(Error::ResultLost)
     } else {
@@ -84,6 +88,7 @@ fn event(change: &Change, at: ClusterTime) -> Event {
 }
 
 fn node_state(node: &Node) -> NodeState {
+    // A v2 TTL is stored as a private lease. A *mirrored* lease is the v2 view of a v3 lease.
     let lease = node.lease.map(|lease| store::Lease {
         id: if lease.is_mirrored() {
             LeaseId(0)
@@ -101,7 +106,7 @@ fn node_state(node: &Node) -> NodeState {
     }
 }
 
-/// A v2 command makes one event, so its sub-index is zero.
+/// The ID of the event with this v2 index. `sub` is zero, because a v2 command makes one event.
 const fn change_id(index: u64) -> ChangeId {
     ChangeId {
         revision: V2Index(index),

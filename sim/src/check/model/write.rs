@@ -1,7 +1,10 @@
 //! Applies commands, v2 writes and v2 expiries to the reference model.
 //!
-//! `self.revision()` is the v2 index. `Content::Kept` is a TTL refresh. The `mirror` module
-//! explains shadowed keys and transient directories.
+//! `self.revision()` is the v2 index, and `self.v3.revision` the v3 revision. `Content::Kept` is a
+//! TTL refresh. A node without a value is a directory. The calls on `marks` record test coverage.
+//!
+//! Each v2 write is *mirrored* to the model's v3 keys. A v3 key is *shadowed* if a v2 directory has
+//! its path, and a directory is *transient* if it exists only as the parent of v3 keys.
 
 use std::time::Duration;
 
@@ -17,6 +20,7 @@ use crate::check::to_usize;
 use crate::marks::CoverageMark;
 
 impl Model {
+    /// Executes `command` unless it is a retry, and caches its response if it has a request ID.
     pub(super) fn apply_command(&mut self, command: &Command) -> CommandResult {
         if let Some(result) = self.result_without_executing(command) {
             *self.executed.last_mut().expect("the entry has begun") = false;
@@ -141,6 +145,8 @@ impl Model {
         let old = self.node(path).cloned();
         let index = self.revision() + 1;
         let is_directory = old.as_ref().is_some_and(|node| node.value.is_none());
+        // A conditional update needs an existing node, and so does a refresh that does not ask for
+        // `prevExist=false`.
         let needs_old = !matches!(put.when, When::Always | When::Missing)
             || (put.content == Content::Kept && put.when == When::Always);
         if needs_old && old.is_none() {
@@ -199,8 +205,10 @@ impl Model {
             stored.modified = old.as_ref().expect("the directory exists").modified;
         }
         self.write(path, Some(stored));
+        // Watchers are not notified of a refresh, unless it creates the key.
         let visible = put.content != Content::Kept || action == Action::Create;
-        self.mirror_put_to_v3(path, !visible);
+        let is_refresh = !visible;
+        self.mirror_put_to_v3(path, is_refresh);
         self.record_change(action, visible, path, node, old);
         Ok(CommandResult::Changed(index))
     }
@@ -220,8 +228,9 @@ impl Model {
         };
         self.make_parents(&path, index);
         self.write(&path, Some(node.clone()));
-        self.mirror_put_to_v3(&path, false);
-        self.record_change(Action::Create, true, &path, node, None);
+        let (is_refresh, visible) = (false, true);
+        self.mirror_put_to_v3(&path, is_refresh);
+        self.record_change(Action::Create, visible, &path, node, None);
         Ok(CommandResult::Changed(index))
     }
 
@@ -283,6 +292,8 @@ impl Model {
 
     /// Restarts the TTLs granted at or after `since`.
     pub(super) fn renew(&mut self, since: ClusterTime) {
+        // A TTL was granted at `deadline - granted`. The two filters test that this is not before
+        // `since`.
         let recent = self
             .leased()
             .filter(|(_, _, lease)| lease.deadline.since(since) >= lease.granted)
@@ -321,7 +332,8 @@ impl Model {
         }
         self.removed_below.insert(self.revision() + 1, subtree);
         self.write(path, None);
-        self.record_removal(action, true, path, old);
+        let visible = true;
+        self.record_removal(action, visible, path, old);
         self.after_removal(path);
     }
 
@@ -336,6 +348,7 @@ impl Model {
         self.record_change(action, visible, path, node, Some(old));
     }
 
+    /// Records a v2 event under the next v2 index. Watches deliver it only if it is `visible`.
     pub(super) fn record_change(
         &mut self,
         action: Action,
@@ -361,6 +374,7 @@ impl Model {
         });
     }
 
+    /// Creates the missing ancestors of `path` as directories, with the v2 index `index`.
     pub(super) fn make_parents(&mut self, path: &Path, index: u64) {
         let missing: Vec<_> = path
             .ancestors()
@@ -371,6 +385,7 @@ impl Model {
         }
     }
 
+    /// Sets the current entry's version of `path`. `None` deletes the node.
     pub(super) fn write(&mut self, path: &Path, node: Option<Node>) {
         let by = self.current_entry();
         let versions = self.versions.entry(path.clone()).or_default();

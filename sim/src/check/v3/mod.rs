@@ -3,6 +3,10 @@
 //!
 //! Real-time order, retries and lease timing are checked as for v2, in [`super::linearizability`]
 //! and [`super::ttl`].
+//!
+//! A store's *floor* is the oldest v3 revision that it serves. `Store::revision` and
+//! `Store::oldest_available` return v2 indexes. v2 and v3 share one history, so dropping old v2
+//! events raises the floor too.
 
 pub(crate) mod request;
 mod response;
@@ -62,6 +66,7 @@ impl Checks {
             let expected = self.expected_read(at, store.clock(), &request);
             let (found, _) = store
                 .read_v3(&request.into())
+                // These reads are of the current state, so they must not need a history file.
                 .evaluate(|_| Err(HistoryLost));
             ensure(found == expected, "A2", &[node_index], || {
                 format!("at index {at}, n{node_index} has {found:?}; expected {expected:?}")
@@ -99,12 +104,16 @@ fn revision_matches(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
 /// revision, or a lack of disk space, push it out of the history.
 fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store, model) = (apply.node_index, apply.replica.store(), &checks.model);
-    let last_dropped = store.oldest_available().0.saturating_sub(1);
+    let last_dropped_v2_index = store.oldest_available().0.saturating_sub(1);
+    // The floor must lie in `floor_min..=floor_max`. The minimum follows from the committed
+    // compactions, imports and purges. The maximum also allows for dropped v2 events: if the last
+    // one belonged to revision 7, the floor may be 8.
     let floor_min = model.v3.floor(apply.index).max(1);
-    let mut floor_max = floor_min.max(model.v3.revision_at_v2_index(last_dropped) + 1);
+    let mut floor_max = floor_min.max(model.v3.revision_at_v2_index(last_dropped_v2_index) + 1);
     // The revision of an activation or import may have no v2 event.
-    floor_max = floor_max.max(model.v3.revision_at_v2_index(last_dropped + 1));
-    // The newest revision must stay available, apart from the exceptions above.
+    floor_max = floor_max.max(model.v3.revision_at_v2_index(last_dropped_v2_index + 1));
+    // The newest revision must stay available if the entry of the last v2 event (`by`) made it,
+    // unless history was evicted for disk space or purged.
     let last_change = model.change_at(store.revision().0);
     let last_event_has_newest_revision = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());

@@ -33,6 +33,8 @@ impl Checks {
                 .entry(if requested > 0 { requested } else { revision })
                 .or_insert(hash);
         }
+        // Revision 0 means that v3 is not active. Every request then fails with `NotCapable`, which
+        // `expected_read` returns.
         let is_write = revision > 0 && !Access::of_v3(request).is_read();
         let expected = if !is_write {
             let result = if self.model.forbids_read(at, call) {
@@ -52,6 +54,9 @@ impl Checks {
         // The model has no history limits, so a member may have evicted a revision that the model
         // still has. A3 checks its floor, the oldest revision that it serves.
         let reads_evicted = reads_below(request, member.v3.floor.min(revision));
+        // A committed write may get `ResultLost` in place of a response that returns keys, if the
+        // member cannot produce those keys: they were evicted, the cached response for a retry
+        // omits them, or a snapshot skipped the entry.
         let may_lose_keys =
             is_write && (reads_evicted || is_retry || member.has_installed_snapshot);
         let is_expected = expected.as_ref().is_some_and(|(revision, expected)| {
@@ -63,6 +68,7 @@ impl Checks {
             response_revision == revision && (reply == expected || is_allowed_error)
         });
 
+        // Record test coverage.
         let marks = &mut self.model.marks;
         marks.add_if(revision == 0, CoverageMark::NotCapable);
         marks.add_if(is_retry && reply.is_ok(), CoverageMark::Replayed);
@@ -79,7 +85,8 @@ impl Checks {
         })
     }
 
-    /// The response to `request`, or `None` if the entry at `at` does not carry it out.
+    /// The model's response to the write `request`, or `None` if the committed entry at `at` holds
+    /// a different request.
     fn expected_write(&self, at: Index, request: &Request) -> Option<V3Response> {
         let Payload::Command(command) = &self.ledger.get(at)?.payload else {
             return None;

@@ -2,7 +2,9 @@
 //! earlier events (A5), end only for a valid reason (A6), and catch up (A7). `docs/simulation.md`
 //! defines the IDs.
 //!
-//! A watch's *credit* is the number of bytes that its client is ready to receive.
+//! A watch's *credit* is the number of bytes that its client is ready to receive. A member may send
+//! a batch while the credit is positive, so the credit can become negative. A *stream* is one gRPC
+//! call with any number of watches. A member's *floor* is the oldest revision that it serves.
 
 use std::collections::BTreeMap;
 
@@ -35,13 +37,15 @@ struct Cursor {
     is_created: bool,
     /// The first revision that neither an event nor a progress notification has covered.
     next: i64,
-    /// No event through this revision is outstanding.
+    /// The revision through which `check_idle` has found no undelivered event. It can be ahead of
+    /// `next`, because revisions without a matching event send nothing.
     checked: i64,
     credit: i64,
     /// Credit that the driver took back at the revision `reclaimed_at`. It still covers the events
     /// through that revision, which may already have been queued.
     reclaimed: i64,
     reclaimed_at: i64,
+    /// Whether the member installed a snapshot while the watch was open. Used only for coverage.
     crossed_snapshot: bool,
     /// Whether a history file was unreadable (fault D10) while the watch was open.
     may_lose_history: bool,
@@ -131,6 +135,8 @@ impl Watches {
             })?;
             cursor.checked = revision;
         }
+        // A progress request may stay unanswered only while one of the stream's watches has no
+        // credit, or starts at a future revision.
         for &stream in self.requested.keys() {
             let mut cursors = self.open.values().filter(|it| it.stream == stream);
             let is_blocked = cursors.any(|it| it.credit <= 0 || it.next > revision + 1);
@@ -232,6 +238,8 @@ impl Checks {
         let Some(cursor) = watches.open.get_mut(&watch) else {
             return Ok(());
         };
+        // Updates that keep the watch open return from their arms. The others end it, and yield
+        // whether their reason is valid.
         let may_end = match *update {
             WatchUpdate::Created { revision } => {
                 let is_first = !std::mem::replace(&mut cursor.is_created, true);
@@ -278,6 +286,7 @@ impl Checks {
             }
             WatchUpdate::Compacted { compact_revision } => {
                 model.marks.add(CoverageMark::WatchCompacted);
+                // The watch must really need a revision that the member no longer has.
                 let needed = cursor.next.max(cursor.checked + 1);
                 cursor.is_created && needed < compact_revision && compact_revision <= member.floor
             }

@@ -2,6 +2,9 @@
 //! without a response, a lock call, or an expiry that was due.
 //!
 //! In `docs/simulation.md`, a revision without a cause violates L5, and an early expiry T1.
+//!
+//! The `Log` is the store's history as rebuilt from watch events, and the `Order` says when clients
+//! first observed each revision. A cause must precede that first observation.
 
 use std::collections::BTreeMap;
 
@@ -34,6 +37,8 @@ pub(super) fn check(
     order: &Order,
     leases: &mut Leases<'_>,
 ) -> Verdict {
+    // Collect the revision of each acknowledged write, and the earliest time at which each v2 value
+    // with a TTL may expire.
     let mut acknowledged = BTreeMap::new();
     let mut v2_deadlines = BTreeMap::new();
     for record in &history.records {
@@ -68,6 +73,8 @@ pub(super) fn check(
         {
             causes.push(Cause::Other);
         }
+        // If the events look like the end of a lease or of a v2 TTL: that cause, and the earliest
+        // time at which it may happen.
         let expiry = match (ended_lease(log, revision, events), &events[..]) {
             (Some(id), _) => Some((Cause::LeaseEnded(id), leases.earliest_end(id))),
             (None, [event]) if event.is_delete => {
@@ -83,8 +90,9 @@ pub(super) fn check(
         {
             causes.push(cause);
         }
-        // Use up a call, or record the end of a lease, only if it is the sole possible cause. A
-        // guess among several could raise a false alarm later.
+        // An unanswered call takes effect at most once, so it is removed when it explains a
+        // revision. Do that, or record the end of a lease, only for the sole possible cause: a
+        // wrong guess among several could leave a later revision unexplained.
         match causes[..] {
             [] => return Err(unexplained_revision(events, observed, deadline)),
             [Cause::Unanswered(position)] => _ = unanswered.swap_remove(position),

@@ -52,6 +52,7 @@ impl<'a> Leases<'a> {
             Response::V3(revision, Reply::Done | Reply::TimeToLive { granted: 0, .. }) => {
                 return self.on_ended(id, *at, Some(revision));
             }
+            // A keepalive or another call did not find the lease.
             Response::V3(_, Reply::Lease { ttl: ..=0, .. })
             | Response::Rejected(Error::LeaseNotFound) => return self.on_ended(id, *at, None),
             Response::V3(_, Reply::Lease { ttl, .. }) => {
@@ -80,12 +81,15 @@ impl<'a> Leases<'a> {
         lease.ended_by_revision = earliest(lease.ended_by_revision, revision);
     }
 
-    /// The first moment at which the lease may end.
+    /// The first moment at which the lease may end: its promised deadline, or an earlier
+    /// revocation.
     pub(super) fn earliest_end(&self, id: i64) -> Time {
         let end = |lease: &Lease<'_>| earliest(lease.revoked_at, Some(lease.deadline));
         self.0.get(&id).and_then(end).unwrap_or_default()
     }
 
+    /// Checks each lease that has ended: it did not end early (T1 in `docs/simulation.md`), no call
+    /// that began afterwards found it (L3), and no key remains or becomes attached to it (A2).
     pub(super) fn check(&self, log: &Log) -> Verdict {
         for (&id, lease) in &self.0 {
             let Some(ended) = lease.ended_at else {

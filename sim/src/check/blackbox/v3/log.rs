@@ -1,4 +1,8 @@
 //! Rebuilds the store's history from watch events, and checks each watch against it.
+//!
+//! The `Log` here is a list of revisions, not the Raft log. The IDs in failures, which
+//! `docs/simulation.md` defines, stand for wrong v3 events (A4), a progress notification that skips
+//! events (A5), and wrong v2 events (W1).
 
 use std::collections::BTreeMap;
 
@@ -44,6 +48,7 @@ impl Log {
         for watch in watches {
             log.merge(watch)?;
         }
+        // Replay the events on the model, which derives each key's version and previous state.
         for (&revision, events) in &log.revisions {
             log.model.revision = revision - 1;
             log.model.begin();
@@ -173,6 +178,7 @@ impl Log {
     /// Runs `op` on `state`. As in etcd, all comparisons see the revision `before` the request.
     fn execute(&self, state: &mut Mvcc, before: i64, op: &Op) -> OpResult {
         match op {
+            // `state` has no history, so a read at an explicit revision uses the full model.
             Op::Range(range @ Range { revision: 1.., .. }) => {
                 self.model.range(state.revision, range)
             }
@@ -181,9 +187,14 @@ impl Log {
                 let old = state
                     .scan(state.revision, &KeyRange::new(&put.key, b""))
                     .pop();
-                let kept = |is_kept| old.as_ref().filter(|_| is_kept);
-                let value = kept(put.ignore_value).map_or(&put.value, |old| &old.value);
-                let lease = kept(put.ignore_lease).map_or(put.lease, |old| old.lease);
+                let value = match &old {
+                    Some(old) if put.ignore_value => &old.value,
+                    Some(_) | None => &put.value,
+                };
+                let lease = match &old {
+                    Some(old) if put.ignore_lease => old.lease,
+                    Some(_) | None => put.lease,
+                };
                 state.put(&put.key, value.clone(), lease);
                 OpResult::Put {
                     revision: state.revision,

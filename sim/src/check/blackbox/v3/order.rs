@@ -39,13 +39,14 @@ impl Order {
         Self { observations }
     }
 
-    /// The highest revision that a client observed before `time`.
+    /// The highest revision that a client observed before `time`. The first observation is the
+    /// revision at which the history starts, so there always is one.
     pub(super) fn highest_before(&self, time: Time) -> i64 {
         let before = self.observations.partition_point(|&(at, _)| at < time);
         self.observations[before.saturating_sub(1)].1
     }
 
-    /// When a client first observed `revision` or a later one.
+    /// When a client first observed `revision` or a later one, or the end of time if none did.
     pub(super) fn first_observed_at(&self, revision: i64) -> Time {
         let below = self.observations.partition_point(|&(_, it)| it < revision);
         self.observations

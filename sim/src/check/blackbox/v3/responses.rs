@@ -1,5 +1,8 @@
 //! Checks each response against the store's state at its revision (A1), against the events that
 //! watches delivered (A4), and against real-time order (L3). `docs/simulation.md` defines the IDs.
+//!
+//! A `Record` is one call with its response, if one arrived. The `Log` is the store's history as
+//! rebuilt from watch events, and the `Order` says when clients first observed each revision.
 
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Error, KeyRange, Op, OpResult, Reply, Request};
@@ -29,6 +32,8 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
     }
     match (&record.call, response) {
         (Call::V3(request @ Request::Kv(op)), Response::V3(revision, Reply::Kv(result))) => {
+            // A write ran on the revision before the one in its response. A serializable (local)
+            // read may be stale.
             let before = revision - i64::from(has_written(result));
             if Access::of_v3(request) != Access::LocalRead {
                 check_not_stale(before)?;
@@ -66,6 +71,7 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
             })
         }
         (Call::V2Set { key, value, .. }, Response::V2Done) => match log.revision_of(key, value) {
+            // The write ran on the revision before the one that it created.
             Some(revision) => check_not_stale(revision - 1),
             None => fail("A4", format!("{record}, but no watch delivered it")),
         },
@@ -111,7 +117,7 @@ fn has_written(result: &OpResult) -> bool {
     }
 }
 
-/// The keys that queue for the lock `name`.
+/// The keys that queue for the lock `name`: all with the prefix `name/` (`0` follows `/` in ASCII).
 pub(super) fn contenders(name: &Value) -> KeyRange {
     KeyRange::new(&[name, &b"/"[..]].concat(), &[name, &b"0"[..]].concat())
 }
