@@ -1,7 +1,11 @@
 //! Injects the faults that occur at scheduled times.
 //!
 //! A run either draws its faults at random or follows a *plan*, which also names their targets. The
-//! *added* kinds of fault are those that the published [`Fault`] enum does not have.
+//! *added* kinds of fault are those that the published [`Fault`] enum does not have. IDs such as P1
+//! name the faults in `faults::catalog`.
+//!
+//! `count` numbers the injections of one kind. Injection n uses random draw 2n for its time (in
+//! `injector`), and draw 2n + 1 for everything else.
 
 use std::time::Duration;
 
@@ -17,6 +21,16 @@ use crate::options::Profile;
 use crate::plan::LEADER_KILL;
 use crate::rng::Purpose;
 use crate::trace::event::Event;
+
+/// A leadership transfer draws one of this many variants. Three are unusual requests that the
+/// cluster may have to refuse, and the rest are ordinary.
+const TRANSFER_VARIANTS: u64 = 8;
+/// The target is any node, perhaps one that cannot lead.
+const RANDOM_TARGET: u64 = 0;
+/// The request goes to any node instead of the leader.
+const RANDOM_RECEIVER: u64 = 1;
+/// A second request follows at once.
+const SECOND_REQUEST: u64 = 2;
 
 impl Simulation {
     /// Injects a scheduled fault of an added kind, at the `planned` node or a random one.
@@ -122,7 +136,7 @@ impl Simulation {
                 }
             }
             Fault::TRANSFER_LEADERSHIP => return self.inject_transfer(injection),
-            // A member has no wall clock: core cannot ask for the time of day.
+            // Core never reads a wall clock, so a jump has no effect and is only recorded.
             Fault::CLOCK_JUMP_FORWARD | Fault::CLOCK_JUMP_BACK => {
                 injection.record(&mut self.ctx, node_index)
             }
@@ -142,7 +156,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Crashes a node (P1).
+    /// Crashes a node (P1): kills only its process one time in four, and otherwise cuts its power.
     fn crash_node(&mut self, mut injection: Injection) {
         let node_index = injection.node_index();
         if !self.nodes.is_running(node_index) {
@@ -164,7 +178,8 @@ impl Simulation {
             .record_and_count(injection.fault, Place::Cluster, injection.count);
         for node_index in 0..self.nodes.len() {
             let downtime = Duration::from_nanos(injection.draw.below(timeout_max));
-            // A machine whose process is down can still have unsynced writes.
+            // A machine whose process is down can still have unsynced writes, so it loses power
+            // too, but this fault schedules no restart for it.
             let is_down = self.nodes[node_index].is_down();
             self.crash(node_index, (!is_down).then_some(downtime));
         }
@@ -188,17 +203,15 @@ impl Simulation {
 
     /// Requests a leadership transfer (M8).
     fn inject_transfer(&mut self, mut injection: Injection) -> Verdict {
-        // Three of eight variants may have to be refused: 0 names a random target, 1 goes to a
-        // random node instead of the leader, and 2 is followed at once by a second request.
         let any_node = injection.draw.index(self.nodes.len());
-        let variant = injection.draw.below(8);
-        let target = if variant == 0 {
+        let variant = injection.draw.below(TRANSFER_VARIANTS);
+        let target = if variant == RANDOM_TARGET {
             any_node
         } else {
             injection.node_index()
         };
         let to = self.nodes[target].id;
-        let receiver = if variant == 1 {
+        let receiver = if variant == RANDOM_RECEIVER {
             Some(any_node)
         } else {
             self.nodes.leader()
@@ -208,7 +221,7 @@ impl Simulation {
         };
         injection.record(&mut self.ctx, injection.node_index());
         self.transfer_leadership(leader, to)?;
-        if variant == 2 {
+        if variant == SECOND_REQUEST {
             self.transfer_leadership(leader, self.nodes[any_node].id)?;
         }
         Ok(())
@@ -246,7 +259,8 @@ impl Simulation {
         self.snapshots().reset_transfers(node_index, other)
     }
 
-    /// Kills or partitions the leader, every two election timeouts.
+    /// Kills the leader, every two election timeouts. The `Rot` profile partitions it instead.
+    /// Plans record this as a crash whose number has the `LEADER_KILL` bit.
     pub(super) fn kill_leader(&mut self, count: u64) -> Verdict {
         let timeout_max = self.ctx.timeout_max();
         let isolates = self.ctx.options.run.profile == Profile::Rot;

@@ -8,6 +8,10 @@
 //! The *tables* hold the last checkpoint of the store. A *slice* is an immutable file that holds a
 //! part of the event history. A member that has lost log entries is under *repair*: it neither
 //! votes nor counts toward a quorum until the leader has sent them again.
+//!
+//! A disk *job* is a batch of operations that completes after one simulated latency. The *reserve*
+//! is disk space that is set aside, and released when the disk fills up. An *effect* is one output
+//! of the replica. IDs such as P2 name the faults in `faults::catalog`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -112,7 +116,8 @@ pub struct Process {
     pub received: Vec<Rc<SnapshotData>>,
     /// A snapshot that is replacing the tables, and the WAL write that follows.
     pub switching: Option<(Rc<SnapshotData>, Write)>,
-    /// The next timer, and a number that invalidates earlier ones.
+    /// When its timer is due, and the timer's number. Timer events with an older number are
+    /// ignored.
     pub alarm: (Option<Time>, u64),
     /// Whether a poll is scheduled.
     pub turn_pending: bool,
@@ -126,11 +131,12 @@ pub struct Process {
     pub taken: u64,
     /// Cancelled requests, which must get a response in the next poll.
     pub cancelled: BTreeSet<RequestId>,
-    /// The number of requests received before the last snapshot, which may hide their outcomes.
+    /// The number of requests received before the last snapshot was installed. The snapshot may
+    /// include their entries, in which case the member never learns their outcomes.
     pub hidden: u64,
     /// The nonce of its last read-index request.
     pub nonce: u64,
-    /// The number of injected messages (P7) that it is still expected to report.
+    /// The number of injected messages from unknown peers (P7) that it has yet to report.
     pub strangers: u32,
     /// The pending requests.
     pub requests: BTreeMap<RequestId, PendingRequest>,
@@ -143,7 +149,7 @@ pub struct Process {
 pub struct PendingRequest {
     /// The client's attempt.
     pub letter: Rc<Attempt>,
-    /// For a write, its submission number.
+    /// For a write, its submission number, under which the checkers know it.
     pub handed: Option<u64>,
 }
 
@@ -215,7 +221,7 @@ pub struct WalJob {
     pub full: bool,
     /// Whether it overwrites log entries.
     pub replaces: bool,
-    /// D11: its sync will fail.
+    /// Whether its sync will fail (D11).
     pub fails: bool,
 }
 
@@ -522,7 +528,8 @@ impl Process {
         self.turn_pending = false;
     }
 
-    /// Sets the timer to `at` and returns its new number, unless it is about to fire earlier.
+    /// Sets the timer to `at` and returns its new number, unless a timer that has not fired yet
+    /// is due no later than `at`.
     pub(super) fn set_timer(&mut self, now: Time, at: Time) -> Option<u64> {
         let (due, number) = &mut self.alarm;
         due.is_none_or(|due| due <= now || at < due).then(|| {
@@ -616,6 +623,8 @@ impl Process {
         if self.retry == Retry::Now {
             self.retry = Retry::Never;
         }
+        // Notes that the disk is full. Returns whether that released the reserve, in which case a
+        // failed operation is worth another try.
         let mut on_no_space = || {
             let releases = full_disk.on_no_space();
             if releases {
@@ -638,7 +647,8 @@ impl Process {
             has_space = or_full(self.wal.trim(below))?;
         }
         let replaces = self.replaces(&writes);
-        if !or_full(self.wal.append_all(&writes))? && on_no_space() {
+        let is_appended = or_full(self.wal.append_all(&writes))?;
+        if !is_appended && on_no_space() {
             or_full(self.wal.append_all(&writes))?;
         }
         if let Some((index, below)) = purge.request.take() {
@@ -646,11 +656,14 @@ impl Process {
         }
         let persisted = self.wal.persisted();
         let unwritten = writes.split_off(writes.partition_point(|write| write.seq <= persisted));
+        // Once everything is written, prepare the next WAL segment, which also needs space.
         let lacks_segment = unwritten.is_empty() && !or_full(self.wal.prepare())?;
         if lacks_segment {
             on_no_space();
         }
-        // A job has one result, so the replica hears of a full disk before the disk may recover.
+        // A job reports only its final state. If the disk filled up and recovered within one job,
+        // the replica would never learn of it. So a full disk may recover only after the replica
+        // was told (`self.disk_full`).
         if self.disk_full || !full_disk.is_full() {
             let allocate = || Ok::<_, WalError>(!lacks_segment && disk.borrow_mut().hold_reserve());
             full_disk.try_recover(!unwritten.is_empty(), allocate)?;
@@ -710,7 +723,7 @@ fn or_full(outcome: Result<(), WalError>) -> Result<bool, WalError> {
     }
 }
 
-/// The member ID of each node, by index.
+/// The member ID of each node, by index: the initial members, then the spare machines.
 pub(crate) fn node_ids(options: &Options) -> Vec<NodeId> {
     let spares = (options.members..options.nodes())
         .map(|node_index| NodeId(xxh3_64(&(node_index as u64).to_le_bytes())));

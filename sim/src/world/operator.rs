@@ -1,7 +1,8 @@
 //! The simulated operator: submits membership requests, and starts and stops the machines.
 //!
 //! A machine joins by *claiming* a member that was added before, which binds the member ID to its
-//! disk.
+//! disk. The *roster* is the simulator's view of the membership, and a `dead` machine is one that
+//! is switched off. IDs such as M6 name the faults in `faults::catalog`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,10 +45,12 @@ impl Topic {
 pub(super) struct Operator {
     /// Requests without a response and their deadlines, by the node that received them.
     pub pending: BTreeMap<(usize, RequestId), (MembershipChange, Time)>,
-    /// M6: how many configuration entries pass before one is interrupted.
+    /// How many more configuration entries a leader may append before a partition or crash
+    /// interrupts one (M6). `None` if no interruption is planned.
     pub interrupt_after: Option<u64>,
     /// Leadership transfers without a response, by node index and incarnation.
     pub transfers: BTreeSet<(usize, u64, RequestId)>,
+    /// The number of new peer URLs made up so far.
     pub urls_issued: u64,
 }
 
@@ -163,6 +166,8 @@ impl Simulation {
                 .members()
                 .get(&id)
                 .and_then(|it| it.identity.clone());
+            // This member's machine is off. If it was lost after joining, or another disk has
+            // claimed its ID, remove the member. Otherwise let the machine join.
             let is_taken = claimed_by.is_some_and(|identity| {
                 MembershipChange::Claim { id, identity }
                     != self.roster.claim(node_index, disk_id(node_index))

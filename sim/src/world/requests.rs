@@ -3,6 +3,12 @@
 //! A client's *operation* consists of one or more *attempts*, and each attempt that reaches a
 //! replica is a *request* there. `checks.witness` checks the operations for linearizability against
 //! the committed log, and `observations` records them for the black-box checker.
+//!
+//! The *fault phase* of a run is followed by a fault-free *heal phase*, in which an extra *probe*
+//! client tests that the cluster serves again. Clients with an index below `options.clients` are
+//! the ordinary ones. A *deferred* reply is evaluated some time after the replica produced it. The
+//! number passed with a fault to `injects` or `scale` is its probability in percent at full
+//! intensity.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -32,6 +38,13 @@ use crate::workload::client::{
     Attempt, AttemptId, GeneratedOperation, Pending, Started, Step, digest,
 };
 use crate::world::node::PendingRequest;
+
+/// The factor on the probe client's timeout, so that it waits until the heal phase's deadline.
+const PROBE_TIMEOUT_FACTOR: u32 = 100;
+/// The number of copies of a keepalive that arrive together in a burst.
+const BURST_COPIES: usize = 3;
+/// The longest pause between two operations of a burst.
+const BURST_THINK_NANOS_MAX: u64 = 2_000_000;
 
 /// Why an attempt ends without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,6 +140,7 @@ impl Simulation {
         node_index: usize,
     ) {
         self.clients[client].begun += 1;
+        // The operation's number combines the client and its count of operations, so it is unique.
         let number = ((client as u64) << 32) | self.clients[client].begun;
         self.checks.witness.on_invoke(number, invocation.clone());
         self.clients[client].pending = Some(Pending::new(number, invocation, node_index));
@@ -174,25 +188,26 @@ impl Simulation {
         self.observations
             .history
             .on_invoke(self.ctx.now, operation, pending.request());
+        // Attempt n uses draw 2n for its way to the node, and 2n + 1 for the way back.
         let mut draw = self.ctx.draw(Purpose::ClientLink, operation, 2 * attempt);
         let latency = Duration::from_micros(draw.between(50, 1_000));
         let at = self.ctx.now + after + latency;
         let arrive = Event::request(Rc::new(pending.current_attempt(client, false)));
         // Some keepalives come in bursts, which the member batches.
         let is_burst = Access::of(pending.request()) == Access::KeepAlive && draw.one_in(4);
-        for _ in 0..if is_burst { 3 } else { 1 } {
+        let copies = if is_burst { BURST_COPIES } else { 1 };
+        for _ in 0..copies {
             self.ctx.queue.push(at, arrive.clone());
         }
         let mut draw = self.ctx.draw(Purpose::Request, operation, attempt);
         let (place, fault) = (Place::Request(operation), Fault::DUPLICATE_REQUEST);
         if self.ctx.injects(fault, 40, (place, attempt), &mut draw) {
-            let after = draw.duration_around(self.ctx.timeout_max() / 8);
-            self.ctx.queue.push(at + after, arrive);
+            let duplicate_delay = draw.duration_around(self.ctx.timeout_max() / 8);
+            self.ctx.queue.push(at + duplicate_delay, arrive);
         }
-        // The probe client waits until the heal phase's deadline.
         let is_probe = client == self.ctx.probe_client();
         let factor = if is_probe {
-            100
+            PROBE_TIMEOUT_FACTOR
         } else if self.ctx.is_fault_phase() {
             self.ctx.options.timeout_factor()
         } else {
@@ -288,7 +303,8 @@ impl Simulation {
             &process.replica,
         );
         if attempt.is_duplicate() || !is_awaited && number.is_multiple_of(2) {
-            // Its connection is already closed, which some nodes notice soon.
+            // The client has already closed this connection. The node notices at once for every
+            // duplicate, and for half of the abandoned attempts (those with an even number).
             let cancel = Event::cancel(node_index, incarnation, request);
             self.ctx.schedule_now(cancel);
         }
@@ -318,8 +334,9 @@ impl Simulation {
         }
     }
 
-    /// Sets the quota for a write that is about to arrive. Retries and probes are exempt, because
-    /// clients repeat a refused write until it succeeds.
+    /// Sets the quota for a write that is about to arrive. It applies only to the first attempt of
+    /// an ordinary client in the fault phase. Clients repeat a refused write until it succeeds, so
+    /// a quota on retries or probes could keep them from ever finishing.
     fn set_quota(&mut self, write: &Attempt) {
         let node_index = write.node_index();
         let Some(choices) = MemberPolicy::of(self.ctx.seed, &self.nodes.versions, node_index)
@@ -382,6 +399,7 @@ impl Simulation {
             return Ok(());
         }
         let store = self.nodes.replica(node_index).store();
+        // Both revisions are v2 indexes: the store has changed since the reply was produced.
         let is_overtaken = store.revision() > reply.header.revision;
         self.checks
             .cover_if(is_overtaken, CoverageMark::ReadOvertaken);
@@ -417,6 +435,7 @@ impl Simulation {
         let is_read = Access::of(attempt.request()).is_read();
         let queued_reads =
             (is_read && result == Err(RequestError::Busy)).then(|| process.queued_reads());
+        // A v3 call fails as "not capable" if the cluster has not yet activated what it needs.
         let (mut is_capable, mut is_v3_read, mut v3) = (true, false, None);
         if let (Some(call), Ok(response)) = (attempt.request().v3(), &result) {
             let response = self.complete_v3(
@@ -481,11 +500,11 @@ impl Simulation {
         let witness = &self.checks.witness;
         let gives_up =
             process.stopping && self.checks.is_shutdown_overdue(node_index, self.ctx.now);
-        let is_over = gives_up || process.cancelled.contains(&request);
+        let is_cancelled_or_stopping = gives_up || process.cancelled.contains(&request);
         let is_installing = process.replica.raft().is_installing();
         let may_hide = is_installing || process.may_hide_outcome(request);
         let is_hidden = may_hide && !witness.has_request_id(submission);
-        if is_over || is_hidden || !self.checks.is_enabled() {
+        if is_cancelled_or_stopping || is_hidden || !self.checks.is_enabled() {
             return Ok(());
         }
         witness.check_unknown_outcome(node_index, submission)
@@ -541,7 +560,8 @@ impl Simulation {
                 Ok(Response { body, .. }) => {
                     heal.on_probe_response(self.ctx.now, matches!(body, Body::Found(_)))
                 }
-                // A client's v3 delete of a wide range can take the probe's key with it.
+                // A client's v3 delete of a wide range can delete the probe's key too, so "not
+                // found" also counts as a successful probe read.
                 Err(RequestError::Store { error, .. })
                     if matches!(error.reason, Refusal::NotFound(_)) =>
                 {
@@ -620,6 +640,7 @@ impl Simulation {
     /// Carries out what a client has decided: a retry, or the end of its operation.
     fn apply_client_step(&mut self, client: usize, operation: u64, step: Step) -> Verdict {
         match step {
+            // Send another attempt.
             Step::Ask { after } => self.send_attempt(client, after),
             Step::Over => {
                 self.checks.witness.on_finish(operation);
@@ -652,7 +673,7 @@ impl Simulation {
         );
         let mean = nanos(self.ctx.options.think);
         let think = if draw.percent(self.ctx.options.mix.bursts) {
-            draw.below(2_000_000)
+            draw.below(BURST_THINK_NANOS_MAX)
         } else {
             draw.skewed(mean)
         };

@@ -2,6 +2,11 @@
 //!
 //! It reads the replicas instead of the checkers' record of committed entries, because a run must
 //! be the same with checks off.
+//!
+//! A spare machine joins by *claiming* a member ID that was added before, which binds the ID to its
+//! disk. It then receives a *join ticket*, with which it can start. A `dead` node is kept from
+//! starting, and an *impaired* one has a corrupt log that is not yet repaired. *Churn* means that a
+//! run has membership changes, and its *fault phase* is the part in which faults are injected.
 
 use std::sync::Arc;
 
@@ -44,13 +49,13 @@ pub(super) struct Roster {
 pub(super) struct Machine {
     /// Set once a spare machine has joined.
     pub ticket: Option<JoinTicket>,
-    /// It is not started during the fault phase, even if added.
+    /// Whether it stays off during the fault phase, even if added.
     pub is_held_back: bool,
-    /// M7: it does not learn of its removal during the fault phase.
+    /// Whether it is kept from learning of its removal during the fault phase (fault M7).
     pub ignores_removal: bool,
     /// Whether its current process has been a leader.
     pub has_led: bool,
-    /// The index by which it last ceased to be the only voter.
+    /// The applied index at the last membership change before which it was the only voter, or zero.
     sole_voter_until: Index,
 }
 
@@ -113,7 +118,8 @@ impl Roster {
     }
 
     /// Whether the cluster could repair the log of `node_index`. A member refuses to start if
-    /// corruption takes it back to a configuration in which it was the only voter.
+    /// corruption takes it back to a configuration in which it was the only voter, so its
+    /// checkpoint must be past that configuration.
     pub(super) fn can_repair(&self, nodes: &Nodes, node_index: usize) -> bool {
         let checkpoint = nodes[node_index].tables.applied.index;
         checkpoint >= self.machines[node_index].sole_voter_until

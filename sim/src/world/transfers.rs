@@ -1,7 +1,13 @@
 //! Carries snapshots between core's sender and receiver, over the simulated network.
 //!
 //! A transfer sends a header and then frames with slices and rows, over one or more streams. A
-//! *slice* is an immutable file that holds a part of the event history.
+//! *slice* is an immutable file that holds a part of the event history, and an *evicted* slice is
+//! one that a member has dropped to free space. *Rows* are the entries of the *tables*, which hold
+//! the store's last checkpoint. A `Framer` cuts a snapshot into frames.
+//!
+//! If `storages.are_used()`, members run the production storage code, which *pins* a checkpoint
+//! while it is sent. Otherwise the checkpoint is *modeled* in memory. A node's *incarnation*
+//! numbers its processes. IDs such as R15 name the properties in `docs/simulation.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -41,6 +47,14 @@ use crate::trace::timeline::ActiveTransfer;
 
 /// About how many frames a large snapshot has.
 const FRAMES: usize = 30;
+/// The bandwidth that each header or frame takes up on the simulated link, whatever its real size.
+const FRAME_WIRE_BYTES: usize = 2_048;
+
+// Each of these selects the random numbers for one stage of a transfer.
+const OPEN_DRAW: u64 = 2;
+const LAST_REPLY_DRAW: u64 = 3;
+/// The transfer's count of `steps` is added to this one.
+const FRAME_DRAWS: u64 = 8;
 
 /// The snapshots of a run.
 #[derive(Debug, Default)]
@@ -60,18 +74,19 @@ pub(crate) struct Transfers {
 #[derive(Debug)]
 struct Transfer {
     from: usize,
-    /// The sending process. The transfer ends with it.
+    /// The sender's incarnation. The transfer ends if that process does.
     incarnation: u64,
     to: usize,
     /// Set once the sender has opened its checkpoint.
     sending: Option<Sending>,
     stream: Stream,
-    /// The receiving process of the current stream.
+    /// The receiver's incarnation when the current stream began.
     receiver: u64,
     /// When the next step is due. An earlier event belongs to a previous stream.
     due: Time,
     /// Since when the network has delivered nothing.
     stalled_since: Option<Time>,
+    /// The number of headers and frames sent so far.
     steps: u64,
 }
 
@@ -248,7 +263,7 @@ impl SnapshotIo<'_> {
         source: Result<Arc<SnapshotSource>, String>,
     ) {
         let number = self.transfers.add(self.ctx.now, self.nodes, from, to);
-        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 2);
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, OPEN_DRAW);
         let is_running = self.nodes[self.transfers.active[&number].to]
             .process()
             .is_some();
@@ -279,6 +294,8 @@ impl SnapshotIo<'_> {
         let to = self.transfers.active[&number].to;
         let mut limits = transfer_limits(self.ctx);
         limits.frame_bytes = limits.frame_bytes.max(bytes / FRAMES);
+        // From 25 to 25,600 frames per second, unless a scenario of the final, fault-free (heal)
+        // phase prescribes how long the whole transfer takes.
         limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
         if let Some(duration) = self
             .heal
@@ -342,7 +359,7 @@ impl SnapshotIo<'_> {
         let is_connected = match transfer.stream {
             Stream::Header => self.nodes.is_running(to),
             Stream::Sending(..) => self.nodes.is_current_process(to, transfer.receiver),
-            // The reply has timed out.
+            // After the last frame, this event is the timeout for the receiver's reply.
             Stream::Complete => false,
         };
         if !is_connected {
@@ -368,7 +385,7 @@ impl SnapshotIo<'_> {
 
     /// Opens the sender's checkpoint as it is now.
     fn begin_transfer(&mut self, number: u64) -> Verdict {
-        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 2);
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, OPEN_DRAW);
         let Transfer { from, to, .. } = self.transfers.active[&number];
         let node = &self.nodes[from];
         let data = SnapshotData::pack(&node.tables, &SimFiles::new(node.disk.clone()));
@@ -376,7 +393,7 @@ impl SnapshotIo<'_> {
             let description = format!("n{from} lists a missing slice: {error:?}");
             Violation::new("R15", &[from], description)
         })?;
-        // D10: the sender cannot read its own tables.
+        // The sender may fail to read its own tables (D10): 25% of the time at full intensity.
         let site = (Place::Snapshot(number), 1);
         let fails = self.ctx.injects(Fault::READ_ERROR, 25, site, &mut draw);
         if data.tables.rows.is_empty() || fails || !self.nodes.is_running(to) {
@@ -400,10 +417,12 @@ impl SnapshotIo<'_> {
         let transfer = self.transfers.get_mut(number);
         transfer.steps += 1;
         let (from, to, steps) = (transfer.from, transfer.to, transfer.steps);
-        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 8 + steps);
-        let queued = self
-            .network
-            .transmit(self.ctx.now, (from, to), Lane::Snapshot, 2_048);
+        let mut draw = self
+            .ctx
+            .draw(Purpose::Snapshot, number, FRAME_DRAWS + steps);
+        let queued =
+            self.network
+                .transmit(self.ctx.now, (from, to), Lane::Snapshot, FRAME_WIRE_BYTES);
         let sent = self.ctx.now + delay.max(queued.unwrap_or(self.ctx.timeout_max()));
         let at = self.network.stream_arrival(sent, from, to, &mut draw);
         self.schedule_transfer(number, at);
@@ -433,6 +452,7 @@ impl SnapshotIo<'_> {
             SimFiles::new(self.nodes[node_index].disk.clone()),
             &self.hosts.markers[node_index].evicted,
         );
+        // The length of each listed slice that the receiver already has.
         let local: Vec<_> = header
             .slices
             .iter()
@@ -447,6 +467,8 @@ impl SnapshotIo<'_> {
             .space_for_snapshot(self.ctx, node_index, bytes, number);
         let receiver = &mut self.hosts[node_index].receiver;
         let offer = receiver.on_header(header.clone(), &local, available);
+        // `From` accepts the snapshot, and says where to start. `offer.build` is set for a new
+        // snapshot; otherwise the interrupted one is resumed.
         if matches!(offer.reply, SnapshotReply::From { .. }) {
             let process = self.nodes[node_index].running_mut();
             let mut incoming = offer
@@ -512,6 +534,8 @@ impl SnapshotIo<'_> {
                 let reader = reader
                     .get_or_insert_with(|| FrameReader::new(Arc::clone(source), framer.clone()));
                 let Some(Ok(frame)) = reader.next_frame(&storage::lookup(store)) else {
+                    // The checkpoint cannot be read. This placeholder frame is never sent. It
+                    // marks the stream as open, so that `close_stream` notifies the receiver.
                     transfer.stream = Stream::Sending(framer, SnapshotFrame::End { rows: 0 });
                     self.give_up_transfer(number);
                     return Ok(());
@@ -596,7 +620,7 @@ impl SnapshotIo<'_> {
         {
             return Ok(());
         }
-        let mut draw = self.ctx.draw(Purpose::Snapshot, number, 3);
+        let mut draw = self.ctx.draw(Purpose::Snapshot, number, LAST_REPLY_DRAW);
         let at = self
             .network
             .stream_arrival(self.ctx.now, node_index, from, &mut draw);
@@ -624,6 +648,7 @@ impl SnapshotIo<'_> {
         self.apply_send_step(number, step, Duration::ZERO)
     }
 
+    /// Ends a transfer, and `after` a delay tells the sending replica whether it was `delivered`.
     fn finish_transfer(&mut self, number: u64, delivered: bool, after: Duration) {
         let transfer = self
             .transfers
@@ -644,7 +669,7 @@ impl SnapshotIo<'_> {
         self.ctx.schedule(after, event);
     }
 
-    /// N11: breaks the streams between two nodes.
+    /// Breaks the streams between two nodes whose connection was reset (N11).
     pub(super) fn reset_transfers(&mut self, one: usize, other: usize) -> Verdict {
         let is_between = |transfer: &Transfer| {
             let ends = (transfer.from, transfer.to);
@@ -672,6 +697,7 @@ impl SnapshotIo<'_> {
             return Ok(());
         };
         let mut framer = Framer::new(cursor, have, SnapshotFrame::BYTES);
+        // Store frames until `store_frame` reports the last one.
         while !self.store_frame(node_index, next_frame(node_index, &snapshot, &mut framer)?)? {}
         self.store_snapshot(node_index, number, &snapshot, false)
     }
@@ -683,7 +709,8 @@ impl SnapshotIo<'_> {
     }
 }
 
-/// The next frame that `sender` sends. Failing to produce one violates H1.
+/// The next frame that `sender` sends. Failing to produce one violates the snapshot
+/// transfer property H1.
 fn next_frame(
     sender: usize,
     snapshot: &Outgoing,

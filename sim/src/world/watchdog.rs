@@ -2,7 +2,9 @@
 //! (V6), and that members report their staleness correctly (L6).
 //!
 //! A member's *staleness* is the time since it last heard from its leader or, as leader, from a
-//! quorum.
+//! quorum. A *disturbance* is any fault other than one stalled or full disk. A leader with such a
+//! disk must transfer leadership in time, but only if no disturbance gets in the way and some peer
+//! has its whole log. The IDs name properties in `docs/simulation.md`.
 
 use quorate_core::{Instant, Term};
 
@@ -111,6 +113,8 @@ impl Inspection<'_> {
             let Some((term, since)) = state.leading else {
                 continue;
             };
+            // A leader gets its full time to react after a pause or a membership change, so its
+            // tenure counts from the latest of these. `seat` is its node index.
             let tenure = LeaderTenure {
                 seat: node_index,
                 term,
@@ -143,7 +147,9 @@ impl Inspection<'_> {
         Ok(())
     }
 
-    /// The latest time since which a quorum of its configuration has contacted `leader`.
+    /// The latest time since which a quorum of its configuration has contacted `leader`, which
+    /// counts as in contact with itself. If four peers were last heard at times 9, 7, 4 and 2, the
+    /// result is 7. It is time zero if there is no such quorum.
     fn quorum_contact(&self, leader: usize) -> Time {
         let raft = self.nodes.replica(leader).raft();
         let mut last_contact = self.watchdog.records[leader].last_contact.clone();
@@ -165,8 +171,9 @@ impl Inspection<'_> {
 
     /// Checks the staleness that a member reports (L6).
     fn check_staleness(&mut self, node_index: usize) -> Verdict {
-        // A leader's staleness depends on its quorum, so it may jump when the voters change.
-        // `has_led` is set only at the next poll, which may come after this check.
+        // A leader's staleness depends on its quorum, so it may jump when the voters change. In
+        // runs with membership changes (churn), skip every process that leads or has led. The
+        // roster sets `has_led` only at the next poll, so the current role is tested too.
         let process = self.nodes[node_index].process();
         let is_leader = process.is_some_and(|process| process.replica.raft().is_leader());
         if self.roster.machines[node_index].has_led || is_leader && self.ctx.options.has_churn() {
@@ -191,6 +198,7 @@ impl Inspection<'_> {
             return Ok(());
         };
         let intensities = self.ctx.options.intensities();
+        // Comparing with true time needs a peer, and a clock that neither drifts far nor stops.
         if self.nodes.len() == 1
             || intensities.is_enabled(Fault::EXCESSIVE_DRIFT)
             || intensities.is_enabled(Fault::SUSPEND)
@@ -212,6 +220,7 @@ impl Inspection<'_> {
             .iter()
             .enumerate()
             .filter(|(other, _)| *other != node_index);
+        // A node that is down or under repair has `None`, which is less than every index.
         let is_ahead = others.all(|(_, last)| *last < last_indexes[node_index]);
         let node = &self.nodes[node_index];
         let state = &mut self.watchdog.records[node_index];

@@ -2,6 +2,9 @@
 //!
 //! A client's *stream* is one sequence of events, which it resumes with a new watch after each
 //! disconnect. A watch's *credit* limits what the member may send before the client grants more.
+//!
+//! A *slice* is an immutable file that holds a part of the event history. The *fault phase* is the
+//! first part of a run, and IDs such as K4 name the faults in `faults::catalog`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +50,8 @@ impl Simulation {
         let is_v3 = self.ctx.options.uses_v3(client);
         self.coverage
             .on_watch(&self.nodes, node_index, since.filter(|_| !is_v3));
-        // The server opens no v3 watch before activation.
+        // Retry later if the node is down, or if the watch is v3 and the cluster has not activated
+        // the v3 API yet. Until then, the v3 revision is zero.
         let Some(process) = self.nodes[node_index]
             .process_mut()
             .filter(|it| !is_v3 || it.replica.store().v3_revision() > 0)
@@ -96,7 +100,9 @@ impl Simulation {
             return Ok(());
         };
         match self.clients[client].on_event(stream, event) {
+            // The client keeps reading.
             Read::On => {}
+            // The client wants no more events, and closes the stream.
             Read::Enough => {
                 self.clients[client].streams.remove(&stream);
                 self.checks.streams.remove_stream(stream);
@@ -257,6 +263,8 @@ impl Simulation {
         };
         let oldest = process.replica.store().oldest();
         let slices = self.nodes[node_index].kept_slices().into_iter();
+        // A slice's ID is the v2 index (`revision`) of its first event, and that event's position
+        // within the index (`sub`). Take the slices that begin with a whole index.
         let mut start_indexes: Vec<_> = slices
             .filter(|slice| slice.sub == 0 && slice.revision >= oldest)
             .map(|slice| slice.revision)
@@ -265,17 +273,18 @@ impl Simulation {
         if start_indexes.len() <= slices_max || slices_max > SLICE_READ_LIMIT_MAX {
             return Ok(());
         }
+        // Repeat the last index, so that two watches need that slice.
         start_indexes.extend(start_indexes.last().copied());
         let client = self.ctx.probe_client();
-        let mut last = 0;
+        let mut last_stream = 0;
         for since in start_indexes {
-            last = self.clients[client].add_history_watch(since);
-            self.open_stream(client, last, Some(node_index))?;
+            last_stream = self.clients[client].add_history_watch(since);
+            self.open_stream(client, last_stream, Some(node_index))?;
             self.scan_history(node_index)?;
         }
-        self.disconnect_stream(client, last)?;
-        self.clients[client].streams.remove(&last);
-        self.checks.streams.remove_stream(last);
+        self.disconnect_stream(client, last_stream)?;
+        self.clients[client].streams.remove(&last_stream);
+        self.checks.streams.remove_stream(last_stream);
         Ok(())
     }
 
