@@ -2,6 +2,9 @@
 //!
 //! `/livez` fails only if a restart would help, so it passes without a quorum, with a full disk and
 //! during bootstrap. `/readyz` reports whether clients should be sent to this member now.
+//!
+//! A probe consists of named *checks*. Throughout, `which` is the path after the probe's name:
+//! empty for all checks, or a slash and the name of one, as in `/readyz/disk`.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -86,7 +89,8 @@ async fn check_health(node: &Node, query: &str) -> Reply {
     {
         return unhealthy("ALARM NOSPACE");
     }
-    // A restart repairs nothing, so the liveness form disregards this alarm.
+    // `serializable=true` is used as a liveness probe, whose failure restarts the member. That
+    // would not repair corruption, so it disregards this alarm.
     if !is_serializable(query)
         && !has_parameter(query, "exclude", "CORRUPT")
         && corruption(node).is_some()
@@ -107,7 +111,9 @@ async fn check_health(node: &Node, query: &str) -> Reply {
     }
 }
 
-/// Why this member's state cannot be trusted. A member that agrees with the majority stays healthy.
+/// Why this member's state cannot be trusted, according to the state hashes that members compare.
+/// If the hashes differ and no majority shows who is right, the alarm is *unattributed* and counts
+/// here too. A member that agrees with the majority stays healthy.
 fn corruption(node: &Node) -> Option<&'static str> {
     let alarm = node.corruption();
     if alarm.corrupt.contains(&node.id()) {
@@ -126,7 +132,8 @@ pub async fn live(app: &App, head: &Parts, which: &[u8]) -> Reply {
     report("livez", head, which, &[Check::new("member", failure)])
 }
 
-/// A member that has stopped or failed ends its process by itself, so it does not count as stuck.
+/// Whether the member's event loop fails to respond in time. An error is not a timeout: a member
+/// that has stopped or failed ends its process by itself, and needs no restart from outside.
 async fn is_stuck(node: &Node) -> bool {
     tokio::time::timeout(STUCK_TIMEOUT, node.view())
         .await
@@ -152,7 +159,8 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
     }
     let diagnostics = tokio::time::timeout(CHECK_TIMEOUT, node.diagnostics()).await;
     let is_quorum_full = matches!(diagnostics, Ok(Ok(found)) if found.is_quorum_full);
-    // Without a quorum, the read takes as long as a probe's default timeout.
+    // Skip the read unless its check is wanted. Without a quorum it takes a full second, which is
+    // the default timeout of a Kubernetes probe.
     let unreadable = if !is_selected("read", which) || is_excluded("read", head) {
         None
     } else if is_starting {
@@ -164,6 +172,7 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
     report("readyz", head, which, &checks)
 }
 
+/// The checks of `/readyz`. `unreadable` is the error of the linearizable read, if it failed.
 fn readiness(
     node: &Node,
     view: &View,
@@ -194,11 +203,11 @@ fn readiness(
     ]
 }
 
-/// Whether a member that surveys itself makes a linearizable read.
+/// Whether a member that reports on its own health tests a linearizable read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadCheck {
     Run,
-    /// For a scrape, which must not wait for other members.
+    /// For a scrape of the metrics, which must not wait for other members.
     Skip,
 }
 

@@ -1,5 +1,8 @@
 //! `/admin/history` lists changes with their times, and `/admin/revision` finds the revision at a
 //! time. docs/admin-api.md describes both.
+//!
+//! The member keeps history beyond a compaction, which only hides it, and root may still read that
+//! part. Pages count against the memory budget that all clients share (see `crate::admission`).
 
 use std::io::Write as _;
 use std::str::FromStr;
@@ -26,7 +29,7 @@ use crate::state::App;
 
 const LIMIT_DEFAULT: usize = 1000;
 
-/// The size of a page before base64, and that size while client memory is scarce.
+/// The size of a page before base64: normally, and while the client memory budget is short.
 const PAGE_BYTES: usize = 3 << 20;
 const SCARCE_PAGE_BYTES: usize = 256 << 10;
 
@@ -59,7 +62,8 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
         let view = history.view();
         let oldest = match is_root {
             true => view.oldest,
-            // The events of the compacted revision itself hold older values.
+            // Other users start after the compacted revision, because its own events carry the
+            // previous values, which the compaction has hidden.
             false => view.oldest.max(view.compacted + 1),
         };
         query.from = from.unwrap_or(HistoryPosition::new(oldest, 0));
@@ -78,7 +82,8 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
         Ok(reply::json(StatusCode::OK, out))
     });
     let reply: Result<Reply, Failure> = read.await.map_err(unavailable)?;
-    // Catching up may have enabled authentication or revoked a permission.
+    // The read has caught up with the leader, which may have enabled authentication or revoked a
+    // permission. So authorize the request again before responding.
     let need = if is_root {
         Need::Root
     } else {
@@ -109,7 +114,7 @@ pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> 
             .catch_up()
             .await
             .map_err(|it| unavailable(it.into()))?;
-        // A follower's estimate may be far behind.
+        // Only the leader reports the time, because a follower's estimate of it may be far behind.
         let is_leader = *app.node.leader_changes().borrow() == Some(app.node.id());
         let time_ms = app.node.history_time_ms().await.filter(|_| is_leader);
         let revision = app.node.v3_header().revision.to_string();
@@ -206,6 +211,8 @@ pub(super) fn number<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| !text.starts_with('-'))
 }
 
+/// The 410 response for a revision `from` that is below `oldest`. `is_retained` means that the
+/// member still has it, but only for root.
 fn gone(from: i64, oldest: i64, is_retained: bool) -> Reply {
     let reason = match is_retained {
         true => "has been compacted, and only the root role may read it",

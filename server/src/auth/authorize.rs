@@ -43,7 +43,8 @@ impl Permit {
         self.0.auth()
     }
 
-    /// Their version, which a command records in `admitted`.
+    /// The version of those users and roles. A command carries it in `admitted`, and is refused if
+    /// they have changed by the time it is applied.
     #[must_use]
     pub fn at(&self) -> Index {
         self.0.version()
@@ -58,7 +59,8 @@ pub(crate) struct Authorizer<'a> {
 }
 
 impl Authorizer<'_> {
-    /// See [`driver::run`].
+    /// Authorizes the request, and passes the permit to `submit`. `completion` classifies the
+    /// result, to decide whether to authorize and submit again. See [`driver::run`].
     pub(crate) fn run<F: Future>(
         &self,
         need: Need<'_>,
@@ -68,13 +70,14 @@ impl Authorizer<'_> {
         driver::run(self.node, self, need, submit, completion)
     }
 
-    /// See [`driver::admit`].
+    /// Authorizes the request without submitting anything. See [`driver::admit`].
     pub(crate) async fn admit(&self, need: Need<'_>) -> Result<Permit, Denied> {
         driver::admit(self.node, self, need).await.map(Permit)
     }
 
     /// Authorizes by v3's rules, with a password, a token or a certificate.
     pub(crate) async fn admit_any(&self, need: Need<'_>) -> Result<session::Permit, Denied> {
+        // `read` fails if `Authorization` is present but not Basic. It may then hold a v3 token.
         if Credentials::read(&self.head.headers).is_ok() {
             return driver::admit(self.node, self, need).await;
         }
@@ -248,7 +251,7 @@ struct Credentials {
 impl Credentials {
     /// The user that they prove, given whether the password matches a stored hash.
     fn identity(&self, matches: bool) -> Identity<'_> {
-        // v3 can create a user with an empty password.
+        // v3 can create a user with an empty password, but that must not work as a Basic login.
         if matches && !self.password.is_empty() {
             Identity::User(&self.name)
         } else {

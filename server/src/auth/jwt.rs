@@ -1,8 +1,10 @@
 //! JSON Web Tokens with etcd's claims: `username`, `revision` and `exp`.
 //!
-//! etcd revokes tokens by their revision, which every change to users or roles outdates. That rule
-//! applies to the tokens of other issuers. A member's own tokens instead have a claim that ties
-//! them to the user's password, so they end under the same conditions as those of [`token`].
+//! etcd revokes tokens through `revision`: every change to users or roles outdates all earlier
+//! tokens. quorate applies that rule only to tokens from an external issuer. A token that a member
+//! issues after a password check, here called a *login*, instead has the claim `quorate_login`,
+//! which ties it to the user's password. It ends under the same conditions as the native tokens of
+//! [`token`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -176,8 +178,9 @@ impl JwtVerifier {
     pub(crate) fn new(options: &V3Options, cluster_id: u64) -> Option<Self> {
         Some(Self {
             key: options.jwt_key.clone()?,
-            // A restore changes the cluster's ID, so on a member that signs, the logins of another
-            // cluster could be its own revoked ones.
+            // Only a member that cannot sign accepts the logins of other clusters. A restore
+            // changes the cluster's ID, so on a member that signs, a login from "another cluster"
+            // could be one of its own from before the restore, revoked since.
             own_cluster: options.is_verify_only.then(|| cluster_claim(cluster_id)),
             checks: Mutex::default(),
             turn: Arc::default(),
@@ -200,7 +203,8 @@ impl JwtVerifier {
         }
         let is_throttled = checks.failures(address_key(address), Instant::now()) >= FAILURES_MAX;
         drop(checks);
-        // A forger must not delay the users who log in from its address.
+        // A token with a valid `quorate_login` is never postponed. That claim is cheap to check and
+        // cannot be forged, so a forger cannot delay real users who share its address.
         if is_throttled && !jwt.claims.is_login(auth) {
             return Verdict::Postponed;
         }
@@ -246,8 +250,9 @@ impl JwtVerifier {
         Verdict::Valid(self.trusted_claims(jwt))
     }
 
-    /// The claims of a verified token. Another cluster's login has no tie to a password here, and
-    /// its revision is an index in another log, so only its expiry ends it.
+    /// The claims of a verified token, adjusted if it is another cluster's login. Its password
+    /// claim and its revision mean nothing in this cluster, so the former is removed, and the
+    /// latter becomes infinite so that it is never outdated. Only the expiry ends such a token.
     fn trusted_claims(&self, jwt: &UnverifiedJwt<'_>) -> Claims {
         let mut claims = jwt.claims.clone();
         if let (Some(own), Some(issuer)) = (&self.own_cluster, &claims.quorate_cluster)
@@ -317,8 +322,9 @@ fn cluster_claim(cluster_id: u64) -> String {
     format!("{cluster_id:x}")
 }
 
-/// The key and the message for the claim `quorate_login`. They are those of a native token that
-/// expired in 1970, so that the claim cannot be used as such a token.
+/// The key and the message for the claim `quorate_login`. They are those of a native token with
+/// expiry 0, so anyone who uses the claim as a native token's signature gets a token that expired
+/// in 1970.
 fn login_input(auth: &Auth, user: &str) -> Option<(hmac::Key, String)> {
     token::signing_input(auth, user, 0)
 }

@@ -89,8 +89,8 @@ impl TokenLifetimes {
             return now < token.expiry;
         };
         let extended = now.saturating_add(ttl);
-        // A token in the first 1% of its lifetime is not extended, so a client that logs in for
-        // each command needs no entry.
+        // A token in the first 1% of its lifetime (3 s of a 300 s TTL) is not extended. A client
+        // that logs in for each command then adds no entry to `extensions`.
         if extended.saturating_sub(ttl / 100) <= token.expiry && now < token.expiry {
             return true;
         }
@@ -113,7 +113,8 @@ impl TokenLifetimes {
 }
 
 impl Extensions {
-    /// Never evicts a valid entry, because the client of that token may be unable to log in again.
+    /// Records an extension, unless the table is full. It never evicts a valid entry instead,
+    /// because the client of that token may be unable to log in again.
     fn insert(&mut self, signature: [u8; 32], expiry: u64, now: u64) {
         if now.abs_diff(self.purged_at) >= PURGE_INTERVAL_MILLIS {
             self.purged_at = now;
@@ -151,6 +152,7 @@ pub(crate) fn new_secret(revision: u64) -> AuthEdit {
     AuthEdit::token_secret_keeping(revision, &random::bytes::<32>())
 }
 
+/// The key and the message to sign. The name's length separates it from the password hash.
 pub(super) fn signing_input(auth: &Auth, user: &str, expiry: u64) -> Option<(hmac::Key, String)> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, auth.token_secret()?);
     let hash = &auth.users().get(user)?.password;

@@ -4,9 +4,14 @@
 //! committed. The result is that member's copy. Each member then adopts (downloads) the copy with
 //! the highest last term and index, as a Raft election would choose it.
 //!
-//! No acknowledged write is lost: every majority of etcd's voters includes an initial member, so
-//! the newest of their logs has all committed entries (Raft §5.4.1). A member only ever exchanges
-//! its copy for a newer one, and bootstrap needs all initial members with the same checksum.
+//! No acknowledged write is lost. A committed entry is in the logs of a majority of etcd's voters,
+//! and every such majority includes an *initial member* (a member of the new cluster). So the
+//! newest of the initial members' logs has all committed entries (Raft §5.4.1). A member only ever
+//! exchanges its copy for a newer one, and bootstrap needs all initial members to have the same
+//! checksum.
+//!
+//! For example, if the logs of a, b and c end at (term, index) (5, 100), (5, 102) and (4, 110),
+//! then a and c adopt the copy of b.
 
 use std::collections::BTreeMap;
 
@@ -128,11 +133,13 @@ impl Members {
     ///
     /// Voters that never started are left out, provided that the started ones have every committed
     /// entry and that no second cluster can form. For that, the started ones must be a majority, or
-    /// exactly half if the others were added after bootstrap. Otherwise all voters are needed, as
-    /// after a restore, when none has started.
+    /// exactly half if the others were added after bootstrap: one started voter is enough after a
+    /// `member add` whose member never came up. Otherwise all voters are needed, as after a
+    /// restore, when none has started.
     pub(super) fn of(peers: &[Peer]) -> Self {
         let voters = || peers.iter().filter(|peer| !peer.is_learner);
         let started = voters().filter(|peer| peer.has_started).count();
+        // In etcd, a member from `member add` has no name until it starts.
         let were_added = voters().all(|peer| peer.has_started || peer.name.is_empty());
         let started_are_enough = 2 * started + usize::from(were_added) > voters().count();
         let (initial, left_out): (Vec<&Peer>, Vec<&Peer>) = (peers.iter())
@@ -188,8 +195,8 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     for &id in others {
         match reports.get(&id) {
             None => unreachable_ids.push(id),
-            // That cluster formed without this directory, which would otherwise have a bootstrap
-            // record.
+            // The peer's cluster has formed without this member. Had this member taken part, it
+            // would have a bootstrap record, and would not be deciding.
             Some(Report::Initialized) => return Step::TooLate(id),
             Some(Report::Bootstrapping(checksum)) => {
                 if checksum.as_ref().is_none_or(|it| *it == held.checksum()) {
@@ -216,10 +223,12 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     // In order of precedence: follow a bootstrap, leave, report a conflict, wait for all reports,
     // adopt the newest copy, and wait until all others have.
     if is_peer_bootstrapping && is_initial(held) {
-        // A bootstrapping member has seen this copy on all members, and bootstrap verifies that
-        // again.
+        // The peer began to bootstrap only after it saw the same copy on all members, so there is
+        // no need to wait for their reports. Bootstrap compares the checksums again.
         Step::Bootstrap
     } else if !is_initial(newest) && (behind.is_empty() || newest.origin != me) {
+        // The origin of the newest copy stays until the others have downloaded it, even if it is
+        // not an initial member itself.
         Step::LeftOut
     } else if let Some(reason) = own_conflict {
         Step::Conflict(newest.origin, reason)
@@ -236,10 +245,10 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     }
 }
 
-/// Whether `newest` comes from an abandoned history: most of its members lack entries that it has
-/// as committed, which is impossible within one history. A restore of etcd restarts the log and
-/// keeps all IDs. A disk that missed the restore can therefore look newer than the data that the
-/// cluster has acknowledged since.
+/// Whether `newest` only looks newest, because it comes from before a restore of etcd. A restore
+/// restarts the log and keeps all IDs, so a disk that missed it can have a longer log than the
+/// members that hold the current data. The sign is that most members lack entries that `newest` has
+/// as committed, which is impossible within one history.
 fn is_abandoned(newest: &EtcdCopy, (me, held): (u64, &EtcdCopy), reports: &Reports) -> bool {
     let copy_at = |id| match reports.get(&id) {
         _ if id == me => Some(held),

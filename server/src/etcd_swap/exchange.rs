@@ -1,5 +1,10 @@
 //! Does the I/O for the [agreement](super::agreement): polls the other members, and transfers the
 //! newest copy of etcd's data between them.
+//!
+//! When quorate starts on etcd's data directories, each member converts its own etcd data, and the
+//! result is its *copy*. All *initial members* (those of the new cluster) must *adopt*, that is
+//! download, the newest copy before they bootstrap. Until then, each publishes its status on its
+//! peer URLs through a `Rendezvous`, and a member that sees its own copy wanted sends it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +22,8 @@ use crate::config::Options;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a member that is left out waits for a newer copy that includes it.
+/// How long a member that is not among the newest copy's initial members waits for a still newer
+/// copy that includes it. It then exits with an error.
 const LEFT_OUT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const REJOIN: &str = "run `member add` there (after `member remove`, if this member is listed), \
@@ -26,9 +32,9 @@ const REJOIN: &str = "run `member add` there (after `member remove`, if this mem
 /// How the member starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// It starts on the converted directory.
+    /// The member starts on the converted directory.
     Agreed,
-    /// It joins the running cluster with an empty directory.
+    /// The member joins the running cluster with an empty directory.
     Join,
 }
 
@@ -36,7 +42,8 @@ pub(super) enum Outcome {
 #[derive(Serialize, Deserialize)]
 struct Status {
     holds: Converted,
-    /// The origin and the checksum of the copy that it waits for.
+    /// The copy that the member waits for: the etcd ID of the member that wrote it, and its
+    /// checksum.
     wants: Option<(u64, String)>,
 }
 
@@ -60,6 +67,7 @@ pub(super) async fn agree(
     own: Converted,
     options: &Options,
 ) -> Result<Outcome, String> {
+    // The only initial member of a cluster needs no reports.
     if agreement::decide(own.member_id, &own.copy, &Reports::new()) == Step::Bootstrap {
         warn_of_left_out(&own.copy);
         return Ok(Outcome::Agreed);
@@ -80,19 +88,22 @@ pub(super) async fn agree(
         tasks: JoinSet::new(),
         throttle: LogThrottle::new(1, LOG_INTERVAL),
     };
-    let outcome = exchange.run(!cluster.may_format).await;
+    let may_join = !cluster.may_format;
+    let outcome = exchange.run(may_join).await;
     exchange.rendezvous.close().await;
     outcome
 }
 
 impl Exchange<'_> {
+    /// Polls and acts until there is an outcome. `may_join` is whether the flags let this member
+    /// join a cluster that is already running.
     async fn run(&mut self, may_join: bool) -> Result<Outcome, String> {
-        let mut needed_at = Instant::now();
+        let mut last_included_at = Instant::now();
         loop {
             self.poll().await;
             let step = agreement::decide(self.own.member_id, &self.own.copy, &self.reports);
             if step != Step::LeftOut {
-                needed_at = Instant::now();
+                last_included_at = Instant::now();
             }
             let mut wanted = None;
             match step {
@@ -117,7 +128,7 @@ impl Exchange<'_> {
                     let peer = self.describe(id);
                     return Err(format!("{peer} already runs a quorate cluster; {REJOIN}"));
                 }
-                Step::LeftOut if needed_at.elapsed() >= LEFT_OUT_TIMEOUT => {
+                Step::LeftOut if last_included_at.elapsed() >= LEFT_OUT_TIMEOUT => {
                     return Err(format!(
                         "this member was removed from etcd's cluster, is a learner or never \
                          started, so the new cluster forms without it. Once that runs, {REJOIN}. \
@@ -201,6 +212,7 @@ impl Exchange<'_> {
             return Ok(());
         };
         let origin = self.describe(copy.origin);
+        // Ignore a transfer from a member that holds another copy than the wanted one.
         let transfer = transfer.filter(|transfer| {
             let status = serde_json::from_str::<Status>(transfer.status());
             status.is_ok_and(|status| status.holds.copy == copy)
@@ -228,8 +240,8 @@ impl Exchange<'_> {
                 self.own = adopted;
                 self.rendezvous.publish(encode(&self.own, None));
             }
-            // The sender may have been restarted. Reload the description of whichever copy is on
-            // disk now.
+            // The transfer failed, perhaps because the sender was restarted. Either the old or the
+            // new copy may be on disk now, so reload its description.
             Err(error) => {
                 warn!(error, "cannot adopt the copy from {origin}; retrying");
                 self.own = self.converter.load().ok_or(error)?;

@@ -10,6 +10,9 @@
 //! | `convert` | Write the converted directory, from etcd's files or from another member |
 //! | `agreement`, `exchange` | Choose whose data the cluster starts with; the I/O for that |
 //! | `passwords` | Make the members' password hashes identical once the cluster runs |
+//!
+//! A *receipt* is a file with a *fingerprint* of the etcd data that this member saw last. A later
+//! start compares the two, to notice that etcd has run or was restored since.
 
 mod agreement;
 mod convert;
@@ -64,8 +67,8 @@ impl Swap {
     }
 
     /// Converts etcd's data and agrees with the other members on whose data to use, unless that is
-    /// already done. Returns `false` if the member joins a running cluster instead, as its flags
-    /// say.
+    /// already done. Returns `true` if the member starts on the converted data, and `false` if it
+    /// must join a running cluster as a new member instead.
     pub(crate) async fn prepare(self, options: &Options) -> Result<bool, UsageError> {
         let name = self.etcd_dir.display().to_string();
         let failed = |error| {
@@ -100,6 +103,7 @@ impl Swap {
                 "etcd's data is outdated, since its cluster has moved to quorate; joining as a \
                  new member instead of converting it"
             );
+            // Joining relies on the flags that list the initial members, so validate them.
             options.cluster.check_founders()?;
         }
         Ok(outcome == Outcome::Agreed)

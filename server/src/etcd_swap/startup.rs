@@ -3,6 +3,11 @@
 //!
 //! Invariants: a member never starts silently beside etcd data that it has not converted, and data
 //! from which a cluster was formed is not converted again.
+//!
+//! etcd keeps its data in the subdirectory `member`, and a conversion writes the subdirectory
+//! `quorate` (`CONVERTED`) beside it. A `Fingerprint` identifies one state of etcd's data. A
+//! *provisional* receipt lies inside `quorate`, and takes precedence until the member has started
+//! and stored the final one.
 
 use std::fmt::Display;
 use std::fs;
@@ -55,9 +60,12 @@ enum Subdirectory {
     Initialized,
 }
 
+/// Why the member must not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refusal {
+    /// etcd's data has changed since it was converted, so each side may have writes of its own.
     Diverged,
+    /// A cluster was already formed from this data, which lacks that cluster's later writes.
     AlreadyConverted,
 }
 
@@ -96,7 +104,8 @@ pub(super) fn inspect(
 /// Checks a data directory that holds quorate's files at its top level.
 fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
     let (data_dir, settings) = (&options.data_dir, &options.extended().etcd_data);
-    // An unrelated etcd may be running in its default directory, so only a restore counts there.
+    // Besides `data_dir`, look at etcd's default directory. An unrelated etcd may be running there,
+    // so its data counts only if it is a restored snapshot that has never been started.
     let mut restored = (settings.default_dir.iter())
         .filter(|it| etcd::is_unused_restore(it, settings.wal_dir.as_deref()));
     let has_member = |directory: &Path| exists(&directory.join("member"));
@@ -108,7 +117,8 @@ fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
     let path = data_dir.join(RECEIPT);
     let receipt = match Receipt::load(&path) {
         Ok(receipt) => receipt,
-        // Without etcd's data there is nothing to compare, and the file is written again.
+        // An unreadable receipt is harmless if there is no etcd data to compare it with. It is
+        // written again after startup.
         Err(_) if !has_member(etcd_dir)? => None,
         Err(error) => return Err(unreadable(&path, error)),
     };
@@ -197,8 +207,8 @@ fn inspect_etcd(
     }
 }
 
-/// Chooses the task. With `None`, the member starts as a new one, and the checks for that refuse a
-/// directory with etcd's data.
+/// Chooses the task. `None` means that there is none: the member goes through the usual startup of
+/// a new member, which refuses a directory that holds etcd's data.
 const fn decide(
     subdirectory: Subdirectory,
     etcd_data: EtcdData,
@@ -237,13 +247,17 @@ fn compare_without_receipt(
     if found.is_readable() && transaction()?.is_some_and(|now| now.to_string() != recorded) {
         return Ok(EtcdData::Changed);
     }
-    // All restored snapshots can have the same transaction number.
+    // An equal transaction number does not rule out a restore, because all restored snapshots can
+    // have the same one. So the data must also be no newer than the conversion, or not be a fresh
+    // restore.
     let wal_dir = options.extended().etcd_data.wal_dir.as_deref();
     if modified(&path).is_some_and(|at| found.modified() <= at)
         || found.is_readable() && !etcd::is_unused_restore(etcd_dir, wal_dir)
     {
         return Ok(EtcdData::Same);
     }
+    // The bootstrap token contains the revision that was converted. If etcd's data has that
+    // revision, its files were only copied or restored again.
     let has_converted_revision = state.bootstrap_token.as_ref().is_some_and(|token| {
         let source = convert::read(etcd_dir, options, None);
         source.is_ok_and(|source| token.contains(&format!("\0etcd:{}:", source.revision)))

@@ -1,6 +1,9 @@
 //! Makes a request wait for its memory in the client budget (see `crate::admission`), and refuses
 //! it if that takes too long. This covers all requests of a proxy, and all of a member except v3
 //! calls, which `v3::dispatch` admits.
+//!
+//! A connection is a *guest*, and is evicted first when memory is scarce, until one of its requests
+//! has an *owner*: a user or client that it counts against. `Account::trust` records that.
 
 use http::Method;
 use http::request::Parts;
@@ -36,7 +39,8 @@ impl Drop for Counted<'_> {
     }
 }
 
-/// Waits for the request's memory, or returns its refusal.
+/// Waits for the request's memory. Returns `None` if the request may proceed, or else the refusal
+/// to send.
 pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {
     // A probe needs no login, so it does not end the connection's guest status.
     let owner = || owner::of_request(&app.node, &app.passwords, head).filter(|_| !is_probe(head));

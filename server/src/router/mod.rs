@@ -1,4 +1,7 @@
 //! Dispatches requests to the member or proxy, and queues them while the server is starting.
+//!
+//! Each connection and request reserves its memory in a `Budget` that all clients of those
+//! listeners share (see `crate::admission`).
 
 mod admit;
 mod audit;
@@ -52,13 +55,16 @@ const METRICS_CONNECTIONS_MAX: usize = 64;
 pub struct Router {
     backend: Arc<SetOnce<Opened>>,
     audience: Audience,
+    /// Serves `/version` and `/metrics` until the router is opened.
     starting: Option<Arc<Starting>>,
     security_log: Arc<SecurityLog>,
+    /// Set if the member runs in a Kubernetes `StatefulSet`, whose pods query each other's state.
     pod: Option<Arc<Pod>>,
     budget: Arc<Budget>,
     /// The metrics ports have their own budget, so that other clients cannot make a probe fail.
     metrics_budget: Arc<Budget>,
-    /// For the metrics ports, whose thread must not wait for a scrape on a client port.
+    /// Encodes `/metrics` for the metrics ports. It is separate from that of the client ports, so
+    /// that a scrape there cannot block the thread that also serves probes.
     scraper: Scraper,
 }
 
@@ -237,6 +243,7 @@ impl Router {
         let (head, mut body) = request.into_parts();
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let reply = self.dispatch(head, &mut body, connection).await;
+        // Discard an unread body, so that the connection can be reused.
         if !expects_continue && !body.is_end_stream() {
             Box::pin(pass_over(&mut body)).await;
         }
@@ -399,11 +406,14 @@ impl Handler for Router {
         self.route_api(request.map(boxed), connection).await
     }
 
-    /// A client that disconnects while it waits for a v3 lock must leave the queue.
+    /// True for the v3 JSON gateway, because a client that disconnects while it waits for a lock
+    /// must leave the lock's queue.
     fn cancels_on_eof(&self, path: &str) -> bool {
         v3::gateway_path(path).is_some()
     }
 
+    /// A member that cannot keep up (is *impaired*) delays new connections, so that gRPC clients
+    /// pick another member.
     fn handshake_delay(&self) -> Option<Duration> {
         let Some(Opened::Member { app, .. }) = self.backend.get() else {
             return None;

@@ -3,6 +3,10 @@
 //! The record of a request that may have taken effect is never dropped, whatever its size, and a
 //! failed write is retried. Backpressure bounds the queue instead: while the queue is full or the
 //! file cannot be written, no new request that needs a record starts.
+//!
+//! *Optional* records, those of requests without an effect, are dropped when the queue is half
+//! full. A queued record is *charged*: it counts against its client's part of the client memory
+//! budget (see `crate::admission`).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -62,6 +66,7 @@ struct Backlog {
     /// The size of the queued records.
     bytes: AtomicUsize,
     is_failing: AtomicBool,
+    /// Wakes the waiting requests after each write.
     has_shrunk: Notify,
     /// [`Backlog::is_stalled`], as of the last write or refusal.
     stalled: Gauge,

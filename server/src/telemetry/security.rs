@@ -2,6 +2,10 @@
 //!
 //! The API handlers describe a request without its values, passwords and tokens. This module
 //! decides whether the description goes to the server's log, the audit log, or both.
+//!
+//! The server's log gets administrative requests, logins, downloads and denials, all throttled. The
+//! audit log gets every write, administrative request and download that may have taken effect,
+//! without a throttle. It also gets failures and the other logged events, but may drop those.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -155,7 +159,8 @@ impl SecurityLog {
         self.audit.is_some()
     }
 
-    /// Must succeed before a request starts. `kind` runs only if the audit log has fallen behind.
+    /// Must succeed before a request starts. While the audit log has fallen behind, a request that
+    /// needs a record waits briefly and is then refused. `kind` is called only in that state.
     pub(crate) async fn admit(&self, kind: impl FnOnce() -> Kind) -> Result<(), Stalled> {
         match &self.audit {
             Some(audit) if audit.is_stalled() && kind().needs_record() => {
@@ -200,6 +205,8 @@ impl SecurityLog {
         if suppressed.is_none() && audit.is_none() && !is_export {
             return;
         }
+        // A request with an unknown outcome is described in full only if its client was identified,
+        // so that clients without credentials cannot write large records.
         let may_have_effect = is_required && (outcome == Outcome::Ok || event.is_identified);
         let extent = if may_have_effect {
             Extent::Complete

@@ -1,4 +1,7 @@
 //! Measures the phases of a request and logs slow requests.
+//!
+//! A v2 keys request is timed by a [`RequestTimer`]. Other details, and the times of a v3 call,
+//! come from the request's *trace*, which its handlers fill in (see `crate::usage`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -158,8 +161,9 @@ struct Candidate {
     client: Option<SocketAddr>,
     status: StatusCode,
     times: Times,
-    /// The parts of the wait for the member: for its own disk, and the rest.
+    /// The part of the wait for the member that went to its own disk.
     disk: Option<Duration>,
+    /// The rest of that wait.
     replication: Option<Duration>,
 }
 
@@ -205,7 +209,8 @@ impl SlowRequests {
             }
             let mut candidate = Candidate::new(head, status, Times { whole, ..*times });
             let (log, now) = (self.clone(), Instant::now());
-            // When the member had the request. v2 has that in its phases, and v3 in its trace.
+            // The start and end of the time that the member spent on the request. v2 has them in
+            // its phases, and v3 in its trace.
             let pending = match times.parts {
                 Some((_, it)) => Some((now - it.answer - it.member, now - it.answer)),
                 None => (trace.submitted).map(|from| (from, trace.replied.unwrap_or(now))),
@@ -216,6 +221,7 @@ impl SlowRequests {
                 candidate.disk = Some(disk);
                 candidate.replication = Some((to - from).saturating_sub(disk));
             }
+            // This runs once the client has taken the whole response, or has gone.
             trace.set_epilogue(move |trace| {
                 let reader = if waits_for_client {
                     now.elapsed()

@@ -1,4 +1,9 @@
 //! `/v2/keys`: reads and writes.
+//!
+//! In this file, `header.revision` is the v2 index (`X-Etcd-Index`), not a v3 revision. A request's
+//! `Account` is its entry in the memory budget that all clients share, and also records which limit
+//! has refused it. *Rules* are the operator's rates and quotas (see `crate::admission`). A member
+//! with an `Impairment`, such as lag or corruption, refuses requests so that clients try another.
 
 use std::time::Duration;
 
@@ -44,8 +49,8 @@ const INLINE_FORM_BYTES_MAX: usize = 64 << 10;
 /// A larger value waits for its memory in the client budget before it is encoded.
 const UNCHECKED_VALUE_BYTES_MAX: usize = 8 << 10;
 
-/// How long a refusal stays open before its connection is broken. The client retries without a
-/// pause of its own.
+/// Some clients change members only after a broken connection, and then retry without a pause.
+/// Their refusal stays open this long before it is aborted, so that they do not spin.
 const BREAK_DELAY: Duration = Duration::from_millis(100);
 
 /// Handles a keys request. `key` is the decoded, canonical path after `/v2/keys`.
@@ -137,7 +142,8 @@ where
 {
     let params = read_params(app, head, body).await?;
     if app.node.impairment() == Some(Impairment::Corrupt) {
-        // Core would still serve a local read.
+        // This member's data is corrupt. Core would still serve a local read from it, so refuse
+        // here.
         return Err(RequestError::Busy.into());
     }
     let path = path(key)?;
@@ -202,7 +208,8 @@ async fn write(
     timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     let (operation, path) = (&operation(&head.method, path.clone(), params), &path);
-    // A malformed ID is reported only to a client that may write.
+    // The ID that makes retries idempotent. If it is malformed, the error is returned only after
+    // authorization, inside `propose`.
     let client = &client_request(head);
     let need = Need::Write {
         access,
@@ -221,8 +228,8 @@ async fn write(
     let (mut state, authorizer) = (Authorization::default(), app.authorizer(head));
     let result = run_with(&mut state, &app.node, &authorizer, need, propose, proposed).await;
     let result = match result {
-        // An earlier attempt may have taken effect, so a denial would wrongly promise that none
-        // did.
+        // The write was submitted, and then denied on a retry. The first attempt may have taken
+        // effect, so report an unknown outcome: a denial would promise that nothing was written.
         Err(_) if state.may_have_written() => Err(RequestError::Dropped),
         result => result??,
     };
@@ -265,7 +272,8 @@ async fn pace(
     let Some(account) = Account::of(head) else {
         return Ok(());
     };
-    // A password is checked only while authentication is on.
+    // Find the user whose rate applies. While authentication is off, nobody has checked the
+    // password, so only a certificate's name can be trusted.
     let user = if permit.auth().is_enabled() {
         authorize::claimed(head)
     } else {
@@ -418,6 +426,8 @@ async fn get(
     params: &Params,
     timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
+    // Reads are linearizable, unless the client asks for `quorum=false` and `--local-reads` allows
+    // that.
     let local = params.quorum == Some(false) && app.local_reads == LocalReads::Asked;
     let query = || Query {
         path: path.clone(),

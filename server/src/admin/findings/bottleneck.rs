@@ -1,5 +1,9 @@
 //! Names what has made a cluster slow in the last minute: a disk, a client, the CPU, a link or a
 //! rate.
+//!
+//! A *finding* is one line of a diagnosis, with a severity and a fix. The input is a `Survey`: the
+//! status that each member has reported, including a summary of its recent load. A *rate* is a
+//! limit set with `quoratectl limit`.
 
 use super::finding::{Advice, Finding, Severity};
 use super::survey::{Member, Survey};
@@ -10,8 +14,9 @@ use crate::usage::{Report, Row, Summary};
 /// least one in twenty.
 const SLOW_REQUESTS_MIN: u64 = 20;
 
-/// A disk is slow if at least this many syncs took this long on average. That matters even before
-/// requests are slow, because one more failure would put the disk into every majority.
+/// A disk is slow if at least `SYNCS_MIN` syncs took over `SYNC_MS_MAX` on average. It is reported
+/// even while requests are fast: the other members can commit without it now, but if one of them
+/// fails, every write may have to wait for this disk.
 const SYNCS_MIN: u64 = 10;
 const SYNC_MS_MAX: f64 = 64.0;
 
@@ -26,8 +31,8 @@ const CLIENT_SHARE_MAX: f64 = 0.5;
 const CLIENT_LOAD_MIN: f64 = (4 << 20) as f64;
 const CALL_LOAD_MIN: f64 = (256 << 10) as f64;
 
-/// A link is slow beyond this, a quarter of 128 ms: a write takes up to two round trips, and may
-/// wait for two more.
+/// A link is slow beyond this round-trip time, which is a quarter of the 128 ms that make a request
+/// slow. A write takes up to two round trips, and may first wait for two more.
 const ROUND_TRIP_MS_MAX: f64 = 32.0;
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
@@ -104,6 +109,7 @@ fn disk(name: &str, summary: &Summary) -> Option<Cause> {
 fn client(name: &str, load: &Report) -> Option<Cause> {
     let client = load.clients.first()?;
     let share = client.load / load.summary.total.load;
+    // `calls` and `load` are per second. Ignore a client with less than one call in ten seconds.
     let has_large_calls = client.calls >= 0.1 && client.load / client.calls >= CALL_LOAD_MIN;
     let is_heavy = client.load >= CLIENT_LOAD_MIN || has_large_calls || is_saturated(&load.summary);
     let request = load
@@ -137,7 +143,7 @@ fn link<'a>(loads: &[(&'a Member, &Report)]) -> Option<(&'a Member, Cause)> {
         let peers = load.summary.round_trips_ms.iter();
         peers.map(move |(peer, &millis)| (member, peer, millis))
     });
-    let slow = links.filter(|link| link.2 > ROUND_TRIP_MS_MAX);
+    let slow = links.filter(|&(_, _, millis)| millis > ROUND_TRIP_MS_MAX);
     let (member, peer, millis) = slow.max_by(|a, b| a.2.total_cmp(&b.2))?;
     let name = member.label();
     let cause = format!("the link between {name} and {peer} has a round trip of {millis:.0} ms");

@@ -145,6 +145,8 @@ impl Turn {
     /// Called at the end of input. Returns whether to hold it back until the response is flushed.
     fn should_defer_eof(&self, context: &Context<'_>) -> bool {
         self.with(|state| {
+            // A handler that waits for more of the body must see the end of input, or it would
+            // hang.
             let is_deferred = state.handling_request && !state.awaiting_body || state.flush_pending;
             state.reader = is_deferred.then(|| context.waker().clone());
             is_deferred
@@ -203,6 +205,8 @@ impl<B: Body + Unpin> Body for Heard<B> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
+        // If the handler now waits for the body, wake the reader to deliver a held-back end of
+        // input.
         let reader = self.phase.with(|state| {
             state.awaiting_body = polled.is_pending();
             state.reader.take_if(|_| state.awaiting_body)
