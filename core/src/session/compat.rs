@@ -1,9 +1,11 @@
-//! The predecessor of [`Admission`](super::Admission), which only released programs use.
+//! [`MemoryBudget`], an older way of dividing memory between clients. The server now uses
+//! [`Admission`](super::Admission). This one remains because it is part of the released API.
 //!
 //! An eighth of the total is reserved for root, an eighth for essential requests, and the rest is
 //! shared. A connection or user may hold only a multiple of what is still free (dynamic thresholds,
 //! as in a switch's packet buffer). One client alone can therefore use most of the memory, but
-//! always leaves some for the next.
+//! always leaves some for the next. For example, of 6,000 shared bytes, a lone connection can take
+//! 4,000, which is twice the 2,000 that stay free.
 //!
 //! Memory that is already allocated cannot be refused, so the budget can be overdrawn. It then
 //! selects connections to close.
@@ -56,6 +58,7 @@ struct Holdings {
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     total: usize,
+    /// The bytes held, indexed by [`Class`].
     by_class: [usize; 3],
     /// No entry is empty.
     by_user: BTreeMap<User, Holdings>,
@@ -183,7 +186,8 @@ impl MemoryBudget {
             return Vec::new();
         }
         self.scarce_since = None;
-        // Users by whether they may be evicted, then by size. A class within its reserve is exempt.
+        // A max-heap of `(may be evicted, bytes, connections)`, with each user's connections as
+        // `(bytes, ID)` and the largest last. A class within its reserve is exempt from eviction.
         let mut users: BinaryHeap<_> = self
             .by_user
             .iter()
@@ -205,6 +209,7 @@ impl MemoryBudget {
         while excess > 0
             && let Some((true, held, mut connections)) = users.pop()
         {
+            // Take this user's largest connection. If that is small, the user is done.
             if let Some((bytes, connection)) = connections.pop().filter(|it| it.0 > spared_max) {
                 victims.push(connection);
                 excess = excess.saturating_sub(bytes);

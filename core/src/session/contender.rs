@@ -1,6 +1,9 @@
 //! The state machine of one Lock or Campaign call: it joins a [`Queue`], and waits until its key is
 //! the oldest.
 //!
+//! The queue is the set of keys below the lock's name, in order of creation. A *ticket* is one
+//! contender's place in it: its key, its lease and the key's create revision.
+//!
 //! A waiter watches only its predecessor and itself, so a release wakes one waiter. Events never
 //! grant the lock. Only a linearizable read does, which finds the contender's key and no older one.
 //!
@@ -29,6 +32,7 @@ pub struct Contender {
     value: Option<Value>,
     /// A contender that is probably ahead in the queue.
     earlier: Option<Ticket>,
+    /// The watches on the predecessor's key and on its own.
     changes: Changes,
     /// Whether an earlier call with this lease already holds the lock. Canceling this call must
     /// then not delete the key.
@@ -112,8 +116,9 @@ impl Contender {
                 ttl: DEFAULT_TTL,
             },
             State::Joining => {
-                // Create the key unless it exists: the ticket's revision is still 0. Either way,
-                // read it back together with the oldest key, or with the `earlier` one.
+                // `if_valid` compares the key's create revision with the ticket's. That is still 0,
+                // so `writes` run if the key does not exist, and `reads` otherwise. Either way, the
+                // key is read back, together with the oldest key or with the `earlier` one.
                 let reads = [ticket.keys().into(), self.queue.oldest()].map(Op::Range);
                 let mut writes = vec![ticket.put(value())];
                 if let Some(earlier) = &self.earlier {

@@ -6,6 +6,9 @@
 //! many messages, the next delivery therefore pauses for a few times the duration of that one.
 //! Requests run meanwhile, and the events that they cause share one message per watch.
 //!
+//! For example, a delivery of 200 messages starts a pause of 10 ms. If no event has arrived for
+//! 2 ms, the pause ends early, but not within its first 4 ms.
+//!
 //! A pause helps only while further events arrive. It ends early when they stop, but not while the
 //! delivery itself still delays the writers' requests. After a pause that batched no events, the
 //! next few deliveries are immediate.
@@ -61,6 +64,7 @@ pub struct Outbox<T> {
     queued: Vec<T>,
     /// The credit that the queued items use.
     used: u32,
+    /// The receiver's initial credit. Items wait only while they use less than half of it.
     credit: u32,
     /// Whether this receiver is in the pacer's list of pending receivers.
     is_listed: bool,
@@ -125,7 +129,8 @@ struct Gathered {
     latest_items: usize,
     /// The most items of one change. A v3 stream has a message for each.
     widest: usize,
-    /// Whether a change arrived early enough in a pause for another one to follow.
+    /// Whether a change arrived more than `quiet` before the end of a pause. If no other change
+    /// followed it, the pause has delayed it for nothing.
     has_waited: bool,
 }
 
@@ -219,7 +224,8 @@ impl<K> Pacer<K> {
 }
 
 impl Pacer<u64> {
-    /// As [`push`](Self::push), for a v3 stream. Only events wait, because credit bounds only them.
+    /// As [`push`](Self::push), for a v3 stream. Other updates are delivered at once: they use no
+    /// credit, so nothing would bound their number in the outbox.
     pub fn push_v3<'a>(
         &mut self,
         now: Instant,
@@ -231,7 +237,8 @@ impl Pacer<u64> {
         };
         self.on_change(now, batch.revision().cast_unsigned(), 1);
         if batch.exhausts_credit {
-            // Otherwise a burst would wait one pause for each growth of the watch's credit.
+            // The watch gets no more events until its reader has read this batch and returned
+            // credit. Holding the batch back would slow a burst by one pause for each such round.
             return Some(outbox.take_with(notification));
         }
         let cost = batch.credit();

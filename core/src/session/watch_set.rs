@@ -72,8 +72,10 @@ impl Default for StreamLimits {
 #[derive(Clone, Debug)]
 pub struct WatchSet {
     limits: StreamLimits,
+    /// From the caller's ID of a watch to the member's. `open` is the reverse.
     ids: BTreeMap<i64, WatchId>,
     open: BTreeMap<WatchId, i64>,
+    /// How much credit each watch should have.
     windows: Windows,
     /// Unanswered progress requests: one at the member, and at most one to follow it.
     progress_requests: u8,
@@ -169,7 +171,8 @@ impl WatchSet {
 
     /// Requests a `Progress` for [`WatchSet::ALL`], sent once every watch has caught up.
     pub fn request_progress(&mut self, link: &impl WatchLink) {
-        // The response to a request in flight may predate this one, so another must follow it.
+        // The member may have answered a request in flight before this call, with a revision that
+        // is too old for it. So one more request must follow, which serves all calls until then.
         self.progress_requests = (self.progress_requests + 1).min(2);
         if self.progress_requests == 1 {
             link.send(WatchControl::StreamProgress);

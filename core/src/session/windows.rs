@@ -1,10 +1,16 @@
 //! Divides the flow-control credit of a v3 stream, in bytes, between its watches.
 //!
-//! A watch's window is its credit at the member plus its unread events. It starts small, so that a
-//! watch that is not read costs little more than its cursor, and grows by what the watch reads.
+//! *Credit* is the number of bytes that the member may still send to a watch. A *full* window is
+//! the largest size that one window can have.
+//!
+//! A watch's *window* is its credit plus its unread events. It starts small, so that a watch that
+//! is not read costs little more than its cursor, and grows by what the watch reads.
 //! After each period, a window shrinks to what its watch has read in that period. A period ends
 //! when the stream has read one full window, so all windows together exceed their minimum sizes by
 //! about two full windows, however many watches the stream has.
+//!
+//! For example, with a full window of 1 MiB, a watch starts with 2 KiB. A busy one grows to 1 MiB.
+//! If the stream then reads other watches for a whole period, that window is back at 2 KiB.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::mem;
@@ -23,6 +29,7 @@ pub(super) struct Windows {
     grown: BTreeSet<WatchId>,
     growth: usize,
     pub(super) may_grow: bool,
+    /// The number of the current period, and the bytes that all watches have read in it.
     period: u64,
     read_in_period: u32,
 }
@@ -96,6 +103,7 @@ impl Windows {
         let read = window.read_in(self.period).saturating_add(bytes);
         (window.read_period, window.read_bytes) = (self.period, read);
         window.unreturned = window.unreturned.saturating_add(bytes);
+        // Credit is returned in batches of half a window, rather than for each read.
         if window.unreturned >= window.size.div_ceil(2) {
             // A watch that has read less than its window in this period does not need more.
             let size = match self.may_grow && read >= window.size {

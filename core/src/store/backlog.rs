@@ -9,6 +9,9 @@
 //!
 //! Entries can queue work faster than it is done, so the backlog paces them: see
 //! [`Store::is_outpacing_history`].
+//!
+//! A *node* is a key or directory, and a *step* is one bounded turn of the member's event loop. The
+//! `revision` field of a `ChangeId` is a v2 index. So is the result of `recorded_revision`.
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -67,7 +70,8 @@ pub(super) enum Task {
     EndOfEntry {
         settings: Arc<Settings>,
         clock: ClusterTime,
-        revisions: Range<V2Index>,
+        /// The v2 index before the entry and after it. `v3_revisions` is the same for v3.
+        v2_indexes: Range<V2Index>,
         v3_revisions: Range<i64>,
         index: Index,
     },
@@ -92,7 +96,8 @@ impl Store {
     /// This keeps the backlog bounded and makes it end, however fast clients write. Each entry adds
     /// to `debt` for its events, and in advance for the later removal of the nodes that it creates.
     /// A removal's debt therefore does not depend on its size, and the entries after it are slowed
-    /// down but never stopped.
+    /// down but never stopped. For example, an entry that creates one small key during a backlog
+    /// adds 9 units: `PACE` each for its event, its end and the key's later removal.
     pub(crate) fn is_outpacing_history(&self) -> bool {
         let units_per_step = self.backlog.units_per_step;
         units_per_step.is_some_and(|units| self.backlog.debt > units.get())
@@ -181,7 +186,7 @@ impl Store {
         self.defer(Task::EndOfEntry {
             settings: self.settings.clone(),
             clock: self.clock,
-            revisions: self.v2_index_before..self.v2_index,
+            v2_indexes: self.v2_index_before..self.v2_index,
             v3_revisions: self.v3.before..self.v3.revision,
             index: self.applied.index,
         });
@@ -243,26 +248,27 @@ impl Store {
                 Task::EndOfEntry {
                     settings,
                     clock,
-                    revisions,
+                    v2_indexes,
                     v3_revisions,
                     index,
                 } => {
                     self.backlog.recorded_v3 = v3_revisions.end;
-                    let (tracker, revision) = (&mut self.tracker, revisions.end);
+                    let (tracker, v2_index) = (&mut self.tracker, v2_indexes.end);
                     self.history.enforce_limits(
                         tracker,
                         &settings,
                         clock,
-                        revisions,
+                        v2_indexes,
                         v3_revisions,
                         index,
                     );
+                    // A tombstone is kept only while its deletion is in history.
                     let floor = self.history.first_row().unwrap_or(ChangeId {
-                        revision: revision.next(),
+                        revision: v2_index.next(),
                         sub: 0,
                     });
                     *budget = budget.saturating_sub(1 + self.tombstones.retire(tracker, floor));
-                    self.backlog.recorded = revision;
+                    self.backlog.recorded = v2_index;
                     return true;
                 }
             };
@@ -280,10 +286,12 @@ impl Store {
     }
 }
 
+/// What recording `event` takes from the backlog's budget.
 fn units(event: &Event) -> usize {
     1 + event.payload_bytes() / BYTES_PER_UNIT
 }
 
+/// The same cost in the finer units of `work`, which meter the whole step.
 fn row_work(event: &Event) -> u64 {
     work::ROW + work::of_bytes(event.path.len() + event.payload_bytes())
 }

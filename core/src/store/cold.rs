@@ -3,8 +3,8 @@
 //! Watches share one read per slice. A slice stays cached while a watch reads it, so watches at
 //! different positions cannot evict each other's slices. Other watches wait for a free slot.
 //!
-//! A driver may read only the values that the waiting watches need. If another watch then needs
-//! others, the slice is read once more, in full.
+//! The *driver*, which does the disk I/O, can choose to read only the values that the waiting
+//! watches need. If another watch then needs others, the slice is read once more, in full.
 //!
 //! A *slice* is a run of consecutive history events. It is *cold* when it is only on disk.
 
@@ -35,7 +35,9 @@ struct Slot {
     events: Option<SliceEvents>,
     /// The keys whose events have their values; `None` for all.
     keys: Option<Arc<[KeyRange]>>,
+    /// Whether a read for some keys proved too narrow, so that the next read must be in full.
     is_reloaded: bool,
+    /// The value of `ColdSlices::uses` when it was last used.
     used: u64,
 }
 

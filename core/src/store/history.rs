@@ -1,8 +1,12 @@
 //! Table `hist`: the event history, divided into *slices* of consecutive events. The newest slice
 //! is open; the others are closed, and each is saved as an immutable file. The *floor* is the
 //! oldest retained v2 index, and there is a second one for v3 revisions. A *row* is an event, or
-//! the record of a node that was removed with its directory; the rows of a *command* share one v2
-//! index in their IDs.
+//! the record of a node that was removed with its directory; a *command* is the group of rows
+//! whose IDs have the same `revision` field.
+//!
+//! That field is a v2 index, not a v3 revision: the index of the command's first event. The `sub`
+//! field numbers the command's rows, events first. For example, if the removal of a directory with
+//! two keys has the v2 index 7, its event is row (7, 0), and the two records are (7, 1) and (7, 2).
 //!
 //! A slice is closed between two log entries, once its encoding reaches [`Settings::slice_bytes`]
 //! or an eighth of the retention limit. The age and size limits advance the floor by whole slices,
@@ -72,7 +76,7 @@ pub struct SliceInfo {
     pub bytes: u64,
     /// The wrapping sum of its rows' contributions to the state hash.
     pub hash: u128,
-    /// The stamp of its last change.
+    /// The cluster time (the replicated clock) of its last change.
     pub at: ClusterTime,
 }
 
@@ -187,7 +191,8 @@ struct Closed {
     events: Option<SliceEvents>,
     /// A Bloom filter of the keys that the slice changes, unless the slice is too old for one.
     keys: Option<KeyFilter>,
-    /// How many leading rows may be in the tables from when the slice was open.
+    /// How many of its first rows a checkpoint may have saved as table rows while it was open.
+    /// Those must be deleted when its file is written, or when it is dropped.
     stored: usize,
     /// The entry that closed the slice. The first checkpoint that includes it writes the file.
     closed_at: Index,
@@ -273,7 +278,7 @@ pub(super) struct History {
     pub(super) v3_floor: V3Revision,
     /// This member has deleted the files of the slices through this v2 index. Not replicated.
     pub(super) evicted: V2Index,
-    /// Not replicated.
+    /// Set if this member found corrupt values in the open slice when it loaded. Not replicated.
     pub(super) lost: Option<Lost>,
     /// Slices that have left memory, if the caller wants to free them on another thread.
     pub(super) garbage: Option<Vec<SliceEvents>>,
@@ -336,6 +341,7 @@ impl History {
         let Some((first, last)) = self.open.events.first().zip(self.open.events.last()) else {
             return;
         };
+        // The revision is 0 while the cluster has no v3 state, and the v3 floor then stays 0.
         let revision = last.v3_revision();
         self.lost = Some(Lost {
             slice: first.id,
@@ -346,18 +352,19 @@ impl History {
         self.open.hash = self.open.hash.wrapping_add(correction);
     }
 
-    /// Checks the invariants that loaded rows could violate. `revision` is the store's v2 index.
-    pub(super) fn check(&self, revision: V2Index) -> Result<(), &'static str> {
-        let above = |row: &Event| row.id.revision > revision;
+    /// Checks the invariants that loaded rows could violate. `v2_index` is the store's.
+    pub(super) fn check(&self, v2_index: V2Index) -> Result<(), &'static str> {
+        let above = |row: &Event| row.id.revision > v2_index;
         if self.open.events.iter().any(|row| above(row)) {
             return Err("event index exceeds the store's index");
         }
+        // The v2 index at which the next slice or command must start. `None` accepts any.
         let mut next = self.closed.front().map(|slice| slice.info.id.revision);
         for Closed { info, .. } in &self.closed {
             if next != Some(info.id.revision) || info.id.sub != 0 || info.last < info.id {
                 return Err("slices do not follow each other");
             }
-            let indexes = info.last.revision..=revision;
+            let indexes = info.last.revision..=v2_index;
             if !indexes.contains(&info.last_index) || info.rows == 0 || info.bytes > BYTES_MAX {
                 return Err("inconsistent history slice metadata");
             }
@@ -386,13 +393,13 @@ impl History {
             next = Some(command[leading - 1].id.index().next());
             rows = &rows[command.len()..];
         }
-        if next.is_some_and(|next| next != revision.next()) {
+        if next.is_some_and(|next| next != v2_index.next()) {
             return Err("history does not end at the store's index");
         }
-        if self.oldest > revision.next() {
+        if self.oldest > v2_index.next() {
             return Err("history starts after the store's index");
         }
-        let lowest = self.first_row().map_or(revision.next(), |id| id.revision);
+        let lowest = self.first_row().map_or(v2_index.next(), |id| id.revision);
         if self.oldest < lowest {
             return Err("the oldest retained events are missing");
         }
@@ -435,6 +442,7 @@ impl History {
             self.close(tracker, end, at);
         }
         if settings.history_events > 0 {
+            // The floor that leaves exactly `history_events` events, up to and including `end`.
             let by_count = V2Index((end.0 + 1).saturating_sub(settings.history_events));
             self.oldest = self.oldest.max(by_count.min(start.next()));
         }
@@ -445,6 +453,8 @@ impl History {
             if !(too_old || too_many || first.info.last_index < self.oldest) {
                 break;
             }
+            // A slice is *pinned*, and stays despite the limits, while it holds the newest v3
+            // revision: clients of an idle cluster start their watches there.
             if self.is_pinned(first, settings, revisions.end) {
                 return self.hide_pinned(settings, clock);
             }
@@ -471,6 +481,7 @@ impl History {
     /// The oldest v2 index that is retained and either in memory or on this member's disk.
     pub(super) fn oldest_available(&self) -> V2Index {
         let evicted = self.last_evicted().map(|it| it.info.last_index.next());
+        // `None` is less than any index, so this is the later of those that exist.
         let missing = evicted.max(self.lost.map(|lost| lost.oldest));
         missing.map_or(self.oldest, |index| self.oldest.max(index))
     }
@@ -597,14 +608,14 @@ impl History {
         self.closed_bytes + self.open.bytes
     }
 
-    /// Closes the open slice, which ends at the v2 index `revision`, in the entry `at`.
-    fn close(&mut self, tracker: &mut ChangeTracker, revision: V2Index, at: Index) {
+    /// Closes the open slice, which ends at the v2 index `last_index`, in the entry `at`.
+    fn close(&mut self, tracker: &mut ChangeTracker, last_index: V2Index, at: Index) {
         let open = mem::take(&mut self.open);
         let (first, last) = (&open.events[0], &open.events[open.events.len() - 1]);
         let info = Arc::new(SliceInfo {
             id: first.id,
             last: last.id,
-            last_index: revision,
+            last_index,
             rows: open.events.len() as u64,
             bytes: open.bytes,
             hash: open.hash,
@@ -642,6 +653,7 @@ impl History {
         }
     }
 
+    /// Drops the oldest closed slice, and advances both floors past it.
     fn drop_first(&mut self, tracker: &mut ChangeTracker) {
         let slice = self
             .closed
@@ -671,9 +683,9 @@ impl History {
 /// Returns the rows from the last command that starts at or before `index`, or `None` if there is
 /// no such command.
 pub(super) fn rows_from_index(rows: &[Arc<Event>], index: V2Index) -> Option<&[Arc<Event>]> {
-    // An index is at least its command's revision, and below the next command's.
-    let behind = rows.partition_point(|row| row.id.revision <= index);
-    let revision = rows[..behind].last()?.id.revision;
-    let start = rows[..behind].partition_point(|row| row.id.revision < revision);
+    // A command can have several events, so `index` may lie between the starts of two commands.
+    let end = rows.partition_point(|row| row.id.revision <= index);
+    let command_index = rows[..end].last()?.id.revision;
+    let start = rows[..end].partition_point(|row| row.id.revision < command_index);
     Some(&rows[start..])
 }

@@ -3,6 +3,10 @@
 //! A v3 key whose name is a valid v2 path (`is_path`) is also a v2 key, and gets parent
 //! directories. Those that v3 creates are *transient*: they are removed with their last child. A
 //! key is *shadowed*, which hides it from v2, while a directory has the same path.
+//!
+//! Changes are reported to a `ChangeTracker`, which keeps the state hash and queues the changed
+//! *rows* (the saved form of nodes) for the next checkpoint. A `ChangeId`'s `revision` is a v2
+//! index. A v3 lease ID of 0 means no lease.
 
 mod restore;
 
@@ -275,6 +279,7 @@ impl Keyspace {
         tracker.save(name, saved);
         self.leases
             .reattach(path.as_key(), old.as_ref().map_or(0, Key::lease), lease);
+        // The first v2 write of a key makes its transient parents permanent, as v2 clients expect.
         if origin == Origin::V2 && old.is_none_or(|old| old.origin == Origin::V3) {
             self.make_parents_permanent(tracker, path);
         }
@@ -542,6 +547,8 @@ pub(super) fn ranks_below<R: Clone + ByteSize>(
     table: &BTree<Value, R>,
     directory: &Path,
 ) -> Range<usize> {
+    // A rank is a position in key order. The descendants of `/a` sort from `/a/` up to `/a0`, since
+    // `0` is the byte after `/`. Those of the root are all paths after `/` itself.
     if directory.is_root() {
         return table.rank(b"/\0".as_slice())..table.len();
     }

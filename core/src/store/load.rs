@@ -1,4 +1,16 @@
 //! Rebuilds a store from saved rows, verifying the state hash and that the tables are consistent.
+//!
+//! The store is saved as key-value *rows*, which `row` defines. These kinds need an introduction:
+//!
+//! - The *head* row is the store's header: the row format, the last applied entry, the v2 index
+//!   (in the field `revision`) and the *state hash*, which is the wrapping sum of all rows' hashes.
+//! - *System rows* hold state such as the v3 revision and v3 leases. They share the key table with
+//!   clients' keys, under reserved names (see `reserved`).
+//! - History is divided into *slices* of consecutive events. Each event of the newest (*open*)
+//!   slice is a row. An older (*closed*) slice is a file, and its row only describes that file.
+//! - `Row::Answer` is a response that is cached for retries. Its key is the request's ID: either
+//!   `Opaque`, any bytes that the client chose, or `Numbered`, a session and a sequence number.
+//!   `Row::Forgotten` is the highest log index of a response to an opaque ID that was evicted.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -121,12 +133,14 @@ pub struct DecodedRow(Decoded);
 
 #[derive(Debug)]
 enum Decoded {
+    /// A client's key: its name, its value and metadata, and the hash and encoded size of its row.
     Key {
         name: Value,
-        key: Key,
+        state: Key,
         hash: u128,
         bytes: u64,
     },
+    /// Any other row, including the system rows.
     Other(RowKey, Row),
 }
 
@@ -138,14 +152,15 @@ impl DecodedRow {
     pub fn new(key: &[u8], row: &[u8], scratch: &mut Vec<u8>) -> Result<Self, LoadError> {
         let escaped = || key.escape_ascii().to_string();
         let row_key = RowKey::decode(key).ok_or_else(|| LoadError::Key { key: escaped() })?;
-        if let RowKey::Key(name) = &row_key
-            && let Some(name) = reserved::unescape(name)
+        // `unescape` returns the name of a client's key, and `None` for a system row.
+        if let RowKey::Key(stored_name) = &row_key
+            && let Some(name) = reserved::unescape(stored_name)
         {
-            let key = Key::decode(row).ok_or_else(|| LoadError::Row { key: escaped() })?;
-            let (hash, bytes) = hash_and_size_with(&row_key, scratch, |it| key.encode_into(it));
+            let state = Key::decode(row).ok_or_else(|| LoadError::Row { key: escaped() })?;
+            let (hash, bytes) = hash_and_size_with(&row_key, scratch, |it| state.encode_into(it));
             return Ok(Self(Decoded::Key {
                 name,
-                key,
+                state,
                 hash,
                 bytes,
             }));
@@ -168,12 +183,12 @@ impl Loader {
         match row.0 {
             Decoded::Key {
                 name,
-                key,
+                state,
                 hash,
                 bytes,
             } => {
                 self.0.tracker.add_hashed(hash, bytes);
-                self.0.keys.push((name, key));
+                self.0.keys.push((name, state));
                 Ok(())
             }
             Decoded::Other(key, row) => self.0.read(key, row),
@@ -230,6 +245,7 @@ struct LoadedRows {
     leases: Vec<(LeaseId, LeaseRow)>,
     slices: Vec<Arc<SliceInfo>>,
     events: Vec<Arc<Event>>,
+    /// Whether any event has a placeholder for a corrupt value; see [`Loader::add_lost`].
     has_lost_events: bool,
 }
 
@@ -244,6 +260,7 @@ impl LoadedRows {
             true => 0,
             false => self.tracker.hash_add(&row_key, &row),
         };
+        // A row is invalid if it was read before, or if the ID in it differs from that in its key.
         let is_valid = match (row_key.clone(), row) {
             (_, Row::Head(head)) => self.head.replace(head).is_none(),
             (_, Row::Settings(settings)) => {
@@ -279,8 +296,8 @@ impl LoadedRows {
                     .insert(RequestKey::Opaque(id), response, bytes)
             }
             (RowKey::Numbered(client, sequence), Row::Answer(response)) => {
-                let name = RequestKey::Numbered(client, sequence);
-                self.requests.insert(name, response, bytes)
+                let request_id = RequestKey::Numbered(client, sequence);
+                self.requests.insert(request_id, response, bytes)
             }
             (RowKey::Session(client), Row::Session(session)) => {
                 self.requests.restore_session(client, session)
@@ -296,6 +313,7 @@ impl LoadedRows {
                 self.events.push(event);
                 matches_key
             }
+            // What remains belongs to authentication: users, roles and its system rows.
             (key, row) => self.auth.restore(key, row),
         };
         if !is_valid {
@@ -310,7 +328,9 @@ impl LoadedRows {
             (SystemTable::Cluster, []) => self.cluster = ClusterRow::decode(row)?,
             (SystemTable::Revisions, []) => {
                 self.revisions = encoding::take(&row.value).ok()?;
-                // The hash covers this row as it is rebuilt, so it would miss a corrupt wrapper.
+                // `Store::hash` does not hash this row as it was saved, but rebuilds it from the
+                // decoded value. Corruption in the row's other fields (version, indexes and lease)
+                // would go unnoticed, so compare the saved row with the rebuilt one here.
                 let (_, rebuilt) = self.revisions.row();
                 if !matches!(rebuilt, Row::Key(rebuilt) if rebuilt == *row) {
                     return None;
@@ -342,14 +362,15 @@ impl LoadedRows {
         if head.format != FORMAT {
             return Err(LoadError::Format { found: head.format });
         }
-        let largest = head
+        let (v2_index, oldest_v2_index) = (head.revision, head.oldest);
+        let largest_counter = head
             .applied
             .index
             .0
             .max(head.applied.term.0)
-            .max(head.revision.0)
+            .max(v2_index.0)
             .max(self.revisions.current.cast_unsigned());
-        if largest > COUNTER_MAX || head.oldest.0 > COUNTER_MAX {
+        if largest_counter > COUNTER_MAX || oldest_v2_index.0 > COUNTER_MAX {
             return Err(inconsistent("head", "a counter is out of range"));
         }
         self.slices.sort_by_key(|info| info.id);
@@ -360,7 +381,7 @@ impl LoadedRows {
             .map_err(|key| inconsistent(key, DUPLICATE_ROW))?;
         let tombstones =
             Tombstones::restore(self.tombstones).map_err(|key| inconsistent(key, DUPLICATE_ROW))?;
-        let mut history = History::restore(&mut self.tracker, head.oldest, slices, events);
+        let mut history = History::restore(&mut self.tracker, oldest_v2_index, slices, events);
         history.v3_floor = self.revisions.retained;
         let mut store = Store {
             keyspace,
@@ -380,16 +401,19 @@ impl LoadedRows {
             tracker: self.tracker,
             applied: head.applied,
             clock: head.clock,
-            v2_index: head.revision,
-            v2_index_before: head.revision,
+            v2_index,
+            v2_index_before: v2_index,
             stats: StoreStats::default(),
             lease_stats: super::LeaseStats::default(),
         };
         store.v3.purge = self.purge;
-        // Placeholders hash differently from the lost values. The saved hash gives the difference.
+        // Placeholders hash differently from the values that they replace, yet this member must
+        // keep the same state hash as the others. So add the difference from the saved hash. The
+        // comparison below then always passes: in this case, the only protection is the row
+        // checksums, which the caller of `add_lost` must have verified.
         if self.has_lost_events {
             let correction = head.hash.wrapping_sub(store.hash());
-            (store.history).lose(&mut store.tracker, correction, head.revision);
+            (store.history).lose(&mut store.tracker, correction, v2_index);
         }
         // Verify the hash first, so that corruption is not reported as an inconsistency.
         if store.hash() != head.hash {
@@ -399,9 +423,10 @@ impl LoadedRows {
             });
         }
         let broken = |description| inconsistent("history", description);
-        store.history.check(head.revision).map_err(broken)?;
-        let is_active = store.cluster_format() >= ClusterFormat::V3;
-        if is_active != store.has_v3()
+        store.history.check(v2_index).map_err(broken)?;
+        // The store must have v3 state exactly if its cluster format supports v3.
+        let format_has_v3 = store.cluster_format() >= ClusterFormat::V3;
+        if format_has_v3 != store.has_v3()
             || !store
                 .history
                 .restore_revisions(self.slice_revisions, store.v3.revision)
@@ -414,8 +439,8 @@ impl LoadedRows {
         {
             return Err(broken("the last purge is in the future"));
         }
-        let broken = |(key, description): (Value, _)| inconsistent(key, description);
-        store.keyspace.check(store.v3.revision).map_err(broken)?;
+        let bad_key = |(key, description): (Value, _)| inconsistent(key, description);
+        store.keyspace.check(store.v3.revision).map_err(bad_key)?;
         let is_live = |key: &&Value| store.keyspace.keys().contains_key(*key);
         if let Some(key) = store.tombstones.keys().find(is_live) {
             return Err(inconsistent(key, "a key has a tombstone"));
@@ -426,7 +451,8 @@ impl LoadedRows {
 }
 
 impl Store {
-    /// Restores saved leases, and checks that they correspond one to one to nodes with a TTL.
+    /// Restores the saved v2 TTLs, each of which is a lease of a single node (a key or directory).
+    /// Checks that they correspond one to one to the nodes with a TTL.
     fn attach(&mut self, leases: Vec<(LeaseId, LeaseRow)>) -> Result<(), LoadError> {
         let mut attached = 0_usize;
         for (id, row) in leases {
@@ -434,6 +460,7 @@ impl Store {
                 return Err(inconsistent(&row.path, "lease belongs to another key"));
             };
             let created = node.changed().created();
+            // The IDs of v2 TTLs are in a reserved range, which starts at `LeaseId::PRIVATE`.
             if id < LeaseId::PRIVATE || !self.leases.restore(id, row, created) {
                 return Err(inconsistent(id, "duplicate or out-of-range lease ID"));
             }

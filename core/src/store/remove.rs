@@ -2,6 +2,10 @@
 //!
 //! Each node below a removed directory gets a history record but no v2 event. A watch uses these
 //! records to tell whether its own node was removed.
+//!
+//! A *node* is a key or directory, and the `top` of a removal is the node at the removed path. From
+//! *cluster format* 3 on, which introduced v3, a history row is *versioned*: it also has v3 fields.
+//! A large removal's records are added later, through `Store::defer`.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -21,6 +25,7 @@ use crate::time::ClusterTime;
 pub(super) struct Removed {
     path: Path,
     node: NodeState,
+    /// The v3 metadata of a key. `None` for a directory.
     meta: Option<Meta>,
     descendants: Option<Box<Descendants>>,
 }
@@ -119,6 +124,7 @@ impl Store {
                 v3_revision: Some(revision),
             });
         }
+        // A directory hides a v3 key of the same path from v2. Such a key now reappears.
         if top.meta.is_none() {
             self.unshadow_key(&row.path);
         }

@@ -1,7 +1,10 @@
 //! Table `req`: caches the first response for each request ID, which makes retries idempotent.
 //!
 //! A client chooses an *opaque* request ID freely. A *numbered* ID is a session ID and a sequence
-//! number.
+//! number. A *passed* request is an opaque one that a member has forwarded to the leader.
+//!
+//! In the saved rows, `Row::Answer` is a stored response, and `Row::Forgotten` holds
+//! `Requests::evicted_through`. A session's ID is called `client`.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -89,7 +92,8 @@ impl RequestKey {
 /// Eviction must not let a late duplicate of a forwarded write execute twice. Such a write carries
 /// `since`, a log index from before its first copy (see `ClientRequest::Passed`). If an earlier
 /// copy was executed, the duplicate finds its response, unless that was evicted. `evicted_through`
-/// is then above `since`, so the duplicate is refused.
+/// is then above `since`, so the duplicate is refused. For example, a write with `since` 100 is
+/// executed at index 105. Evicting its response raises `evicted_through` to at least 105.
 ///
 /// Invariant: `sessions_by_use` holds every session, keyed by the index of its latest entry.
 #[derive(Clone, Debug, Default)]
@@ -288,7 +292,7 @@ impl Requests {
         self.sessions.insert(client, session).is_none() && is_new
     }
 
-    /// Restores the saved eviction mark. Returns `false` if it was already set.
+    /// Restores `evicted_through` from its row. Returns `false` if it was already set.
     pub(super) fn restore_forgotten(&mut self, at: Index) -> bool {
         core::mem::replace(&mut self.evicted_through, at) == Index::ZERO
     }
@@ -393,6 +397,8 @@ impl<N: Ord + Clone> ResponseCache<N> {
         self.by_id.insert(name, response).is_none() && is_new
     }
 
+    /// Does [`Requests::redact`] for the responses from the entry index `next` on, and advances
+    /// `next`. Returns whether it reached the last one within `budget`.
     fn redact(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -407,7 +413,8 @@ impl<N: Ord + Clone> ResponseCache<N> {
             (*next, *budget) = (at.next(), *budget - 1);
             let response = self.by_id.get_mut(name).expect("each arrival is named");
             let may_hold_values = match &response.outcome {
-                // An event at the root encodes a v3 reply, which is stored without keys.
+                // A v3 reply is stored as an event whose path is the root. It holds no keys or
+                // values, so it can stay.
                 Ok(event) => event.as_ref().is_some_and(|it| !it.path.is_root()),
                 Err(error) => error.reason != Refusal::Expired,
             };

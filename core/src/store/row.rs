@@ -3,6 +3,10 @@
 //! A [`RowKey`] is encoded as a table's prefix byte followed by a big-endian key, so encoded keys
 //! sort in table order. The prefixes are stored in every data directory and never change their
 //! meaning.
+//!
+//! The *state hash* is the wrapping sum of the hashes of all rows, which members compare to detect
+//! corruption. History is divided into *slices* of consecutive events, of which only the newest is
+//! *open*. Fields named `revision` hold the v2 index here, not the v3 revision.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -46,7 +50,7 @@ pub enum RowKey {
     Directory(Value),
     /// Table `lease`: a v2 TTL.
     Lease(LeaseId),
-    /// Table `req`: the response to an opaque request ID.
+    /// Table `req`: the response cached for retries, by a request ID that the client chose freely.
     Opaque(Value),
     /// Table `req`: the response to a numbered request, by session and sequence number.
     Numbered(u64, u64),
@@ -171,7 +175,7 @@ pub enum Row {
     Directory(DirectoryRow),
     /// The row for [`RowKey::Lease`].
     Lease(LeaseRow),
-    /// The row for [`RowKey::Opaque`] and [`RowKey::Numbered`].
+    /// The row for [`RowKey::Opaque`] and [`RowKey::Numbered`]: a response cached for retries.
     Answer(Arc<CachedResponse>),
     /// The row for [`RowKey::Session`].
     Session(Session),
@@ -210,6 +214,8 @@ impl Row {
             RowKey::Settings => Self::Settings(Arc::new(encoding::take(bytes).ok()?)),
             RowKey::Configuration => Self::Configuration(Arc::new(encoding::take(bytes).ok()?)),
             RowKey::Member(_) => Self::Member(Arc::new(encoding::take(bytes).ok()?)),
+            // `Key::decode` validates the whole row. A `KeyRow` is only the part before the v3
+            // fields, so it is read with `postcard`, which ignores what follows.
             RowKey::Key(_) => Self::Key(Key::decode(bytes).and(postcard::from_bytes(bytes).ok())?),
             RowKey::Tombstone(_) => Self::Tombstone(encoding::take(bytes).ok()?),
             RowKey::Directory(_) => Self::Directory(encoding::take(bytes).ok()?),
@@ -256,7 +262,7 @@ pub struct Head {
     pub format: u16,
     /// The last entry applied.
     pub applied: LogId,
-    /// Cluster time: the stamp of that entry.
+    /// The timestamp of that entry, in cluster time (the replicated clock for TTLs).
     pub clock: ClusterTime,
     /// The v2 index.
     pub revision: V2Index,

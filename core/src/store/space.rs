@@ -3,6 +3,9 @@
 //! Eviction is local to a member. The replicated state still lists an evicted slice (a file of
 //! history events), so eviction needs neither a quorum nor free space, and one small disk does not
 //! shorten the others' history.
+//!
+//! A *node* is a key or a v2 directory. An *in-order* key is one that a v2 POST appends, named by
+//! 20 digits. `Content::Kept` is a TTL refresh, which adds data only if it creates a missing key.
 
 use alloc::vec::Vec;
 use core::ops::{Add, Sub};
@@ -214,19 +217,20 @@ impl Store {
     }
 
     /// The last v2 index of the slices that a defragmentation evicts, or zero for none. These are
-    /// the slices that v3 compaction has hidden. They include the events of the compacted revision
-    /// itself, which hold the deleted values if an operator compacts right after a delete.
+    /// the slices that v3 compaction has hidden, up to and including the compacted revision. That
+    /// revision is included because an operator who deletes keys and then compacts at once expects
+    /// to get the space back, and the delete's events hold the deleted values.
     ///
-    /// `quoratectl undo` needs that history, so it stays if it is small, or if Kubernetes compacts
-    /// routinely.
+    /// `quoratectl undo` can still use hidden history. So nothing is evicted if that history is
+    /// small, or if the compaction is a routine one by Kubernetes.
     #[must_use]
     pub fn compacted_index(&self) -> V2Index {
         let last = self.history.last_index_through(self.v3_compacted());
         let slices = self.slices().take_while(|slice| slice.last_index <= last);
         let bytes: u64 = slices.map(|slice| slice.bytes).sum();
         let small = self.settings().slice_bytes.saturating_mul(KEPT_SLICES);
-        let is_routine = self.keyspace.all().get(KUBERNETES_COMPACTION_KEY).is_some();
-        match is_routine || bytes <= small.max(self.live_bytes()) {
+        let is_used_by_kubernetes = self.keyspace.all().get(KUBERNETES_COMPACTION_KEY).is_some();
+        match is_used_by_kubernetes || bytes <= small.max(self.live_bytes()) {
             true => V2Index::ZERO,
             false => last,
         }

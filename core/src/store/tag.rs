@@ -1,6 +1,8 @@
 //! The v3 fields of a history row. From cluster format 3 on, one row serves both APIs.
 //!
-//! A row with these fields is *tagged*.
+//! A row is an [`Event`], and one with these fields is *tagged*. The tag is stored in the row's
+//! [`Audience`], which otherwise says which v2 watchers see it. The *cluster format* is the version
+//! of what members store, and format 3 introduced the v3 API.
 
 use alloc::sync::Arc;
 
@@ -27,11 +29,14 @@ pub struct RevisionTag {
     pub(super) lease: i64,
 }
 
-/// The [`Audience`] of a tagged row in v2. The variants mean the same as there.
+/// Which v2 watchers see a tagged row. [`Audience`] has the same variants for untagged rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Visibility {
+    /// An ordinary v2 event.
     Everyone,
+    /// The row is hidden from v2 watchers.
     Nobody,
+    /// No event of its own, but the record of a node that was removed with its directory.
     Records,
 }
 

@@ -7,6 +7,10 @@
 //! indexed by path, and each new event is *offered* only to those that it matches (`fan_out`). The
 //! others take turns scanning history in bounded chunks (`catch_up`). Both use the same filter. v3
 //! watches share all of this, but count revisions and are indexed by range (`ranges`).
+//!
+//! A *position* is a v2 index or a v3 revision, depending on the watch. Both are held in the type
+//! `V2Index` here. `Store::revision` returns the v2 index, and `Store::recorded_revision` the v2
+//! index through which history is complete. The *driver* is the caller, which does the disk I/O.
 
 mod catch_up;
 mod fan_out;
@@ -103,7 +107,7 @@ impl Target {
 #[derive(Clone, Debug)]
 struct Cursor {
     filter: Target,
-    /// A v2 index or a v3 revision.
+    /// The next position to deliver: a v2 index or a v3 revision.
     next: V2Index,
     /// Negative after an event that cost more than was left.
     credit: i64,
@@ -112,6 +116,7 @@ struct Cursor {
     slice: Option<SliceId>,
     /// Whether the member made this watch lag to shed load, and it has not caught up since.
     is_demoted: bool,
+    /// How readily its client can be sent to another member; see [`Watches::send_away`].
     failover: Failover,
 }
 
@@ -163,16 +168,20 @@ pub struct Watches {
     lagging: BTreeSet<WatchId>,
     /// The watch that scanned last, for round-robin order.
     last_scanned: WatchId,
+    /// The cache of slices that were read from disk.
     cold: ColdSlices,
     seen: V2Index,
     /// Indexed by [`Api`].
     fan_outs: [FanOut; 2],
     /// Counts the work of catching up, and of closing streams.
     scan_work: Meter,
+    /// Indexes of slices by key, which let a lagging watch skip the events of other keys.
     indexes: KeyIndexes,
     /// The last large revision that was copied from its slice, while a watch holds it.
     last_copy: Option<Weak<[Arc<Event>]>>,
+    /// The v3 side: its live watches, and its output.
     ranges: Ranges,
+    /// The output for v2 watches that `poll` has yet to return.
     ready: VecDeque<WatchOutput>,
     /// Watches that were closed while `ready` may still hold output for them.
     unwatched: BTreeSet<WatchId>,
@@ -249,7 +258,8 @@ impl Watches {
         // If the key has not changed since `next`, history holds nothing for this watch. Skipping
         // the scan keeps repeated long polls on an idle key cheap.
         let changed = store.key_changed(&filter.path);
-        let next = match changed.is_some_and(|changed| changed < next) {
+        let is_unchanged_since_next = changed.is_some_and(|changed| changed < next);
+        let next = match is_unchanged_since_next {
             true => next.max(self.seen.next()),
             false => next,
         };
@@ -335,7 +345,8 @@ impl Watches {
         self.rescan(store);
     }
 
-    /// Makes every watch scan history from its cursor. Slice reads in flight keep their slots.
+    /// Makes every watch scan history from its cursor. Unlike `replaced`, this does not clear the
+    /// cache of slices from disk, so reads that are in flight keep their place in it.
     fn rescan(&mut self, store: &Store) {
         for (&watch, cursor) in &mut self.cursors {
             if let Some(slice) = cursor.slice {
@@ -425,7 +436,7 @@ impl Watches {
         }
     }
 
-    /// Describes the client that opens the next watch.
+    /// Sets the [`Failover`] class of the next watch to be opened, and whether to refuse it.
     pub(crate) const fn expect_client(&mut self, failover: Failover, is_refused: bool) {
         (self.next_failover, self.stopping) = (failover, is_refused);
     }
@@ -542,6 +553,8 @@ impl Watches {
     fn recompute_state(&mut self, watch: WatchId) {
         let cursor = &self.cursors[&watch];
         let is_offering = self.fan_outs[cursor.filter.api() as usize].offer.is_some();
+        // A watch cannot become live while an event is partly offered, because the recipients of
+        // that event are already chosen and the watch would miss it.
         let state = match cursor.credit {
             ..=0 => State::Idle,
             _ if cursor.next > self.seen_by(cursor) && !is_offering => State::Live,
@@ -560,6 +573,7 @@ impl Watches {
         }
     }
 
+    /// Tells a watch's client why it ends, and removes the watch.
     fn end(&mut self, watch: WatchId, reason: EndReason) {
         if let Target::Range { stream, .. } = self.cursors[&watch].filter {
             let update = if let EndReason::Cleared { oldest } = reason {

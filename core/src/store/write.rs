@@ -1,4 +1,11 @@
-//! Creates and updates keys and directories.
+//! Applies the v2 writes that create and update keys and directories (*nodes*).
+//!
+//! Each write takes the next v2 index, which a `ChangeId` holds in its field `revision`. A v2 TTL
+//! is stored as a *private* lease, which belongs to one node and has an ID from a reserved range.
+//!
+//! A *refresh* (`Content::Kept`) renews a TTL and keeps the value. Watchers are not notified of it,
+//! so its event has `Audience::Nobody`. Once the cluster supports v3 (`has_v3`), an event is
+//! *versioned*: it also carries its v3 revision and effect.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -154,6 +161,7 @@ impl Store {
     fn replace(&mut self, written: WriteResult<'_>, previous: Option<NodeState>) -> Arc<Event> {
         let (path, id) = (written.path, self.next_change());
         match &previous {
+            // A directory replaces a key. Keys are in another table, so remove the old one there.
             Some(node) if written.value.is_none() => {
                 assert!(node.value.is_some(), "a directory is never replaced");
                 self.take_node(path);
@@ -263,6 +271,8 @@ impl Store {
             return event;
         }
         if let Some(value) = event.node.value.clone() {
+            // The version continues only if the node was updated. One that this change created,
+            // even in place of an old key, starts at 1.
             let updated = written.before.filter(|_| changed.created() != id);
             let version = updated.map_or(1, |old| old.version.cast_unsigned() + 1);
             self.keyspace.put_key(
@@ -286,8 +296,9 @@ impl Store {
         let is_refresh = event.audience == Audience::Nobody;
         let effect = match (event.node.is_directory(), before) {
             (true, None) => Effect::None,
+            // v3 has no directories, so one that replaces a key just deletes that key.
             (true, Some(_)) => Effect::Delete,
-            // v3 sees a refresh only if it detaches the key from a lease.
+            // v3 sees a refresh only if that detaches the key from a v3 lease (0 means no lease).
             (false, Some(old)) if is_refresh && old.lease == 0 => Effect::None,
             (false, _) => Effect::Put,
         };
@@ -340,6 +351,7 @@ impl Store {
 /// Checks a key against `compare`. All conditions that are present must hold.
 pub(super) fn compare_with(row: &Key, compare: &Compare) -> Result<(), Refusal> {
     let found = &row.value;
+    // `value` and `modified` keep an expectation only if it is not met.
     let value = compare.value.as_ref().filter(|expected| *expected != found);
     let index = row.changed().modified().index();
     let modified = compare.modified.filter(|&expected| expected != index);

@@ -1,5 +1,7 @@
-//! A last defense against memory that no account is charged for, such as the buffers that client
-//! input makes the HTTP libraries allocate. It watches the resident memory of the process.
+//! A last defense against memory that the client budget does not count, such as the buffers that
+//! client input makes the HTTP libraries allocate. It watches the resident memory of the process.
+//! (The budget limits the memory of all clients. Each connection and request has an *account* of
+//! the bytes that it holds, and `level(n)` is n sixteenths of the budget.)
 //!
 //! That memory also grows with the store, so the backstop closes only *suspects*:
 //!
@@ -19,8 +21,8 @@ use crate::time::{Duration, Instant};
 /// Less stray input does not make a suspect.
 const STRAY_BYTES_MIN: usize = 1 << 10;
 
-/// Growth is attributed to the store, and raises the mark, once no suspect has been closed for this
-/// long. Until then it may be memory of closed suspects that the allocator still keeps.
+/// Growth is attributed to the store, and raises [`Backstop::mark`], once no suspect has been
+/// closed for this long. Until then it may be closed suspects' memory that the allocator keeps.
 const CALM_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -68,6 +70,7 @@ impl<H: Clone, W> Admission<H, W> {
             return;
         }
         if resident > needed_max {
+            // No connection has stray input, so turn to the second group of suspects.
             let (mut candidates, _) = self.candidates(now);
             let has_guest = candidates.iter().any(|it| it.tier == Tier::Guest);
             candidates.retain(|it| match it.tier {

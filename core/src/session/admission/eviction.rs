@@ -1,6 +1,13 @@
 //! Selects the connections and requests to evict when the memory budget or the connection limit is
-//! reached. The parent module defines accounts, guests, lanes and levels (sixteenths of the
-//! budget).
+//! reached. It uses these terms of the parent module:
+//!
+//! - An *account* counts the bytes that one connection or request holds. A *charge* adds to it.
+//! - A charge that does not fit is a *waiter* in a *lane*, the queue for charges of its kind.
+//! - A *guest* is a connection without a login. All others are *trusted*.
+//! - A connection's *owner* is its user or, without one, its address.
+//! - `level(n)` is n sixteenths of the budget, and `small_bytes()` is a thirty-second. A connection
+//!   that holds no more than that is *modest*.
+//! - A new connection has a *grace period*, during which it does not count as idle.
 //!
 //! Nothing is evicted unless a client waits, or the use has passed 13 sixteenths. A *search* lists
 //! all candidates, and takes them in the order of their [`Tier`]. A client that has a login and
@@ -24,13 +31,14 @@ pub(super) const LARGE_BYTES: usize = 96 << 10;
 /// The memory of a victim counts as free for this long, so that no second one is taken for it.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// gRPC clients reconnect at once after GOAWAY, and then displace the next one. This interval, with
-/// bursts of a second's worth, keeps that from becoming a storm.
+/// A gRPC client reconnects at once after GOAWAY, which evicts another client, which reconnects in
+/// turn. To slow that cycle, such evictions are limited to one per interval (a *GOAWAY slot*), with
+/// bursts of a second's worth.
 const GOAWAY_INTERVAL: Duration = Duration::from_millis(20);
 const GOAWAY_BURST: Duration = Duration::from_secs(1);
 
-/// If a client has waited out the grace period of new connections in vain, they count as a *flood*
-/// for this long. Guests are then closed sooner.
+/// If a client has waited for a whole grace period and still has not been admitted, the member
+/// assumes a *flood* of new connections for this long. Guests are then closed sooner.
 const FLOOD_PERIOD: Duration = Duration::from_secs(4);
 
 /// A burst of responses may overdraw the budget by a quarter for this long, while they are sent.
@@ -84,7 +92,7 @@ pub enum Cause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Vacancy {
-    /// Wait briefly for a place, and then try again.
+    /// Wait briefly for another connection to close, and then try again.
     Expected,
     /// Close the new connection.
     None,
@@ -93,8 +101,8 @@ pub enum Vacancy {
 /// The kinds of victims, in the order in which they are taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tier {
-    /// A connection without a login that is large, or is one of many from its address, has had its
-    /// grace period and is not being served.
+    /// A connection without a login that is past its grace period and large, or has ignored GOAWAY,
+    /// or is one of many from its address and has no request that is being served.
     Guest,
     /// A large request, or one of a large connection, whose client neither sends nor reads.
     Stalled,
@@ -106,11 +114,11 @@ pub(super) enum Tier {
     Waiting,
     /// Any other connection without a login.
     ServedGuest,
-    /// Any other stalled request, or connection that holds mostly such responses.
+    /// Any other stalled request, or any other connection that holds mostly unread responses.
     SmallStalled,
-    /// Any other request. Taken only beyond the total.
+    /// Any other large request. Taken only in an overdraft.
     Active,
-    /// Any other connection. Taken only beyond the total, or for a place.
+    /// Any other connection. Taken only in an overdraft, or at the connection limit.
     Busy,
 }
 
@@ -134,7 +142,8 @@ pub(super) struct Timers {
     flood_end: Instant,
     /// When the current overdraft began, and when a search last saw it.
     overdraft: Option<(Instant, Instant)>,
-    /// The address for which no place was found, and when to search for it again.
+    /// The address of the last new connection for which no victim was found, and when to search on
+    /// its behalf again.
     no_vacancy: Option<(Arc<str>, Instant)>,
 }
 
@@ -171,7 +180,8 @@ impl<H: Clone, W> Admission<H, W> {
         }
         let count = |owner: usize| self.owners[owner].connections;
         let own_count = self.owner_names.get(address).map_or(0, |&it| count(it));
-        // Only whole connections free a place. Within a tier, those of the largest owners go first.
+        // Ending a request does not lower the number of connections, so keep only connections.
+        // Within a tier, those whose owner has the most connections go first, and then the oldest.
         let (mut candidates, _) = self.candidates(now);
         candidates.retain(|it| self.connection(it.account).account == it.account);
         candidates.sort_by_key(|it| {
@@ -185,8 +195,10 @@ impl<H: Clone, W> Admission<H, W> {
             .filter(|it| self.connection(it.account).is_guest);
         let are_most_guests = 2 * guests.count() > candidates.len();
         // Guests go in batches, so that a flood does not cause a search for each connection.
+        // `batch` is how many may still go: one, plus one for every 256 connections. A victim that
+        // is not a guest ends the batch.
         let (mut batch, mut victims) = (1 + candidates.len() / 256, 0);
-        let vacancy = if is_flood {
+        let without_victims = if is_flood {
             Vacancy::None
         } else {
             Vacancy::Expected
@@ -194,13 +206,18 @@ impl<H: Clone, W> Admission<H, W> {
         for Candidate { tier, account, .. } in candidates {
             let connection = self.connection(account);
             let (is_guest, is_multiplexed) = (connection.is_guest, connection.is_multiplexed);
+            // Whether the victim's owner has more connections than `address` will with its new one.
             let owner_has_more = self.owners[connection.owner].connections > own_count + 1;
             let measure = match tier {
                 Tier::Guest => Measure::Close,
-                // A flood may ignore GOAWAY.
+                // The connections of a flood may ignore GOAWAY, so they are closed outright.
                 Tier::Idle | Tier::ServedGuest if is_guest && is_flood => Measure::Close,
-                // Other new connections wait behind this one, so a flood is not rate-limited.
-                Tier::Idle if !is_multiplexed || owner_has_more || is_guest && are_most_guests => {
+                // These need no GOAWAY slot. An HTTP/1 client does not reconnect without a request.
+                // The other two cases suggest a flood, and waiting for a slot would also delay all
+                // the new connections behind this one.
+                Tier::Idle
+                    if !is_multiplexed || owner_has_more || (is_guest && are_most_guests) =>
+                {
                     Measure::Drain
                 }
                 Tier::Idle => {
@@ -235,7 +252,7 @@ impl<H: Clone, W> Admission<H, W> {
             return Vacancy::Expected;
         }
         self.timers.no_vacancy = Some((Arc::clone(address), now + self.search_pause()));
-        vacancy
+        without_victims
     }
 
     pub(super) fn is_search_due(&self, now: Instant) -> bool {
@@ -248,6 +265,7 @@ impl<H: Clone, W> Admission<H, W> {
         self.timers.next_search = now + self.search_pause();
         let (mut candidates, mut usage) = self.candidates(now);
         candidates.sort_unstable_by_key(|it| (it.tier, it.order, it.account));
+        // The first two steps free a sixteenth more than their threshold requires.
         if usage.trusted > self.level(13) {
             let excess = |this: &Self, it: Usage| it.trusted.saturating_sub(this.level(12));
             let is_stalled = |_: &mut Self, it: &Candidate| it.tier == Tier::Stalled;
@@ -287,8 +305,10 @@ impl<H: Clone, W> Admission<H, W> {
         let excess_without = |bytes: usize| {
             move |this: &Self, it: Usage| it.all().saturating_sub(this.level(15) + bytes)
         };
-        // First evict each candidate that must go even if all those before it did. They may then be
-        // spared: a small metrics scrape is not closed if a huge response must be ended anyway.
+        // The goal is a use of 15 sixteenths. Go through the candidates backwards first, and evict
+        // each one that would have to go even if all those before it went. That may spare the
+        // earlier ones. For example, with a budget of 16 MiB, a response of 24 MiB must end in any
+        // case, and after that a guest with 128 KiB can stay, although its tier comes first.
         let mut earlier_bytes: usize = large.iter().map(|it| it.bytes).sum();
         for &candidate in large.iter().rev() {
             earlier_bytes -= candidate.bytes;
@@ -306,6 +326,7 @@ impl<H: Clone, W> Admission<H, W> {
         if usage.all() <= self.total {
             return false;
         }
+        // An overdraft that no search has seen for a whole period is over, and this is a new one.
         let earlier = earlier.filter(|&(_, seen)| now.since(seen) < OVERDRAFT_PERIOD);
         let began = earlier.map_or(now, |(began, _)| began);
         self.timers.overdraft = Some((began, now));
@@ -327,9 +348,9 @@ impl<H: Clone, W> Admission<H, W> {
         let (id, bytes, waited) = (waiter.account, waiter.bytes, now.since(waiter.since));
         let lane = self.queue.range(head..).skip(1);
         let lane = lane.take_while(|(place, _)| place.lane == head.lane);
-        let further: usize = lane.map(|(_, it)| it.bytes).sum();
+        let lane_bytes: usize = lane.map(|(_, it)| it.bytes).sum();
         // Also free memory for the rest of the lane, up to a sixteenth, by counting it as used.
-        let (further, is_guest) = (further.min(self.level(1)), self.connection(id).is_guest);
+        let (further, is_guest) = (lane_bytes.min(self.level(1)), self.connection(id).is_guest);
         let shortfall = |this: &Self, mut usage: Usage| {
             *usage.part(is_guest) += further;
             usage.established += further * usize::from(!is_guest);
@@ -344,15 +365,16 @@ impl<H: Clone, W> Admission<H, W> {
             .map(|it| self.accounts[it.account.0].upload_bytes);
         let are_all_waiting = uploads.sum::<usize>() == self.upload_bytes;
         let is_deadlock = is_stuck && are_all_waiting && !head.lane.kind.is_lasting();
-        let is_flood = !is_guest || waited >= self.grace * 8 || now < self.timers.flood_end;
+        // A guest displaces a guest that is being served only after a long wait, or in a flood.
+        let outranks_guests = !is_guest || waited >= self.grace * 8 || now < self.timers.flood_end;
         let own = self.connection(id).account;
         let may_take = |it: &Candidate| match it.tier {
             _ if it.account == id || it.account == own => false,
-            // Large guests would close each other in turn.
+            // A large guest may not evict a guest, or large guests would close each other in turn.
             Tier::Guest => is_modest || !is_guest,
             Tier::Stalled | Tier::Unread => true,
             Tier::Idle => is_modest,
-            Tier::ServedGuest => is_flood && (is_modest || !is_guest),
+            Tier::ServedGuest => outranks_guests && (is_modest || !is_guest),
             Tier::SmallStalled => is_overdue,
             Tier::Waiting => is_deadlock && it.place.is_some_and(|it| !it.lane.kind.is_lasting()),
             Tier::Active | Tier::Busy => false,
@@ -403,6 +425,8 @@ impl<H: Clone, W> Admission<H, W> {
         }
     }
 
+    /// Evicts a candidate in the way that suits it: refuses its waiting charge, drains an idle
+    /// connection, closes any other connection, or ends a request.
     pub(super) fn take_candidate(&mut self, now: Instant, candidate: &Candidate, cause: Cause) {
         let id = candidate.account;
         if let Some(waiter) = candidate.place.and_then(|it| self.dequeue(it)) {
@@ -418,6 +442,8 @@ impl<H: Clone, W> Admission<H, W> {
         }
     }
 
+    /// Tells the driver to evict an account, unless it has finished already. Draining a connection
+    /// also refuses the waiting charges of its requests.
     pub(super) fn evict(&mut self, now: Instant, id: AccountId, measure: Measure, cause: Cause) {
         let connection = self.connection(id);
         let eviction = Eviction {
@@ -487,7 +513,7 @@ impl<H: Clone, W> Admission<H, W> {
                 continue;
             };
             // A slow reader also stalls now and then, so stalled requests are ordered by how long
-            // they have stalled, not by their exact size.
+            // they have stalled, not by their exact size: `size` is 1 if large, and otherwise 0.
             let size = if is_stalled { is_large.into() } else { bytes };
             candidates.push(Candidate {
                 tier,
@@ -505,7 +531,9 @@ impl<H: Clone, W> Admission<H, W> {
             }
             let is_crowded = self.owners[connection.owner].connections > count / 16;
             let tier = self.tier(now, connection, activities[position], is_crowded);
-            // A flood from one address goes before the connections of others.
+            // Guests are ordered by what their whole address holds, in thirty-seconds of the
+            // budget, so that a flood from one address goes first. Idle trusted connections all
+            // get size 0, and so are ordered by age alone.
             let size = if connection.is_guest {
                 self.owners[connection.owner].bytes / self.small_bytes().max(1)
             } else {
@@ -533,13 +561,16 @@ impl<H: Clone, W> Admission<H, W> {
         is_crowded: bool,
     ) -> Tier {
         let is_new = now.since(connection.since) < self.grace;
+        // A connection is idle if it has no request. One that was never granted a stream (is not
+        // *established*) is also idle if all its requests are streams that wait for memory.
         let waiting = activity.waiting_streams * usize::from(!connection.is_established);
         let is_idle = connection.requests == waiting && !is_new;
-        // A handshake takes several round trips.
+        // A handshake takes several round trips, so a guest gets four grace periods to start.
         let is_starting = now.since(connection.since) < self.grace * 4;
         let ignores_goaway = self.accounts[connection.account.0].evicted_at.is_some();
-        // A new connection may only be waiting for its first request to be identified.
-        if connection.is_guest && (connection.bytes > LARGE_BYTES && !is_new || ignores_goaway) {
+        // A new guest may be large, because its first request may yet turn out to have a login.
+        let is_large_after_grace = connection.bytes > LARGE_BYTES && !is_new;
+        if connection.is_guest && (is_large_after_grace || ignores_goaway) {
             Tier::Guest
         } else if is_idle && !ignores_goaway && (connection.is_multiplexed || !connection.is_guest)
         {
@@ -560,6 +591,7 @@ impl<H: Clone, W> Admission<H, W> {
         }
     }
 
+    /// What `usage` would be after evicting `candidate`. One that is already leaving frees nothing.
     fn usage_without(&self, now: Instant, usage: Usage, candidate: &Candidate) -> Usage {
         let (id, connection) = (candidate.account, self.connection(candidate.account));
         if self.is_leaving(now, id) || self.is_leaving(now, connection.account) {
@@ -568,6 +600,7 @@ impl<H: Clone, W> Admission<H, W> {
         usage.without(connection, candidate.bytes)
     }
 
+    /// Whether an account was evicted so recently that its memory still counts as being freed.
     fn is_evicted(&self, now: Instant, id: AccountId) -> bool {
         let evicted_at = self.accounts[id.0].evicted_at;
         evicted_at.is_some_and(|at| now.since(at) < RELEASE_TIMEOUT)

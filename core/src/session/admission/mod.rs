@@ -3,17 +3,22 @@
 //!
 //! Each connection and each request has an *account*, and a *charge* adds bytes to one. Clients
 //! have no fixed shares. Instead, a charge may raise the total use only to the *level* of its kind,
-//! in sixteenths of the budget. A connection "holds little" if it has at most a thirty-second.
+//! in sixteenths of the budget. A connection "holds little" (is *modest*) if it has at most 1/32 of
+//! the budget. A charge is *tiny* up to 96 KiB. An *upload* is a large request body, and a *probe*
+//! is a health check. The *driver* is the code that does the I/O and calls this module.
 //!
 //! | Sixteenths | Charge |
 //! |---|---|
 //! | 12 | Any |
 //! | 12.5 | Any charge of a connection that holds little |
-//! | 13 | A keepalive stream, or any charge of a user or address that holds less than half |
+//! | 13 | A keepalive stream, or any charge of a user or address with under half of the budget |
 //! | 13.5 | A keepalive stream of a connection that has had one before |
-//! | 14 | A new connection; a request or message of up to a thirty-second |
+//! | 14 | A new connection; a request or message of up to 1/32 of the budget |
 //! | 15 | A login or probe; one upload, and the rest of those that have begun |
 //! | 16 | A tiny request of a connection that holds little |
+//!
+//! For example, if clients hold 55 MiB of a 64 MiB budget (13.75 sixteenths), a charge of 4 MiB for
+//! a response must wait, while one of 10 KiB on a connection that holds little is granted.
 //!
 //! Short-lived charges have the higher levels, so watches cannot starve the writes that feed them.
 //! For a long-lived stream, only the memory of *established* connections counts toward the level:
@@ -49,17 +54,18 @@ pub const BODY_COPIES: usize = 3;
 /// probes.
 const GUESTS_LEVEL: usize = 11;
 
-/// Uploads in progress may hold a quarter of the budget, and further ones wait for their turn. Slow
-/// clients must not block that quarter, so another thirty-second may start after each such
-/// interval.
+/// Uploads in progress may hold a quarter of the budget, and further ones wait for their *turn*.
+/// Slow clients could occupy that quarter for long, so a further upload may still start some time
+/// after the previous one: this long if it needs 1/32 of the budget or more, and proportionally
+/// sooner if it is smaller.
 const UPLOAD_TURN: Duration = Duration::from_millis(250);
 
 /// A charge is overdue once it has waited this long. This also bounds how far the charge of a
 /// client that holds much memory is placed behind later ones.
 const OVERDUE: Duration = Duration::from_secs(2);
 
-/// After a lasting charge has waited in vain, further ones of the same stream are refused at once
-/// for this long.
+/// After a [`ChargeKind::Lasting`] charge was cancelled while overdue, further ones of the same
+/// account may not wait for this long: they are refused unless they fit at once.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long memory is held, which selects the level up to which it is granted.
@@ -166,17 +172,19 @@ struct Owner {
 struct Connection {
     account: AccountId,
     owner: usize,
-    /// Including those of its requests.
+    /// The memory that it holds, including that of its requests.
     bytes: usize,
     requests: usize,
     is_guest: bool,
+    /// Whether it has been granted a long-lived stream while it was not a guest.
     is_established: bool,
+    /// Whether any such stream was one of lease keepalives.
     has_kept_alive: bool,
     /// HTTP/2 or 3: it has GOAWAY, and its client may reconnect without having a request.
     is_multiplexed: bool,
     /// When it got its memory or, unless it is a guest, when its last request ended.
     since: Instant,
-    /// When its client last took output that had been blocked, unless it is multiplexed.
+    /// When its client last made progress in sending or reading. Updated only for HTTP/1.
     read_at: Instant,
     /// See [`Admission::set_stray_input`].
     stray_bytes: usize,
@@ -193,6 +201,7 @@ struct Account<H> {
     /// Only the transport still holds its memory, so ending it frees nothing.
     is_finished: bool,
     evicted_at: Option<Instant>,
+    /// When its last [`REFUSAL_PERIOD`] began.
     refused_at: Option<Instant>,
 }
 
@@ -201,7 +210,7 @@ struct Waiter<W> {
     handle: W,
     account: AccountId,
     bytes: usize,
-    /// The memory that waiting takes.
+    /// The memory that the request occupies while it waits, as opposed to the `bytes` it asks for.
     cost: usize,
     since: Instant,
 }
@@ -235,6 +244,7 @@ impl<H: Clone, W> Admission<H, W> {
     pub fn open_connection(&mut self, now: Instant, address: &Arc<str>, handle: H) -> AccountId {
         let owner = self.join_owner(address);
         let connection = self.connections.insert(Connection {
+            // A placeholder, until the account is opened below.
             account: AccountId(0),
             owner,
             bytes: 0,
@@ -270,7 +280,8 @@ impl<H: Clone, W> Admission<H, W> {
             return self.leave_owner(owner);
         }
         connection.requests -= 1;
-        // A guest must not outlast others by keeping busy.
+        // Eviction takes the oldest connections first. A guest's age is not reset, or it could
+        // avoid eviction by sending requests.
         if !connection.is_guest {
             connection.since = now;
         }
@@ -322,7 +333,8 @@ impl<H: Clone, W> Admission<H, W> {
         self.await_client(now, id);
     }
 
-    /// Adds `bytes` to an account if they fit now.
+    /// Adds `bytes` to an account if they fit now, and returns whether they did. A new upload also
+    /// may not overtake those that wait.
     #[must_use]
     pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
         let is_guest = self.connection(id).is_guest;
@@ -348,9 +360,11 @@ impl<H: Clone, W> Admission<H, W> {
         // Waiting costs the memory that the request holds, and the body that arrives meanwhile.
         let buffered = (bytes / BODY_COPIES).min(self.stream_window()) * usize::from(is_upload);
         let cost = account.bytes.min(self.small_bytes()) + buffered;
-        // The limits on the memory of all waiters, and on the use at which a charge may still wait.
-        // An upload that has begun is exempt from the first, and large waiters get less than small
-        // ones. Those may wait even in an overdraft, because eviction is already ending it.
+        // A charge may wait only within two limits: `waiting_max` on the cost of all waiters, and
+        // `used_max` on the memory in use. An upload that has begun is exempt from the first. Once
+        // waiters cost over a sixteenth, uploads and costly waiters get lower limits than the rest.
+        // The rest may wait even if the budget is overdrawn by a quarter (level 20), because
+        // eviction is already ending that overdraft.
         let (waiting_max, used_max) = if account.upload_bytes > 0 {
             (usize::MAX, self.level(20))
         } else if (is_upload || cost > eviction::LARGE_BYTES) && self.waiting_bytes > self.level(1)
@@ -359,28 +373,34 @@ impl<H: Clone, W> Admission<H, W> {
         } else {
             (self.level(11), self.level(20))
         };
+        // Refuse at once what is unlikely to be granted: an account that would alone exceed the
+        // level for any charge, a guest's stream, or a stream in its `REFUSAL_PERIOD`.
         let is_hopeless = match kind {
             ChargeKind::Brief | ChargeKind::Upload => {
                 bytes > self.small_bytes() && account.bytes + bytes > self.level(12)
             }
             ChargeKind::Lasting => {
                 let is_recent = |at| now.since(at) < REFUSAL_PERIOD;
-                connection.is_guest && connection.account != id
+                let is_guest_stream = connection.is_guest && connection.account != id;
+                is_guest_stream
                     || account.refused_at.is_some_and(is_recent)
                     || account.bytes + bytes > self.level(12)
             }
             ChargeKind::Keepalive => false,
         };
-        // Guests can be closed, so they do not get another client refused.
+        // Guests' memory counts only against guests: for any other client, they can be evicted.
         let used = self.usage.trusted + self.usage.guests * usize::from(connection.is_guest);
         // One large response can overdraw the budget by any amount, until its stream has ended.
+        // That must not refuse all other clients, so waiters may always cost up to a sixteenth.
         let is_overdrawn = used > used_max && self.waiting_bytes + cost > self.level(1);
         if is_hopeless || self.waiting_bytes + cost > waiting_max || is_overdrawn {
             return Err(handle);
         }
         let held = connection.bytes + self.owners[connection.owner].bytes;
-        // An upload that has begun goes first, because it holds memory already. Other charges are
-        // placed further back the more their connection and its owner hold.
+        // A lane is ordered by `rank`. An upload that has begun gets time zero and so goes first,
+        // because it holds memory already. Other charges rank as if they had arrived later, the
+        // more their connection and its owner hold: by half of `OVERDUE` if both hold half of the
+        // budget, for example.
         let rank = match account.upload_bytes {
             0 => now + OVERDUE * percent(held / 2, self.total) / 100,
             _ => Instant::default(),
@@ -537,7 +557,7 @@ impl<H: Clone, W> Admission<H, W> {
         if kind == ChargeKind::Brief && bytes > eviction::LARGE_BYTES {
             self.brief_at = now;
         }
-        // Guests must not take the turns of others.
+        // A guest's upload is not counted as one, so that it cannot delay other clients' turns.
         if kind == ChargeKind::Upload && !self.connection(id).is_guest {
             self.accounts[id.0].upload_bytes += bytes;
             (self.upload_bytes, self.upload_at) = (self.upload_bytes + bytes, now);
@@ -560,6 +580,7 @@ impl<H: Clone, W> Admission<H, W> {
         kind == ChargeKind::Upload && is_new && !self.connection(id).is_guest
     }
 
+    /// Grants the waiting charge at `place` if it fits now, and returns whether it did.
     fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
         let Waiter { account, bytes, .. } = self.queue[&place];
         let is_granted = self.grant(now, account, place.lane.kind, bytes);
@@ -571,7 +592,8 @@ impl<H: Clone, W> Admission<H, W> {
         is_granted
     }
 
-    /// How far a charge would exceed its levels at this `usage`. See the table at the top.
+    /// By how many bytes a charge would exceed its levels at this `usage`. Zero means that it fits.
+    /// The numbers are sixteenths of the budget, from the table at the top of this file.
     fn shortfall(
         &self,
         now: Instant,
@@ -598,6 +620,7 @@ impl<H: Clone, W> Admission<H, W> {
             };
             return above(usage.all(), level) + above(usage.guests, guests_level);
         }
+        // The excess over the level for this kind of charge, as opposed to the level for any.
         let above_own = if is_brief && is_modest && is_tiny {
             above(usage.all(), 16)
         } else if self.accounts[id.0].upload_bytes > 0
@@ -607,16 +630,20 @@ impl<H: Clone, W> Admission<H, W> {
         } else if is_brief {
             // Large messages for many slow readers must leave memory for the events that follow
             // them, but must never all wait. So the level is higher if none was granted recently.
-            let is_busy = now.since(self.brief_at) < UPLOAD_TURN;
-            let level = match kind == ChargeKind::Brief && !is_tiny {
-                true if !is_busy => 15,
+            let was_granted_recently = now.since(self.brief_at) < UPLOAD_TURN;
+            let is_large_message = kind == ChargeKind::Brief && !is_tiny;
+            let level = match is_large_message {
+                true if !was_granted_recently => 15,
                 true if is_modest => 13,
                 true | false => 14,
             };
             above(usage.all(), level)
         } else {
-            // A stream or a large charge. The half levels of the table add `small_bytes`.
-            let is_minor = self.owners[connection.owner].bytes + bytes <= self.level(8);
+            // A stream or a large charge must stay within two levels: `total_level` for all memory,
+            // and `level` for the memory in `held`, which leaves out guests and, for a stream,
+            // other connections that are not established. The table's half levels (12.5 and 13.5)
+            // add `small_bytes`, which is half a sixteenth.
+            let owner_is_below_half = self.owners[connection.owner].bytes + bytes <= self.level(8);
             let is_keepalive = kind == ChargeKind::Keepalive;
             let is_returning = is_keepalive && connection.has_kept_alive;
             let held = match (kind.is_lasting(), connection.is_established) {
@@ -624,7 +651,7 @@ impl<H: Clone, W> Admission<H, W> {
                 (true, false) => usage.established + connection.bytes,
                 (false, _) => usage.trusted,
             };
-            let (level, has_half_more) = match is_minor || is_keepalive {
+            let (level, has_half_more) = match owner_is_below_half || is_keepalive {
                 true => (13, is_returning),
                 false => (12, is_modest),
             };
@@ -645,6 +672,7 @@ impl<H: Clone, W> Admission<H, W> {
         self.total / 16 * sixteenths
     }
 
+    /// The most that a connection may hold and still be modest.
     const fn small_bytes(&self) -> usize {
         self.total / 32
     }
@@ -652,6 +680,7 @@ impl<H: Clone, W> Admission<H, W> {
     /// The first waiting charge of each lane.
     fn lane_heads(&self) -> impl Iterator<Item = QueuePlace> {
         core::iter::successors(self.queue.keys().next().copied(), |head| {
+            // The last possible place in this lane. The entry after it is the next lane's head.
             let end = QueuePlace {
                 lane: head.lane,
                 rank: (Instant(u64::MAX), u64::MAX),
@@ -734,7 +763,7 @@ impl ChargeKind {
     }
 }
 
-/// At most 100.
+/// `part` as a percentage of `whole`, capped at 100.
 fn percent(part: usize, whole: usize) -> u32 {
     u32::try_from(part / (whole / 100).max(1)).map_or(100, |it| it.min(100))
 }

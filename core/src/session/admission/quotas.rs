@@ -1,13 +1,17 @@
 //! Decides whether a write fits the quotas of its prefixes.
 //!
+//! A *rule* can set a quota on the bytes and the number of keys below a prefix. A write's *growth*
+//! is what it adds to those two.
+//!
 //! A member checks a write against its own store before it proposes it, and reserves the growth
 //! until it has applied the write. It cannot see the other members' reservations, so a prefix can
 //! exceed its quota by the writes that are in flight at once.
 //!
-//! Which branch of a transaction runs is known only when it is applied. Predicting that would let
-//! a client add data without end, by changing the compared key meanwhile. A branch that does not
-//! fit is therefore replaced by a *fence*: a read of a future revision, which fails the whole
-//! transaction if, and only if, that branch is chosen.
+//! Which branch of a transaction runs is known only when it is applied. If the member checked
+//! only the branch that it expects, a client could change the compared key meanwhile, and so run
+//! the other branch unchecked. Both are therefore checked, and a branch that does not fit is
+//! replaced by a *fence*: a read of a future revision, which fails the whole transaction if, and
+//! only if, that branch is chosen.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -47,7 +51,7 @@ impl Quotas {
         quotas(rules).any(|(_, prefix)| puts_below(request, prefix))
     }
 
-    /// The same for a v2 write.
+    /// Whether a v2 command writes a key that has a quota. Any other needs no reservation.
     #[must_use]
     pub fn apply_to_command(rules: &[Rule], command: &Command) -> bool {
         let written = command.operation.written();
@@ -85,7 +89,8 @@ impl Quotas {
         command: &Command,
     ) -> Result<Reservation, Rule> {
         let written = command.operation.written();
-        // The retry of an applied write does not grow.
+        // A command that adds nothing needs no reservation. That includes the retry of a write that
+        // was already applied, which must not be refused.
         let Some((key, length)) = written.filter(|_| store.growth(command) > 0) else {
             return Ok(Reservation::default());
         };
@@ -110,6 +115,7 @@ impl Quotas {
         self.0.is_empty()
     }
 
+    /// Starts a tally for each quota whose prefix the request writes below.
     fn tallies<'a>(&self, store: &'a Store, is_written: impl Fn(&[u8]) -> bool) -> Vec<Tally<'a>> {
         let written = quotas(store.auth().rules()).filter(|(_, prefix)| is_written(prefix));
         let tally = |(rule, prefix): (&'a Rule, &'a Value)| Tally {
@@ -146,6 +152,7 @@ impl Reservation {
     }
 }
 
+/// The rules that set a quota, each with its prefix.
 fn quotas(rules: &[Rule]) -> impl Iterator<Item = (&Rule, &Value)> {
     let rules = rules.iter().filter(|rule| rule.allowance.has_quota());
     rules.filter_map(|rule| Some((rule, rule.prefix()?)))
@@ -183,6 +190,7 @@ fn fit(
         for branch in [&mut txn.success, &mut txn.failure] {
             let mut after = before.clone();
             if let Err(rule) = fit(store, branch, &mut after, fence) {
+                // The fence. No store reaches this revision, so the read always fails.
                 *branch = vec![Op::Range(Range {
                     revision: i64::MAX,
                     ..KeyRange::new(rule.name(), b"").into()

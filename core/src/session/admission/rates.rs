@@ -1,9 +1,13 @@
-//! Decides when a request may start under the rates of its user and prefixes.
+//! Rate limiting: decides when a request may start under the limits of its user and key prefixes.
 //!
-//! Each *rule* (see `store::Rule`) has a token bucket, kept as the time at which its rate will have
-//! paid for all admitted requests. It admits a request while that is at most a second away, and
-//! then charges the whole request. So a request of any size passes, and the later ones wait for it
-//! to be paid off. A response is charged when its size is known.
+//! A *rule* (`store::Rule`) limits the calls per second and the bytes per second of one user or
+//! prefix. Each of the two limits is a leaky bucket, stored as the time at which it will be empty.
+//! To *charge* a request is to move that time ahead by `amount / rate`. A rule admits a request
+//! while both of its buckets will be empty within a second, and then charges all of it. So a
+//! request of any size passes, and delays later ones. A response is charged when its size is known.
+//!
+//! For example, at 1,000 bytes per second, an idle rule admits a request of 5,000 bytes at once.
+//! Its bucket will then be empty in 5 s, so it admits the next request after 4 s.
 //!
 //! Each rule has its own queue. A request waits for its slowest rule first, and costs its other
 //! rules nothing meanwhile. A flood on one prefix therefore cannot use up the rate of an enclosing
@@ -19,20 +23,23 @@ use crate::protocol::{Command, Content, GuardedWrite, Operation, Path};
 use crate::store::{Auth, Rule, Subject};
 use crate::time::{Duration, Instant};
 
-/// How far a rule may run ahead of its rate.
+/// A rule admits requests while its buckets will be empty within this time.
 const BURST: Duration = Duration::from_secs(1);
 
 /// The rates reported to operators are averages over one to two of these periods.
 const WINDOW: Duration = Duration::from_secs(5);
 
-/// The rates that apply to a request, and its size.
+/// An ID that no rule has, because rule IDs start at 1.
+const NO_RULE: u32 = 0;
+
+/// The IDs of the rate-limiting rules that apply to a request, and the request's size.
 #[derive(Clone, Debug, Default)]
 pub struct Demand {
     rules: Vec<u32>,
     bytes: u64,
 }
 
-/// A waiting request. Earlier ones compare lower.
+/// Identifies a waiting request (a *waiter*). Earlier ones compare lower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WaitId(u64);
 
@@ -52,32 +59,36 @@ pub struct RuleCounts {
     pub waiting: u64,
 }
 
-/// The rates and counters of all rules at one member. `W` is the driver's handle to a waiter.
+/// The rates and counters of all rules at one member. `W` is the caller's handle to a waiter.
 #[derive(Debug)]
 pub struct Rates<W> {
+    /// The log index at which the authentication state that `rules` came from last changed.
     version: Index,
     rules: Arc<[Rule]>,
+    /// By rule ID.
     meters: BTreeMap<u32, Meter>,
     waiters: BTreeMap<WaitId, Waiter<W>>,
     deadlines: BTreeSet<(Instant, WaitId)>,
     /// The sum of [`Waiter::memory`].
     memory: usize,
+    /// The number of the latest [`WaitId`].
     sequence: u64,
+    /// The waiters that were admitted, or refused by a rule, and that `poll` has yet to return.
     outputs: Vec<(W, Result<(), Rule>)>,
 }
 
-/// The token bucket, queue and counters of one rule.
+/// The leaky buckets, queue and counters of one rule.
 #[derive(Debug)]
 struct Meter {
     rule: Rule,
-    /// When the calls, and the bytes, that were admitted so far are paid off.
-    paid_at: [Instant; 2],
+    /// When each bucket will be empty, as `[calls, bytes]`.
+    empty_at: [Instant; 2],
     queue: BTreeSet<WaitId>,
     /// The memory of the waiters that began in this queue.
     memory: usize,
     counts: RuleCounts,
-    /// The counts at the start of the previous window and of the current one.
-    marks: [(Instant, RuleCounts); 2],
+    /// The time and the counts at the start of a [`WINDOW`], as `[previous, current]`.
+    window_starts: [(Instant, RuleCounts); 2],
 }
 
 #[derive(Debug)]
@@ -87,16 +98,20 @@ struct Waiter<W> {
     demand: Demand,
     deadline: Instant,
     memory: usize,
-    /// The rule in whose queue it began, which is charged for its memory.
+    /// The rule in whose queue it began, whose [`Meter::memory`] includes this waiter's.
     first: u32,
     /// The rule in whose queue it waits now.
     current: u32,
 }
 
 impl Demand {
-    /// The demand of an authorized v3 call. Without authentication, `certificate` is its user.
+    /// The demand of an authorized v3 call. `certificate` is the name in the client's TLS
+    /// certificate, which counts as the user while authentication is off.
     #[must_use]
     pub fn of_call(auth: &Auth, certificate: Option<&str>, call: &Call) -> Self {
+        // `call.user` names the user whose permissions the store must still check. With
+        // authentication on, an authorized call lacks it only if it is root's, which passes every
+        // check. Root's calls and lease keepalives are never limited.
         let is_root = auth.is_enabled() && call.user.is_none();
         if is_root || matches!(call.request, Request::KeepAlive(_) | Request::Renew(_)) {
             return Self::default();
@@ -125,14 +140,15 @@ impl Demand {
             Some(_) | None => None,
         };
         let is_root = auth.is_enabled() && user.is_some_and(|name| auth.is_root(name));
-        // A refresh is exempt, like a v3 keepalive.
+        // A put that keeps the content only refreshes a TTL. It is exempt, like a v3 keepalive.
         if is_root || put.is_some_and(|put| put.content == Content::Kept) {
             return Self::default();
         }
+        // A read or delete of the directory `/a` also counts for the prefix `/a/`.
         let is_directory_of = |prefix: &[u8]| prefix.strip_suffix(b"/") == Some(&**path);
         let bytes = command.map_or(path.len(), Command::weight);
         Self::new(auth, user, bytes, |prefix| {
-            path.starts_with(prefix) || put.is_none() && is_directory_of(prefix)
+            path.starts_with(prefix) || (put.is_none() && is_directory_of(prefix))
         })
     }
 
@@ -148,6 +164,7 @@ impl Demand {
         self.bytes
     }
 
+    /// Selects the rules with a rate that are for `user`, or for a prefix that the request `uses`.
     fn new(auth: &Auth, user: Option<&str>, bytes: usize, uses: impl Fn(&[u8]) -> bool) -> Self {
         let applies = |rule: &&Rule| match &rule.subject {
             _ if !rule.allowance.has_rate() => false,
@@ -198,7 +215,7 @@ impl<W> Default for Rates<W> {
 }
 
 impl<W> Rates<W> {
-    /// Adopts the rules of `auth`, unless they are outdated. A changed rule forgets its debt.
+    /// Adopts the rules of `auth`, unless they are outdated. A changed rule's buckets are emptied.
     pub fn configure(&mut self, now: Instant, auth: &Auth) {
         if auth.changed() < self.version || Arc::ptr_eq(&self.rules, auth.rules()) {
             return;
@@ -210,11 +227,12 @@ impl<W> Rates<W> {
             let kept = if is_same { old.remove(&rule.id) } else { None };
             let mut meter = kept.unwrap_or_else(|| Meter::new(now, rule));
             if meter.rule != *rule {
-                (meter.rule, meter.paid_at) = (rule.clone(), [now; 2]);
+                (meter.rule, meter.empty_at) = (rule.clone(), [now; 2]);
             }
             self.meters.insert(rule.id, meter);
         }
-        // The ID of a removed rule may belong to a new one.
+        // `old` now holds only the removed rules. A new rule may reuse the ID of one, so the
+        // waiters must forget those IDs. Then requeue or admit the waiters of the removed rules.
         for waiter in self.waiters.values_mut() {
             waiter.demand.rules.retain(|id| !old.contains_key(id));
         }
@@ -223,12 +241,12 @@ impl<W> Rates<W> {
         }
     }
 
-    /// Charges a request if it may start now.
+    /// Charges a request if it may start now, and returns whether it may.
     #[must_use]
     pub fn take(&mut self, now: Instant, demand: &Demand) -> bool {
         let is_free = self.slowest(now, demand).is_none();
         if is_free {
-            self.charge(now, &demand.rules, [1, demand.bytes]);
+            self.charge(now, &demand.rules, 1, demand.bytes);
         }
         is_free
     }
@@ -236,7 +254,8 @@ impl<W> Rates<W> {
     /// Queues a request that [`take`](Self::take) did not admit. It holds `memory` bytes.
     ///
     /// One rule's waiters may hold only as much memory as all waiters together leave free of
-    /// `memory_max`, so that a flood leaves some for the other rules. A rule's first waiter is
+    /// `memory_max`, so that a flood leaves some for the other rules. For example, one rule alone
+    /// can fill half of `memory_max`, and a second one then a quarter. A rule's first waiter is
     /// always accepted, whatever its size.
     ///
     /// # Errors
@@ -249,9 +268,12 @@ impl<W> Rates<W> {
         (memory, memory_max): (usize, usize),
         handle: W,
     ) -> Result<WaitId, Rule> {
-        let first = self.slowest(now, &demand).unwrap_or_default();
+        // If no rule delays the request any more, `advance` admits it below.
+        let first = self.slowest(now, &demand).unwrap_or(NO_RULE);
         if let Some(meter) = self.meters.get_mut(&first) {
-            if meter.memory > 0 && meter.memory + self.memory + 2 * memory > memory_max {
+            // The memory of this rule's waiters and of all waiters, each with the new one.
+            let (rule_memory, all_memory) = (meter.memory + memory, self.memory + memory);
+            if meter.memory > 0 && rule_memory + all_memory > memory_max {
                 meter.counts.refused += 1;
                 return Err(meter.rule.clone());
             }
@@ -289,9 +311,9 @@ impl<W> Rates<W> {
         Some(waiter.handle)
     }
 
-    /// Charges the response to an admitted request.
+    /// Charges the bytes of the response to an admitted request. It counts as no further call.
     pub fn on_response(&mut self, now: Instant, demand: &Demand, bytes: u64) {
-        self.charge(now, &demand.rules, [0, bytes]);
+        self.charge(now, &demand.rules, 0, bytes);
     }
 
     /// Counts a write that the quota of `rule` has refused.
@@ -301,14 +323,15 @@ impl<W> Rates<W> {
         }
     }
 
-    /// Returns the waiters that may start, and those that a rule has kept until their deadline.
+    /// Returns the waiters that may start (`Ok`), and those whose deadline has passed (`Err`, with
+    /// the rule that they were waiting for).
     pub fn poll(&mut self, now: Instant) -> Vec<(W, Result<(), Rule>)> {
         while let Some((rule, id)) = self.next_ready(now)
             && let Some(waiter) = self.waiters.get_mut(&id)
         {
             waiter.demand.rules.retain(|it| *it != rule);
             let bytes = waiter.demand.bytes;
-            self.charge(now, &[rule], [1, bytes]);
+            self.charge(now, &[rule], 1, bytes);
             self.advance(now, id);
         }
         while let Some(&(deadline, id)) = self.deadlines.first()
@@ -329,6 +352,7 @@ impl<W> Rates<W> {
     pub fn deadline(&self) -> Option<Instant> {
         let queued = self.meters.values().filter(|it| !it.queue.is_empty());
         let refusal = self.deadlines.first().map(|it| it.0);
+        // Pending outputs are due at once. The default instant is time zero, so it is never ahead.
         let output = (!self.outputs.is_empty()).then(Instant::default);
         queued
             .map(Meter::ready_at)
@@ -337,14 +361,14 @@ impl<W> Rates<W> {
             .min()
     }
 
-    /// The counters of a rule, and its recent calls and bytes a second.
+    /// The counters of a rule, and its recent rates as `[calls per second, bytes per second]`.
     pub fn counts(&mut self, now: Instant, rule: &Rule) -> (RuleCounts, [f64; 2]) {
         let Some(meter) = self.meters.get_mut(&rule.id) else {
             return Default::default();
         };
         meter.move_window(now);
         meter.counts.waiting = meter.queue.len() as u64;
-        let ((since, before), counts) = (meter.marks[0], meter.counts);
+        let ((since, before), counts) = (meter.window_starts[0], meter.counts);
         let seconds = now.since(since).max(BURST).as_secs_f64();
         let recent = [counts.calls - before.calls, counts.bytes - before.bytes];
         (counts, recent.map(|it| it as f64 / seconds))
@@ -368,7 +392,7 @@ impl<W> Rates<W> {
             meter.queue.insert(id);
             waiter.current = meter.rule.id;
         } else {
-            self.charge(now, &demand.rules, [1, demand.bytes]);
+            self.charge(now, &demand.rules, 1, demand.bytes);
             let handle = self.cancel(id);
             self.outputs.extend(handle.map(|it| (it, Ok(()))));
         }
@@ -381,20 +405,21 @@ impl<W> Rates<W> {
         // Estimate when the request's turn comes, as if the waiters ahead had its size.
         let turn = |meter: &&Meter| {
             let ahead = meter.queue.len() as u64;
-            let [calls, bytes] = meter.costs([ahead, ahead.saturating_mul(demand.bytes)]);
+            let [calls, bytes] = meter.drain_times(ahead, ahead.saturating_mul(demand.bytes));
             meter.ready_at().max(now) + calls.max(bytes)
         };
         busy.max_by_key(turn).map(|meter| meter.rule.id)
     }
 
-    fn charge(&mut self, now: Instant, rules: &[u32], [calls, bytes]: [u64; 2]) {
+    /// Adds `calls` and `bytes` to the buckets and counters of each of `rules`.
+    fn charge(&mut self, now: Instant, rules: &[u32], calls: u64, bytes: u64) {
         for id in rules {
             let Some(meter) = self.meters.get_mut(id) else {
                 continue;
             };
-            let costs = meter.costs([calls, bytes]);
-            for (paid_at, cost) in meter.paid_at.iter_mut().zip(costs) {
-                *paid_at = now.max(*paid_at) + cost;
+            let drain_times = meter.drain_times(calls, bytes);
+            for (empty_at, drain_time) in meter.empty_at.iter_mut().zip(drain_times) {
+                *empty_at = now.max(*empty_at) + drain_time;
             }
             meter.move_window(now);
             meter.counts.calls += calls;
@@ -407,22 +432,25 @@ impl Meter {
     fn new(now: Instant, rule: &Rule) -> Self {
         Self {
             rule: rule.clone(),
-            paid_at: [now; 2],
+            empty_at: [now; 2],
             queue: BTreeSet::new(),
             memory: 0,
             counts: RuleCounts::default(),
-            marks: [(now, RuleCounts::default()); 2],
+            window_starts: [(now, RuleCounts::default()); 2],
         }
     }
 
-    /// When the rule next admits a request: `BURST` before all admitted ones are paid off.
+    /// When the rule next admits a request: `BURST` before both of its buckets are empty.
     fn ready_at(&self) -> Instant {
-        let ahead = self.paid_at[0].max(self.paid_at[1]);
-        Instant::default() + ahead.since(Instant::default() + BURST)
+        let [calls_empty_at, bytes_empty_at] = self.empty_at;
+        let both_empty_at = calls_empty_at.max(bytes_empty_at);
+        // This is `both_empty_at - BURST`, but no earlier than time zero.
+        let time_zero = Instant::default();
+        time_zero + both_empty_at.since(time_zero + BURST)
     }
 
-    /// How long the rates take to pay for these calls, and for these bytes.
-    fn costs(&self, [calls, bytes]: [u64; 2]) -> [Duration; 2] {
+    /// `amount / rate` for each bucket, as `[calls, bytes]`. It is zero where the rule has no rate.
+    fn drain_times(&self, calls: u64, bytes: u64) -> [Duration; 2] {
         let cost = |amount: u64, rate: Option<u64>| {
             let nanos =
                 |rate: u64| (u128::from(amount) * 1_000_000_000).div_ceil(rate.max(1).into());
@@ -435,12 +463,15 @@ impl Meter {
         ]
     }
 
+    /// Starts a new window if the current one is over. After a long gap, both windows start anew.
     fn move_window(&mut self, now: Instant) {
-        let (age, mark) = (now.since(self.marks[1].0), (now, self.counts));
+        let [_, current] = self.window_starts;
+        let (current_began, _) = current;
+        let (age, next) = (now.since(current_began), (now, self.counts));
         if age >= 2 * WINDOW {
-            self.marks = [mark; 2];
+            self.window_starts = [next; 2];
         } else if age >= WINDOW {
-            self.marks = [self.marks[1], mark];
+            self.window_starts = [current, next];
         }
     }
 }

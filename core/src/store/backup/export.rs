@@ -1,4 +1,8 @@
-//! Lists the records of a backup from a snapshot.
+//! Lists the records of a backup from a snapshot, which is an immutable view of the store.
+//!
+//! The records come in this order: the v3 revision, keys, v2 directories, authentication state and
+//! v3 leases. A *node* is a key or directory as the v2 API sees it. A cluster has v3 state only
+//! from *cluster format* 3 on (the version of what members store); until then its v3 revision is 0.
 
 use alloc::vec::Vec;
 
@@ -17,21 +21,22 @@ impl Snapshot {
     /// The records of a backup of this state, in order.
     pub fn into_backup(self) -> impl Iterator<Item = Record> {
         let revision = (self.v3_revision() > 0).then(|| Record::Revision(self.v3_revision()));
-        let others = self.auth_and_lease_records();
-        // The first directory is the root, which has no record.
-        let (mut keys, mut directory) = (KeyRange::all(), 1);
+        let auth_and_leases = self.auth_and_lease_records();
+        let mut remaining_keys = KeyRange::all();
+        // A position in the sorted directories. Position 0 is the root, which has no record.
+        let mut next_directory = 1;
         // An iterator cannot borrow from a snapshot that it owns, so it collects the records in
         // batches: first those of the keys, then those of the directories.
         let batches = core::iter::from_fn(move || {
             let batch: Vec<_> = self
                 .keyspace
                 .all()
-                .range(&keys)
+                .range(&remaining_keys)
                 .take(self.backup_batch)
                 .collect();
             if let Some((last, _)) = batch.last() {
-                // Continue at the smallest key after `last`.
-                keys.key = [&**last, &[0]].concat().into();
+                // Continue at the smallest key after `last`, which is `last` plus a zero byte.
+                remaining_keys.key = [&**last, &[0]].concat().into();
                 return Some(
                     batch
                         .iter()
@@ -39,14 +44,18 @@ impl Snapshot {
                         .collect(),
                 );
             }
+            // No keys remain. The iterator ends when no directories remain either.
             let batch: Vec<_> = self
-                .directory_records(directory)
+                .directory_records(next_directory)
                 .take(self.backup_batch)
                 .collect();
-            directory += self.backup_batch;
+            next_directory += self.backup_batch;
             (!batch.is_empty()).then_some(batch)
         });
-        revision.into_iter().chain(batches.flatten()).chain(others)
+        revision
+            .into_iter()
+            .chain(batches.flatten())
+            .chain(auth_and_leases)
     }
 
     /// All keys as v3 sees them, in order.
@@ -67,7 +76,7 @@ impl Snapshot {
         Some(self.keyspace.all().get(name)?.to_kv(name))
     }
 
-    /// The IDs of the v3 leases in order, each with its granted seconds.
+    /// The IDs of the v3 leases in order, each with the TTL in seconds that it was granted.
     pub fn lease_ttls(&self) -> impl Iterator<Item = (i64, i64)> {
         let leases = self.keyspace.leases.iter();
         leases.map(|(id, lease)| (id, lease.ttl))
@@ -90,6 +99,8 @@ impl Snapshot {
         }
     }
 
+    /// The records of the directories from position `start` on. A *transient* directory is one that
+    /// is removed with its last child, and an *explicit* one was not just created as a parent.
     fn directory_records(&self, start: usize) -> impl Iterator<Item = Record> {
         self.keyspace
             .directories()
@@ -121,6 +132,7 @@ impl Snapshot {
         records
     }
 
+    /// The path, v2 indexes and remaining TTL of the key or directory `found`.
     fn backup_node(&self, path: &Value, found: NodeRef<'_>) -> Node {
         let (path, state) = self.node(path, found);
         Node {
@@ -143,12 +155,14 @@ impl Auth {
         for (name, role) in self.roles() {
             records.push(Record::Role(name.clone(), Role::clone(role)));
         }
+        // The v3 authentication state is stored as rows of the key table, under a reserved prefix.
+        // A backup has them verbatim, without that prefix.
         for row in self.rows() {
-            if let (RowKey::Key(name), Row::Key(row)) = row
-                && let Some(name) = name.strip_prefix(SystemTable::Auth.prefix())
+            if let (RowKey::Key(full_name), Row::Key(content)) = row
+                && let Some(name) = full_name.strip_prefix(SystemTable::Auth.prefix())
                 && name != TOKEN_SECRET
             {
-                records.push(Record::AuthRow(Value::new(name), row.value));
+                records.push(Record::AuthRow(Value::new(name), content.value));
             }
         }
         records

@@ -20,20 +20,25 @@ const BUMP_MIN: u64 = 1_000_000_000;
 /// An upper bound on a cluster's write rate: 100,000 per second.
 const INDEXES_PER_MILLISECOND: u128 = 100;
 
-/// 2026-01-01 in Unix time. A recent origin keeps indexes within the 14 digits that Lua prints.
+/// 2026-01-01 in Unix time, from which [`safe_index`] counts. A recent origin keeps indexes within
+/// 14 digits, which is the most that clients written in Lua print exactly.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 
 /// Returns a v2 index that cannot have been issued by `now`: neither by the original cluster, which
 /// was at `index` at the time `then`, nor by an earlier recovery of the same state. Both times are
 /// Unix times.
+///
+/// It assumes that the cluster kept writing at the highest possible rate, and adds a margin. For
+/// example, 60 s after `then` it is at least `index` + 6 million + 1 billion. It is also no lower
+/// than what that rate would have reached since the start of 2026.
 #[must_use]
 pub fn safe_index(index: u64, then: Duration, now: Duration) -> u64 {
-    let since = |start| {
+    let most_writes_since = |start| {
         let indexes = now.saturating_sub(start).as_millis() * INDEXES_PER_MILLISECOND;
         u64::try_from(indexes).unwrap_or(u64::MAX)
     };
-    let bump = since(then.max(EPOCH)).saturating_add(BUMP_MIN);
-    index.saturating_add(bump).max(since(EPOCH))
+    let bump = most_writes_since(then.max(EPOCH)).saturating_add(BUMP_MIN);
+    index.saturating_add(bump).max(most_writes_since(EPOCH))
 }
 
 impl Store {
@@ -64,6 +69,8 @@ impl Auth {
     pub fn after_log<'a>(self: &Arc<Self>, log: impl IntoIterator<Item = &'a Entry>) -> Arc<Self> {
         let mut auth = Arc::clone(self);
         for entry in log {
+            // As when it is applied, a change counts only if it was authorized (`admitted`) under
+            // the current version of the users and roles.
             if let Payload::Command(command) = &entry.payload
                 && let Operation::Authorize(edits) = &command.operation
                 && command.admitted.is_none_or(|at| at == auth.changed())
@@ -74,7 +81,8 @@ impl Auth {
         auth
     }
 
-    /// A copy with `edits` applied. It belongs to no log position, so it cannot admit a command.
+    /// A copy with `edits` applied. Its version is `u64::MAX`, which no log entry has, so the
+    /// store refuses any command that was authorized under this copy.
     #[must_use]
     pub fn edited(self: &Arc<Self>, edits: &[AuthEdit]) -> Arc<Self> {
         let mut auth = Arc::clone(self);

@@ -1,7 +1,9 @@
 //! Addresses history by v3 revision. A slice never ends inside a revision's events.
 //!
 //! History is divided into *slices* of consecutive events. The *floor* is the oldest revision that
-//! is retained.
+//! is retained. The newest slice is *open*, and the others are *closed*. Events are also called
+//! *rows*. A slice's `revision` is the v3 revision at its end, or 0 if it predates v3. In contrast,
+//! `id.revision` is a v2 index: that of the slice's first event.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -188,8 +190,9 @@ impl History {
     }
 
     /// Whether the first slice is *pinned*: it stays despite the limits, because it holds the
-    /// newest revision, from which clients watch an idle cluster. v2 refreshes add rows without new
-    /// revisions and would pile up behind it, so the pin ends at a number of bytes or slices.
+    /// newest revision, from which clients watch an idle cluster. Later slices cannot be dropped
+    /// before it, and v2 TTL refreshes keep adding those without a new revision. So the pin ends
+    /// once they exceed the size limit, or `PINNED_SLICES_MAX`.
     pub(super) fn is_pinned(
         &self,
         first: &Closed,

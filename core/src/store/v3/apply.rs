@@ -7,6 +7,7 @@
 //!
 //! A `budget` is the work left in this step, in units of one changed key or `BYTES_PER_UNIT` bytes.
 //! The *backlog* is the history of earlier entries that has yet to be recorded; see `backlog`.
+//! `index` in a `Position`, and `revision` in `Applied` and `CachedResponse`, are the v2 index.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -36,6 +37,7 @@ pub(super) struct Progress {
     /// Between two steps: the store's counters within the entry, which readers must not see yet.
     suspended: Option<Position>,
     write: Option<Write>,
+    /// Set once a command is complete, and taken by `apply_v3`.
     result: Option<Result<Applied, StoreError>>,
     /// The number of nodes and leases that the entry has expired so far.
     expired: Option<u32>,
@@ -81,8 +83,9 @@ impl Store {
         self.v3.outcome.take()
     }
 
-    /// Does one step of the next entry's work, and returns whether applying it is now quick. That
-    /// entry must be the next one applied. If the store does not divide work, this does nothing.
+    /// Does one step of the work of `entry`, which must be the next one applied. Returns `true` if
+    /// the caller can now apply it quickly, and `false` if it must call this again in a later step.
+    /// If the store does not divide work into steps, this does nothing and returns `true`.
     pub fn prepare(&mut self, entry: &Entry) -> bool {
         let Some(budget) = self.backlog.units_per_step.map(NonZeroUsize::get) else {
             return true;
@@ -322,7 +325,8 @@ impl Store {
                 if write.done == 0 {
                     self.check_import(revision, kvs)?;
                     self.finish_backlog();
-                    // Skipping a revision ends open watches, which would miss the imported keys.
+                    // Imported keys produce no events, so open watches would silently miss them.
+                    // Advancing by at least two leaves a gap in the revisions, which ends them.
                     self.skip_to_revision((revision + 1).max(self.v3.revision + 2));
                 }
                 for kv in &kvs[write.done..] {
@@ -460,7 +464,8 @@ impl Store {
     }
 }
 
-/// Charges for changing a key, which may also create or remove each of its parents.
+/// Takes the cost of changing a key from `budget`: one unit, plus its size, plus a quarter unit for
+/// each parent directory, which the change may create or remove in the v2 view.
 fn charge(budget: &mut usize, key: &[u8], value_bytes: usize) {
     let parents = key.iter().filter(|&&byte| byte == b'/').count();
     *budget = budget.saturating_sub(1 + parents / 4 + (key.len() + value_bytes) / BYTES_PER_UNIT);

@@ -3,6 +3,8 @@
 //!
 //! A view shares its memory with the live keys until writes *displace* them: overwrite, remove or
 //! copy them. The growth of the store's count of displaced bytes thus bounds what views keep alive.
+//! For example, if the count was 10 MiB when the oldest view was taken and is 14 MiB now, the views
+//! keep at most 4 MiB of old keys alive, plus what they have restored from history.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -13,8 +15,9 @@ use crate::store::key::{Key, Keys};
 use crate::store::{Store, Value};
 use crate::time::Instant;
 
-/// Views of a large store may keep this fraction of its size alive. Listing it takes longer, and
-/// a list that loses its view has to undo every write since its first page.
+/// Views may keep the store's size divided by this alive, if that exceeds the fixed limit. Listing
+/// a large store takes longer, so more writes happen meanwhile, and a list that loses its view has
+/// to undo every write since its first page.
 const STORE_SHARE_DIVISOR: u64 = 8;
 
 /// The keys of one range at one revision.
@@ -25,7 +28,8 @@ pub struct View {
     /// `None` for all keys.
     range: Option<KeyRange>,
     pub(super) revision: V3Revision,
-    /// Whether any key may have a [locator](crate::store::Outline) in place of its value.
+    /// Whether any key may have a [locator](crate::store::Outline), a reference to a value on disk,
+    /// in place of its value.
     pub(super) has_locators: bool,
     /// The store's cumulative count of overwritten, removed or copied bytes when the underlying
     /// snapshot was taken.
@@ -64,6 +68,8 @@ impl View {
 
     /// An upper bound on the bytes that undoing later events has added to the snapshot.
     fn restored_bytes(&self) -> u64 {
+        // Current plus displaced bytes is all that was ever put into a tree, so the growth of that
+        // sum since the snapshot is what was added.
         let total = self.keys.bytes() + self.keys.displaced_bytes();
         let added = total.saturating_sub(self.taken_bytes + self.taken_at);
         added.min(self.keys.bytes())

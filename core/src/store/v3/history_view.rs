@@ -178,6 +178,7 @@ impl Event {
     #[must_use]
     pub fn changes_ttl(&self) -> bool {
         let had_ttl = self.previous.as_ref().is_some_and(|it| it.lease.is_some());
+        // A key has a value, and a directory has none. A refresh has no v3 effect.
         match self.node.value {
             Some(_) => !had_ttl && self.node.lease.is_some() && self.effect() == Effect::None,
             None => had_ttl != self.node.lease.is_some(),
@@ -207,6 +208,8 @@ impl HistoryView {
         query: &HistoryQuery,
         reader: &mut dyn SliceReader,
     ) -> Result<HistoryPage, HistoryGone> {
+        // For each event, the lengths of its value and previous value if they are still on disk,
+        // and otherwise 0. Those values are locators, which are resolved below.
         let mut omitted = Vec::new();
         let mut page = self.select(query, reader, &mut omitted)?;
         let mut locators = Vec::new();
@@ -293,8 +296,11 @@ impl HistoryView {
                 } else {
                     0
                 };
+                // The key counts twice: once in the new state, and once in the previous one.
                 let bytes = EVENT_BYTES + 2 * row.path.len() + values;
                 if !page.events.is_empty() && page.bytes + bytes > query.bytes_max {
+                    // The page is full. If it holds only this revision, the next page continues
+                    // after the events on this one and those that earlier pages had (`skipped`).
                     let mut offset = page.events.len() + if revision == from { skipped } else { 0 };
                     // Leave this whole revision to the next page, unless it alone fills this one.
                     if events_before > 0 {
@@ -312,8 +318,8 @@ impl HistoryView {
         Ok(page)
     }
 
-    /// The revision after the entries stamped up to `stamp`, or `None` if no retained change is
-    /// that old. Reads at most one slice.
+    /// The revision that was current at the cluster time `stamp`, or `None` if no retained change
+    /// is that old. Reads at most one slice.
     ///
     /// # Errors
     /// That slice cannot be read.
@@ -355,6 +361,8 @@ impl HistoryView {
 }
 
 impl HistoryEvent {
+    /// `omitted` has the lengths of the row's value and previous value if a locator stands in their
+    /// place, and otherwise 0. Returns `None` for a row without v3 fields.
     fn of(row: &Arc<Event>, omitted: [u32; 2]) -> Option<Self> {
         let tag = row.tag()?;
         // A row shows a v3 lease to v2 as a TTL. Only a node without a lease has a TTL of its own.

@@ -1,5 +1,8 @@
 //! Answers small v3 reads at once. For the others it captures a [`Source`], which is a snapshot of
 //! the keys and the history back to the revision read, for another thread to evaluate.
+//!
+//! A [`View`] is such a snapshot of the keys at one revision. The store has a *backlog* while the
+//! events of applied entries have yet to be added to history.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -109,7 +112,8 @@ impl Store {
                 range.revision,
             )
         } else {
-            // The client will read the next page at this revision, which may be past by then.
+            // If this read is cut off by its limit, the client will ask for the next page at the
+            // same revision. Cache a view, so that later writes need not be undone for that page.
             if range.is_page(live) {
                 let view = View::new(live, current).within(range.keys.clone());
                 cache.insert(now, view, self);

@@ -5,6 +5,9 @@
 //! open slice, and is *hot* if its events are in memory and *cold* if they are only on disk.
 //! Loading one gives an [`Outline`]: its events, with a *locator* in place of each large value that
 //! is still on disk. A read fetches only the values that it returns or sorts by.
+//!
+//! History is divided into *slices* of consecutive events (*rows*), of which the newest is open. A
+//! [`View`] is a copy-on-write tree of the keys at one revision.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -99,8 +102,9 @@ impl Source {
     ) -> Result<Option<Key>, Error> {
         let newest = self.start.keys.get(&range.key).cloned();
         // First step back through the key's versions: its `mod_revision` leads to the event that
-        // holds the previous one. This works right after a restart, when the segments' Bloom
-        // filters are still unfilled, but it cannot go back beyond the key's creation.
+        // holds the previous one. This needs no Bloom filter, so it is also fast right after a
+        // restart, when the segments' filters are still unfilled. But it cannot go back beyond the
+        // key's creation.
         let mut key = newest.clone();
         for _ in 0..VERSIONS_FOLLOWED_MAX {
             let meta = key.as_ref().map(Key::meta);
@@ -275,7 +279,8 @@ impl Range {
         // One key beyond the limit shows whether there are `more`.
         let wanted = self.max_keys().saturating_add(1);
         let count = keys.count(&self.keys);
-        // How many keys at the end of the range can be in the result.
+        // Only the last `tail` keys of the range are visited: none for a count, the last `wanted`
+        // for a descending read that can stop at its limit, and otherwise all of them.
         let tail = if self.count_only {
             0
         } else if self.descending && self.stops_early() {

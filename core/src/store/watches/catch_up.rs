@@ -1,7 +1,12 @@
 //! Lets lagging watches take turns scanning history, in bounded steps.
 //!
 //! A scan covers part of one *slice*, a run of consecutive history events. It stops when the watch
-//! runs out of flow-control credit.
+//! runs out of flow-control credit. A slice is *hot* in memory, or *cold* if it is only on disk.
+//!
+//! A slice consists of *rows*, one for each changed key or directory. A v2 *command* is the rows
+//! with the same `id.revision`, which is a v2 index. A slice can get a *key index*, which finds the
+//! rows of given keys. Cursors hold v3 revisions in the type `V2Index`, to which `position`
+//! converts them. A *step* is one bounded turn of the member's event loop (see `work`).
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -50,6 +55,8 @@ impl Watches {
         let (api, next) = (cursor.filter.api(), cursor.next);
         let oldest = cursor.floor(store);
         if next < oldest {
+            // Report where a new watch could start. That can be later than this cursor's own floor,
+            // which ignores v3 compaction if the member made the watch lag.
             let oldest = cursor.filter.floor(store);
             self.end(watch, EndReason::Cleared { oldest });
             return 1;
@@ -126,6 +133,7 @@ impl Watches {
         }
         let index = self.indexes.of(slice.rows[0].id);
         if !index.is_worthwhile(slice.rows, store.thresholds.scans_per_index) {
+            // Count the rows that this scan visits without an index. Enough of them justify one.
             index.wasted += rows
                 .len()
                 .min(self.scan_max)
@@ -144,7 +152,7 @@ impl Watches {
             Target::Path(filter) => {
                 let path = filter.path.as_key();
                 let is_within =
-                    |key: &[u8]| *key == **path || filter.recursive && key.starts_with(path);
+                    |key: &[u8]| *key == **path || (filter.recursive && key.starts_with(path));
                 index.select(rows, path, is_within, limit)
             }
         };
@@ -221,7 +229,8 @@ impl Watches {
         if revision.len() <= rows_max {
             return self.match_revisions(watch, rows, budget, rows_max);
         }
-        // A large revision cannot be divided, so the watch's reader applies the filter.
+        // A revision must be delivered as a whole, and filtering a large one here would take too
+        // long. So it is sent unfiltered, and whoever reads the batch applies the watch's filter.
         cursor.next = position(revision[0].v3_revision()).next();
         let bytes = revision.len() * (ROW_BYTES + slice.mean_row_bytes());
         let (shared, span) = self.share(slice, revision);
@@ -258,7 +267,10 @@ impl Watches {
         selected: &[Arc<Event>],
     ) -> usize {
         let visited = self.match_revisions(watch, selected, usize::MAX, usize::MAX);
-        if let (true, Some(last)) = (visited == selected.len(), rows.last()) {
+        // If the credit sufficed for all selected rows, the rest of `rows` has nothing to send.
+        if visited == selected.len()
+            && let Some(last) = rows.last()
+        {
             let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
             cursor.next = position(last.v3_revision()).next();
         }

@@ -4,6 +4,10 @@
 //! An event normally goes straight to each watch that it concerns. If that would keep the events
 //! after it waiting for long, those watches are *demoted*: they become lagging instead. They then
 //! get several revisions at a time from history, and no longer delay the watches of other keys.
+//!
+//! A *step* is one bounded turn of the member's event loop. Its budget is counted in the units of
+//! `work`. A *row* is one key's change in history, so a v3 revision can have many. `seen` is the
+//! last v2 index or v3 revision that has been offered, and `recorded` the last one in history.
 
 use alloc::sync::Arc;
 use alloc::vec::{IntoIter, Vec};
@@ -76,12 +80,14 @@ impl Watches {
 
     /// Returns whether the live v2 watches have caught up.
     fn offer_events(&mut self, store: &Store) -> bool {
+        // Despite the method's name, this is a v2 index.
         let recorded = store.recorded_revision();
         while self.seen < recorded && !self.live.is_empty() {
             let next = self.seen.next();
             let location = (next >= store.oldest_available())
                 .then(|| store.locate(next))
                 .flatten();
+            // If the event is no longer in memory, all watches must find theirs by scanning.
             let Some(EventLocation::Hot(rows)) = location else {
                 self.rescan(store);
                 break;
@@ -106,7 +112,8 @@ impl Watches {
         let recorded = store.recorded_v3_revision();
         while self.ranges.seen < recorded && !self.ranges.live.is_empty() {
             let next = self.ranges.seen + 1;
-            // Compaction does not concern a live watch, as long as history has the rows.
+            // The rows must be in memory and retained, or else all watches must scan. An explicit
+            // compaction is not checked: it only hides rows, and must not end a live watch.
             let (EventLocation::Hot(rows), true) =
                 (store.locate_v3(next), next >= store.history.v3_floor)
             else {
@@ -151,6 +158,8 @@ impl Watches {
 
     /// Chooses between direct delivery and demotion. It demotes for a revision with many rows, and
     /// if the `later` items would take too many deliveries, assuming that each has as many watches.
+    /// For example, with a limit of 1,000 deliveries and 9 later items, an item that concerns more
+    /// than 100 watches demotes them.
     fn plan(&mut self, store: &Store, item: Item<'_>, later: u64) -> Offer {
         let thresholds = &store.thresholds;
         if item.api() == Api::V3 && item.rows() > thresholds.matched_rows_max {
@@ -165,7 +174,7 @@ impl Watches {
         for row in 0..item.rows() {
             self.find(item, row, watches_max.saturating_add(1), &mut found);
         }
-        // Listing watches costs far less than visiting them.
+        // Listing watches is cheap, so sixteen of them count as one unit of work.
         let cost = item.rows() as u64 * work::LOOKUP + found.len() as u64 / 16;
         self.fan_out(item.api()).work.add(cost);
         if found.len() > watches_max {
@@ -184,6 +193,8 @@ impl Watches {
             Item::Revision(rows) => return self.ranges.live.find(&rows[row].path, limit, found),
             Item::Event(change) => change,
         };
+        // A v2 event concerns the watches of its path, the recursive watches of its ancestors and,
+        // if it removed a directory, the watches of the removed descendants (`gone`).
         let path = &change.event.path;
         let above = path.ancestors().filter_map(|above| self.live.get(&above));
         let removed = change.gone.first().zip(change.gone.last());
@@ -200,6 +211,7 @@ impl Watches {
     /// Sends `item` to the next `watches` while the step has budget.
     fn deliver(&mut self, item: Item<'_>, watches: &mut IntoIter<WatchId>) {
         let mut notified = Vec::new();
+        // One copy of a revision's rows and their size in bytes, made for the first v3 recipient.
         let mut shared = None;
         while self.fan_out(item.api()).work.has_budget()
             && let Some(watch) = watches.next()
@@ -231,7 +243,9 @@ impl Watches {
                 }
             }
         }
-        if let (Item::Event(change), false) = (item, notified.is_empty()) {
+        if let Item::Event(change) = item
+            && !notified.is_empty()
+        {
             self.ready.push_back(WatchOutput::Notify {
                 watches: notified,
                 event: change.event.to_v2(),
@@ -245,6 +259,7 @@ impl Watches {
         let mut found = Vec::new();
         while *row < item.rows() && self.fan_out(item.api()).work.has_budget() {
             self.find(item, *row, DEMOTED_PER_LOOKUP, &mut found);
+            // The lookup itself, plus the cost of two more for moving each watch that it found.
             let cost = work::LOOKUP * (1 + 2 * found.len() as u64);
             self.fan_out(item.api()).work.add(cost);
             if found.len() < DEMOTED_PER_LOOKUP {
