@@ -1,4 +1,8 @@
 //! Writes and reads backup files as streams. docs/storage-formats.md describes the layout.
+//!
+//! A file is `MAGIC`, a version, a frame with the [`Header`], one frame per [`Record`] (a key,
+//! directory, lease, user or the like), an empty frame, padding, and a SHA-256 of all that. A frame
+//! is a 32-bit little-endian length followed by a value in postcard encoding.
 
 use std::io::{self, Read};
 use std::mem;
@@ -45,6 +49,7 @@ impl Header {
         let now = OffsetDateTime::now_utc().unix_timestamp();
         Self {
             cluster_id,
+            // Despite its name, `Snapshot::revision` is the v2 index.
             index: snapshot.revision().0,
             taken_at: now.saturating_sub_unsigned(age.as_secs()),
             keys: snapshot.key_count() as u64,
@@ -127,6 +132,8 @@ pub fn encode(
 ) -> impl Iterator<Item = Vec<u8>> {
     const CHUNK_BYTES: usize = 120 << 10;
     let mut records = records.peekable();
+    // A backup with v3 state starts with its revision. Any other gets the older version, so that
+    // older programs can read it.
     let has_v3 = matches!(records.peek(), Some(Record::Revision(_)));
     let version = if has_v3 { VERSION } else { VERSION_V2_ONLY };
     let mut chunk = [MAGIC.as_slice(), &version.to_le_bytes()].concat();
@@ -145,6 +152,7 @@ pub fn encode(
                 return Some(mem::take(&mut chunk));
             }
         }
+        // The empty frame that ends the records.
         chunk.extend(0_u32.to_le_bytes());
         chunk.extend((0..padding(offset + chunk.len() as u64)).map(|_| 0));
         digest.update(&chunk);
@@ -188,6 +196,8 @@ impl<R: Read> Reader<R> {
             offset: 0,
             buffer: Vec::new(),
         };
+        // Compare what was read before reporting a short read, so that a tiny file of another
+        // format is not called a truncated backup.
         let complete = input.bytes(MAGIC.len() as u64).map(drop);
         if !MAGIC.starts_with(&input.buffer) {
             return Err(Error::NotABackup);

@@ -1,4 +1,8 @@
-//! A subtree of keys as JSON: what `quoratectl export` writes, or a recursive v2 listing.
+//! Writes and parses a subtree of keys as JSON. Two forms are read: an export, which `quoratectl
+//! export` writes, and a listing, which is the response to a recursive v2 `GET`.
+//!
+//! An export has the v2 keys and directories in `nodes`, and the keys that must be written through
+//! v3 in `keys`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -50,11 +54,13 @@ pub struct Protection {
     pub cluster_id: String,
     /// Whether it required a client certificate.
     pub client_certificate: bool,
-    /// The patterns of guests, or `None` if they could read and write every key.
+    /// The permissions of clients without credentials (the `guest` role), or `None` if they could
+    /// read and write every key.
     pub guest: Option<Role>,
 }
 
-/// An export has `nodes`, and a listing has `action` and `node`. etcdctl adds `prevNode`.
+/// The top level of a file. An export has `nodes`, and a listing has `action` and `node`. etcdctl
+/// adds `prevNode`. Fields that start with `_` are accepted and ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a \"nodes\" list")]
 struct Document {
@@ -230,6 +236,7 @@ pub fn parse_export(file: &[u8]) -> Result<Export, String> {
 }
 
 impl Node {
+    /// Validates an item of `nodes`: a v2 key or directory.
     fn into_entry(self) -> Result<(Path, Entry), String> {
         let path = parse_path(&field("key", self.key, self.key_base64)?.unwrap_or_default())?;
         let value = field("value", self.value, self.value_base64);
@@ -246,6 +253,7 @@ impl Node {
         Ok((path, Entry { value, ttl }))
     }
 
+    /// Validates an item of `keys`: a v3 key.
     fn into_key(self) -> Result<(Vec<u8>, Entry), String> {
         let key = field("key", self.key, self.key_base64)?.unwrap_or_default();
         let name = abbreviate(&key);
@@ -275,7 +283,8 @@ fn ttl(field: Option<serde_json::Value>, has_expiration: bool) -> Result<Option<
         })
     });
     let mut ttl = ttl.transpose()?;
-    // Between a deadline and the removal, etcd lists an expiration with no or a negative TTL.
+    // If a key has expired but is not removed yet, etcd lists its `expiration` with a missing or
+    // negative `ttl`. Read that as zero.
     if has_expiration {
         ttl = Some(ttl.unwrap_or(0).max(0));
     }
@@ -288,6 +297,7 @@ fn abbreviate(key: &[u8]) -> String {
     key[..key.len().min(200)].escape_ascii().to_string()
 }
 
+/// The bytes of the field `name`, which is given either as text or as `<name>Base64`.
 fn field(
     name: &str,
     text: Option<String>,
@@ -334,7 +344,9 @@ pub fn parse_path(key: &[u8]) -> Result<Path, String> {
     })
 }
 
-/// The index in the name of an in-order key, which later in-order keys must exceed.
+/// The v2 index in the name of an in-order key, which a v2 `POST` names after its index, padded to
+/// 20 digits. An import must raise the cluster's index above it, so that later such keys sort after
+/// it. `None` for any other key.
 #[must_use]
 pub fn in_order_index(path: &Path) -> Option<u64> {
     let name = str::from_utf8(path.name())

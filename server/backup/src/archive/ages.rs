@@ -1,23 +1,36 @@
-//! Computes a lower bound for the age of each full backup, so that a jump of a wall clock cannot
-//! make one expire early.
+//! Estimates the age of each full backup cautiously, so that a wall clock that jumps ahead does not
+//! make the writer (the process that maintains the archive) delete one early.
 //!
-//! The writer (the process that maintains the archive) and the members may share a wrong clock, and
-//! a deletion cannot be undone when that clock is corrected. The clock may have been wrong since
-//! the writer started, so the evidence must come from the archive. There, a jump looks like a long
-//! pause between two objects, so each pause counts only up to a limit.
+//! An object is a file of the archive: a full backup or a piece of the Raft log. A listing (a
+//! [`Catalog`]) holds the objects in log order. Each object's `mark` describes the state at its
+//! end, with two times:
+//! - the date (`time_ms`), a Unix time from a member's wall clock;
+//! - the stamp (`position.stamp`), the cluster's monotonic time in nanoseconds at the last entry.
+//!
+//! "Now minus the date" is not a safe age. If the clocks of the writer and the members jump a year
+//! ahead, every backup looks expired, and correcting the clocks does not undo the deletion. The
+//! writer cannot rely on noticing the jump, which may have happened before it started. But the
+//! objects record it: two consecutive ones have dates a year apart, whereas a running writer stores
+//! an object at least every `pause_max`, even for an idle cluster. So the age adds up the
+//! differences between consecutive dates, and counts each only up to `pause_max`.
+//!
+//! For example, with a `pause_max` of 100 s and objects dated 0, 60, 9,000,000 and 9,000,010 s, the
+//! first is 60 + 100 + 10 = 170 s older than the last. A real outage of the writer is cut short in
+//! the same way, which only delays a deletion.
 
 use std::time::Duration;
 
 use super::{Catalog, Object};
 
-/// The writer's measure of time, which needs no wall clock.
+/// What the writer knows about time without trusting a wall clock. An age is the time from a full
+/// backup to `newest`, plus `seen_for`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation {
-    /// The last object of a listing.
+    /// The last object of the writer's latest listing.
     pub(super) newest: Object,
-    /// The monotonic time since a listing first showed it.
+    /// The monotonic time since a listing first showed `newest`, which is at least that old.
     pub(super) seen_for: Duration,
-    /// The longest pause between two objects of a running writer.
+    /// The longest time between two consecutive objects while a writer runs.
     pub(super) pause_max: Duration,
 }
 
@@ -25,22 +38,31 @@ impl Catalog {
     /// The full backups, newest first, each with its age. A jump of a clock adds at most
     /// `pause_max` to an age.
     pub(super) fn ages(&self, seen: Observation) -> impl Iterator<Item = (Object, Duration)> {
-        let end = seen.newest.mark;
+        let newest = seen.newest.mark;
         let limit_ms = i128::try_from(seen.pause_max.as_millis()).unwrap_or(i128::MAX);
-        let (mut later_ms, mut covered_ms) = (i128::from(end.time_ms), 0_i128);
-        let objects = self.objects.iter().rev();
-        let objects = objects.skip_while(move |it| it.order() > seen.newest.order());
-        objects.filter_map(move |object| {
+        // The date of the object that the loop visited last, and the sum of the pauses from that
+        // object to the newest.
+        let (mut later_ms, mut pauses_ms) = (i128::from(newest.time_ms), 0_i128);
+        let mut ages = Vec::new();
+        // `seen_for` does not apply to objects that were stored after `seen.newest`, so skip them.
+        let newest_first = self.objects.iter().rev();
+        for object in newest_first.skip_while(|it| it.order() > seen.newest.order()) {
             let time_ms = i128::from(object.mark.time_ms);
-            covered_ms += (later_ms - time_ms).clamp(-limit_ms, limit_ms);
+            // A pause is negative where a clock was set back. It is subtracted, up to the same
+            // limit, so that a jump ahead and its correction cancel out.
+            pauses_ms += (later_ms - time_ms).clamp(-limit_ms, limit_ms);
             later_ms = time_ms;
-            let covered = Duration::from_millis(covered_ms.try_into().unwrap_or(0));
-            // Cluster time (the entries' stamps) never runs fast, so it is a second lower bound. It
-            // also advances while the writer is down, unless the cluster is idle or down too.
-            let stamps = (end.position.stamp).saturating_sub(object.mark.position.stamp);
-            let age = covered.max(Duration::from_nanos(stamps)) + seen.seen_for;
-            object.is_full().then_some((*object, age))
-        })
+            // A negative sum counts as zero.
+            let by_dates = Duration::from_millis(pauses_ms.try_into().unwrap_or(0));
+            // Stamps never advance faster than real time, so their difference is a safe age too. It
+            // is the larger one after an outage of the writer during which the cluster took writes.
+            let stamp = object.mark.position.stamp;
+            let by_stamps = Duration::from_nanos(newest.position.stamp.saturating_sub(stamp));
+            if object.is_full() {
+                ages.push((*object, by_dates.max(by_stamps) + seen.seen_for));
+            }
+        }
+        ages.into_iter()
     }
 }
 
@@ -51,17 +73,24 @@ mod tests {
 
     #[test]
     fn only_cluster_time_and_short_pauses_count() {
-        // The cluster time and the date of each object in seconds, and the age of the first.
+        // Each case has the `(stamp, date)` of its objects in seconds, oldest first, and the
+        // expected time from the first object to the last.
         let cases: [(&[(u64, u64)], u64); 4] = [
+            // An idle cluster with a correct clock.
             (&[(0, 0), (0, 60), (0, 120), (0, 180)], 180),
+            // The clock jumps ahead.
             (&[(0, 0), (0, 60), (1, 9_000_000), (2, 9_000_010)], 170),
+            // The clock jumps ahead and is corrected.
             (&[(0, 0), (1, 9_000_000), (2, 20), (3, 30)], 10),
+            // The writer is down for 5000 s, which only the stamps prove.
             (&[(0, 0), (5000, 5000), (5001, 9_000_000)], 5001),
         ];
         let timeline = Timeline::new(1, 1);
         for (times, expected) in cases {
-            let objects = times.iter().enumerate().map(|(index, (stamp, time))| {
-                let mark = format!("{index}-1-{stamp}000000000-0-0-{time}000");
+            let objects = times.iter().enumerate().map(|(index, (stamp, date))| {
+                let (stamp_ns, date_ms) = (stamp * 1_000_000_000, date * 1000);
+                let (term, v2_index, revision) = (1, 0, 0);
+                let mark = format!("{index}-{term}-{stamp_ns}-{v2_index}-{revision}-{date_ms}");
                 Object {
                     timeline,
                     after: None,
@@ -77,7 +106,8 @@ mod tests {
                 seen_for: Duration::from_secs(7),
                 pause_max: Duration::from_secs(100),
             });
-            assert_eq!(ages.last().unwrap().1.as_secs(), expected + 7, "{times:?}");
+            let (_, oldest_age) = ages.last().unwrap();
+            assert_eq!(oldest_age.as_secs(), expected + 7, "{times:?}");
         }
     }
 }

@@ -4,6 +4,14 @@
 //! Each entry has a stamp (monotonic cluster time) and a date (Unix time by the leader's clock).
 //! The search relies on these dates. The times in object names may come from any member's clock, so
 //! they only show how long the cluster stayed idle after an entry.
+//!
+//! An object is a file of the archive, and the catalog lists them. An object's `mark`, which is
+//! part of its name, is the state at its end, and `after` is the entry before its first.
+//!
+//! The search reads log objects into the map, which turns the requested time into a stamp. The
+//! result is the last entry up to that stamp. For example, if entries 7 and 8 are dated 12:00:00
+//! and 12:00:05, then 12:00:03 gives entry 7. If the clock was set back and 12:00:03 occurred in
+//! two different states, the restore is refused as ambiguous.
 
 use quorate_core::ClusterTime;
 use quorate_runtime::{Located, LogBatch, LogPosition, TimeMap};
@@ -32,12 +40,13 @@ pub(super) struct Target {
     pub(super) revision: i64,
 }
 
-/// Identifies a state. The log is stored in batches of entries, and revisions are known only at the
-/// ends of batches.
+/// Identifies a state, to tell whether two occurrences of a time give the same data. The log is
+/// stored in batches of entries, and revisions are known only at the ends of batches.
 #[derive(Clone, Copy, PartialEq)]
 struct State {
     revision: i64,
-    /// How many entries of a batch that changes the revision are applied on top.
+    /// How many entries of the next batch are applied on top of `revision`. Zero if that batch does
+    /// not change the revision, since all points within it then count as one state.
     entries: usize,
 }
 
@@ -53,10 +62,13 @@ struct Log {
 /// The entries of one log object, without those that an earlier object also holds.
 struct Part {
     object: Object,
+    /// The entry before the first of this part.
     after: LogPosition,
     /// The revision at `after`, or 0 if it is unknown.
     revision: i64,
+    /// The term of the first entry.
     first_term: u64,
+    /// The dates of the first and the last entry.
     first_ms: u64,
     last_ms: u64,
 }
@@ -104,6 +116,8 @@ impl Archive {
                     name(second)
                 )
             }
+            // The entries' dates do not cover the time. The object names may still show that the
+            // cluster was idle then.
             _ => match (log.idle_state(catalog, time_ms), log.problem.take()) {
                 (Some(target), _) => return Ok(target),
                 (None, Some(error @ (Error::Other(_) | Error::NoKey(_) | Error::Encrypted(_)))) => {
@@ -151,6 +165,9 @@ impl Archive {
         let state = |revision, entries| State { revision, entries };
         let is_complete = |part: &Part| part.object.mark.position.stamp <= stamp.0;
         let (complete, rest) = log.parts.split_at(log.parts.partition_point(is_complete));
+        // If `stamp` is not inside a part, the state is that at the end of the previous part. It is
+        // certain only if that part is the last or ends exactly at `stamp`; otherwise entries may
+        // be missing in between.
         let Some(part) = rest.first().filter(|it| it.after.stamp <= stamp.0) else {
             let last = complete.last().map(|it| it.object.mark);
             let last = last.filter(|it| rest.is_empty() || it.position.stamp == stamp.0);
@@ -178,11 +195,13 @@ impl Archive {
 }
 
 impl Log {
-    /// Adds the entries of `object` that are not in the map yet.
+    /// Adds the entries of `object` that are not in the map yet. `wanted_ms` is the requested time.
     fn add(&mut self, catalog: &Catalog, object: &Object, batches: Vec<LogBatch>, wanted_ms: u64) {
         let mut last = self.parts.last().map(|it| it.object.mark.position);
         let mut part = None;
         for mut batch in batches {
+            // Objects may overlap. `skip_to` removes the batch's entries up to `last`, and fails if
+            // the batch does not hold that entry. Ignore such a batch, and one with nothing new.
             if let Some(last) = last.filter(|it| batch.after.index <= it.index)
                 && (batch.last().index <= last.index || !batch.skip_to(last))
             {
@@ -218,19 +237,22 @@ impl Log {
         // Each group holds one state. Keep the groups whose state was current at `time_ms`.
         let mut covering = groups.filter(|objects| {
             let (first, index) = (objects[0].mark, objects[0].index());
+            // Find the part that ends with this state, and the part that continues it.
             let ended = self.parts.partition_point(|it| it.object.index() <= index);
-            let ends = self.parts[..ended].last();
-            let ends = ends.filter(|it| it.object.index() == index);
+            let ending_part = self.parts[..ended].last();
+            let ending_part = ending_part.filter(|it| it.object.index() == index);
             let next_part = self.parts.get(ended).filter(|it| it.after.index <= index);
             let until_ms = match next_part {
                 None => idle_until(objects).unwrap_or(first.time_ms),
                 // The map has the dates on both sides of this state, so it covers the time between
                 // them.
-                Some(part) if ends.is_some() || part.after.index < index => return false,
+                Some(part) if ending_part.is_some() || part.after.index < index => return false,
                 Some(part) if part.after.term == part.first_term => return false,
+                // The next entry starts a new term, and this state lasted until its date.
                 Some(part) => part.first_ms.saturating_sub(1),
             };
-            (ends.map_or(first.time_ms, |it| it.last_ms)..=until_ms).contains(&time_ms)
+            let since_ms = ending_part.map_or(first.time_ms, |it| it.last_ms);
+            (since_ms..=until_ms).contains(&time_ms)
         });
         let (Some(only), None) = (covering.next(), covering.next()) else {
             return None;
@@ -254,6 +276,7 @@ impl Log {
         time_ms: u64,
     ) -> String {
         let spans = catalog.spans();
+        // The last object before the requested time.
         let before = match located {
             Located::Undated(Some(state)) => {
                 let mut ends = self.parts.iter().map(|it| it.object);
@@ -307,8 +330,11 @@ fn idle_until(objects: &[Object]) -> Option<u64> {
     logs.map(|it| it.mark.time_ms).max()
 }
 
-/// The objects whose names are closest to the time, within the limits and in their order.
+/// The objects whose dates are closest to `time_ms`, in their original order, up to `OBJECTS_MAX`
+/// and `BYTES_MAX`.
 fn nearest(objects: &[Object], time_ms: u64) -> Vec<Object> {
+    // An object covers the time from the previous object's date to its own. Its distance is zero if
+    // `time_ms` is in that range.
     let distance = |&position: &usize| {
         let [a, b] = [position.saturating_sub(1), position].map(|it| objects[it].mark.time_ms);
         time_ms.clamp(a.min(b), a.max(b)).abs_diff(time_ms)

@@ -1,5 +1,9 @@
 //! Lists an archive (a continuous backup), and works out from the names of its objects (full
 //! backups and pieces of the log) what can be restored and deleted.
+//!
+//! A timeline is one history of one cluster, and has its own directory. An object's `mark` is the
+//! state at its end, with its date (a Unix time); `index()` is its last log entry, and `after` is
+//! the entry before its first. The writer is the process that maintains the archive.
 
 use std::fs;
 use std::time::Duration;
@@ -50,19 +54,22 @@ pub struct Gap {
 pub(super) struct Retention {
     /// How far back every point stays restorable.
     pub(super) period: Duration,
-    /// The Unix time that far back, according to the clock that is furthest behind.
+    /// The Unix time `period` ago, by the writer's or a member's clock, whichever is behind.
     pub(super) since_ms: u64,
-    /// The current Unix time, according to the clock that is furthest ahead.
+    /// The current Unix time, by whichever of those two clocks is ahead.
     pub(super) now_ms: u64,
-    /// The full backup on which a restore of the latest state relies.
+    /// A full backup that must not be deleted, nor may any later object. The writer passes the one
+    /// on which a restore of the latest state relies.
     pub(super) keep: Option<Object>,
 }
 
 /// The result of deleting old objects.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pruned {
+    /// How many objects were deleted.
     pub(super) objects: usize,
-    /// When to try again, if a full backup has expired by its date but may be younger.
+    /// How long to wait before trying again. Set if a full backup has expired by its date, but its
+    /// cautiously estimated age (see `ages`) is still below the retention.
     pub(super) retry_after: Option<Duration>,
 }
 
@@ -97,6 +104,7 @@ impl Catalog {
     pub fn spans(&self) -> Vec<Span> {
         let mut spans: Vec<Span> = Vec::new();
         for &first in self.fulls() {
+            // A full backup inside the previous span starts no new one.
             if spans
                 .last()
                 .is_none_or(|it| it.last.index() < first.index())
@@ -213,8 +221,9 @@ impl Archive {
         Ok(Catalog::new(timeline, self.list(timeline, "full", 0)?))
     }
 
-    /// Lists all full backups, and the log from the entry at `since`. The default is the full
-    /// backup before the newest one, which may be ahead of the log.
+    /// Lists all full backups, and the log from the entry at `since`. By default the log is listed
+    /// from the second newest full backup: the newest may be ahead of the stored log, whose end the
+    /// listing would then miss.
     pub(super) fn recent(&self, timeline: Timeline, since: Option<u64>) -> Result<Catalog, Error> {
         let mut objects = self.full_backups(timeline)?.objects;
         let default = objects.iter().rev().take(2).next_back().map(Object::index);
@@ -235,8 +244,10 @@ impl Archive {
         let Some(by_date) = catalog.oldest_needed(retention) else {
             return Ok(pruned);
         };
-        // The dates may come from a wrong clock. Keep the newest full backup whose minimum age also
-        // exceeds the retention, and everything after it.
+        // `by_date` relies on wall clocks, which may have jumped ahead. So go back from it to the
+        // first full backup whose cautiously estimated age also exceeds the retention, and keep
+        // everything from there. That cannot be later than the caller's `keep`, which `by_date`
+        // already respects.
         retention.keep = None;
         let ages = catalog.ages(seen);
         for (full, age) in ages.filter(|(it, _)| it.order() <= by_date.order()) {
@@ -255,10 +266,12 @@ impl Archive {
         if !expired.is_empty() {
             self.check(&base, Bytes::new())?;
         }
+        // Finish deleting the full backups before starting on the log that they need.
         for kind in expired.chunk_by(|a, b| a.is_full() == b.is_full()) {
             self.delete(kind.iter().map(path))?;
         }
-        // Whatever was lost before `base` would have expired by now.
+        // A loss marker reports objects that were deleted too early. Whatever was lost before
+        // `base` would have expired by now, so the markers are obsolete.
         self.delete(self.loss_markers(timeline)?.into_iter())?;
         pruned.objects = expired.len();
         Ok(pruned)
@@ -277,7 +290,8 @@ impl Archive {
         Ok(())
     }
 
-    /// The objects of one kind that end at or after the entry at `index`.
+    /// The objects in the directory `kind` (`full` or `log`) that end at or after the entry at
+    /// `index`. Names start with that index, padded to 20 digits, so they sort by it.
     fn list(&self, timeline: Timeline, kind: &str, index: u64) -> Result<Vec<Object>, Error> {
         let prefix = Path::from(format!("{timeline}/{kind}"));
         let offset = Path::from(format!("{prefix}/{index:020}"));
@@ -314,7 +328,7 @@ mod tests {
     use super::*;
     use crate::archive::Mark;
 
-    /// Each object's time is its last index.
+    /// Builds a catalog from `(after, last index)` pairs. Each object's date equals its last index.
     fn catalog(objects: &[(Option<u64>, u64)]) -> Catalog {
         let timeline = Timeline::new(1, 1);
         let objects = objects.iter().map(|&(after, index)| Object {
@@ -382,6 +396,8 @@ mod tests {
                 assert!(matches!(spans(&catalog)[..], [(first, 31)] if first <= limit));
             }
             assert_eq!(catalog.objects[0], base);
+            // Full backups are at most 12 apart from the next one or the last limit, so an older
+            // base would mean that too much was kept.
             assert!(limit < base.index() + 13);
         }
     }

@@ -1,5 +1,9 @@
 //! Parses the age encryption keys of an archive, and marks each object with a fingerprint of the
 //! public keys that it was encrypted to.
+//!
+//! An archive is a continuous backup, and an object is one of its files. In the terms of the age
+//! file format, a recipient is a public key, an identity is a private key, and a stanza is an entry
+//! in an encrypted file's header.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -18,7 +22,8 @@ pub(super) type Recipient = Box<dyn age::Recipient + Send + Sync>;
 pub(super) type Identity = Box<dyn age::Identity + Send + Sync>;
 
 /// The public keys for new objects. age does not reveal an object's recipients, so each header
-/// starts with their fingerprint. A writer thereby notices a changed key without a private one.
+/// starts with their fingerprint. The process that writes the archive has no private key, and uses
+/// the fingerprint to notice objects that were encrypted to other keys.
 pub(super) struct Recipients {
     keys: Vec<Recipient>,
     fingerprint: String,

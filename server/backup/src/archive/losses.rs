@@ -5,6 +5,9 @@
 //!   It therefore leaves a marker, an empty file that is named after the oldest lost state.
 //! - If a cluster restarts empty or from older disks, its new timeline is intact too, but lacks
 //!   writes that an earlier one has.
+//!
+//! The writer is the process that maintains the archive. An object is a full backup or a piece of
+//! the log, and its `mark` is the state at its end. The second kind of loss is called a setback.
 
 use futures_util::TryStreamExt as _;
 use object_store::path::Path;
@@ -43,19 +46,23 @@ impl Setback {
 }
 
 impl Catalog {
-    /// The earlier timeline that this one does not continue, among [`Archive::timeline_ends`].
+    /// Finds an earlier timeline with writes that this one lacks. `ends` is the result of
+    /// [`Archive::timeline_ends`].
     #[must_use]
     pub fn setback(&self, ends: &[Object]) -> Option<Setback> {
         self.setback_before(ends, self.objects.last()?.mark.time_ms)
     }
 
-    /// Like [`Self::setback`], for the timeline of a running cluster. That is the newest, even if
-    /// its members' clocks are behind.
+    /// Like [`Self::setback`], for the timeline of a running cluster. Every other cluster's
+    /// timeline then counts as earlier, whatever its dates, because this cluster's clocks may be
+    /// behind.
     #[must_use]
     pub fn setback_if_running(&self, ends: &[Object]) -> Option<Setback> {
         self.setback_before(ends, u64::MAX)
     }
 
+    /// Another cluster's timeline counts as earlier only if it ends before `time_ms`. Among several
+    /// setbacks, a rollback of this cluster is preferred, then the one with the highest v2 index.
     fn setback_before(&self, ends: &[Object], time_ms: u64) -> Option<Setback> {
         let start = *self.fulls().next()?;
         let candidates = ends.iter().map(|&end| Setback { end, start });
@@ -111,6 +118,7 @@ impl Archive {
             .map(|it| (it.index(), it.mark.time_ms));
         let describe = |path: &Path| {
             let mark = Mark::parse(path.filename()?)?;
+            // The loss persists while the oldest full backup is later than the marker's state.
             let is_lost = first.is_none_or(|it| it > (mark.position.index, mark.time_ms));
             is_lost.then(|| {
                 format!(

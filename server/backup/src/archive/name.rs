@@ -1,5 +1,9 @@
 //! Formats and parses the names of archive objects. A name gives the object's timeline, its range
 //! of log entries, and the state after the last one.
+//!
+//! An object is a file of the archive (a continuous backup): a full backup, or a piece of the Raft
+//! log. The paths are `TIMELINE/full/MARK.qb` and `TIMELINE/log/MARK-AFTER.qb`, with `.age.qb` if
+//! the object is encrypted with age.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -51,7 +55,7 @@ pub struct Object {
     pub is_encrypted: bool,
     /// Its stored size.
     pub bytes: u64,
-    /// Changes when it is overwritten.
+    /// A hash of the store's entity tag, so it changes when the object is overwritten.
     pub(super) version: u64,
 }
 
@@ -75,7 +79,7 @@ impl Object {
         (self.after.unwrap_or(self.index())..=self.index()).contains(&index)
     }
 
-    /// Sorts by last entry, then by time.
+    /// The sort key: the last entry, then the time, then the start (full backups first).
     pub(super) const fn order(&self) -> (u64, u64, Option<u64>) {
         (self.index(), self.mark.time_ms, self.after)
     }

@@ -2,6 +2,11 @@
 //!
 //! An object is `MAGIC`, `VERSION`, its zstd-compressed and optionally age-encrypted contents, and
 //! a SHA-256 of its name and of all those bytes.
+//!
+//! An object's name includes its timeline (one history of one cluster) and its `Mark` (the state at
+//! its end). A full backup holds an image, which is a member's encoded store. A log object holds
+//! batches of Raft entries. Parameters named `prefetched` are the object's first bytes from
+//! `read_ahead`, and may be empty.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -119,6 +124,8 @@ impl Archive {
         if object.is_encrypted != self.recipients.is_some() {
             return Ok(Some(format!("{object} is not encrypted like new objects")));
         }
+        // The writer has no private key, so it cannot try to decrypt. Instead, it compares the
+        // start of the encryption header with what the current public keys would produce.
         let header = self.recipients.as_ref().map(|it| it.header_start());
         let header = header.unwrap_or_default();
         let expected = [&MAGIC[..], &VERSION.to_le_bytes(), header.as_bytes()].concat();
@@ -217,7 +224,8 @@ impl Archive {
         })
     }
 
-    /// Passes the stored bytes to `consume`. Its result counts only if the checksum matches.
+    /// Passes the stored bytes to `consume`. Its result, even an error, counts only if the checksum
+    /// matches. Otherwise the object is reported as damaged.
     fn download<T>(
         &self,
         object: &Object,
@@ -235,8 +243,8 @@ impl Archive {
         let length = object.bytes.saturating_sub(SHA256_OUTPUT_LEN as u64);
         let mut contents = (&mut download).take(length);
         let result = consume(&mut contents);
-        // Skip the checksum, so that trying the keys on many large objects does not download them
-        // all.
+        // If the key does not match, do not download the rest of a large object just for its
+        // checksum. A restore may try the keys on many full backups.
         if matches!(result, Err(Error::NoKey(_))) && object.bytes > PART_BYTES as u64 {
             return download.failure.map_or(result, |error| Err(error.into()));
         }
@@ -275,6 +283,7 @@ pub(super) fn affects_only_one_object(error: &Error) -> bool {
     )
 }
 
+/// Starts the checksum with the object's name, so that a renamed object fails it.
 fn digest(object: &Object) -> Context {
     let mut digest = Context::new(&SHA256);
     digest.update(object.to_string().as_bytes());
@@ -285,7 +294,9 @@ fn digest(object: &Object) -> Context {
 struct Download<'a> {
     archive: &'a Archive,
     object: &'a Object,
+    /// Where the next request to the store starts.
     offset: u64,
+    /// Bytes that were downloaded but not returned yet.
     unread: Bytes,
     digest: Context,
     /// An error of the store. It is kept here, because the decoders would report it as corruption.

@@ -1,4 +1,8 @@
 //! Rebuilds the state at a point from a full backup and the log, and verifies an archive.
+//!
+//! The archive's files are called objects, and the catalog lists those of one history of a cluster.
+//! An object's `mark` is the state at its end. A point is the target of a restore, the base is the
+//! full backup from which a replay starts, and a span is a run of objects without gaps.
 
 use std::cmp::Ordering;
 
@@ -28,6 +32,9 @@ pub struct Restored {
     pub after: Option<Neighbor>,
 }
 
+/// Passed to `replay_to` as `revision_limit` to allow a base with any revision.
+const ANY_REVISION: i64 = i64::MAX;
+
 impl Archive {
     pub(super) fn restore(
         &self,
@@ -38,7 +45,7 @@ impl Archive {
         let replayed = match point {
             Point::Time(time_ms) => Ok(self.replay_to_time(catalog, time_ms, &mut warnings)?),
             Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Entry(_) => {
-                self.replay_to(catalog, point, i64::MAX, &mut warnings)
+                self.replay_to(catalog, point, ANY_REVISION, &mut warnings)
             }
         };
         let mut replay = match replayed {
@@ -64,7 +71,8 @@ impl Archive {
             result => result?,
         };
         let (mark, snapshot) = (replay.mark(), replay.store.snapshot());
-        // The members of a new cluster restore separately, and must get identical files.
+        // The members of a new cluster restore separately, and must get identical files. So
+        // `taken_at` is the time of the state, not the current time.
         let header = Header {
             cluster_id: catalog.timeline.cluster_id,
             index: mark.v2_index,
@@ -97,7 +105,7 @@ impl Archive {
         // Prefer a full backup with an earlier revision. The replay then includes the last change,
         // which is shown to the operator.
         let replay = self.replay_to(catalog, point, target.revision, warnings);
-        match replay.or_else(|_| self.replay_to(catalog, point, i64::MAX, warnings)) {
+        match replay.or_else(|_| self.replay_to(catalog, point, ANY_REVISION, warnings)) {
             Err(Error::Unreachable(reason)) => {
                 warnings.dedup();
                 warnings.push(reason);
@@ -110,16 +118,22 @@ impl Archive {
         }
     }
 
-    /// Replays from the newest intact full backup that is before `point` and below `revision`.
+    /// Replays from the newest intact full backup that is before `point` and whose revision is
+    /// below `revision_limit`.
     fn replay_to(
         &self,
         catalog: &Catalog,
         point: Point,
-        revision: i64,
+        revision_limit: i64,
         warnings: &mut Vec<String>,
     ) -> Result<Replay, Error> {
+        // Several entries can share a revision or v2 index, and the point is the first of them. A
+        // full backup with an equal number may already hold later ones, so it must be strictly
+        // earlier. A log index is exact, so there an equal one will do.
         let is_base = |full: &&Object| match point {
-            Point::Entry(_) => point.locate(&full.mark).is_le() && full.mark.revision < revision,
+            Point::Entry(_) => {
+                point.locate(&full.mark).is_le() && full.mark.revision < revision_limit
+            }
             Point::Latest | Point::Revision(_) | Point::Index(_) | Point::Time(_) => {
                 point.locate(&full.mark).is_lt()
             }
@@ -223,8 +237,10 @@ struct Replay {
     split_expiry_index: Option<u64>,
     /// Whether the last applied entry expired keys.
     was_expiry: bool,
-    /// The time of the last change, until `cached_last_change` is filled in for it.
+    /// The time of the last entry that raised the revision, if `cached_last_change` does not
+    /// describe that change yet.
     last_change_ms: Option<u64>,
+    /// The description of the last change, which outlives the store's history.
     cached_last_change: Option<Neighbor>,
 }
 
@@ -276,7 +292,9 @@ impl Replay {
         if self.compare_with_point().is_ge() {
             return Ok(());
         }
+        // Whether an unreadable object would have led beyond `self.reached`.
         let mut is_end_damaged = false;
+        // `start` holds the object's first bytes, which were fetched ahead.
         for (object, start) in archive.read_ahead(objects) {
             if !object.continues(self.reached.index()) {
                 continue;

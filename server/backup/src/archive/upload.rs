@@ -64,7 +64,7 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Appends the checksum, and returns the size once the object is durable.
+    /// Appends the checksum. Once the object is durable, returns its size and the store's response.
     pub(super) fn finish(mut self) -> Result<(u64, PutResult), Error> {
         self.write_all(self.digest.clone().finish().as_ref())?;
         self.send_spool()?;
@@ -76,6 +76,7 @@ impl<'a> Upload<'a> {
             parts.put_part(rest.into()).await?;
             parts.complete().await
         })?;
+        // The upload is complete, so `drop` must not abort it.
         self.parts = None;
         Ok((self.bytes, result))
     }

@@ -45,6 +45,7 @@ mod tests {
     use super::write::{self, Bucket, Entry};
 
     fn entries(count: u32) -> Vec<Entry> {
+        // Every 100th value is larger than a leaf. Three of the others fit in one.
         let value = |n| vec![7; if n % 100 == 0 { 70_000 } else { 9_000 }];
         (0..count)
             .map(|n| (n.to_be_bytes().to_vec(), value(n)))
@@ -71,6 +72,7 @@ mod tests {
 
     #[test]
     fn trees_of_every_height_are_read_back() {
+        // Around 192 entries fill 64 leaves, beyond which a second level of branches is needed.
         for count in [0, 1, 2, 10, 190, 195, 400] {
             assert!(read(&file(count)).unwrap() == entries(count), "{count}");
         }
@@ -88,6 +90,7 @@ mod tests {
     #[test]
     fn one_intact_meta_page_suffices() {
         let mut file = file(2);
+        // Byte 24 of a meta page is in the page size field, which the checksum covers.
         file[24] ^= 1;
         assert!(read(&file).is_ok());
         file[4096 + 24] ^= 1;

@@ -1,5 +1,9 @@
 //! Scans the buckets of a bbolt file, one node at a time. The work is linear in the file's size,
 //! whatever the file holds.
+//!
+//! bbolt is etcd's database. Each bucket is a B+ tree of branch and leaf nodes. A node fills one or
+//! more pages, and has a header, an array of fixed-size elements, and then their keys and values.
+//! Two meta pages at the start of the file each describe a transaction; the newer one counts.
 
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::mem;
@@ -15,7 +19,8 @@ const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
 pub(crate) struct Database<F> {
     file: F,
     meta: Meta,
-    /// A page belongs to one node, so a second visit means a cycle or a shared subtree.
+    /// Whether each page has been read. A page belongs to one node, so a second visit means a cycle
+    /// or a shared subtree.
     visited: Vec<bool>,
 }
 
@@ -53,6 +58,8 @@ impl<F: Read + Seek> Database<F> {
         let length = file.seek(SeekFrom::End(0)).map_err(|it| it.to_string())?;
         let first = Meta::read(&mut file, 0)?;
         let mut second = None;
+        // The second meta page is one page into the file. If the first is corrupt, the page size is
+        // unknown, so try each.
         for size in PAGE_SIZES {
             if second.is_none() && first.as_ref().is_none_or(|first| first.page_bytes == size) {
                 second = Meta::read(&mut file, size)?.filter(|meta| meta.page_bytes == size);
@@ -121,6 +128,7 @@ impl<F: Read + Seek> Database<F> {
             Bucket::Page(id) => self.node(*id)?,
             Bucket::Inline(node) => node.clone(),
         };
+        // The pages still to visit, the next one last, and the previous key. Keys must ascend.
         let (mut pending, mut previous) = (Vec::new(), Vec::new());
         loop {
             let malformed = || format!("the database is corrupt at offset {}", node.offset);
@@ -157,6 +165,7 @@ impl<F: Read + Seek> Database<F> {
         Ok(Node { bytes, offset })
     }
 
+    /// Reads `count` pages from the page `first` into `bytes`, and marks them as visited.
     fn append_pages(&mut self, bytes: &mut Vec<u8>, first: u64, count: u64) -> Result<(), String> {
         for id in (0..count).map(|page| first.saturating_add(page)) {
             let visited = usize::try_from(id).ok();
@@ -191,6 +200,8 @@ impl Meta {
         }
     }
 
+    /// The fields, by offset: magic 0, version 4, page size 8, flags 12, root page 16, sequence 24,
+    /// freelist page 32, page count 40, transaction 48, checksum 56.
     fn decode(fields: &[u8]) -> Option<Self> {
         let meta = Self {
             page_bytes: number(fields, 8, 4)?,
@@ -209,29 +220,34 @@ impl Meta {
 }
 
 impl Node {
+    /// Whether the header's kind field, at offset 8, is `kind`.
     fn is(&self, kind: u16) -> bool {
         number(&self.bytes, 8, 2) == Some(kind.into())
     }
 
-    /// The positions of the elements.
+    /// The offsets of the elements. Their number is at offset 10 of the header.
     fn elements(&self) -> Option<impl Iterator<Item = usize>> {
         let count = usize::try_from(number(&self.bytes, 10, 2)?).ok()?;
         Some((0..count).map(|index| HEADER_BYTES + index * ELEMENT_BYTES))
     }
 
+    /// The child pages of a branch, or `None` if it is malformed. A page's ID is in the last 8
+    /// bytes of its element.
     fn children(&self) -> Option<Vec<u64>> {
         let child = |element| number(&self.bytes, element + 8, 8);
         let children: Option<Vec<_>> = self.elements()?.map(child).collect();
         children.filter(|children| !children.is_empty())
     }
 
+    /// The entries of a leaf, or `None` if this is not a well-formed leaf.
     fn items(&self) -> Option<Vec<Item<'_>>> {
         let mut end = 0;
         let items = self.elements().filter(|_| self.is(LEAF))?.map(|element| {
             // An element has four 32-bit fields: flags, the distance to its key, and the lengths of
             // the key and of the value.
             let field = |at| usize::try_from(number(&self.bytes, element + at, 4)?).ok();
-            // Overlapping entries could multiply the work.
+            // A key must start after the previous value's `end`. Otherwise many entries could share
+            // the same bytes, and the work would no longer be linear in the file's size.
             let key = element.checked_add(field(4)?).filter(|&key| key >= end)?;
             let value = key.checked_add(field(8)?)?;
             end = value.checked_add(field(12)?)?;

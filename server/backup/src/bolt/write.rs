@@ -2,6 +2,10 @@
 //!
 //! The meta pages come first and state the file's size, so every tree is planned from the sizes of
 //! its entries before they are read. The file has no free pages.
+//!
+//! bbolt is etcd's database. The layout is: two meta pages, an empty freelist, the root bucket's
+//! only leaf, and then each bucket's B+ tree. A node has a header, an array of fixed-size elements,
+//! and then their keys and values.
 
 use std::collections::VecDeque;
 
@@ -28,6 +32,8 @@ pub(crate) struct Bucket {
     entries: Box<dyn Iterator<Item = Entry> + Send>,
 }
 
+/// The size of a node that is yet to be written. `count` is its number of elements, and
+/// `first_key_bytes` is needed because its parent repeats that key.
 #[derive(Clone, Copy)]
 struct Plan {
     kind: u16,
@@ -75,6 +81,8 @@ impl Bucket {
             leaf.add(key, value);
         }
         nodes.push(leaf);
+        // Add levels of branches until one node is left. `level` is the top level's range in
+        // `nodes`.
         let mut level = 0..nodes.len();
         while level.len() > 1 {
             // Children are spread evenly, because bbolt panics on a branch with only one.
@@ -103,6 +111,7 @@ impl Bucket {
         Self::new(name, sizes.into_iter(), entries.into_iter())
     }
 
+    /// Encodes the nodes in order, starting at the page number `page`.
     fn encode(self, mut page: u64) -> impl Iterator<Item = Vec<u8>> {
         // The first key and the page of each node whose parent is not yet written.
         let mut orphans = VecDeque::new();
@@ -159,8 +168,10 @@ fn meta(id: u64, pages: u64) -> Vec<u8> {
     finish(page)
 }
 
+/// `flags` is set on every element: `BUCKET` if the values are buckets, or else 0.
 fn leaf(id: u64, flags: u32, entries: &[Entry]) -> Vec<u8> {
     let mut node = header(id, LEAF, entries.len());
+    // The offset of the next key. An element stores the distance from itself to its key.
     let mut data = HEADER_BYTES + entries.len() * ELEMENT_BYTES;
     for (key, value) in entries {
         let [distance, key_bytes, value_bytes] =

@@ -1,4 +1,7 @@
 //! etcd's v3 users and roles, and their conversion to and from quorate's.
+//!
+//! quorate has one set of users and roles ([`Auth`]) for both APIs. A [`Grant`] is its form of a v3
+//! permission: read or write access to a key range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +35,7 @@ impl Accounts {
     pub(super) fn from_quorate(auth: &Auth) -> Self {
         let users = auth.users().iter().map(|(name, user)| {
             let mut roles = BTreeSet::from_iter(auth.roles_of(name).iter().cloned());
+            // In quorate, the user root needs no role to have full access. etcd requires the role.
             if name == Auth::ROOT && (auth.is_enabled() || user.roles.is_none()) {
                 roles.insert(name.clone());
             }

@@ -58,7 +58,8 @@ pub struct ReadOptions {
     /// Counts v2 TTLs from the minute in which etcd stopped, instead of from now, so that members
     /// that read their directories at different times get the same result.
     pub pauses_ttls: bool,
-    /// Replaces the current time, to repeat an earlier reading; see [`DataDir::assumed_clock`].
+    /// Replaces the current time, in nanoseconds since the Unix epoch, to repeat an earlier
+    /// reading; see [`DataDir::assumed_clock`].
     pub clock: Option<i64>,
 }
 
@@ -100,10 +101,13 @@ pub fn read_data_dir(
 ) -> Result<DataDir, String> {
     let (replayed, mut v3, mut warnings) = replay_files(data_dir, options, progress)?;
     let mut now = options.clock.unwrap_or_else(unix_nanos);
+    // `replayed.clock` is the leader's time at its last expiry request in the log, and so about
+    // when etcd stopped. Without it, the TTLs depend on `now`, which is reported to the caller.
     let assumed_clock = (replayed.clock.is_none() && replayed.store.has_deadlines()).then_some(now);
     if options.pauses_ttls {
         now = replayed.clock.unwrap_or(now) / MINUTE_NANOS * MINUTE_NANOS;
     }
+    // Replace a store that was not chosen with an empty one, and count its keys for a warning.
     let (store, left_out) = match options.stores {
         Stores::Both => (replayed.store, 0),
         Stores::V2 => (replayed.store, std::mem::take(&mut v3).keys.len()),
@@ -188,6 +192,8 @@ fn replay_files(
     let mut warnings = Vec::new();
     let snapshot = newest_snapshot(&member.join("snap"), &mut warnings, &progress)?;
     let v3 = load_v3(&member.join("snap"), snapshot.last.index);
+    // If only v2 is wanted, the database serves only to count the keys that are left out, so it may
+    // be unreadable.
     let (mut v3, reads_v3) = match (v3, options.stores) {
         (v3, Stores::V2) => {
             let unknown = "the v3 database is unreadable, so it is unknown what --only leaves out";
@@ -201,6 +207,7 @@ fn replay_files(
     progress(v3.totals.bytes);
 
     let mut log = Log::for_database_at(v3.applied);
+    // Start with the last segment that begins at or before the snapshot.
     let first = segments
         .iter()
         .rposition(|(start, _)| *start <= snapshot.last.index);
@@ -212,7 +219,9 @@ fn replay_files(
             .map_err(|error| with_path(path, error + "; import another member's directory"))?;
         progress(segment.len() as u64);
     }
-    // The replay starts at the snapshot, so it cannot replace a database that was lost.
+    // A database that is behind the snapshot is empty here, since `load_v3` refuses any other. That
+    // is normal for an old cluster that never used v3. Otherwise the database was lost, and the
+    // replay cannot rebuild it, because it starts only at the snapshot.
     if reads_v3
         && v3.applied < snapshot.last.index
         && (requires_database(&snapshot.store) || replay::has_v3_write(&log))
@@ -224,8 +233,13 @@ fn replay_files(
         );
         return Err(with_path(&member.join("snap/db"), problem));
     }
-    let all = options.include_uncommitted;
-    let replayed = replay::run(snapshot, log, all, reads_v3.then_some(&mut v3));
+    let include_uncommitted = options.include_uncommitted;
+    let replayed = replay::run(
+        snapshot,
+        log,
+        include_uncommitted,
+        reads_v3.then_some(&mut v3),
+    );
     let replayed = replayed.map_err(|error| {
         warnings.insert(0, with_path(data_dir, error));
         warnings.join("; ")

@@ -1,4 +1,7 @@
 //! Writes a state as an etcd snapshot: a bbolt database, followed by its SHA-256.
+//!
+//! The snapshot has each key's current revision, and no history. What etcd cannot represent, such
+//! as v2 directories, goes into an additional bucket, the "extras".
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +45,8 @@ pub fn encode(header: Header, snapshot: &Snapshot) -> impl Iterator<Item = Vec<u
 
 fn buckets(header: Header, snapshot: &Snapshot) -> Vec<Bucket> {
     let revision = match snapshot.v3_revision() {
-        // Before cluster format 3, the revision of a key is its index plus one.
+        // Until the cluster enables v3 (cluster format 3), a key's revision is its v2 index plus
+        // one. Despite its name, `Snapshot::revision` is the v2 index.
         0 => snapshot.revision().0.cast_signed() + 1,
         revision => revision,
     };
@@ -67,6 +71,7 @@ fn buckets(header: Header, snapshot: &Snapshot) -> Vec<Bucket> {
         meta.extend(marks.map(|mark| (mark.into(), revision_key(revision, 0))));
     }
     let fingerprint = extras::fingerprint(revision, &leases, &accounts);
+    // The entries are generated twice, since the file's layout is planned from their sizes.
     let extras = || extras::entries(fingerprint.clone(), header, snapshot.clone());
     let extra_sizes = extras().map(|(key, value)| (key.len(), value.len()));
     vec![
@@ -85,6 +90,7 @@ fn buckets(header: Header, snapshot: &Snapshot) -> Vec<Bucket> {
 }
 
 fn key_bucket(snapshot: Snapshot, revision: i64) -> Bucket {
+    // Each key's modification revision, name and encoded size. etcd sorts its entries by revision.
     let mut order: Vec<(i64, Value, usize)> = Vec::with_capacity(snapshot.key_count());
     order.extend(snapshot.key_values().map(|kv| {
         let bytes = encode_without_value(&kv).len() + kv.value.len();
@@ -100,6 +106,7 @@ fn key_bucket(snapshot: Snapshot, revision: i64) -> Bucket {
     let order = Arc::new(order);
     let sizes = order.iter().map(|&(.., bytes)| (REVISION_BYTES, bytes));
     let sizes = sizes.chain(marker.as_ref().map(|key| (key.len(), 0)));
+    // `position` is etcd's sub-revision, which numbers the keys that share a revision.
     let (shared, mut previous, mut position) = (Arc::clone(&order), 0, 0);
     let entries = (0..order.len()).map(move |index| {
         let (revision, name, _) = &shared[index];
@@ -163,6 +170,7 @@ pub fn limitations(snapshot: &Snapshot) -> Vec<String> {
     let named = |text, names: Vec<String>| {
         (!names.is_empty()).then(|| format!("{text}: {}", names.join(", ")))
     };
+    // Name at most ten paths.
     let more = expiring.len().saturating_sub(10);
     expiring.truncate(10);
     expiring.extend(counted(more, "more"));

@@ -1,4 +1,7 @@
 //! Computes what `etcdutl hashkv` prints: a CRC-32C of the revisions in a database.
+//!
+//! The file is scanned three times: for the compacted revision, for the latest entry of each key,
+//! and to compute the hash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Seek};
@@ -34,6 +37,8 @@ impl KvHash {
             Ok(())
         })?;
         let is_covered = |at: i64| revision.is_none_or(|revision| at <= revision);
+        // The file's last revision, and for each key the file offset of its latest covered entry,
+        // or `None` if that is a deletion.
         let (mut last, mut latest_entries) = (compacted.max(1), BTreeMap::new());
         scan(&mut file, schema::KEYS, |item| {
             let (at, is_deletion) = parse(item.key)?;
@@ -58,6 +63,7 @@ impl KvHash {
         scan(&mut file, schema::KEYS, |item| {
             let (at, is_deletion) = parse(item.key)?;
             let is_kept = at > compacted || current.is_empty() || current.contains(&item.offset);
+            // etcd also leaves out a deletion at exactly the compacted revision.
             if at <= revision && is_kept && !(is_deletion && at == compacted) {
                 hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, item.key), item.value);
             }
@@ -83,6 +89,7 @@ fn scan(
     database.scan(&bucket, visit)
 }
 
+/// The revision in an encoded revision key, and whether the key marks a deletion.
 fn parse(revision: &[u8]) -> Result<(i64, bool), String> {
     schema::parse_revision(revision).ok_or_else(|| "the database has a malformed revision".into())
 }

@@ -1,5 +1,9 @@
 //! Replays etcd's membership changes. Each one advances the v2 index, and the resulting members
 //! form the new cluster under `--import-etcd-data`.
+//!
+//! etcd keeps its member list in the v2 store, below `/0/members`, and a tombstone for each removed
+//! ID below `/0/removed_members`. The log also holds changes that etcd rejected, so this module
+//! repeats etcd's validation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -36,14 +40,15 @@ impl Member {
     }
 }
 
-/// Applies a change, unless etcd rejected it. `allows_learners` is true from etcd 3.6 on,
+/// Applies a change, unless etcd rejected it. `allows_several_learners` is true from etcd 3.6 on,
 /// which can accept more than one learner.
 pub(super) fn apply(
     store: &mut Store,
     change: &MemberChange,
-    allows_learners: bool,
+    allows_several_learners: bool,
 ) -> Result<(), Box<dyn Error>> {
     let id = change.member_id;
+    // etcd rejects every change for an ID that was removed.
     if store.get(tombstone(id).as_bytes()).is_some() {
         return Ok(());
     }
@@ -59,6 +64,7 @@ pub(super) fn apply(
     let new: Member = serde_json::from_slice(&change.member)?;
     let urls_are_free = !others.values().any(|other| other.shares_url(&new));
     let accepted = match change.kind {
+        // etcd encodes the promotion of a learner as an addition with `isPromote`.
         ADD | ADD_LEARNER if new.is_promote => {
             current
                 .filter(|member| member.is_learner)
@@ -68,8 +74,9 @@ pub(super) fn apply(
                 })
         }
         ADD | ADD_LEARNER => {
-            let second_learner =
-                !allows_learners && new.is_learner && others.values().any(|other| other.is_learner);
+            let second_learner = !allows_several_learners
+                && new.is_learner
+                && others.values().any(|other| other.is_learner);
             (current.is_none() && urls_are_free && !second_learner).then_some(new)
         }
         UPDATE => (current.is_some() && urls_are_free).then_some(new),

@@ -1,4 +1,9 @@
 //! Turns etcd's two stores into the records of quorate's one keyspace.
+//!
+//! This is the last step of importing etcd's data. etcd keeps v2 and v3 keys apart, whereas quorate
+//! shows a v3 key that looks like a path to v2 clients too. A record is one item of a quorate
+//! backup file. "Extras" are data that quorate adds when it exports to etcd's format, to keep what
+//! etcd cannot hold: v2 directories, TTLs and permissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +27,8 @@ pub(super) fn merge(header: Header, v2: Vec<Record>, mut v3: V3Store) -> Result<
     if v3.has_alarm(pb::AlarmType::Corrupt) {
         warnings.push("etcd has a CORRUPT alarm, so this copy may be wrong".to_owned());
     }
+    // There are three cases: an unchanged export from quorate, a cluster that used only v2
+    // (`header.index` is its v2 index), and data that must be merged.
     let mut contents = if v2.is_empty() && extras::are_current(&v3) {
         extras::restore(v3)?
     } else if header.index > 0 && v3.is_unused() {
@@ -43,7 +50,9 @@ pub(super) fn merge(header: Header, v2: Vec<Record>, mut v3: V3Store) -> Result<
     Ok(contents)
 }
 
+/// Fails for a key of unsupported length, and detaches keys from leases that do not exist.
 fn check_keys(v3: &mut V3Store, warnings: &mut Vec<String>) -> Result<(), String> {
+    // The lease ID 0 means "no lease".
     v3.leases.remove(&0);
     let mut detached = 0;
     for (name, key) in &mut v3.keys {
@@ -77,6 +86,8 @@ fn choose_auth(
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Record>, String> {
     let v2_is_enabled = v2.contains(&Record::AuthEnabled);
+    // If v2 has authentication, its accounts win unless v3 has it too and has keys to protect. If
+    // not, they win only if v3 has no accounts.
     let uses_v2 = match v2_is_enabled {
         true => !v3.accounts.is_enabled || v3.keys.is_empty(),
         false => v3.accounts.is_empty(),
@@ -127,6 +138,8 @@ fn check_no_new_v2_access(v2_nodes: &[Record], auth: &Arc<Auth>) -> Result<(), S
     Ok(())
 }
 
+/// Builds one keyspace from the v2 keys and directories, the chosen users and roles, and the v3
+/// store. Fails if a v3 key collides with a v2 one.
 fn combine(
     header: Header,
     v2_nodes: Vec<Record>,
@@ -142,6 +155,8 @@ fn combine(
             directories.insert(node.path.clone(), record);
         }
     }
+    // A v3 key that v2 clients can see needs parent directories, so add the missing ones. Neither
+    // the key nor such a parent may already be a v2 key.
     for (name, key) in &v3.keys {
         let Some(path) = v2_path(name) else { continue };
         let missing = (path.ancestors())
@@ -157,7 +172,8 @@ fn combine(
         }
     }
 
-    // To v3 clients, the v2 keys appear to have been written at the last revision.
+    // To v3 clients, the v2 keys appear to have been written at the last revision. Revision 1 is
+    // the empty store, so keys need at least 2.
     let revision = v3.revision.max(if v2_keys.is_empty() { 1 } else { 2 });
     for (name, (_, value)) in &v2_keys {
         let key = Key {
@@ -210,6 +226,7 @@ fn combine(
 
 /// Refuses a v2 directory whose expiry would delete v3 keys.
 fn check_directory(directory: &Node, v3: &V3Store) -> Result<(), String> {
+    // `0` is the byte after `/`, so this range holds exactly the keys below the directory.
     let [start, end] = [b"/", b"0"].map(|suffix| [&directory.path[..], suffix].concat());
     let below = V3Store::range(&v3.keys, &start, &end).next();
     match below.filter(|_| directory.ttl.is_some()) {

@@ -1,4 +1,8 @@
 //! Applies etcd's log to its two stores.
+//!
+//! This is part of importing an etcd data directory. The v2 store starts from etcd's last snapshot,
+//! and the v3 store from its database. The two can be at different indexes of the write-ahead log
+//! (WAL), so each gets only the entries that it lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -61,7 +65,8 @@ pub fn replay_v3(log: Log, now: i64) -> Result<Contents, String> {
     merge(v2.header, v2.records, v3)
 }
 
-/// Applies the entries after the snapshot, and to `v3` those that its database lacks.
+/// Applies the entries after the snapshot to the v2 store. If `v3` is given, also applies to it the
+/// entries that its database lacks.
 pub(super) fn run(
     snapshot: Snapshot,
     log: Log,
@@ -74,11 +79,13 @@ pub(super) fn run(
     } = snapshot;
     let is_unused_restore = log.is_unused_restore(&last);
     let metadata = log.metadata.ok_or("the WAL is empty")?;
+    // The last index that the v3 database holds, and whether it records its etcd version.
     let (applied, is_versioned) = v3
         .as_ref()
         .map_or((0, false), |it| (it.applied, it.minor_version.is_some()));
     let (mut names, mut clock, mut uncommitted) = (BTreeMap::new(), None, 0);
     let (start, start_term) = (last.index, last.term);
+    // The members that have published their attributes, which etcd does at each start.
     let mut started = BTreeSet::new();
     for entry in log.entries {
         let command = Command::decode(&entry);
@@ -98,7 +105,9 @@ pub(super) fn run(
         }
         (last.index, last.term) = (entry.index, entry.term);
         let malformed = |error| format!("cannot replay log entry {}: {error}", entry.index);
-        // etcd answers before it syncs the commit index, so after a crash the stored one lags.
+        // etcd responds to a client before it syncs the commit index, so after a crash the stored
+        // index lags. An entry is therefore also taken as committed if the v3 database has applied
+        // it, or if this member is the only voter and needs no other for a quorum.
         let is_committed = entry.index <= log.commit.max(applied)
             || include_uncommitted
             || members::is_only_voter(&store, metadata.member_id);
@@ -106,10 +115,12 @@ pub(super) fn run(
             (Command::V2(request), _) if members::is_from_removed(&store, &request) => {}
             (Command::V2(request), true) => {
                 store.apply(&request);
+                // `SYNC` is the leader's request to expire keys, and carries its time.
                 let synced = (request.method == "SYNC").then_some(request.time);
                 clock = synced.or(clock).filter(|_| store.has_deadlines());
             }
             (Command::V2(request), false) => {
+                // Count only clients' writes for the warning. `/0` holds etcd's member list.
                 let is_write = matches!(&*request.method, "PUT" | "POST" | "DELETE");
                 uncommitted += u64::from(is_write && !request.path.starts_with(b"/0/"));
             }

@@ -25,8 +25,10 @@ pub(super) struct Node {
 
 #[derive(Debug, Default)]
 pub(super) struct Store {
+    /// The v2 index, which each successful write raises by one.
     pub(super) index: u64,
     nodes: BTreeMap<Value, Node>,
+    /// The expiry time and the path of each node with a TTL, earliest first.
     deadlines: BTreeSet<(i64, Value)>,
 }
 
@@ -38,7 +40,9 @@ impl Store {
             path.extend(format!("/{:020}", self.next_index()).bytes());
         }
         let succeeded = match (request.method.as_str(), request.prev_exist) {
+            // The leader's periodic request to expire keys, with its time.
             ("SYNC", _) => return self.expire(request.time),
+            // etcd's root directories are read-only.
             _ if matches!(&*path, b"" | b"/0" | b"/1") => false,
             ("POST", _) | ("PUT", Some(false)) => {
                 self.get(&path).is_none() && self.create(&path, request, &request.value)
@@ -53,7 +57,8 @@ impl Store {
         }
     }
 
-    /// Removes the nodes that are due at `now`. Each takes an index, but their children do not.
+    /// Removes the nodes that are due at `now`. Each raises the index by one, but the children that
+    /// are removed with a directory do not.
     pub(super) fn expire(&mut self, now: i64) {
         while let Some((_, path)) = self.deadlines.first().filter(|(due, _)| *due <= now) {
             self.remove_tree(&path.clone());
@@ -88,17 +93,21 @@ impl Store {
         self.index.saturating_add(1)
     }
 
+    /// An unconditional `PUT`. Like the other operations below, returns whether it succeeded.
     fn set(&mut self, path: &[u8], request: &Request) -> bool {
         match (
             self.get(path).map(|node| node.value.clone()),
             request.refresh,
         ) {
+            // A directory cannot be overwritten, and a missing key cannot be refreshed.
             (Some(None), _) | (None, true) => false,
+            // A refresh changes only the TTL, and keeps the value.
             (Some(Some(kept)), true) => self.create(path, request, &kept),
             (_, false) => self.create(path, request, &request.value),
         }
     }
 
+    /// Writes a new node, and any missing parent directories. Fails if a parent is a key.
     fn create(&mut self, path: &[u8], request: &Request, value: &[u8]) -> bool {
         let index = self.next_index();
         let new = |value, expires| Node {
@@ -122,6 +131,7 @@ impl Store {
         true
     }
 
+    /// A `PUT` that needs an existing node. Of a directory, only the TTL can change.
     fn update(&mut self, path: &[u8], request: &Request) -> bool {
         let Some(mut node) = self.matching(path, request).cloned() else {
             return false;
@@ -155,6 +165,7 @@ impl Store {
         self.get(path).filter(|node| match &node.value {
             None => !is_conditional(request),
             Some(value) => {
+                // A `prev_index` of 0 and an empty `prev_value` mean "no condition".
                 [0, node.modified].contains(&request.prev_index)
                     && (request.prev_value.is_empty() || request.prev_value == **value)
             }

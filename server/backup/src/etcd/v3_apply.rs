@@ -46,8 +46,9 @@ pub(super) fn apply(store: &mut V3Store, entry: &[u8]) -> Result<(), Box<dyn Err
     match command {
         V3Command::Put(put) => write(store, Op::RequestPut(put))?,
         V3Command::Delete(delete) => write(store, Op::RequestDeleteRange(delete))?,
-        // A read at an unavailable revision fails the transaction, as the client was told. etcd 3.6
-        // and earlier skip that check when they replay their log, and apply the refused writes.
+        // `write` refuses the whole transaction if it reads at a compacted or future revision,
+        // which matches the error that the client got. etcd 3.6 and earlier differ when they replay
+        // their own log: they skip that check, and apply the refused writes.
         V3Command::Txn(txn) => write(store, Op::RequestTxn(txn))?,
         V3Command::Compact(pb::CompactionRequest { revision, .. }) => {
             if revision <= store.revision {
@@ -80,7 +81,7 @@ pub(super) fn apply(store: &mut V3Store, entry: &[u8]) -> Result<(), Box<dyn Err
 /// Whether an active alarm refuses the command.
 fn is_blocked(store: &V3Store, command: &V3Command) -> bool {
     let adds_data = match command {
-        // Earlier releases do not look into nested transactions for this.
+        // Before 3.7, etcd does not look for puts in nested transactions here.
         V3Command::Txn(txn) => has_put(txn, store.is_3_7()),
         V3Command::Put(_) | V3Command::Grant(_) => true,
         V3Command::Delete(_) | V3Command::Compact(_) | V3Command::Revoke(_) => false,
@@ -136,6 +137,7 @@ fn choose_steps(store: &mut V3Store, op: Op, steps: &mut Vec<Op>) -> Result<(), 
     ops.try_for_each(|op| choose_steps(store, op, steps))
 }
 
+/// Whether a transaction's comparison is true for every key in its range.
 fn holds(store: &mut V3Store, compare: &pb::Compare) -> Result<bool, String> {
     let target = CompareTarget::try_from(compare.target).ok();
     // An operand of another kind than the target counts as zero or empty.
@@ -155,6 +157,7 @@ fn holds(store: &mut V3Store, compare: &pb::Compare) -> Result<bool, String> {
         Err(_) => true,
     };
     let mut keys = V3Store::range(&store.keys, &compare.key, &compare.range_end).peekable();
+    // As in etcd, a missing key fails any comparison of values, and its numbers count as zero.
     if keys.peek().is_none() {
         return Ok(target != Some(CompareTarget::Value) && accepts(0.cmp(&number)));
     }
@@ -174,6 +177,7 @@ fn holds(store: &mut V3Store, compare: &pb::Compare) -> Result<bool, String> {
     Ok(true)
 }
 
+/// Whether etcd accepts this step: the key, lease or revision that it needs exists.
 fn can_run(store: &V3Store, step: &Op) -> bool {
     match step {
         Op::RequestPut(put) => {

@@ -1,4 +1,8 @@
 //! Replays etcd's permission checks, and its changes to users and roles.
+//!
+//! etcd's log also holds the requests that it refused, so an import must repeat each decision. The
+//! auth revision counts the changes to users and roles. A request's header has the auth revision at
+//! which it was admitted, and etcd refuses the request if that is stale.
 
 use std::error::Error;
 
@@ -41,13 +45,16 @@ pub(super) fn permits(
     Ok(match command {
         V3Command::Put(put) => check.put(put),
         V3Command::Delete(delete) => check.delete(delete),
+        // Decide by the strict rules of recent versions, then by the lax ones of older versions. If
+        // only the lax rules allow it, the outcome is known only for 3.7, which is strict.
         V3Command::Txn(txn) => match (check.txn(txn, true), check.txn(txn, false)) {
             (false, true) if !store.is_3_7() => return Err(AMBIGUOUS),
             (is_allowed, _) => is_allowed,
         },
         // The leader revokes an expired lease as root.
         V3Command::Revoke(revoke) => match check.lease(revoke.id) {
-            // The lease has keys and the auth revision is stale, which recent versions allow root.
+            // For root, the check fails only if the lease has keys and the request's auth revision
+            // is stale. Recent versions allow that, and older ones refuse it.
             false if user.is_some_and(is_root) => {
                 if !store.is_3_7() {
                     return Err(AMBIGUOUS);
@@ -75,6 +82,7 @@ impl Check<'_> {
         self.permissions.is_some_and(|it| it.can_write(key, end))
     }
 
+    /// Whether the user may use or revoke this lease, which needs write access to all its keys.
     fn lease(&self, id: i64) -> bool {
         self.permissions.is_some_and(Permissions::is_root)
             || self.store.keys_of(id).all(|key| self.write(key, b""))
@@ -125,6 +133,7 @@ pub(super) fn change(
         ..
     } = accounts;
     let was_enabled = *is_enabled;
+    // While authentication is on, the root user and the root role cannot be removed.
     let is_protected = |name: &str| was_enabled && name == Auth::ROOT;
     // Each arm applies its change, and yields whether etcd raises the auth revision for it.
     let is_new_revision = match command {
@@ -218,6 +227,7 @@ fn is_empty_range(permission: &pb::Permission) -> bool {
     key.is_empty() || !matches!(**end, [] | [0]) && end <= key
 }
 
+/// Adds or replaces a permission. Fails for an empty range, which only some versions accept.
 fn grant_permission(role: &mut Role, new: pb::Permission) -> Result<(), &'static str> {
     if is_empty_range(&new) {
         return Err(AMBIGUOUS);

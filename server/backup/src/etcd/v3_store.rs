@@ -1,4 +1,7 @@
 //! Loads etcd's v3 store from its database. The values stay in the file until they are needed.
+//!
+//! The database is a bbolt file. Its bucket of keys holds every uncompacted revision in order, and
+//! loading keeps only the latest one of each key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -48,6 +51,7 @@ pub(super) struct Key {
     pub(super) value: Location,
 }
 
+/// Where a key's value is: still in the file, or in memory if it was written after loading.
 #[derive(Clone, Debug)]
 pub(super) enum Location {
     /// Within an encoded [`pb::KeyValue`] in the file.
@@ -111,6 +115,7 @@ impl Values {
     }
 }
 
+/// The current state of etcd's v3 store, without its history.
 pub(super) struct V3Store {
     pub(super) keys: BTreeMap<Value, Key>,
     pub(super) values: Values,
@@ -126,10 +131,12 @@ pub(super) struct V3Store {
     pub(super) alarms: BTreeSet<(i32, u64)>,
     /// The last log entry that the database contains.
     pub(super) applied: u64,
-    /// The storage version, which etcd records from 3.6 on, and its minor part.
+    /// The storage version, such as `3.6.0`, which etcd records from 3.6 on.
     storage_version: Option<Vec<u8>>,
+    /// The minor part of `storage_version`.
     pub(super) minor_version: Option<u8>,
-    /// The values of quorate's own bucket, joined.
+    /// The joined values of the bucket that quorate adds to the snapshots that it writes, for data
+    /// that etcd cannot hold. Empty for other databases.
     pub(super) extras: Vec<u8>,
     pub(super) totals: Totals,
 }
@@ -188,6 +195,7 @@ impl V3Store {
             Some([b'3', b'.', minor @ b'4'..=b'7', b'.', ..]) => Some(minor - b'0'),
             Some(other) => return Err(LoadError::UnknownVersion(other.escape_ascii().to_string())),
         };
+        // A compaction may have removed the entries of the last revisions, if they were deletions.
         store.revision = store.revision.max(store.compacted);
         if store.revision.cast_unsigned() > INDEX_MAX / 2 {
             return Err(format!("the revision {} is too high", store.revision).into());
@@ -237,6 +245,7 @@ impl V3Store {
         Ok(())
     }
 
+    /// Applies one entry of the bucket of keys, which is a put or a deletion at one revision.
     fn load_change(&mut self, item: &Item<'_>) -> Result<(), Box<dyn Error>> {
         let (revision, is_deletion) = schema::parse_revision(item.key).ok_or("not a revision")?;
         let meta = KeyMeta::decode(item.value)?;
@@ -282,7 +291,8 @@ impl V3Store {
         }
     }
 
-    /// The keys in a range, in etcd's notation.
+    /// The keys in a range, in etcd's notation: an empty `end` means only the key `start`, and an
+    /// `end` of one zero byte means all keys from `start` on.
     pub(super) fn range<'a>(
         keys: &'a BTreeMap<Value, Key>,
         start: &'a [u8],

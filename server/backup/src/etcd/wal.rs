@@ -25,12 +25,14 @@ pub struct Log {
     pub(super) entries: Vec<Entry>,
     /// Whether the log ends in an incomplete write.
     pub(super) torn: bool,
+    /// The running checksum, which continues across records and segments.
     crc: Option<u32>,
     /// The v3 requests up to this index are in the database, and are dropped to save memory.
     applied: u64,
 }
 
 impl Log {
+    /// An empty log for a member whose v3 database has applied the entries up to `applied`.
     pub(super) fn for_database_at(applied: u64) -> Self {
         Self {
             applied,
@@ -50,6 +52,8 @@ impl Log {
         while let Some((record, end)) = frame(segment, offset) {
             match self.read_record(record) {
                 Ok(()) => offset = end,
+                // As in etcd, a bad record with an all-zero sector is an interrupted write. The
+                // record starts after the frame's 8-byte prefix.
                 Err(_) if has_unwritten_sector(segment, offset + 8, end) => break,
                 Err(error) => return Err(format!("corrupt record at offset {offset}: {error}")),
             }
@@ -107,6 +111,8 @@ impl Log {
             .last()
             .map_or(0, |entry| entry.index)
             .max(self.commit);
+        // The frame boundaries after a bad record are unknown, but frames are aligned to 8 bytes.
+        // So try every such offset for a hard state, the record that holds the commit index.
         (offset..segment.len())
             .step_by(8)
             .filter_map(|offset| frame(segment, offset))
@@ -117,6 +123,7 @@ impl Log {
     }
 }
 
+/// Whether `entry` is a request for the v3 store, and not a v2 request or a member's attributes.
 fn is_v3(entry: &Entry) -> bool {
     let envelope = Envelope::decode(&*entry.data);
     entry.kind == NORMAL && envelope.is_ok_and(|it| it.v2.is_none() && it.publication.is_none())
@@ -131,6 +138,7 @@ fn frame(segment: &[u8], offset: usize) -> Option<(&[u8], usize)> {
     (length > 0 && end <= segment.len()).then_some((record, end))
 }
 
+/// Whether the bytes `start..end`, split at sector boundaries, have a piece that is all zero.
 fn has_unwritten_sector(segment: &[u8], start: usize, end: usize) -> bool {
     let boundary = (start + 1).next_multiple_of(SECTOR_BYTES).min(end);
     is_zero(&segment[start..boundary]) || segment[boundary..end].chunks(SECTOR_BYTES).any(is_zero)

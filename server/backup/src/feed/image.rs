@@ -1,5 +1,8 @@
 //! Encodes and decodes an image: the body of a full backup, which is the store's rows, each with
 //! its key.
+//!
+//! A row is one key-value record of the store's own serialization. On the wire, the key and the row
+//! each follow a 32-bit little-endian length. An empty key with an empty row ends the image.
 
 use std::io::{self, Read, Write};
 use std::iter;
@@ -35,6 +38,8 @@ pub fn copy(mut input: impl Read, output: &mut dyn Write) -> io::Result<()> {
 
 /// Loads an image, which verifies its state hash.
 pub fn load(mut input: impl Read) -> io::Result<Store> {
+    // `Store::load` takes plain rows, so a read error ends the iterator and is kept here. It takes
+    // precedence over the error that the missing rows then cause.
     let mut result = Ok(());
     let rows = iter::from_fn(|| read_row(&mut input).map_err(|it| result = Err(it)).ok()?);
     let store = Store::load(rows);

@@ -29,6 +29,7 @@ impl Mark {
     pub const fn of(store: &Store, time_ms: u64) -> Self {
         Self {
             position: LogPosition::applied(store),
+            // Despite its name, `Store::revision` is the v2 index.
             v2_index: store.revision().0,
             revision: store.v3_revision(),
             time_ms,

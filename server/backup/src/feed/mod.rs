@@ -1,5 +1,8 @@
 //! The protocol between a member and the continuous backup process: the bodies, headers and
 //! parameters of `/admin/backup/image` and `/admin/log`.
+//!
+//! An image is the body of a full backup. The constants name response headers, unless they say
+//! otherwise. A log position is an entry's index, term and stamp (monotonic cluster time).
 
 pub mod image;
 mod mark;

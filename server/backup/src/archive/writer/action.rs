@@ -1,4 +1,8 @@
 //! The actions that the writer's state machine gives to its driver, and their outcomes.
+//!
+//! The writer maintains an archive (a continuous backup). Its state machine does no I/O, so the
+//! driver performs these actions on the members and the object store. An object is a file of the
+//! archive, a timeline is one history of one cluster, and a `Mark` identifies a state in it.
 
 use std::time::Duration;
 
@@ -14,10 +18,15 @@ use crate::archive::{Archive, Catalog, Error, Mark, Object, Timeline};
 /// concurrently. A slow full backup or deletion therefore delays neither the log nor the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lane {
+    /// Probes and announcements.
     Members,
+    /// Fetching and storing entries, and requesting a full backup.
     Log,
+    /// Downloading and storing a full backup.
     Full,
+    /// Listing and verifying objects.
     Check,
+    /// Deleting expired objects.
     Prune,
 }
 
@@ -54,12 +63,14 @@ pub(super) enum StoreAction {
     },
     /// Read objects, to find those that are damaged or have other keys.
     Check(Vec<Object>),
+    /// Store `frames`, the encoded entries that lead from the index `after` to the state `mark`.
     WriteLog {
         timeline: Timeline,
         after: u64,
         mark: Mark,
         frames: Bytes,
     },
+    /// Store `image`, a member's response with a full backup.
     WriteFull {
         timeline: Timeline,
         image: Image,
@@ -67,6 +78,7 @@ pub(super) enum StoreAction {
         /// the full backup is written.
         lost: Option<Mark>,
     },
+    /// Delete expired objects. `seen` lets their ages be estimated without a wall clock.
     Prune {
         timeline: Timeline,
         retention: Retention,

@@ -2,6 +2,9 @@
 //! latest state.
 //!
 //! An object is trusted if this process has written or read it, and the listing shows it unchanged.
+//!
+//! Objects are the archive's files: full backups and pieces of the log. A listing is a `Catalog` of
+//! them, and an object's `mark` is the state at its end.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +14,15 @@ use crate::archive::{Catalog, Object};
 /// The most objects that one action reads.
 const CHECK_OBJECTS_MAX: usize = 256;
 
-/// An object's place in the catalog, its size and its version.
+/// `(Object::order(), bytes, version)`. An object that was overwritten gets another key, and is
+/// therefore read again.
 type Key = ((u64, u64, Option<u64>), u64, u64);
 
 const fn key(object: &Object) -> Key {
     (object.order(), object.bytes, object.version)
 }
 
+/// What this process knows about an object: it wrote it, read it successfully, or failed to.
 #[derive(Debug, PartialEq, Eq)]
 enum Condition {
     Written,
@@ -25,16 +30,17 @@ enum Condition {
     Defective(String),
 }
 
+/// The result of [`Chain::examine`].
 #[derive(Debug)]
 pub(super) enum ChainStatus {
     /// These objects must be read first.
     Unchecked(Vec<Object>),
-    Intact {
-        base: Object,
-        end: Object,
-    },
-    /// The listing may have missed an object that was being written.
+    /// Trusted objects lead from the full backup `base` to the last listed state, `end`.
+    Intact { base: Object, end: Object },
+    /// Objects follow a gap, but the listing may have missed one that was being written. The caller
+    /// must list again.
     Inconclusive,
+    /// The latest state cannot be restored, for this reason. A new full backup is needed.
     Broken(String),
 }
 
@@ -70,14 +76,16 @@ impl Chain {
         };
         let (mut end, mut unchecked) = (base, Vec::new());
         for object in catalog.since(base.index()) {
-            // Around a rollback, two processes can store different histories. If both stop before
-            // their next listing, only the names still show that.
+            // If the cluster restarts from older disks, two writer processes can store different
+            // histories in one timeline. Each would notice at its next listing, but both may stop
+            // before that. So check that each name's state can follow the previous one.
             if !can_follow(&end.mark, &object.mark) {
                 return ChainStatus::Broken(format!("{end} and {object} are of two histories"));
             }
             let condition = self.known.get(&key(object));
             // Archives from an earlier release can have a log that continues across
-            // `--force-new-cluster`. Such a log cannot be replayed.
+            // `--force-new-cluster`, which raises the v2 index outside the log. Such a log cannot
+            // be replayed, so an object with that jump does not extend the chain.
             let is_suspect = condition != Some(&Condition::Written)
                 && is_forced_index_bump(end.mark.v2_index, object.mark.v2_index);
             if object.continues(end.index()) && self.defect(object).is_none() && !is_suspect {

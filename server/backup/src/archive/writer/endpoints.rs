@@ -1,4 +1,8 @@
 //! Tracks the members' client URLs, and which cluster each one serves.
+//!
+//! The writer of a continuous backup uses this to choose the cluster to back up and the member to
+//! contact. A probe is a request for a URL's cluster ID and member list. URLs are either configured
+//! by the user, or learned from those member lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,8 +64,9 @@ impl Endpoints {
             .find(|&id| count(id) > self.configured.len() / 2)
     }
 
-    /// The cluster to start with if none has a majority. It must be the only one in the archive or,
-    /// for a new archive, the only one that responds.
+    /// The cluster to start with if none has a majority. `archived` holds the IDs of the clusters
+    /// that the backup already has. The result must respond, and be the only one in `archived` or,
+    /// if that is empty, the only one that responds.
     pub(super) fn only_candidate(&self, archived: &BTreeSet<u64>) -> Option<u64> {
         let served: BTreeSet<u64> = self.votes().collect();
         let known = if archived.is_empty() {
@@ -91,7 +96,8 @@ impl Endpoints {
         }
     }
 
-    /// The URLs that may serve `cluster_id`, in the order in which to try them.
+    /// The URLs that may serve `cluster_id`, in the order in which to try them: those whose last
+    /// probe failed come last.
     pub(super) fn candidates(&self, cluster_id: u64) -> Vec<String> {
         let mut urls = self.all();
         urls.retain(|url| self.cluster_of(url).is_none_or(|id| id == cluster_id));
@@ -116,10 +122,12 @@ impl Endpoints {
         self.votes().filter(|&vote| vote != cluster_id).count()
     }
 
+    /// Moves `url` to the front. The sort is stable, and `false` sorts first.
     pub(super) fn prefer(&mut self, url: &str) {
         self.urls.sort_by_key(|other| other != url);
     }
 
+    /// Moves `url` to the back.
     pub(super) fn demote(&mut self, url: &str) {
         self.urls.sort_by_key(|other| other == url);
     }

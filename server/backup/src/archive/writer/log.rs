@@ -2,6 +2,10 @@
 //!
 //! A [`LogPosition`] identifies one log entry. A [`Mark`] identifies the cluster's state after that
 //! entry: the position, plus the v2 index, the v3 revision and a Unix time.
+//!
+//! The writer is the process that maintains the archive (a continuous backup). It detects here that
+//! a cluster's log "went back": the members restarted from older disks, so that an index may now
+//! hold another entry than the archived one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -117,19 +121,24 @@ impl Cursor {
         response: &LogResponse,
         newest: Mark,
     ) -> Result<FetchOutcome, Error> {
-        // A member with a quorum has every committed entry, so its log must have gone back.
+        // `current_at` is set if a quorum confirmed that the member has applied every committed
+        // entry. If it is still behind a state that existed earlier, the cluster's log went back.
         if response.current_at.is_some() && response.applied.index < newest.position.index {
             return Ok(FetchOutcome::Diverged);
         }
         let Some(frames) = &response.frames else {
             return Ok(FetchOutcome::Missing);
         };
+        // A member that has nothing to send must be exactly at the cursor.
         if frames.is_empty() && response.applied != self.mark.position {
             return Ok(FetchOutcome::Diverged);
         }
         let (mut mark, mut positions) = (self.mark, Vec::new());
         let (mut unread, mut accepted_bytes) = (&frames[..], 0);
         while let Some(mut batch) = LogBatch::read(&mut unread)? {
+            // `skip_to` drops the entries up to that position, and fails if the batch does not
+            // connect to it. If the first batch starts at the cursor's index and still does not
+            // connect, the member has another entry there.
             if !batch.skip_to(mark.position) {
                 if accepted_bytes == 0 && batch.after.index == mark.position.index {
                     return Ok(FetchOutcome::Diverged);
@@ -144,6 +153,8 @@ impl Cursor {
             if entries().map(LogPosition::of).any(contradicts) {
                 return Ok(FetchOutcome::Diverged);
             }
+            // An import raises the v2 index through a log entry, which can be replayed. Only a jump
+            // beyond that was made outside the log.
             let expected_v2_index = entries()
                 .filter_map(requested_index)
                 .fold(mark.v2_index, u64::max);
@@ -151,6 +162,7 @@ impl Cursor {
                 if accepted_bytes == 0 {
                     return Ok(FetchOutcome::ForcedNewCluster);
                 }
+                // Store the batches before the jump. The next fetch then reports it.
                 break;
             }
             positions.extend(entries().map(LogPosition::of));
@@ -188,15 +200,19 @@ pub(super) fn can_follow(earlier: &Mark, later: &Mark) -> bool {
 }
 
 /// Whether the v2 index grew by as much as `--force-new-cluster` adds by default, which is more
-/// than any batch of writes can. Nothing else reveals a forced lone member of 0.2.0 or earlier,
-/// which keeps its cluster ID and its log. In later releases it uses up a log index that no member
-/// can supply, and that gap causes a full backup.
+/// than any batch of writes can add.
+///
+/// In quorate 0.2.0 and earlier, a single member that is started with that flag keeps its cluster
+/// ID and its log, so this jump is the only sign of it. In later releases, the flag also uses up a
+/// log index that no member can supply, and that gap causes a full backup.
 pub(super) fn is_forced_index_bump(from: u64, to: u64) -> bool {
     from < to && to >= safe_index(from, Duration::ZERO, Duration::ZERO)
 }
 
 /// The v2 index that an [`Operation::advance_index`] entry requests, as in an import.
 fn requested_index(entry: &Entry) -> Option<u64> {
+    // The request is encoded as a `Publish` by the nonexistent member 0, whose name ends with the
+    // index.
     if let Payload::Command(command) = &entry.payload
         && let Operation::Publish(publish) = &command.operation
         && publish.member == NodeId::ZERO

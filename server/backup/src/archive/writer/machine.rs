@@ -1,6 +1,12 @@
 //! The state machine of the writer, which keeps a continuous backup up to date. It chooses the
 //! cluster and the timeline (one history of that cluster), issues the actions, and decides when to
 //! exit. A [`Session`] does the work on the chosen timeline.
+//!
+//! The machine does no I/O. It returns an [`Action`], and the driver performs it and passes back
+//! the [`Outcome`]. A [`Lane`] is a class of actions of which at most one is in flight. A probe
+//! asks an endpoint for its cluster ID and member list. An announcement asks the members to retain
+//! their log for the writer, and tells them how old the newest restorable state is. Points in time
+//! of type `Duration` count from the start of the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,6 +38,7 @@ const PLAIN_TEXT: &str = "the backup is encrypted, so this would add plain text 
 #[derive(Debug)]
 pub(super) struct Machine {
     settings: Settings,
+    /// Whether this process has a public key with which it encrypts what it stores.
     encrypts: bool,
     endpoints: Endpoints,
     report: Report,
@@ -54,6 +61,7 @@ pub(super) struct Machine {
     is_announced: bool,
     /// When the stop was requested. Zero for `backup full`, which exits as soon as it can.
     stop_at: Option<Duration>,
+    /// The result with which the process is to exit, once that is decided.
     exit: Option<Result<(), String>>,
 }
 
@@ -105,6 +113,7 @@ impl Machine {
         next.unwrap_or(now.elapsed + PROBE_INTERVAL)
     }
 
+    /// The next action to start, for a lane that has none in flight.
     pub(super) fn poll(&mut self, now: Moment) -> Option<(Lane, Action)> {
         if self.exit.is_none() {
             self.exit = self.decide_exit(now);
@@ -158,6 +167,7 @@ impl Machine {
                 if let Err(end) = result {
                     self.end_session(now, timeline, end);
                 }
+                // Tell the members when the backup becomes restorable, or stops being so.
                 self.is_announcement_due |=
                     was_unrestorable != self.report.status.restorable.is_none();
                 if self.report.is_failing(Task::Changes) || self.report.is_failing(Task::Full) {
@@ -176,6 +186,8 @@ impl Machine {
                 let is_due = self.timelines.is_none() && now.elapsed >= self.list_timelines_at;
                 is_due.then_some(Action::Store(StoreAction::ListTimelines))
             }
+            // The log lane also requests full backups. The members must retain their log first, or
+            // the entries after a full backup could be gone before they are fetched.
             Lane::Log if !self.is_announced && !self.settings.is_once => None,
             Lane::Log | Lane::Full | Lane::Check | Lane::Prune => {
                 let (session, mut context) = self.context(now)?;
@@ -212,6 +224,8 @@ impl Machine {
         is_due.then(|| Action::ProbeEndpoints(self.endpoints.all()))
     }
 
+    /// Schedules the next probe, soon if no cluster is chosen yet. Otherwise also adopts the URLs
+    /// from the cluster's member list, and warns about endpoints of other clusters.
     fn after_probe(&mut self, now: Moment) {
         let Some(cluster_id) = self.cluster_id else {
             self.probe_at = now.elapsed + self.settings.pause(1, PROBE_INTERVAL);
@@ -334,6 +348,7 @@ impl Machine {
             info!("stopped");
             return Some(Ok(()));
         }
+        // A streak is a task's current run of failures. Only its part since the stop counts.
         let mut streaks = self.report.streaks();
         let persistent_failure = streaks.find(|it| it.last >= it.first.max(stop_at) + FAILING_MAX);
         let is_timed_out = self.stop_deadline().is_some_and(|at| now.elapsed >= at);

@@ -18,6 +18,9 @@
 //!   keys.
 //! - The writer moves to another cluster only if a majority of the configured endpoints serve it.
 //! - It keeps no state outside the archive, so it may be killed at any time.
+//!
+//! An archive is a continuous backup. Its files are called objects, a listing is a list of them,
+//! and a timeline is one history of one cluster.
 
 mod action;
 mod chain;

@@ -1,6 +1,11 @@
 //! The checker of the drill, a simulation test of the backup writer. It compares restores with the
 //! model, and verifies the writer's claims: each update of `Status::restorable` or
 //! `Status::stored`, and each successful exit.
+//!
+//! `restorable` claims that all writes before its time can be restored, as the writer has verified
+//! by listing the archive's objects (files). `stored` claims that they have been stored. A timeline
+//! is one history of one cluster, and a `mark` identifies a state in it. Several writer processes
+//! may run, each with an `id` and possibly an encryption `key`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -24,7 +29,9 @@ const AGE_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 pub(super) struct Checker {
-    /// Counts the damaged objects. The writer learns of one only from its next listing.
+    /// Counts the events that can make the archive unusable behind a writer's back, such as a
+    /// corrupt object. The writer learns of one only from its next listing, so its claims are not
+    /// verified until then.
     pub(super) damage: u64,
     /// When the last fault began or ended.
     pub(super) fault_at: Duration,
@@ -32,15 +39,17 @@ pub(super) struct Checker {
     newest_cluster: (u64, Duration),
     /// When each cluster's first encrypted object was stored.
     encrypted_at: BTreeMap<u64, Duration>,
-    /// The last state that each process has stored in each timeline.
+    /// The last state that each process has stored, by timeline and process ID.
     stored: BTreeMap<(Timeline, u64), Rc<State>>,
     /// The timelines in which two processes have stored different histories.
     forked: BTreeSet<Timeline>,
 }
 
 impl World {
+    /// Checks an object that the process `id` has just stored.
     pub(super) fn check_written(&mut self, id: u64, object: &Object) -> Result<(), String> {
         let cluster_id = object.timeline.cluster_id;
+        // The first cluster is the unrelated one, which never has a majority of the endpoints.
         if cluster_id == self.clusters[0].id {
             return Err(format!(
                 "{object} belongs to a cluster with one of three endpoints"
@@ -129,8 +138,10 @@ impl World {
             ("health checked", status.restorable, before.restorable),
             ("lag checked", status.stored, before.stored),
         ];
-        for (name, claim, earlier) in claims.into_iter().filter(|it| it.1 != it.2) {
+        for (name, claim, earlier) in claims.into_iter().filter(|(_, new, old)| new != old) {
             let Some(claim) = claim else { continue };
+            // A restore is slow, so verify only the first claim after a fault or a new full backup,
+            // and a sample of the others.
             let follows_fault = |it: Moment| started + it.elapsed > self.checker.fault_at;
             let is_first = earlier.is_none()
                 || follows_fault(claim) && !earlier.is_some_and(follows_fault)
@@ -231,7 +242,8 @@ impl World {
             .last()
             .and_then(|it| cluster.find(it.mark.position));
         let candidates = candidates.filter(|(it, _)| last.is_some_and(|last| last.includes(it)));
-        // The archive has the leader's times only for the entries in its log.
+        // The archive knows when a state began and ended only if its log has both entries: the one
+        // for this revision and the one for the next.
         let is_logged = |other: &State| {
             [0, 1].into_iter().all(|step| {
                 let restored =
@@ -241,6 +253,8 @@ impl World {
         };
         let (same, mut others): (Vec<_>, Vec<_>) = candidates.partition(|(it, _)| is_same(it));
         let has_stepped = cluster.offsets.len() > 1;
+        // Any other state at that time is a violation. After a clock step, it is one only if the
+        // archive has the dates that reveal it.
         others.retain(|(it, is_dated)| !has_stepped || *is_dated && is_logged(it));
         if let Some((other, _)) = others.first() {
             return Err(format!("{point} gives {}, not {}", state.mark, other.mark));
@@ -258,7 +272,8 @@ impl World {
             .expect("a cluster of the model")
     }
 
-    /// The model's state that the restore equals, or the restore's error.
+    /// The model's state that the restore equals, or the restore's own error, which may be
+    /// legitimate. The outer error is a violation: the restore gave a state that never existed.
     fn restore(
         &self,
         archive: &Archive,
@@ -286,8 +301,9 @@ impl World {
     }
 }
 
-/// The states that the cluster had whenever its leader's clock showed `time_ms`, each with whether
-/// it began after the clock's last step.
+/// The states that the cluster had whenever its leader's clock showed `time_ms`. There is at most
+/// one for each period between two steps of that clock. Each comes with whether it began within its
+/// period, so that its entry was dated with the same clock offset.
 fn states_at_time(cluster: &Cluster, time_ms: u64) -> impl Iterator<Item = (&Rc<State>, bool)> {
     let ends = cluster.offsets.iter().skip(1).map(|(at, _)| *at);
     let periods = cluster.offsets.iter().zip(ends.chain([Duration::MAX]));

@@ -1,5 +1,9 @@
 //! The faults of the drill, a simulation test of the backup writer: how each one is injected and
 //! undone.
+//!
+//! The writer is the process that maintains a continuous backup in a store (`bucket`), whose files
+//! are called objects. It has three endpoints, and a fault's `usize` is the index of one. In
+//! `clusters`, the first is an unrelated cluster, and the last (`own`) is the one to back up.
 
 use super::store::Damage;
 use super::world::{Endpoint, Event, World, pick};
@@ -24,15 +28,19 @@ pub(super) enum Fault {
     /// A restored cluster takes over the endpoints, except for this one, where the old cluster
     /// keeps running.
     Restore(usize),
+    /// Copies the members' disks, for a later rollback.
     CopyDisks,
     /// Copies the disks, and goes back to that copy when the fault ends.
     RollBack,
+    /// The leader's wall clock steps. The next two do the same to a member's and the writer's.
     LeaderClock,
     MemberClock(usize),
     BackupClock,
     /// Every machine restarts with its clock a month ahead.
     BootAhead,
+    /// All writer processes die at once.
     Kill,
+    /// All writer processes are asked to stop, as by `SIGTERM`.
     Terminate,
     ChangeKey,
     /// The backup is restarted without its encryption key.
@@ -48,12 +56,14 @@ pub(super) enum Fault {
 }
 
 impl World {
+    /// Injects a random fault, and schedules its end and the next fault.
     pub(super) fn inject(&mut self) -> Result<(), String> {
         let at = *pick(&mut self.rng, &[0, 1, 2]);
         let damage = *pick(
             &mut self.rng,
             &[Damage::Vanish, Damage::Truncate, Damage::Alter],
         );
+        // A fault that is listed twice is twice as likely.
         let faults = [
             Fault::MemberDown(at),
             Fault::MemberDown(at),
@@ -102,6 +112,7 @@ impl World {
         match fault {
             Fault::MemberDown(at) => self.endpoints[at].is_down = true,
             Fault::Foreign(at) => {
+                // At most one endpoint may be foreign, so that the own cluster keeps a majority.
                 if self.endpoints.iter().all(|it| it.cluster == own) {
                     self.endpoints[at].cluster = 0;
                 }
@@ -146,7 +157,8 @@ impl World {
             Fault::StoreUnreliable => self.bucket.unreliability = Some(3),
             Fault::Damage(damage) => {
                 let mut objects = self.bucket.objects();
-                // The newest objects are those that matter.
+                // Choose among the 12 newest objects, on which the latest state most likely
+                // depends.
                 objects.drain(..objects.len().saturating_sub(12));
                 let object = *pick(&mut self.rng, &objects);
                 self.damage(&object, damage);

@@ -1,6 +1,10 @@
 //! Fetches new log entries and stores them. In each round, the writer tries one member after
 //! another until one supplies a page: the entries that follow the cursor, which marks the last
 //! archived entry.
+//!
+//! A page is stored as one log object (a file of the archive). A `Mark` identifies a state of the
+//! cluster, and an interval is the configured time between two rounds. Times of type `Duration`
+//! count from the start of the process, so `Duration::ZERO` as a due time means "at once".
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,6 +33,7 @@ const FORCED: &str = "the revision moved ahead outside the log, as after --force
 
 #[derive(Debug, Default)]
 pub(super) struct Changes {
+    /// When the next round is due.
     pub(super) fetch_at: Duration,
     /// When the last round began.
     round_at: Option<Duration>,
@@ -52,7 +57,8 @@ pub(super) struct Changes {
 struct Round {
     /// The members that have not responded yet.
     urls: VecDeque<String>,
-    /// The newest state that was known when it began.
+    /// The newest state that was known when the round began. Responses are compared with it to
+    /// detect a log that went back.
     newest: Mark,
     /// Whether a member responded that it no longer has the next entry.
     is_missing: bool,
@@ -94,7 +100,8 @@ impl Session {
 
     pub(super) fn start_round(&mut self, context: &mut Context<'_>) -> Option<Action> {
         let (newest, now) = (self.cursor.as_ref()?.newest(), context.now.elapsed);
-        // After a stop request, one more round starts at once.
+        // If no round has begun since a stop was requested, one starts at once. (`None` is less
+        // than any time.) So does a round for which a full backup waits.
         let is_final_round = context.stop_at > self.changes.round_at;
         if now < self.changes.fetch_at && !is_final_round && !self.full.awaits_round() {
             return None;
@@ -129,8 +136,9 @@ impl Session {
             if response.cluster_id != self.timeline.cluster_id {
                 return Err(other("the endpoint belongs to another cluster"));
             }
-            // Applied entries are committed, but only a quorum can show that there are no others.
             let next = cursor.interpret(&response, round.newest)?;
+            // A member without a quorum (no `current_at`) may lag. The entries that it sends are
+            // committed and can be stored, but an empty response does not show that there are none.
             let has_entries = matches!(&next, FetchOutcome::Page(page) if !page.frames.is_empty());
             if response.current_at.is_none() && !has_entries {
                 return Err(other("the member has no quorum"));
@@ -155,6 +163,7 @@ impl Session {
         Ok(())
     }
 
+    /// Ends the round, and accepts or rejects a full backup that was waiting for its result.
     fn close_round(&mut self, context: &mut Context<'_>) -> Option<Round> {
         self.validate_image(context, self.changes.member_time_ms.is_some());
         self.changes.round.take()
@@ -192,8 +201,9 @@ impl Session {
         let is_current = self.changes.member_time_ms.is_some() && !page.has_more;
         let complete_as_of = is_current.then_some(started);
         let idle = Duration::from_millis(page.mark.time_ms.saturating_sub(cursor.mark().time_ms));
-        // The last round also records a shorter idle time, so that a restore can name any time up
-        // to the stop.
+        // A stop was requested, and the writes up to it are not confirmed as stored yet. This last
+        // round also records a shorter idle time, so that a restore can name any time up to the
+        // stop.
         let is_last_round =
             !context.settings.is_once && context.stop_at > self.confirmed.map(|it| it.elapsed);
         let records_idle =
@@ -201,8 +211,8 @@ impl Session {
         if page.frames.is_empty() && !records_idle {
             return self.complete_changes(context, complete_as_of);
         }
-        // Record the page's end before the write, because a write that fails may still have reached
-        // the store.
+        // Add the page's end to the states that later responses must agree with. Do so before the
+        // write, because a write that fails may still have reached the store.
         let is_consistent = cursor.record_and_check(page.mark);
         debug_assert!(is_consistent, "the page was compared with the known states");
         self.changes.page = Some((page, complete_as_of));
@@ -233,6 +243,7 @@ impl Session {
         self.complete_changes(context, complete_as_of);
     }
 
+    /// Reports success. If `complete_as_of` is set, all writes acknowledged before it are stored.
     fn complete_changes(&mut self, context: &mut Context<'_>, complete_as_of: Option<Moment>) {
         context.report.succeed(Task::Changes);
         if let Some(moment) = complete_as_of {

@@ -1,5 +1,13 @@
 //! Periodically lists the timeline's objects, verifies that the latest state can be restored, and
 //! deletes the objects that are older than the retention. The verification is called the check.
+//!
+//! A timeline is one history of one cluster. Its objects (files) are full backups and pieces of the
+//! log, and a listing of them is a `Catalog`. An object's `mark` is the state at its end. The chain
+//! is a full backup (the base) and the log that follows it without gaps. The cursor is the last
+//! archived entry, and the log is blocked if no member can supply the next one.
+//!
+//! An interval is the configured time between two fetches of entries. Points in time of type
+//! `Duration` count from the start of the process. In comparisons, `None` is less than any value.
 
 use std::time::Duration;
 
@@ -22,11 +30,14 @@ const LIST_INTERVALS: u32 = 5;
 /// limit the cost.
 const LIST_PAUSE_FACTOR: u32 = 20;
 
+/// The longest pause between two listings, or between two attempts to delete.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The longest pause after a listing or a read has failed.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Checks {
+    /// When the next listing is due.
     pub(super) list_at: Duration,
     /// The last listing, and when it began.
     catalog: Option<(Catalog, Duration)>,
@@ -39,10 +50,12 @@ pub(super) struct Checks {
     base_index: Option<u64>,
     /// When the last listing began, even if it failed.
     attempted_at: Option<Duration>,
+    /// The earliest time for the next deletion.
     pub(super) prune_at: Duration,
     /// When a listing first showed the catalog's last object.
     end_seen_at: Duration,
-    /// When to repeat the last deletion, because it could not confirm an age.
+    /// When to repeat the last deletion, which kept a full backup because only its date, which may
+    /// come from a wrong clock, showed it as expired.
     prune_again_at: Option<Duration>,
     /// The oldest needed and the newest full backup at the last deletion, and its time.
     pruned: Option<([Option<Mark>; 2], Duration)>,
@@ -96,8 +109,9 @@ impl Session {
         if let Some(objects) = checks.unchecked.take() {
             return Some(Action::Store(StoreAction::Check(objects)));
         }
-        // List ahead of schedule if the log became blocked since the last listing, or if a stop or
-        // a missing `Status::restorable` waits for newly stored writes to be checked.
+        // List ahead of schedule in two cases. If the log became blocked since the last listing,
+        // the archive may hold a later state to continue from. And if stored writes have not been
+        // checked yet, a stop or the first `Status::restorable` may be waiting for that.
         let is_after_last_listing = |time: Duration| checks.attempted_at <= Some(time);
         let needs_result = context.stop_at.is_some() || context.report.status.restorable.is_none();
         let is_urgent = self
@@ -157,7 +171,9 @@ impl Session {
         }
         let end = |catalog: &Catalog| catalog.objects.last().map_or(0, Object::index);
         if let Some(listing_start) = &mut self.checks.listing_start {
-            // Objects that two consecutive listings have shown are no longer being written.
+            // A listing can miss an object that is being written, so a gap near its end proves
+            // nothing. But up to the end that two consecutive listings have shown, all writes are
+            // over, and the chain must be complete. The first listing is taken at its word.
             let earlier = self
                 .checks
                 .catalog
@@ -175,7 +191,8 @@ impl Session {
             && self.changes.blocked_since().is_some()
             && let Some(span) = catalog.spans().iter().find(|it| it.last.index() > index)
         {
-            self.skip_to(context, span.last.mark, span.first.index() > index);
+            let leaves_gap = span.first.index() > index;
+            self.skip_to(context, span.last.mark, leaves_gap);
         }
         self.detect_loss(context, &catalog);
         let previous = self.checks.catalog.as_ref();
@@ -193,7 +210,9 @@ impl Session {
         let Some(oldest) = previous.and_then(|(it, _)| it.fulls().next()) else {
             return;
         };
-        // Any process that deletes expired objects keeps a full backup as old as the retention.
+        // A process that deletes expired objects always keeps a full backup as old as the
+        // retention. So if neither such a backup nor the previous oldest is left, something else
+        // deleted objects.
         let retention = context.settings.retention;
         let now_ms = (context.now.unix_ms).max(self.changes.member_time_ms.unwrap_or(0));
         let is_old_enough = |full: &Object| {
@@ -310,7 +329,9 @@ impl Session {
         // writes: it may be filled with temporary files, which a deletion also removes.
         let may_be_full = self.changes.last_write_failed || context.report.is_failing(Task::Full);
         let is_done = checks.pruned.is_some_and(|(done, at)| {
-            let is_same = done[1] == bounds[1] && (done[0] == bounds[0] || bounds[0].is_none());
+            let ([done_oldest, done_newest], [oldest_needed, _]) = (done, bounds);
+            let is_same = done_newest == Some(newest)
+                && (done_oldest == oldest_needed || oldest_needed.is_none());
             is_same && !(may_be_full && now.elapsed >= at + PAUSE_MAX)
         });
         if is_done && checks.prune_again_at.is_none_or(|at| now.elapsed < at) {
@@ -320,6 +341,7 @@ impl Session {
         let seen = Observation {
             newest: *catalog.objects.last()?,
             seen_for: now.elapsed - checks.end_seen_at,
+            // Even an idle cluster gets an object every `IDLE_INTERVALS`. Allow twice that.
             pause_max: context.settings.interval * IDLE_INTERVALS * 2,
         };
         let timeline = self.timeline;
@@ -355,9 +377,11 @@ impl Session {
     }
 }
 
-/// The state from which a new process continues. A full backup after a gap in the log is the last
-/// resort, because the members may still have the missing entries.
+/// The state from which a new process continues: the end of a span (a run of objects without gaps).
+/// It prefers the last span that ends in a log object. Continuing from a lone full backup after
+/// that span would leave a gap, although the members may still have the missing entries.
 fn resume_at(catalog: &Catalog) -> Option<Mark> {
+    // Only spans that reach the second newest full backup count, as the log is listed from there.
     let first = catalog
         .fulls()
         .rev()

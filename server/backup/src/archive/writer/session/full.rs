@@ -4,6 +4,10 @@
 //! members' disks may be replaced at any time. So the writer requests it between two rounds of
 //! fetching entries, while the cursor (the last archived entry) does not move. It stores the image
 //! only after the next round has found the cursor's entry in the cluster's log.
+//!
+//! A timeline is one history of one cluster, and a `Mark` identifies a state in it. The check is
+//! the periodic listing and verification of the archive, in `checks`. Times of type `Duration`
+//! count from the start of the process.
 
 use std::mem;
 use std::time::Duration;
@@ -29,10 +33,12 @@ pub(super) struct Full {
     stage: Stage,
     /// Whether a full backup must be taken, whatever the archive holds.
     is_required: bool,
-    /// The oldest state that was deleted too early, until a full backup has recorded that.
+    /// The oldest state whose full backup was deleted before it had expired. It is cleared once a
+    /// marker file for the loss has been stored with a new full backup.
     pub(super) lost: Option<Mark>,
     /// When the next periodic full backup is due.
     pub(super) due_at: Duration,
+    /// The earliest time for the next request, after a failure or an unverified full backup.
     pub(super) retry_at: Duration,
     /// When this process requested the last full backup that it has stored.
     taken_at: Option<Duration>,
@@ -51,7 +57,7 @@ enum Stage {
     Opened(Image, Moment),
     /// The image is known to belong to the timeline.
     Validated(Image, Moment),
-    /// Also holds the loss that is recorded with it.
+    /// The image is being stored. Also holds the value of `lost` that is recorded with it.
     Writing(Moment, Option<Mark>),
 }
 
@@ -86,6 +92,9 @@ impl Full {
 }
 
 impl Session {
+    /// Whether a full backup is needed: it was demanded, a loss must be recorded, a periodic one is
+    /// due, the check failed, or the timeline is empty. It is also needed if no member has the next
+    /// entries, and a listing since then has found no later state to continue from.
     pub(super) fn wants_full(&self, context: &Context<'_>) -> bool {
         let is_due = context.now.elapsed >= self.full.due_at && context.stop_at.is_none();
         let blocked_since = self.changes.blocked_since();
@@ -97,12 +106,15 @@ impl Session {
             || blocked_since.is_some_and(|since| self.checks.has_listed_since(since))
     }
 
+    /// Requests an image from a member, if a full backup is needed and can be taken now.
     pub(super) fn open_image(&mut self, context: &mut Context<'_>) -> Option<Action> {
         let (now, is_wanted) = (context.now.elapsed, self.wants_full(context));
-        // The request delays the log, and would fail without a quorum.
+        // No entries are fetched during the request, and it would fail without a quorum. So make it
+        // only if the last round reached a member with a quorum, or if there are no rounds yet.
         let is_possible = self.cursor.is_none() || self.changes.member_time_ms.is_some();
         let is_free = matches!(self.full.stage, Stage::Idle) && now >= self.full.retry_at;
-        if !(is_wanted && is_possible && is_free && self.checks.has_listed_since(Duration::ZERO)) {
+        let has_ever_listed = self.checks.has_listed_since(Duration::ZERO);
+        if !(is_wanted && is_possible && is_free && has_ever_listed) {
             return None;
         }
         let candidates = context.endpoints.candidates(self.timeline.cluster_id);
@@ -135,6 +147,7 @@ impl Session {
                 return Ok(());
             }
         };
+        // An empty timeline has no history that the image could contradict.
         let Some(cursor) = &mut self.cursor else {
             self.full.stage = Stage::Validated(image, started);
             return Ok(());
@@ -210,10 +223,13 @@ impl Session {
         let pause = context.settings.pause(full.unverified, DOWNLOAD_PAUSE_MAX);
         full.retry_at = context.now.elapsed + pause;
 
+        // The log continues from this full backup if it is the first, or if it is beyond entries
+        // that no member has any more. Otherwise the cursor stays where it is.
         match self.cursor.as_ref().map(|it| it.mark().position.index) {
             None => self.start_at(context, object.mark),
             Some(index) if index < object.index() && self.changes.blocked_since().is_some() => {
-                self.skip_to(context, object.mark, true);
+                let leaves_gap = true;
+                self.skip_to(context, object.mark, leaves_gap);
             }
             Some(_) => return,
         }

@@ -4,6 +4,11 @@
 //! - `changes` fetches and stores log entries.
 //! - `full` takes full backups.
 //! - `checks` lists and verifies the archive, and deletes expired objects.
+//!
+//! The session is part of the writer's state machine (`Machine`), and does no I/O: it returns
+//! actions and is given their outcomes. A lane is a class of actions of which at most one is in
+//! flight. The cursor is the last archived entry, and a `Mark` identifies a state of the cluster.
+//! Times of type `Duration` count from the start of the process.
 
 mod changes;
 mod checks;
@@ -28,6 +33,7 @@ use full::Full;
 pub(super) struct Context<'a> {
     pub(super) now: Moment,
     pub(super) settings: &'a Settings,
+    /// Whether this process has a public key with which it encrypts what it stores.
     pub(super) encrypts: bool,
     /// Set if the process is to exit once the writes before this time can be restored.
     pub(super) stop_at: Option<Duration>,
@@ -51,6 +57,7 @@ pub(super) struct Session {
     cursor: Option<Cursor>,
     /// Every write that was acknowledged before this moment is in the cursor's state.
     confirmed: Option<Moment>,
+    /// Which of the archive's files this process has written or read.
     chain: Chain,
     changes: Changes,
     full: Full,
@@ -74,6 +81,7 @@ impl Session {
         self.timeline
     }
 
+    /// The times at which `poll` may have a new action. Some may be in the past.
     pub(super) fn timers(&self) -> impl Iterator<Item = Duration> {
         let (full, checks) = (&self.full, &self.checks);
         [
@@ -119,6 +127,7 @@ impl Session {
         Ok(())
     }
 
+    /// Sets the first cursor, so that the entries after `mark` are fetched.
     fn start_at(&mut self, context: &mut Context<'_>, mark: Mark) {
         info!(timeline = %self.timeline, after = mark.describe(), "storing changes");
         context.report.status.revision = mark.revision;
@@ -126,7 +135,8 @@ impl Session {
     }
 
     /// Moves the cursor to a later state in the archive, because no member can supply the entries
-    /// up to it.
+    /// up to it. Does nothing unless fetching is blocked in that way. `leaves_gap` says that the
+    /// archive lacks those entries too.
     fn skip_to(&mut self, context: &mut Context<'_>, mark: Mark, leaves_gap: bool) {
         let (Some(cursor), Some(cause)) = (&mut self.cursor, self.changes.resume()) else {
             return;
