@@ -1,6 +1,10 @@
 //! Coverage marks: rare situations that a sweep must reach in order to pass.
 //!
-//! To add one, add a row to the table below and record it with `checks.model.marks.add`.
+//! A sweep is a series of simulation runs with different seeds. The marks show that its faults and
+//! workload really exercise these code paths.
+//!
+//! To add one, add a row (variant, name in reports, description) to the table below and record it
+//! with `checks.model.marks.add`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;

@@ -4,6 +4,13 @@
 //! details such as normal message latency and the sectors lost in a power cut still come from the
 //! seed. They are keyed by [`Occasion`] (fault kind, place and sequence number), so removing one
 //! item leaves the others unchanged.
+//!
+//! A run has a fault phase, in which faults are injected, usually followed by a heal phase without
+//! them. Shrinking removes items from a failing plan for as long as it still fails.
+//!
+//! The public [`Fault`] enum was released and cannot gain variants. Fault kinds that came later are
+//! called "added", and are kept in separate lists. Some released field names are unusual: `knobs`
+//! are the parameters, `dials` the fault intensities, and `strikes` the scheduled faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -21,7 +28,8 @@ use crate::marks::CoverageMark;
 use crate::options::{Options, Run};
 use crate::workload::client::GeneratedOperation;
 
-/// This bit in the sequence number of a crash (P1) means that it targets the current leader.
+/// This bit in the sequence number of a process crash (fault P1) means that the crash targets
+/// whichever member is the leader at that time.
 pub(crate) const LEADER_KILL: u64 = 1 << 33;
 
 /// The version of the plan format.
@@ -163,7 +171,8 @@ impl Parameters {
         &mut self.dials
     }
 
-    /// Runs the sampled checks as often as possible.
+    /// Checks as often as possible that the members' disks would survive a power cut. Normally,
+    /// that check runs only at random intervals.
     pub(crate) const fn check_power_cuts_constantly(&mut self) {
         self.fork_every = 0;
     }
@@ -364,7 +373,9 @@ impl Script {
             targets: BTreeMap::new(),
             added: plan.added_faults.clone(),
         };
-        // Only kinds with a `gap` are injected at scheduled times.
+        // A kind's `gap` is nonzero if it is injected at scheduled times. The other kinds occur
+        // when their occasion arises, such as a certain message, so they need no entry in the
+        // script.
         script
             .added
             .retain(|(_, it)| it.fault.added().is_some_and(|kind| kind.gap > 0));
@@ -395,7 +406,8 @@ impl Script {
         &self.strikes
     }
 
-    /// The node that a scheduled fault targets.
+    /// The node that the scheduled fault with the sequence number `count` targets, or node 0 if the
+    /// plan names none.
     #[must_use]
     pub fn target(&self, fault: Fault, count: u64) -> usize {
         self.targets.get(&(fault, count)).copied().unwrap_or(0)

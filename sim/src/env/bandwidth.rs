@@ -1,4 +1,5 @@
-//! The capacity of a directed link (N15), shared by three lanes in order of priority.
+//! Simulates the limited bandwidth of one direction of a network link (fault N15). Three lanes
+//! share it, in order of priority.
 
 use std::time::Duration;
 
@@ -33,8 +34,12 @@ impl Bandwidth {
         self.idle_at[lane as usize].since(now)
     }
 
-    /// Queues a message and returns the time until its last byte is sent. The lower-priority
-    /// messages that it overtakes already have their arrival times, so it delays only later ones.
+    /// Queues a message and returns the time until its last byte is sent.
+    ///
+    /// The message waits only for its own lane and those of higher priority, and it delays its own
+    /// lane and the lower ones. At 1,000 bytes/s with 2,000 bulk bytes queued, a control message of
+    /// 10 bytes takes 10 ms, and the next bulk message starts at 2,010 ms. The bulk messages that
+    /// were already queued keep their arrival times, since those are already scheduled.
     pub(crate) fn transmit(&mut self, now: Time, lane: Lane, bytes: usize) -> Duration {
         let duration = Duration::from_nanos(bytes as u64 * 1_000_000_000 / self.bytes_per_second);
         for idle_at in &mut self.idle_at[lane as usize..] {

@@ -1,4 +1,7 @@
 //! Each node's drifting monotonic clock, as a function of true [`Time`].
+//!
+//! True time is the simulation's own, exact time. Codes such as C3 are IDs in the fault catalog. A
+//! `FaultSite` decides which faults apply at one place, and a `Draw` is a seeded random stream.
 
 use std::time::Duration;
 
@@ -12,7 +15,8 @@ pub use crate::time::{Time, nanos};
 /// The largest clock rate error that core supports, in parts per million.
 pub const RATE_ERROR_PPM: u64 = quorate_core::time::RATE_ERROR_PER_MILLE * 1_000;
 
-/// Distinguishes the fault schedule's keys for a clock's creation from those for rate changes.
+/// A fault is identified by its kind, place and sequence number. This bit in the sequence number
+/// marks a fault at a clock's creation, so that it cannot collide with one at a later rate change.
 pub const CLOCK_CREATION: u64 = 1 << 37;
 
 /// The largest rate error under C4 (drift beyond the supported bound), in parts per million.
@@ -31,7 +35,7 @@ pub const fn coarsest_resolution(intensities: &Intensities) -> Duration {
 }
 
 /// The monotonic clock of one node. It has a new origin after each restart, since core must not
-/// depend on the origin. Core never sees a wall clock (T3).
+/// depend on the origin. Core never sees a wall clock, so none is simulated.
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// The true time at which the current rate takes effect. The clock is frozen until then.
@@ -66,6 +70,7 @@ impl Clock {
         let drifts_excessively = site.intensities().is_enabled(Fault::EXCESSIVE_DRIFT);
         let drifts_excessively = site.try_inject(Fault::EXCESSIVE_DRIFT, drifts_excessively);
         let intensities = site.intensities();
+        // The largest rate error, in parts per million.
         let mut bound = 0;
         if drifts {
             bound += intensities.scale(Fault::CLOCK_DRIFT, RATE_ERROR_PPM);
@@ -127,7 +132,8 @@ impl Clock {
     }
 
     fn exact_reading(&self, now: Time) -> u64 {
-        // Split to stay within 64 bits, since this runs several times per step.
+        // This is `passed * rate / MILLION`, split so that it cannot overflow 64 bits. It runs
+        // several times per simulation step, so it avoids the slower 128-bit division.
         let passed = now.0.saturating_sub(self.since.0);
         self.reading + passed / MILLION * self.rate + passed % MILLION * self.rate / MILLION
     }

@@ -1,4 +1,9 @@
-//! Links between nodes, with delay, loss, duplication, reordering and partitions.
+//! Simulates the links between nodes, with delay, loss, duplication, reordering and partitions.
+//!
+//! The network only computes when, and whether, each packet arrives; the caller delivers it. A
+//! `Cut` blocks some links for a while. Codes such as N12 are IDs in the fault catalog. A `Draw` is
+//! a seeded random stream, and a `FaultSite` decides which faults apply to one message or link.
+//! `scale(fault, n)` is `n` at the fault's full intensity, and proportionally less below it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -156,6 +161,7 @@ impl Network {
         }
         let link = &mut self.links[link_index];
         let mut site = schedule.site(Place::Link(from, to), link.sent);
+        // `full` is the fault's probability in percent at full intensity.
         let chance = |site: &FaultSite<'_>, draw: &mut Draw, fault, full| {
             draw.percent(site.intensities().scale(fault, full))
         };
@@ -207,6 +213,7 @@ impl Network {
         if site.try_inject(Fault::MESSAGE_DUPLICATION, is_duplicated) {
             arrivals.push(link.delivery_time(link.arrival(now, &mut draw)));
         }
+        // At full intensity, 2% of the messages arrive again, about 12 election timeouts later.
         let replays = site.intensities().scale(Fault::MESSAGE_REPLAY, 200);
         let is_replayed =
             site.intensities().is_enabled(Fault::MESSAGE_REPLAY) && draw.below(10_000) < replays;
@@ -328,6 +335,7 @@ impl Network {
         let mut period = None;
         let links: Vec<bool> = match fault {
             Fault::PARTITION => {
+                // Isolate one node, split the nodes at random, or split them into halves.
                 let side: Vec<bool> = match draw.below(3) {
                     0 => (0..self.node_count)
                         .map(|node_index| node_index == node)
@@ -347,6 +355,7 @@ impl Network {
                     }
                 })
             }
+            // Two halves that cannot reach each other, except that `node` reaches both.
             Fault::BRIDGED_PARTITION => {
                 let side = self.halves(node);
                 self.links_where(|from, to| side[from] != side[to] && from != node && to != node)
@@ -565,6 +574,7 @@ impl Bursts {
 
 impl Cut {
     fn blocks(&self, now: Time, link: usize, kind: u8) -> bool {
+        // A flapping link is blocked in every second period, starting with the first.
         let is_blocking = self.period.is_none_or(|period| {
             (now.since(self.since).as_nanos() / period.as_nanos()).is_multiple_of(2)
         });
@@ -575,7 +585,8 @@ impl Cut {
     }
 }
 
-/// The arrival times of a packet: at most three.
+/// The arrival times of a packet. There are at most three: the original, a duplicate, and a much
+/// later replay.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Arrivals {
     times: [Time; 3],
@@ -592,7 +603,8 @@ impl Arrivals {
         self.spoiled
     }
 
-    /// Applies the result of [`Network::transmit`].
+    /// Applies the result of [`Network::transmit`]: a delay, or for `None` a loss that the
+    /// transport notices.
     pub(crate) fn delay(&mut self, by: Option<Duration>) {
         match by {
             Some(by) => self.times = self.times.map(|at| at + by),

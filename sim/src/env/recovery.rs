@@ -18,9 +18,11 @@ use crate::env::tables::{Tables, read_slice, remove_slices};
 /// Why recovery failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The disk is too full to open the WAL (D12). Recovery can be retried when space is free.
+    /// The disk is too full to open the WAL (fault D12). Recovery can be retried when space is
+    /// free.
     Full,
-    /// The disk is unrecoverable. This is a violation unless the run exceeds the fault model.
+    /// The disk is unrecoverable. That fails the run, unless it injects faults that quorate does
+    /// not promise to survive.
     Broken(String),
 }
 
@@ -45,11 +47,9 @@ pub struct Log {
     pub wal: Wal<SimFiles>,
 }
 
-/// Recovers a disk as a starting member does, repairing what it can. `is_corrupted` says whether a
-/// fault has corrupted its log.
-///
-/// # Errors
-/// Fails if the disk is full or unrecoverable.
+/// Recovers a disk as a starting member does, repairing what it can. `is_corrupted` says whether an
+/// injected fault has corrupted its log; if not, any corruption is a bug, and fails the recovery.
+/// `seed` is passed on to the recovered member.
 pub fn recover(
     bootstrap: &BootstrapRecord,
     node: NodeId,
@@ -69,6 +69,7 @@ pub fn recover(
         store.applied(),
         store.slices().map(|info| info.id).collect(),
     );
+    // The loaded rows must agree with what the simulator noted when it wrote the checkpoint.
     if (applied, &slices) != (tables.applied, &tables.slices) {
         let description = format!("the tables hold {applied} and {slices:?}, not {tables:?}");
         return Err(Refusal::Broken(description));
@@ -125,7 +126,8 @@ fn open_log(
     disk.borrow_mut().evict_dropped_data();
     let hard_state = recovered.hard_state;
     let sole_voter = is_sole_voter(&recovered.entries);
-    // Reconcile the log with the checkpoint.
+    // Reconcile the log with the checkpoint, which ends at `tables.applied`. The resulting tail
+    // holds the entries with which the member continues.
     let tail = recovered
         .beside(tables.applied, sole_voter)
         .map_err(|mismatch| Refusal::Broken(mismatch.to_string()))?;

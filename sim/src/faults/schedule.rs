@@ -2,6 +2,13 @@
 //!
 //! An [`Occasion`] is a fault kind, a place and a sequence number. A seed decides each occasion
 //! independently; a plan lists them, so the shrinker can remove one without changing the others.
+//!
+//! The shrinker reduces a failing run to a minimal one. A kind's intensity, from 0 to 100 percent,
+//! says how strongly a run uses it. The released [`Fault`] enum cannot gain variants, so later
+//! kinds are called "added", and `FaultId` identifies a kind of either group.
+//!
+//! A fault is *recorded* so that a plan can repeat it, and *counted* for the statistics once it has
+//! had an effect. To *arm* a fault is to record it now and count its effects later.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -154,6 +161,7 @@ impl AnyOccasion {
         }
     }
 
+    /// The same occasion as the public type, or `None` for an added kind.
     fn released(self) -> Option<Occasion> {
         Some(Occasion {
             fault: self.fault.released()?,
@@ -216,7 +224,7 @@ pub struct FaultSchedule {
     recorded: Option<Vec<(Time, Occasion)>>,
     /// The recorded faults of the kinds that [`Fault`] does not have.
     pub(crate) recorded_added: Vec<(Time, AnyOccasion)>,
-    /// True time.
+    /// The simulation's true time, as opposed to a node's drifting clock. It dates recorded faults.
     pub now: Time,
 }
 
@@ -278,8 +286,9 @@ impl FaultSchedule {
         self.recorded.as_deref().unwrap_or_default()
     }
 
-    /// Whether `fault` may occur here, according to the plan or else to `chance`. If it does, call
-    /// [`Self::record_and_count`] or [`Self::record`].
+    /// Whether `fault` may occur at `place` with the sequence number `count`. With a plan, the plan
+    /// decides. Otherwise the result is `chance`, the caller's own random decision. If the fault
+    /// then occurs, call [`Self::record_and_count`] or [`Self::record`].
     #[must_use]
     pub fn should_inject(
         &self,

@@ -1,18 +1,23 @@
-//! Profiles, and the parameters of a run as derived from its profile and seed.
+//! Derives the parameters of a simulation run from its profile (a preference for certain faults and
+//! loads) and its seed. A run has a fault phase, and then a heal phase without faults. Codes such
+//! as P9 or T4 are the IDs of faults and of checked properties.
 //!
 //! A *mixed* run has both v2 and v3 clients, and a *churn* run changes its members. Some public
 //! fields of [`Options`] keep unusual names from earlier releases, and have accessors with the
 //! usual ones.
 //!
-//! Five seeds in seven are mixed, with the prefix `v3-`: every second client uses the v3 API, on
-//! the v2 clients' keys and others. These runs add restricted clients (`world/session`) for
-//! permissions, watch streams, locks and elections. They skip the black-box checker. Their write
-//! transactions read past revisions only if the run reaches no history limit, because the model
-//! cannot predict whether such a limit fails the transaction.
+//! In a sweep over many seeds, five runs in seven are mixed, and their names have the prefix `v3-`:
+//! every second client uses the v3 API, on the v2 clients' keys and others. These runs add
+//! restricted clients (`world/session`) for permissions, watch streams, locks and elections. They
+//! skip the black-box checker, which judges only the v2 clients' requests and responses. Their
+//! write transactions read past revisions only if the run reaches no history limit, because the
+//! model cannot predict whether such a limit fails the transaction.
 //!
-//! Nine runs in ten use production's policy (`world/policy.rs`), and seeds only lower its numbers.
-//! Three in four start in cluster format 5, and most others upgrade under faults. Half of the links
-//! report a round trip of at least 2 or 30 ms, to run the code for distant members.
+//! Nine runs in ten use the server's own resource limits and thresholds
+//! (`world/policy.rs`). The seed only lowers them, so that a short run reaches
+//! them. Three in four start in cluster format 5 (a format is a feature level of the whole
+//! cluster), and most others upgrade under faults. Half of the links report a round trip of at
+//! least 2 or 30 ms, to run the code for distant members.
 
 pub(crate) mod mix;
 mod profiles;
@@ -54,7 +59,7 @@ pub enum Profile {
     Tiny,
     /// Long idle periods.
     LongQuiet,
-    /// The leader is killed every two election timeouts (T4).
+    /// The leader is killed every two election timeouts. Keys must still expire in time (T4).
     LeaderKiller,
     /// Many reads, and leaders that are suspended without noticing.
     Lease,
@@ -152,7 +157,8 @@ pub struct Run {
 }
 
 impl Run {
-    /// `churn` runs are the `swarm` seeds with this prefix, since [`Profile`] cannot gain variants.
+    /// The released [`Profile`] enum cannot gain variants, so the top byte of the seed encodes the
+    /// newer kinds of run. A `churn` run is a `swarm` run whose seed has this prefix.
     const CHURN_PREFIX: u64 = 0xc4 << 56;
     /// The prefixes of mixed v2 and v3 runs, without and with churn.
     const V3_PREFIX: u64 = 0xc3 << 56;
@@ -300,7 +306,8 @@ impl Options {
         } else {
             run.profile as usize
         };
-        // Each concern has its own stream, so that a new parameter does not change the others.
+        // Each group of parameters draws from its own random stream, numbered by `topic`, so that
+        // adding a parameter does not change the others of an existing seed.
         let draw = |topic| seed.draw(Purpose::Options, stream as u64, topic);
         let config = config(run.profile, &mut draw(1));
         let timeout_max = longest_election(&config);
@@ -343,13 +350,16 @@ impl Options {
         }
         options.apply_profile(&mut draw(6));
         options.set_intensity(Fault::UPGRADE, upgrade_intensity(run, &mut draw(10)));
+        // The fault kinds that are newer than the released `Fault` enum. Each is enabled in its own
+        // percentage of the runs.
         for kind in ADDED {
             let mut draw = draw(kind.id.stream());
             if draw.percent(kind.runs) {
                 options.dials.set_level(kind.id, draw.between(10, 100));
             }
         }
-        // These profiles are about corruption in the log, which only the sector-level disk has.
+        // These profiles corrupt records of the log. Only the simulator's own sector-level disk
+        // supports that, so they do not run the production storage code.
         if matches!(run.profile, Profile::Rot | Profile::Beyond) {
             options.dials.set_level(FaultId::REAL_STORAGE, 0);
         }
@@ -476,7 +486,8 @@ impl Options {
 /// the lowest intensity usually stays there. Runs with v3 clients upgrade quickly, since those
 /// clients must wait for the upgrade.
 fn upgrade_intensity(run: Run, draw: &mut Draw) -> u64 {
-    // The bound on expiry under leader changes (T4) leaves no time for additional restarts.
+    // `leader-killer` checks that keys expire within a time bound despite leader changes (T4). The
+    // restarts of an upgrade would exceed that bound.
     if run.profile == Profile::LeaderKiller || !draw.one_in(4) {
         return 0;
     }
@@ -547,8 +558,9 @@ fn log_retention(profile: Profile, draw: &mut Draw) -> Option<usize> {
     (is_low && profile != Profile::LongQuiet).then_some(lowered)
 }
 
-/// The factor for client timeouts in the fault phase. Some clients should wait until a snapshot
-/// hides the outcome of their request.
+/// The factor for client timeouts in the fault phase. In the `snap` profile, some runs wait ten
+/// times as long. A request can then still be pending when its member installs a snapshot, which
+/// hides the request's outcome from that member.
 fn timeout_factor(profile: Profile, draw: &mut Draw) -> u32 {
     if profile == Profile::Snap {
         *draw.pick(&[1, 1, 10])

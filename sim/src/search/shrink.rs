@@ -3,6 +3,12 @@
 //! The shrinker first looks for a shorter run with the same failure. It then removes fault kinds,
 //! nodes, clients, time spans, single faults and operations, and resets parameters. It repeats
 //! until nothing more can be removed or the time limit is reached.
+//!
+//! A plan lists a simulation run's parameters, faults and client operations. A property is an
+//! invariant that the simulator checks. Each fault in a plan has an occasion: its kind, its place,
+//! and a sequence number (`count`), such as the fifth message on one link. `added_faults` are those
+//! of kinds that are newer than the released `Fault` enum. A `Mark` is a rare situation whose
+//! coverage is tracked.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
@@ -36,8 +42,12 @@ pub struct Shrink {
     /// Hashes of plans known not to reproduce the failure.
     rejected_plans: Mutex<HashSet<u128>>,
     instrumentation: Instrumentation,
+    /// The deadline, in real time, after which no attempt is started.
     end: Instant,
 }
+
+/// The `parts` with which `remove_ranges` goes on to pieces of one item.
+const DOWN_TO_SINGLE_ITEMS: usize = usize::MAX;
 
 /// Smaller plans that may be tried.
 type Candidates = Vec<Plan>;
@@ -75,8 +85,9 @@ impl Shrink {
         self.tries.load(Ordering::Relaxed)
     }
 
-    /// For a property that is only sampled, checks as often as possible. Otherwise any removal
-    /// could move the violation between two samples.
+    /// Some properties are checked only at intervals. If the failing one is among them, checks it
+    /// as often as possible. Otherwise a removal that shifts the timing could move the violation
+    /// between two checks, and the smaller plan would wrongly pass.
     fn sample_constantly(&mut self) {
         if SAMPLED_PROPERTIES.contains(&self.failure.violation.id) {
             let mut plan = self.plan.clone();
@@ -92,6 +103,7 @@ impl Shrink {
     pub fn run(&mut self, on_progress: impl Fn(&Self)) {
         self.try_early_checkpoints();
         self.try_shorter_runs();
+        // The smallest piece that a round removes is this fraction of a list: 1/4, then 1/16, ...
         let mut parts = 4;
         loop {
             let before = self.plan.clone();
@@ -144,7 +156,8 @@ impl Shrink {
                 shorter.run.seed = options.run.seed.wrapping_add(n);
                 shorter.operations = options.operations / u64::from(part);
                 if n % 2 == 0 {
-                    // Keep the duration, since some failures need elections and little else.
+                    // In every second run, lengthen the clients' pauses so that the run lasts as
+                    // long as before. Some failures need time for elections, but few operations.
                     shorter.think *= part;
                 }
                 shorter
@@ -249,7 +262,7 @@ impl Shrink {
     /// Removes whole fault kinds: first all at once, then smaller groups.
     fn remove_fault_kinds(&mut self) {
         self.remove_ranges(
-            usize::MAX,
+            DOWN_TO_SINGLE_ITEMS,
             |plan| kinds_in(plan).len(),
             |plan, range| {
                 for &kind in &kinds_in(plan)[range] {
@@ -289,8 +302,8 @@ impl Shrink {
         }
     }
 
-    /// Tries faults on earlier occasions, since one on the n-th message or write needs all the
-    /// earlier ones.
+    /// Tries each fault with lower sequence numbers. A fault on the 100th message needs 99 messages
+    /// before it, so moving it earlier lets more operations be removed.
     fn try_earlier_faults(&mut self) {
         if self.plan.faults.len() > FAULTS_TO_MOVE_MAX {
             return;
@@ -301,6 +314,7 @@ impl Shrink {
                 // The high 32 bits identify the counter, and the low 32 bits are its value.
                 let counter_kind = planned.fault.count >> 32 << 32;
                 let count = planned.fault.count - counter_kind;
+                // Try 0/16 to 15/16 of the value, and the value minus one.
                 let parts = (0..16).map(|part| count * part / 16);
                 let earlier: BTreeSet<u64> = parts.chain(count.checked_sub(1)).collect();
                 earlier
@@ -336,7 +350,7 @@ impl Shrink {
 
     fn remove_clients(&mut self) {
         self.remove_ranges(
-            usize::MAX,
+            DOWN_TO_SINGLE_ITEMS,
             |plan| clients(plan).len(),
             |plan, range| {
                 let removed = &clients(plan)[range];
@@ -385,7 +399,10 @@ impl Shrink {
         );
     }
 
-    /// Delta debugging: removes pieces of a list, from the largest down to one in `parts`.
+    /// Delta debugging: removes pieces of a list, and keeps each removal after which the plan still
+    /// fails. The first piece is the whole list, and the size is halved down to `1 / parts` of it.
+    /// For 16 items and 4 `parts`, the sizes are 16, 8 and 4. `len` measures the list, and `drain`
+    /// removes a range from it.
     fn remove_ranges(
         &mut self,
         parts: usize,
@@ -442,6 +459,7 @@ impl Shrink {
         while let End::Heal(at) = self.plan.end {
             let mut plan = self.plan.clone();
             plan.end = End::Heal(Time(at.0 / 2));
+            // Halve the fault phase until it is below a millisecond, or the failure disappears.
             if at.0 < 1_000_000 || self.adopt_first_failing(vec![plan]).is_none() {
                 return;
             }
@@ -449,7 +467,8 @@ impl Shrink {
     }
 }
 
-/// The properties that are only sampled, on copied disks or in whole-store comparisons.
+/// The IDs of the properties that are checked only at intervals, because the check must copy a disk
+/// or compare whole stores.
 const SAMPLED_PROPERTIES: [&str; 4] = ["R11", "B2", "E5", "W6"];
 
 /// Each function resets parameters to their defaults.
@@ -478,7 +497,8 @@ const PARAMETER_RESETS: [fn(&mut Parameters); 18] = [
     },
 ];
 
-/// `plan` with extra time at its end, since a smaller plan may fail later.
+/// `plan` with a quarter more time, plus a second, if it is cut off at its failure. A smaller plan
+/// may fail later.
 fn with_extra_time(plan: &Plan) -> Plan {
     let mut plan = plan.clone();
     if let End::Cut(at) = &mut plan.end {
@@ -487,7 +507,7 @@ fn with_extra_time(plan: &Plan) -> Plan {
     plan
 }
 
-/// The crashes that occur at the n-th effect or write.
+/// The crashes that are triggered by a count, such as a node's n-th write, and not by the time.
 const COUNTED_CRASHES: [Fault; 2] = [Fault::SYNC_ERROR, Fault::CRASH_MID_STEP];
 
 /// How many of those crashes are tried in one round.

@@ -1,4 +1,4 @@
-//! A client with one request in flight and several open watches.
+//! A simulated client, with one request in flight and several open watches.
 //!
 //! After a lost response the outcome is unknown; a request with an ID is retried at another node.
 //! Clients react only to responses, never to checker state.
@@ -8,6 +8,11 @@
 //!
 //! A watch's *credit* is the number of events that the member may send before the client grants
 //! more.
+//!
+//! A *stream* is a sequence of watches, each of which resumes the previous one. `memory` is what
+//! the client has seen, from which it builds later requests; `memory.revision` and
+//! `header.revision` are v2 indexes. A `Draw` is a seeded random stream, and codes such as K4 are
+//! IDs of faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +35,7 @@ use crate::workload::{Memory, PlannedRequest, contend, generate, v3};
 /// The open watches of one client. Opening another closes the oldest.
 const STREAMS_MAX: usize = 4;
 
-/// The time that the slowest watchers take to read (K5).
+/// How long a watcher takes to read its events under the slow-watcher fault (K5).
 const SLOWEST_MILLIS: u64 = 1_000;
 
 /// The maximum number of attempts per operation.
@@ -326,14 +331,17 @@ impl Client {
         if draw.one_in(30) {
             super::boundaries::apply(request, draw);
         }
-        // The black-box checker of v2 runs does not know this operation.
+        // Only runs with v3 clients get this operation. The others use the black-box checker, which
+        // judges the clients' responses alone and does not know it.
         if options.run.has_v3()
             && draw.one_in(300)
             && let PlannedRequest::Write(command) = request
         {
+            // Jump the v2 index ahead, as an import does.
             let to = self.memory.revision.plus(draw.below(30));
             Arc::make_mut(command).operation = Operation::advance_index(to);
         }
+        // This run must not reach a history limit, so a request may not change the settings.
         if options.keeps_history()
             && let PlannedRequest::Write(command) = request
             && let Operation::Configure(settings) = &mut Arc::make_mut(command).operation
@@ -345,6 +353,7 @@ impl Client {
     /// Begins an operation, as a pending operation or as a stream to open.
     pub fn begin(&mut self, generated: GeneratedOperation) -> Started {
         self.begun = generated.number;
+        // The high 32 bits are the client, and the low 32 count its operations.
         let operation = ((self.number as u64) << 32) | self.begun;
         let node_index = generated.node_index();
         let request = match generated.wish {
@@ -445,6 +454,7 @@ impl Client {
             return Step::Over;
         };
         self.favourite = draw.index(options.members);
+        // Repeating a write is safe only if it has a request ID, by which members deduplicate it.
         let is_retried = match pending.request() {
             Invocation::Write(command) if Access::of(pending.request()) == Access::Write => {
                 command.client.is_some() && (self.is_probe || draw.percent(80))
@@ -523,7 +533,8 @@ impl Client {
         let Some(pending) = &mut self.pending else {
             return Step::Over;
         };
-        // The heal phase resends its own probes, to the member that it chooses.
+        // The probing client tests progress after the faults have ended. If its request has no ID,
+        // the simulator sends a new one itself, to a member of its choice, so do not retry here.
         let is_over = if self.is_probe {
             !pending.has_request_id()
         } else {
@@ -555,6 +566,7 @@ impl Client {
             let text = format!("{client}:{number}");
             return Some(ClientRequest::Opaque(Value::from(text.as_str())));
         }
+        // `acked` tells the members up to which sequence number the client has its responses.
         let acked = self.sequence.saturating_sub(draw.below(3));
         self.sequence += 1;
         Some(ClientRequest::Numbered {

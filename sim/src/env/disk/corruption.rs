@@ -1,7 +1,11 @@
-//! Corrupts the durable WAL records of a stopped node (D6 to D10).
+//! Corrupts the durable WAL records of a stopped node, by bit rot, zeroed records, a misdirected or
+//! lost write, or an unreadable sector (faults D6 to D10).
 //!
 //! A *seal* is a small record in a separate file, with which an idle WAL notes where it ends.
 //! Without a seal, a corrupt last record looks like a write that a crash interrupted.
+//!
+//! The faults are limited to those that a member can detect and recover from. Writes are numbered
+//! in order across all files of a disk, so a seal covers a record if its write number is higher.
 
 use std::collections::BTreeSet;
 
@@ -33,11 +37,14 @@ impl Disk {
         };
         let last_write = last.write.number;
         if fault == Fault::READ_ERROR {
+            // Recovering from an unreadable sector needs an intact last record, so skip this fault
+            // if that record was corrupted earlier.
             return self.corrupted_last_write != Some(last_write)
                 && self.make_earlier_sector_unreadable(&records, &last, draw);
         }
-        // Recovery from an unreadable sector needs the last record, since a seal does not show
-        // whether more records followed.
+        // The last record may be a target only if a seal covers it and every sector is readable.
+        // Recovery from an unreadable sector needs that record, since a seal does not show whether
+        // more records followed.
         let is_readable = records.iter().chain([&last]).all(|record| {
             self.unreadable
                 .iter()
@@ -83,6 +90,7 @@ impl Disk {
         misdirected: &Record,
         draw: &mut Draw,
     ) {
+        // The bytes for a misdirected write. If they equal the target's, it is zeroed instead.
         let source = &self.device.files[&misdirected.inode];
         let source = source.bytes[misdirected.write.range.clone()].to_vec();
         let Record { inode, write } = &targets[0];
@@ -156,8 +164,9 @@ impl Disk {
         seals.records.iter().map(|seal| seal.number).max()
     }
 
-    /// Makes a sector before the `last` record unreadable (D10). A member cannot start with an
-    /// unreadable tail, and later sectors hold only records from a recycled segment's earlier use.
+    /// Makes a sector of the last segment unreadable (D10), and returns whether it found one. It
+    /// must be before the `last` record: a member cannot start if the end of its log is unreadable,
+    /// and the sectors after that record hold only leftovers from the file's earlier use.
     fn make_earlier_sector_unreadable(
         &mut self,
         records: &[Record],

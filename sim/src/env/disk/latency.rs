@@ -1,4 +1,7 @@
-//! Read and sync latencies, including stalls.
+//! Draws the latencies of a simulated disk's reads and syncs, including stalls.
+//!
+//! A `FaultSite` decides which faults apply to one job, and a `Draw` is a seeded random stream.
+//! `scale(fault, n)` is `n` at the fault's full intensity, and proportionally less below it.
 
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use crate::rng::Draw;
 #[derive(Clone, Copy, Debug)]
 pub struct LatencyModel {
     base: Duration,
-    /// The slowdown factor (D15).
+    /// The factor by which the slow-disk fault (D15) multiplies latencies, or 1 without it.
     slowdown: u32,
 }
 
@@ -33,6 +36,7 @@ impl LatencyModel {
     pub fn sync_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let mut latency = self.read_latency(site, draw);
         let intensities = site.intensities();
+        // At full intensity, 0.2% of the syncs stall, for 1 to 30 s.
         let stalls = intensities.is_enabled(Fault::STALLED_SYNC)
             && draw.below(100_000) < intensities.scale(Fault::STALLED_SYNC, 200);
         if site.try_inject(Fault::STALLED_SYNC, stalls) {
@@ -41,8 +45,8 @@ impl LatencyModel {
         latency
     }
 
-    /// The latency of reading a history slice. A stall can last long enough for the history to
-    /// change meanwhile.
+    /// The latency of reading a slice (a file with a part of the event history). A stall can last
+    /// long enough for the history to change meanwhile.
     pub fn slice_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let latency = self.read_latency(site, draw);
         let stalls = draw.percent(site.intensities().scale(Fault::STALLED_SYNC, 30));
