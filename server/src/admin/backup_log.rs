@@ -1,6 +1,9 @@
 //! The routes that a continuous backup reads: `/admin/backup/image` for a full copy of the store,
 //! and `/admin/log` for the Raft log entries after it. Members retain those entries for a limited
 //! time after the backup process has asked for that.
+//!
+//! An *image* is such a full copy, and its *mark* names the log position and time at which it was
+//! taken. A *timeline* is the directory of the backup to which one cluster writes.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
@@ -60,7 +63,8 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
         snapshot_bytes: store.live_bytes(),
         displaced_at_start,
     };
-    // The rows borrow the store, so a thread owns both. It ends when the response is dropped.
+    // The encoder borrows the copy of the store, so a thread of its own holds both. It ends when
+    // the response is dropped.
     let encode = move || {
         let _permit = permit;
         let _ = image::encode(&mut store).try_for_each(|chunk| sender.send(chunk));

@@ -135,6 +135,8 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
         is_estimate |= page.is_err();
         let page = page.unwrap_or_default();
         is_estimate |= page.next.is_some();
+        // Scale the page up to its range. If it covers 100 of 1,000 revisions, each change counts
+        // ten times.
         let revisions = (last + 1 - first).unsigned_abs();
         let read = (page.next).map_or(revisions, |next| next.revision.abs_diff(first).max(1));
         let scaled = |amount: usize| (amount as u64).saturating_mul(revisions) / read;

@@ -1,5 +1,8 @@
 //! A member's findings about itself: `GET /admin/health` for the console, and the metric
 //! `quorate_health` for the alerts.
+//!
+//! A *finding* is the result of one check of `quoratectl doctor`. Those checks read a *survey*,
+//! normally the status of all members. Here a member builds one from its own status alone.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -46,7 +49,8 @@ impl OwnSurvey {
             Audience::Root { serves_v2 } => (true, serves_v2),
         };
         let node = &app.node;
-        // Before the status, so that the status names the leader that served the read.
+        // Make the test read before taking the status, so that the status names the leader that
+        // served the read.
         let read_failure = read.failure(node).await;
         let (view, diagnostics) = (node.view().await?, node.diagnostics().await?);
         let mut status = status::describe(app, &view, &diagnostics, serves_v2).await;
@@ -113,7 +117,7 @@ impl OwnSurvey {
             }
         }
         let mut findings = assess(&self.survey);
-        // That check compares the logs of all members, and this survey has only one.
+        // The `recovery` check compares the logs of all members, and this survey has only one.
         findings.retain(|it| it.check != "recovery");
         if matches!(self.audience, Audience::Anyone) {
             findings.retain(|it| it.check != "access");

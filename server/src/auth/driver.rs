@@ -80,7 +80,9 @@ async fn check_recovered<V: Verifier>(
 ) -> Result<(), V::Error> {
     let denial = match check(verifier, recovered, need).await? {
         Ok(permit) => match check(verifier, node.auth(), need).await? {
-            // The applied roles would allow more kinds of node than the recovered ones do.
+            // A v2 permission may cover a path only as a key or only as a directory (its kinds).
+            // The request runs under the applied roles, so deny it if those allow a kind that the
+            // recovered roles do not.
             Ok(applied) if !permit.kinds().includes(applied.kinds()) => Denial::Forbidden,
             Ok(_) | Err(_) => return Ok(()),
         },

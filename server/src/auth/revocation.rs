@@ -102,7 +102,8 @@ impl EventSource for Guarded {
         let Some(events) = &mut self.events else {
             return Poll::Ready(None);
         };
-        // Take the event first: any revocation that precedes it is visible afterwards.
+        // Take the event before checking access. A revocation that was applied before the event is
+        // then sure to be seen by the check, so the event cannot leak.
         if self.held.is_none() {
             match events.poll(context) {
                 Poll::Ready(Some(Ok(chunk))) => self.held = Some(chunk),

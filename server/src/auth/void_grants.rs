@@ -1,8 +1,9 @@
 //! Removes the grants that start at the empty key.
 //!
-//! No API creates one, but an earlier release copied them from etcd 3.4, where they allow nothing.
-//! They are removed through the log instead of ignored, because permissions decide the result of
-//! some entries, and members of that release must reach the same result.
+//! No API creates such a grant, but an earlier release imported them from etcd 3.4. There they
+//! allow nothing, whereas here they give access. They cannot simply be ignored: permissions decide
+//! the result of some log entries, and members that still run that release must reach the same
+//! result. So they are removed through the log.
 
 use std::time::Duration;
 

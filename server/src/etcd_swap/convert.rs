@@ -1,5 +1,9 @@
 //! Writes the converted directory (the subdirectory `quorate` of etcd's data directory), either
 //! from etcd's files or from the data that another member sends.
+//!
+//! A conversion is written to a *staging* directory, and then *installed* by a rename. A *copy*
+//! (`EtcdCopy`) describes one member's etcd data, and to *adopt* one is to replace the own data
+//! with it. A *receipt* records which etcd data was converted; see the module `receipt`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -214,8 +218,9 @@ impl Directory {
         live_bytes_max: u64,
     ) -> Result<Converted, Box<dyn Error>> {
         let mut restore = RestoreOptions::default();
-        // etcd's history is not kept, so advance the index by one. A watch that has seen every
-        // revision can then resume, and all others are told that their revision is compacted.
+        // etcd's history is not kept, so start the new history one index later. A watch that has
+        // seen every revision of etcd can then resume, while one that needs an earlier revision is
+        // told that it is compacted.
         let index = converted.copy.v2_index;
         (restore.index, restore.new_index) = (index, index.saturating_add(1));
         restore.token = Some(format!("etcd-{:x}", converted.copy.cluster_id));
@@ -224,7 +229,8 @@ impl Directory {
         let staging = self.path.join(STAGING);
         remove(&staging)?;
         let digest = RefCell::new(Context::new(&SHA256));
-        // The root directory has no record.
+        // Start with the size of the root directory `/`, which counts toward the quota but has no
+        // record.
         let live_bytes = Cell::new(OVERHEAD_BYTES + 1);
         let records = records.map(|record| {
             let record = record?;
@@ -308,6 +314,7 @@ impl Directory {
                 .min(u64::MAX / 2)
                 .next_multiple_of(1 << 20)
         );
+        // Refuse above 99% of the quota, and warn above 80%. The advice is twice the current size.
         if bytes > quota - quota / 100 {
             return Err(format!("writes would be refused: {finding}"));
         }

@@ -92,6 +92,8 @@ impl Receipt {
     /// Whether `found` is the recorded data, or was copied together with this receipt.
     pub(super) fn covers(&self, found: &Fingerprint) -> bool {
         self.etcd.as_ref().is_some_and(|recorded| {
+            // A changed time or inode of etcd's file means a restore only if the receipt's own is
+            // unchanged. If both have changed, the whole directory was copied.
             let is_rewritten = self.kept_time && recorded.stamp.modified != found.stamp.modified;
             let is_replaced = self.kept_inode && recorded.stamp.inode != found.stamp.inode;
             recorded.sha256 == found.sha256 && !is_rewritten && !is_replaced

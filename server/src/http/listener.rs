@@ -1,4 +1,7 @@
 //! Binds listen URLs and accepts connections within the limits on their number and memory.
+//!
+//! A [`Budget`] enforces those limits, and may evict a connection for a new one. A *slot* is its
+//! permit for one open connection.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -321,7 +324,8 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<
         };
         match accepted {
             Ok(stream) => {
-                // A connection that is already reset has no address, and could not be traced.
+                // Drop a connection that is already reset: it has no address to count or log it
+                // under.
                 if let Ok(client) = stream.remote()
                     && let Some(slot) = budget.acquire_slot(client).await
                 {
@@ -341,8 +345,9 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<
             }
         }
     }
-    // Drain the backlog, because those clients may already have sent a whole request. Serve them
-    // only once the port is closed: gRPC clients reconnect after GOAWAY, and would refill it.
+    // At shutdown, accept the connections that wait in the kernel's backlog, because their clients
+    // may already have sent a whole request. Serve them only once the port is closed: gRPC clients
+    // reconnect after GOAWAY, and would otherwise keep refilling the backlog.
     let mut backlog = Vec::new();
     while let Ok(Ok(stream)) = timeout(Duration::ZERO, listener.accept()).await
         && let Some(slot) = budget.try_acquire_slot()

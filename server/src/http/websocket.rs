@@ -41,7 +41,8 @@ const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
-/// How many messages make up the request body. An extension of the response that accepts them.
+/// How many of the client's messages make up the request body. [`accept`] attaches this to its
+/// response as an extension, which tells the connection to upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Messages {
     One,
@@ -165,6 +166,7 @@ async fn relay(
         reply.into_body().into_data_stream()
     };
     let mut chunks = pin!(response.flatten_stream());
+    // A message that the handler has not taken yet. No further one is read meanwhile.
     let mut unread: Option<Bytes> = None;
     loop {
         tokio::select! {

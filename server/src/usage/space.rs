@@ -183,6 +183,8 @@ impl Largest {
     fn offer(&mut self, name: &[u8], Sum { count, bytes }: Sum, limit: usize) {
         if self.0.len() == limit {
             let smallest = self.0.peek();
+            // Sizes are reversed, so `<` means that even the smallest kept entry outranks the new
+            // one.
             if smallest.is_none_or(|(size, other, _)| (*size, &**other) < (Reverse(bytes), name)) {
                 return;
             }

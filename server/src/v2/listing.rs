@@ -39,7 +39,8 @@ pub(super) async fn respond(
     if encoder.is_done() {
         return Ok(reply::json(StatusCode::OK, document));
     }
-    // Start over, so that no buffer is held while waiting for the memory budget.
+    // The document needs several chunks. Discard the first and encode it again later, so that no
+    // buffer is held while the response waits for its share of the client memory budget.
     drop((encoder, document));
     let source = Source {
         owner: owner::of_request(&app.node, &app.passwords, head).unwrap_or(Owner::Client(None)),
@@ -62,7 +63,8 @@ pub(super) async fn respond(
 struct Source {
     owner: Owner,
     encoder: Encoder,
-    /// Frozen, so that the measured length stays exact.
+    /// Converts TTL deadlines to dates. It is a frozen copy, so that measuring and sending produce
+    /// the same text and `Content-Length` stays exact.
     calendar: Calendar,
     node: Node,
     snapshot_bytes: u64,

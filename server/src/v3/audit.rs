@@ -15,9 +15,11 @@ use super::services::auth::is_failed_login;
 use crate::auth::caller::AuthError;
 use crate::telemetry::security::{Details, Event, Extent, Kind, Outcome, shorten};
 
-/// A call in progress. Dropping it records the call, also if its client has left.
+/// The log record of a call in progress. Dropping it writes the record, even if the client has
+/// left.
 pub(super) struct PendingRecord {
     call: Arc<Call>,
+    /// Whether authentication was on when the call began.
     checks_credentials: bool,
     pub(super) request: Option<Bytes>,
     result: Option<Result<(), Status>>,
@@ -129,10 +131,12 @@ impl Drop for PendingRecord {
             return;
         }
         let outcome = match &self.result {
-            // A write has been applied, even if its response could not be encoded or sent.
+            // `kv_result` is set once the member has run the request. A write has then been
+            // applied, even if its response could not be encoded or sent.
             _ if self.call.kv_result.get().is_some() => Outcome::Ok,
             Some(Ok(())) => Outcome::Ok,
             Some(Err(status)) if outcome_of(status) == Outcome::Denied => Outcome::Denied,
+            // The handler never started, so even a timeout had no effect.
             _ if !self.is_admitted => Outcome::Failed,
             Some(Err(status)) => outcome_of(status),
             None => Outcome::Unknown,

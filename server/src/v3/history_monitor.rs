@@ -23,7 +23,9 @@ pub(super) async fn run(api: &Api) {
         let now = Instant::now();
         let settings = &view.settings;
         samples.retain(|&(time, _)| now - time < EXPECTED_AGE.min(settings.history_age));
-        // The newest sample whose following changes have already left the history.
+        // Find the newest sample after which some change has already left the history
+        // (`view.oldest` is the oldest retained index). History then reaches back less far than
+        // that sample's age.
         let dropped = samples
             .iter()
             .rfind(|&&(_, index)| index + 1 < view.oldest.0);

@@ -70,6 +70,7 @@ pub(super) fn excerpt(descriptor: MessageDescriptor, request: &[u8]) -> Option<S
     let beginning = excerpt.copy(&descriptor, request)?;
     let mut text = complete(descriptor, beginning.into())?;
     if excerpt.is_cut {
+        // Reopen the JSON object, to add a field.
         text.pop();
         let comma = if text == "{" { "" } else { "," };
         write!(text, "{comma}\"request_bytes\":{}}}", request.len()).ok()?;

@@ -1,4 +1,7 @@
 //! Checks that compare the members' views: reachability, leadership and consistency.
+//!
+//! The input is a `Survey`, with a `Report` for each member. The output is the *findings* of
+//! `quoratectl doctor`, each with a severity and usually a fix.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +27,8 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     if let Some((_, newest)) = survey.running().max_by_key(|(_, status)| status.applied) {
         // Several clusters have no common leader.
         findings.extend((survey.clusters.len() <= 1).then(|| leader(survey)));
-        // Without a leader, the applied format may be that of an old checkpoint.
+        // Report the cluster format only if there is a leader. Without one, a restarted member has
+        // not applied its log again, and may show the format of an old checkpoint.
         findings.extend(survey.leader().map(|_| cluster_format(survey, newest)));
     }
     findings
@@ -32,8 +36,8 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
 
 /// Whether all endpoints serve the same cluster.
 fn identity(survey: &Survey) -> Vec<Finding> {
-    // Silent endpoints are reported only with a majority. Without one, the member list may be
-    // outdated, and they probably belong to the lost members.
+    // Endpoints that do not respond are reported only if the cluster has a majority. Without one,
+    // they probably belong to the lost members, and the member list may be too old to show that.
     let silent = survey.silent_endpoints.iter();
     let silent = silent.filter(|_| survey.has_majority()).map(|url| {
         let cause = format!("{url} does not respond, and could belong to another cluster");
@@ -148,7 +152,8 @@ fn unreachable_member(
     if let Some(fix) = tls_fix {
         return Finding::failure("member", cause, Advice::CorrectTls.with(fix));
     }
-    // Repairing the cluster would be wrong if it is the obsolete one.
+    // With several clusters, do not advise restarting the member: it may belong to the obsolete
+    // one.
     if survey.clusters.len() > 1 {
         let cause = survey.cluster_at(member).map_or(cause, |id| {
             format!("the client URL of {name} now belongs to a member of cluster {id}")
@@ -164,7 +169,8 @@ fn unreachable_member(
     };
     let links = survey.links_to(member);
     if links.iter().any(|(_, link)| link.connected) {
-        // Peers take a few seconds to notice a crash.
+        // A peer still has a connection to it. That proves little, because peers take a few seconds
+        // to notice a crash, so the advice covers both cases.
         let fix = format!(
             "if it is running, check its --advertise-client-urls and the firewall; otherwise \
              {restart}"

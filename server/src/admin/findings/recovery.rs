@@ -7,6 +7,10 @@
 //! Logs are ranked as in an election (Raft §5.4.1): by the term of the last entry, then by its
 //! index. The applied index would not do, because a member that restarts without a quorum applies
 //! nothing beyond its last checkpoint.
+//!
+//! The input is a `Survey`, the status that each member has reported, and the output is the
+//! *findings* of `quoratectl doctor`. A *forced* recovery restarts one survivor with
+//! `--force-new-cluster`. A member that is `repairing` has a corrupt log.
 
 use std::cmp::Reverse;
 
@@ -19,7 +23,8 @@ use crate::admin::status::MemberStatus;
 /// How long a write may be missing from the backup: five times its default `--interval`.
 const LAG_SECONDS_MAX: u64 = 10;
 
-/// The age of the backup is rounded to seconds twice, and the times of log entries are approximate.
+/// The tolerance when the measured lag is compared with the backup's reported age. That age is
+/// rounded to seconds twice, and the times of log entries are approximate.
 const ROUNDING_SECONDS: u64 = 3;
 
 /// What `doctor --from` found in a continuous backup.
@@ -33,14 +38,15 @@ pub enum Archive {
     },
 }
 
+/// The result of a trial restore of the backup's latest state.
 #[derive(Debug)]
 pub enum RestoreTest {
     /// A description of the restored state, and what it lacks.
     Passed(String, Lag),
-    /// It passed, but the cluster's log contradicts that state.
+    /// The restore worked, but the cluster's log contradicts the restored state.
     Diverged(String),
     Failed(String),
-    /// The store or a private key was not available.
+    /// The test could not run, because the backup's storage or a private key was not available.
     Undecided(String),
 }
 
@@ -65,8 +71,8 @@ pub struct Timeline {
     pub number: u32,
     /// An earlier timeline with writes that this one lacks.
     pub lacks: Option<String>,
-    /// Like `lacks`, but disregards the timelines' dates. It applies if this timeline's cluster is
-    /// running, and is therefore the newest.
+    /// Like `lacks`, but assumes that this timeline is the newest, whatever the dates say. That is
+    /// true if its cluster is running.
     pub lacks_if_running: Option<String>,
     /// The term and the log index of its last entry.
     pub last_entry: (u64, u64),
@@ -123,7 +129,8 @@ fn own_timeline<'a>(survey: &Survey, timelines: &'a [Timeline]) -> Option<&'a Ti
     own.max_by_key(|it| it.number)
 }
 
-/// The timeline to restore if no member is left.
+/// The timeline to restore if no member is left: the newest, unless it lacks writes of an earlier
+/// one. Then it is that earlier one.
 fn best_timeline(timelines: &[Timeline]) -> Option<&Timeline> {
     let newest = timelines.iter().max_by_key(|it| it.last_time_ms)?;
     let is_lacked = |it: &&Timeline| newest.lacks.as_ref() == Some(&it.name);
@@ -147,10 +154,11 @@ fn lost_data(
     timelines: &[Timeline],
     restore: Option<&RestoreTest>,
 ) -> Option<Finding> {
-    // The backup was listed before the members were queried, and holds only committed entries.
-    let leader = survey.leader().and_then(|it| it.status()?.last_index);
+    // The backup was listed before the members were queried, and holds only committed entries. So
+    // it can end beyond the leader's log only if the cluster has lost entries.
+    let leader_last_index = survey.leader().and_then(|it| it.status()?.last_index);
     let found = own_timeline(survey, timelines).and_then(|own| {
-        let is_ahead = leader.is_some_and(|index| own.last_entry.1 > index)
+        let is_ahead = leader_last_index.is_some_and(|index| own.last_entry.1 > index)
             || matches!(restore, Some(RestoreTest::Diverged(_)));
         own.lacks_if_running
             .as_ref()
@@ -174,8 +182,9 @@ fn lost_data(
     Some(Finding::failure("data", cause, fix).unhealthy())
 }
 
-/// Finds writes of the cluster that a forced recovery has replaced. The jump of the revision hides
-/// that they are missing. It is only a warning, because the operator may have accepted the loss.
+/// Finds writes that are in the backup of the old cluster, but that a forced recovery did not keep.
+/// Clients cannot notice the loss, because the recovery makes the revision jump ahead. It is only a
+/// warning, because the operator may have accepted the loss.
 fn abandoned_writes(survey: &Survey, timelines: &[Timeline]) -> Option<Finding> {
     let (cluster_id, kept) = survey
         .running()
@@ -256,8 +265,9 @@ fn restorable(survey: &Survey, timelines: &[Timeline], restore: Option<&RestoreT
     }
 }
 
-/// Withholds the ranking while a running member has not reported its log, which may be the most
-/// complete. A member that starts without a majority reports nothing for several election timeouts.
+/// A finding to show in place of [`best_copy`] while a running member has not reported its log,
+/// which may be the most complete. A member that starts without a majority reports nothing for
+/// several election timeouts.
 fn unranked_member(survey: &Survey) -> Option<Finding> {
     let is_ranked = |url| survey.running().any(|(it, _)| it.client_urls.contains(url));
     let mut closed = survey.closed_endpoints.iter();
@@ -267,9 +277,9 @@ fn unranked_member(survey: &Survey) -> Option<Finding> {
     Some(Finding::unknown("recovery", cause, Advice::Wait.with(fix)))
 }
 
-/// Withholds the ranking if the backup has a newer timeline of another cluster. The survivors have
-/// then probably returned after a recovery, and lack the writes of the cluster that replaced
-/// theirs.
+/// A finding to show in place of [`best_copy`] if the backup has a newer timeline of another
+/// cluster. The survivors have then probably returned after a recovery, and lack the writes of the
+/// cluster that replaced theirs.
 fn replaced(survey: &Survey, timelines: Option<&[Timeline]>) -> Option<Finding> {
     let (own, newest) = (
         own_timeline(survey, timelines?)?,
@@ -301,7 +311,7 @@ fn best_copy(
                              Then, only if a majority cannot come back";
 
     let mut ranked: Vec<(&Member, (u64, u64))> = Vec::new();
-    // A member with a corrupt log cannot be forced.
+    // A member with a corrupt log cannot start with `--force-new-cluster`, so it is not ranked.
     for (member, status) in survey.running().filter(|(_, status)| !status.repairing) {
         let Some(entry) = last_entry(status) else {
             let name = member.label();

@@ -9,10 +9,11 @@ use crate::admin::status::MemberStatus;
 /// its preallocated WAL segment.
 const FULL_BELOW_BYTES: u64 = 1 << 20;
 
-/// A slower 99th percentile delays writes noticeably.
+/// The limit for the 99th percentile of fsync latency. Beyond it, writes are noticeably delayed.
 const FSYNC_SECONDS_MAX: f64 = 0.064;
 
-/// Fewer slow fsyncs are outliers, even if a member that has just started has made no others.
+/// The fewest slow fsyncs that cause a warning. On a member that has just started, one outlier
+/// would otherwise decide the percentile.
 const SLOW_FSYNCS_MIN: u64 = 5;
 
 const CERTIFICATE_WARNING_DAYS: u64 = 30;
@@ -49,6 +50,7 @@ fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
         "enlarge the volume, or delete files outside the data directory; deleting keys or \
          lowering --history-bytes also helps",
     );
+    // Nearly full means below `free_min`, by default a tenth of the disk, but 128 MiB to 4 GiB.
     let threshold = |total: u64| free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30));
     let own = status.disk_free_bytes.zip(status.disk_total_bytes);
     // With a separate `--wal-dir`, report the disk that is closer to failing. `urgency` is lower

@@ -2,6 +2,9 @@
 //!
 //! This file accepts connections. Each connection and each request has its own task, so a panic in
 //! the h3 library cannot affect other clients.
+//!
+//! Connections count against a `Budget`, which limits their memory and number (see
+//! `crate::admission`). A *slot* is its permit for one open connection.
 
 mod frames;
 mod request;
@@ -41,7 +44,8 @@ const UNVALIDATED_MAX: usize = 64;
 const BACKLOG: usize = 4096;
 const BACKLOG_BYTES: u64 = 16 << 20;
 
-/// h3 and quinn keep a few bytes for each failed request until the connection ends.
+/// A connection is closed after this many failed requests, because h3 and quinn keep a few bytes
+/// for each until it ends.
 const FAILED_REQUESTS_MAX: u32 = 16_384;
 
 /// How long a stopping server keeps refusing new clients, so that they need not time out.
@@ -117,7 +121,9 @@ async fn accept(
     let handshakes = Arc::new(Semaphore::new(UNVALIDATED_MAX));
     loop {
         let incoming = endpoint.accept().await?;
-        // Packets with forged source addresses must not use up the slots, or evict connections.
+        // Packets with forged source addresses must not use up the slots, or evict connections. So
+        // while handshakes, slots or memory are scarce, a client must first prove its address with
+        // a QUIC Retry.
         let handshake = Arc::clone(&handshakes).try_acquire_owned();
         let is_scarce =
             handshake.is_err() || budget.free_slots() <= UNVALIDATED_MAX || !budget.is_plentiful();
@@ -186,7 +192,8 @@ async fn connection(
             () = session.connection.draining() => break,
         }
     }
-    // GOAWAY promises that later requests are not processed. h3 would still accept one of them.
+    // GOAWAY promises that later requests are not processed. h3 would still accept one of them, so
+    // they are taken from quinn directly and rejected, until the open requests have finished.
     timeout(HEAD_TIMEOUT, h3.shutdown(1))
         .await
         .unwrap_or(Ok(()))?;

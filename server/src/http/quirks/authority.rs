@@ -43,8 +43,9 @@ const INDEX_END: usize = DYNAMIC_INDEX + 128;
 /// `:authority` in Huffman code, which has only one valid encoding of a text.
 const HUFFMAN_NAME: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 
-/// The HPACK string `-`, which names no host. An entry with it is no larger than the client's, so
-/// the server's dynamic table keeps every entry that the client's has, at the same index.
+/// The HPACK string `-`, which names no host. Client and server each keep a dynamic table of recent
+/// fields, and evict the oldest by size. The replacement is no longer than the original, so the
+/// server never evicts an entry that the client still refers to, and the indexes stay the same.
 ///
 /// The exception is an empty value that a client adds to its table. If that client then fills the
 /// table to the last byte and uses the oldest entry, h2 closes the connection.
@@ -73,14 +74,16 @@ impl<S> LenientAuthority<S> {
 
 #[derive(Default)]
 struct Rewriter {
-    /// The start of a frame head, or of a header block.
+    /// Input that is held back because it is incomplete: the start of a frame head or of a header
+    /// block.
     held: Vec<u8>,
-    /// Where the next frame of that header block starts.
+    /// The offset in that header block up to which its frames have been examined.
     examined: usize,
-    /// The bytes to pass on before the next frame.
+    /// How many more bytes pass unexamined before the next frame begins.
     skip: usize,
-    /// Bit `n` is set if the `n`th newest entry of the dynamic table is named `:authority`.
-    /// Evictions need no tracking, as they move no other entry.
+    /// Bit `n` is set if the `n`th newest entry of HPACK's dynamic table is named `:authority`,
+    /// because a later field can take its name from that entry. Evictions need no tracking, as they
+    /// move no other entry.
     authorities: u128,
 }
 
@@ -128,7 +131,8 @@ impl Rewriter {
             let end = self.examined + FRAME_HEAD_BYTES + length;
             if !is_in_block || length > PAYLOAD_BYTES_MAX || end > BLOCK_BYTES_MAX {
                 if is_in_block {
-                    // The block may add unknown entries to the table.
+                    // This oversized block passes unscanned and may add entries to the dynamic
+                    // table, so the recorded positions are no longer valid.
                     self.authorities = 0;
                 }
                 (self.examined, self.skip) = (0, end);
@@ -184,6 +188,8 @@ impl Rewriter {
     /// Scans the fields from `start` on (RFC 7541 §6). Returns a copy of `payload` if it changes.
     fn replace_authorities(&mut self, payload: &[u8], start: usize) -> Option<Vec<u8>> {
         let (mut rest, mut output, mut copied) = (&payload[start..], Vec::new(), 0);
+        // `from` and `until` are suffixes of `payload`. The bytes between their starts become
+        // `with`.
         let mut replace = |from: &[u8], until: &[u8], with: &[u8]| {
             output.extend_from_slice(&payload[copied..payload.len() - from.len()]);
             output.extend_from_slice(with);

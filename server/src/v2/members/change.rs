@@ -85,7 +85,8 @@ impl Action {
                 let member = Member::unstarted(id, peer_urls.clone(), is_learner);
                 return Ok(document(StatusCode::CREATED, &member));
             }
-            // An update that changes nothing also succeeds in cluster format 1.
+            // Skip an update that changes nothing, so that it succeeds even in cluster format 1,
+            // which cannot update URLs.
             Self::Update(id, ref urls) if has_urls(node, id, urls) => {}
             Self::Update(id, ref urls) => {
                 let peer_urls = urls.clone();

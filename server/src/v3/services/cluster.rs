@@ -100,6 +100,7 @@ fn members(node: &Node, view: &View) -> Vec<pb::Member> {
     let members = membership.members().iter().map(|(id, info)| {
         let published = view.members.get(id);
         // A member that is added as a voter starts as a learner, and is promoted automatically.
+        // Until it has started, it is listed as a voter, as etcd would list it.
         let is_unstarted_voter = info.auto_promote && info.identity.is_none();
         pb::Member {
             id: id.0,

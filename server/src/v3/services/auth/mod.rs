@@ -84,7 +84,8 @@ pub(crate) async fn authenticate(
     call: &Call,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
-    // etcdctl allows a login two seconds, so a known outage must not use them up.
+    // Skip catching up if the member already knows that there is no leader. etcdctl gives a login
+    // only two seconds, and the attempt would waste much of that.
     if *call.api.availability.borrow() != Availability::Leaderless {
         try_catch_up(call.node()).await;
     }
@@ -119,7 +120,8 @@ pub(crate) async fn authenticate(
                 token,
             });
         }
-        // There is no secret yet after a restore, or if authentication was enabled through v2.
+        // The cluster has no secret to sign tokens with, as after a restore or if authentication
+        // was enabled through v2. Commit one, and start over.
         call.node().v3_ready().await.map_err(from_v3)?;
         let secret = token::new_secret(auth.revision());
         let permit = Permit::new(auth, Identity::User(&request.name), Need::User);
@@ -134,7 +136,8 @@ pub(crate) async fn authenticate(
 /// `None` if the cluster has no token secret yet.
 fn issue_token(call: &Call, auth: &Auth, user: &str) -> Result<Option<String>, Status> {
     let (node, options) = (call.node(), &call.api.options);
-    // In a lower format, the client's next request may reach a member that cannot read a JWT.
+    // Below cluster format 5, some members may run a release that cannot read a JWT, and the
+    // client's next request could reach one. So issue a native token until then.
     let is_jwt_readable = node.membership().format() >= ClusterFormat::V5;
     let token = match &options.jwt_key {
         _ if is_jwt_readable && options.is_verify_only => Err(jwt::VerifyOnly),
@@ -160,7 +163,8 @@ async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Arc<A
             _ => Ok(Arc::clone(permit.auth())),
         }
     };
-    // After a restart, the users and roles in the log that is not applied yet must agree too.
+    // A restarted member may not have applied its whole log again. The users and roles at the end
+    // of that log must allow the read too, or a restart could undo a revocation.
     if let Some(recovered) = call.node().recovered_auth() {
         check(recovered)?;
     }
@@ -183,7 +187,8 @@ async fn change(
     call: &Call,
     decide: &(dyn Fn(&Auth) -> Edits + Sync),
 ) -> Result<Option<pb::ResponseHeader>, Status> {
-    // An error from `decide` never reaches the log, so it must not rest on outdated users.
+    // Catch up first. An error from `decide` is returned without going through the log, so nothing
+    // else would notice that it rests on outdated users and roles.
     call.node().catch_up().await.map_err(from_request)?;
     // Changes to users and roles run one at a time. Only root may join that queue.
     call.caller.authorize_root(call.node()).await?;
