@@ -1,5 +1,8 @@
 //! The state machine of one v3 Watch stream. It assigns watch IDs, orders the responses, and
 //! cancels watches whose permission is revoked.
+//!
+//! The stream reaches its member's store through a `link`, and gets *notifications* back. *Credit*
+//! is flow control: the bytes that may still be sent to a watch. Busy watches gain *extra* credit.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -115,7 +118,7 @@ impl WatchSession {
         self.set.trim_credit(link);
     }
 
-    /// Rejects a create request for which the client has no memory.
+    /// Rejects a create request because the member cannot grant this client the memory for it.
     pub fn reject_busy(&mut self) {
         self.defer(Deferred::Reject(CancelReason::Busy));
     }
@@ -256,6 +259,7 @@ impl WatchSession {
         if filter.keys.is_empty() {
             return Err(CancelReason::EmptyRange);
         }
+        // As in etcd, an ID of 0 asks the server to assign the next free one.
         if id == 0 {
             while self.watches.contains_key(&self.next_id) {
                 self.next_id += 1;

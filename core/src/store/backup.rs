@@ -2,6 +2,10 @@
 //!
 //! A backup holds what clients stored. It omits what belongs to one cluster: members, settings,
 //! watch history and the results kept for retried requests.
+//!
+//! A *row* is a key-value pair in the store's tables on disk. The *head* row is the store's header,
+//! with the *state hash*: the wrapping sum of all rows' hashes. *System* (or *reserved*) rows hold
+//! v3 state under special names in the key table. *Cluster format* 3 is the first with v3 state.
 
 mod export;
 mod image;
@@ -312,16 +316,16 @@ impl RowBuilder {
             }
             rows.push(self.encode(&key, &row));
         }
-        // A new v2 TTL gets its lease ID from the index that grants it, so those IDs must still be
-        // free.
-        let revision = self.index.max(self.leases);
+        // The restored TTLs were numbered from 1 to `self.leases`. A later TTL gets the v2 index of
+        // its write as its number, so the index must be at least that high to avoid a collision.
+        let v2_index = self.index.max(self.leases);
         let head = |hash| {
             Row::Head(Arc::new(Head {
                 format: FORMAT,
                 applied: RESTORED_AT,
                 clock: ClusterTime::ZERO,
-                revision: V2Index(revision),
-                oldest: V2Index(revision.saturating_add(1)),
+                revision: V2Index(v2_index),
+                oldest: V2Index(v2_index.saturating_add(1)),
                 hash,
             }))
         };
@@ -342,6 +346,7 @@ impl RowBuilder {
                 return Err("the key is empty or too long");
             }
             Some(node) if *node.path != *kv.key => return Err("its path differs from its key"),
+            // The TTL of a key with a v3 lease is that lease's, which has its own record.
             Some(node) => self.add_node(Node {
                 ttl: node.ttl.filter(|_| kv.lease == 0),
                 ..node
@@ -352,6 +357,7 @@ impl RowBuilder {
         Ok(Key::new(
             KeyRow {
                 changed,
+                // Unused: `Key::new` takes the version from `meta`.
                 version: 0,
                 lease,
                 value: kv.value,

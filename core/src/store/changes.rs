@@ -2,6 +2,10 @@
 //!
 //! A *slice* is a run of consecutive history events. The open slice is saved as table rows, and a
 //! closed one as a file.
+//!
+//! A *checkpoint* writes the applied state to disk, and the *driver* is the caller that does this
+//! I/O. The *state hash* is the wrapping sum of all rows' hashes. It is saved in the *head* row,
+//! the store's header, which is itself hashed with that field set to 0.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -65,6 +69,7 @@ impl Changes {
             });
             (key.encode(), row)
         };
+        // `RowKey::Auth` is the first key after those of history events.
         let before = self.rows.range(..RowKey::Auth).map(encode);
         let after = self.rows.range(RowKey::Auth..).map(encode);
         // The rows of history events sort between `before` and `after`. They come in order too,
@@ -228,7 +233,7 @@ impl Store {
         }
     }
 
-    /// All rows except the events of closed slices.
+    /// All rows except the events of closed slices, with `hash` as the state hash in the head row.
     pub(super) fn rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
         let once = [
             (RowKey::Head, Row::Head(Arc::new(self.head(hash)))),

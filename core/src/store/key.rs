@@ -1,4 +1,8 @@
 //! The state of a key under both APIs, its row encoding, and the ordered table of all keys.
+//!
+//! A *row* is the saved form of a key. It has v3 fields from *cluster format* 3 on, the version of
+//! the stored data that introduced v3. A `ChangeId` is a v2 index (in its field `revision`) and a
+//! number `sub` within that change, which is always 0 for a key.
 
 use alloc::vec::Vec;
 use core::num::NonZeroU64;
@@ -36,7 +40,8 @@ pub(super) struct Key {
     /// The ID of its v2 TTL if `has_ttl`, otherwise of its v3 lease.
     lease: i64,
     has_ttl: bool,
-    /// Whether `value` is a [locator](super::Outline), which only a key from history can have.
+    /// Whether `value` is a [locator](super::Outline): a reference to a large value on disk. Only a
+    /// key that was restored from history can have one.
     pub(super) has_locator: bool,
 }
 
@@ -44,6 +49,7 @@ pub(super) struct Key {
 const _: () = assert!(size_of::<Key>() <= 72);
 
 impl Key {
+    /// The key of a row without v3 fields; see [`Origin::Legacy`].
     pub(super) fn legacy(row: KeyRow) -> Self {
         let (created, modified) = (
             row.changed.created().revision,
@@ -63,6 +69,8 @@ impl Key {
         }
     }
 
+    /// A key with the v3 fields `meta`, whose version replaces that of `row`. `by_v2` is whether
+    /// its last write came through v2.
     pub(super) fn new(row: KeyRow, meta: Meta, by_v2: bool) -> Self {
         let key = Self::legacy(row);
         Self {
@@ -75,7 +83,7 @@ impl Key {
         }
     }
 
-    /// The key that one side of an event describes.
+    /// The key that `node` describes, which is an event's state before or after its change.
     pub(super) fn from_node(node: &NodeState, meta: Meta, by_v2: bool) -> Self {
         let row = KeyRow {
             changed: Changed::new(node.created, node.modified),
@@ -89,8 +97,8 @@ impl Key {
     /// Decodes what `encode_into` has written. `None` if it is malformed.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (row, rest): (KeyRow, _) = postcard::take_from_bytes(bytes).ok()?;
-        // A `Key` does not keep `sub`, and the state hash is computed by encoding the `Key` again.
-        // The hash would therefore miss a corrupt `sub`.
+        // A `Key` does not keep `sub`, and loading verifies the state hash by encoding the `Key`
+        // again. The hash would therefore not reveal a corrupt `sub`, so it is checked here.
         if row.changed.created().sub != 0 || row.changed.modified().sub != 0 {
             return None;
         }
@@ -98,6 +106,7 @@ impl Key {
             return Some(Self::legacy(row));
         }
         let (create_revision, mod_revision, lease, by_v2) = encoding::take(rest).ok()?;
+        // A key cannot have both a v2 TTL and a v3 lease.
         if row.lease.is_some() && lease != 0 {
             return None;
         }
@@ -249,6 +258,7 @@ impl Keys {
             let count = count.min(ranks.len());
             tree.iter_from(ranks.end - count).take(count).peekable()
         });
+        // Merge the keys of the two trees.
         core::iter::from_fn(move || {
             let path = paths.next_if(|path| others.peek().is_none_or(|other| path.0 < other.0));
             path.or_else(|| others.next())
@@ -259,6 +269,7 @@ impl Keys {
         self.paths.bytes() + self.others.bytes()
     }
 
+    /// The cumulative bytes that writes have overwritten, removed or copied.
     pub(super) const fn displaced_bytes(&self) -> u64 {
         self.paths.displaced_bytes() + self.others.displaced_bytes()
     }

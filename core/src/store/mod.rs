@@ -17,6 +17,9 @@
 //! depends only on the entries, so two stores that applied the same ones have the same
 //! [`Store::hash`]. Every row change goes through `tracker`, which maintains that hash and the
 //! changes for the next checkpoint.
+//!
+//! An entry's `stamp` is its time on the replicated clock for TTLs (*cluster time*). A *node* is a
+//! key or a v2 directory. A *checkpoint* writes the changed rows to disk.
 
 mod advance;
 mod auth;
@@ -252,7 +255,8 @@ impl Store {
     }
 
     /// Applies a `Renew` entry, which restarts the TTLs granted at or after `since`. It is a new
-    /// leader's first entry, and so the earliest that can commit those grants.
+    /// leader's first entry. Grants that the old leader left uncommitted are committed only with
+    /// it, so their TTLs count from here.
     pub fn grant_anew(&mut self, id: LogId, stamp: ClusterTime, since: ClusterTime) {
         self.begin(id, stamp);
         self.leases
@@ -483,6 +487,7 @@ impl Store {
 
     /// Executes a command other than a v3 one, and returns its v2 event, if any.
     fn perform(&mut self, command: &Command) -> Result<Option<Arc<Event>>, StoreError> {
+        // `admitted` is the version of the users and roles under which the command was authorized.
         if command.admitted.is_some_and(|at| at != self.auth.changed()) {
             return Err(self.refusal(Refusal::AuthChanged));
         }
@@ -515,8 +520,8 @@ impl Store {
         };
         self.stats.count(&command.operation, outcome.is_ok());
         let events = u64::from(matches!(outcome, Ok(Some(_))));
-        // A removal takes a second index if a v3 key with the directory's path becomes visible to
-        // v2.
+        // An event advances the v2 index by one. Removing a directory can advance it by two,
+        // because a v3 key with the same path, which the directory hid from v2, then reappears.
         assert!(
             (before.plus(events)..=before.plus(2 * events)).contains(&self.v2_index),
             "the counter counts v2 events"

@@ -1,4 +1,7 @@
 //! v3 leases, which any number of keys can share. A v2 TTL is separate, and has its own ID space.
+//!
+//! Deadlines are in *cluster time*, the replicated clock. A `ChangeTracker` records changed rows in
+//! the state hash and for the next checkpoint.
 
 use alloc::vec::Vec;
 
@@ -23,7 +26,7 @@ pub(in crate::store) struct SharedLease {
 }
 
 impl SharedLease {
-    /// What a lease counts toward the quota.
+    /// What a lease counts toward the quota: the overhead of a key, plus its 8-byte ID.
     pub(super) const BYTES: u64 = NODE_OVERHEAD + 8;
 
     fn starting(ttl: i64, now: ClusterTime) -> Self {
@@ -51,6 +54,7 @@ impl SharedLease {
     }
 }
 
+// `BTree` requires these traits of its keys and values. Their default methods suffice here.
 impl ByteSize for SharedLease {}
 impl ByteSize for i64 {}
 impl ByteSize for ClusterTime {}
@@ -200,6 +204,7 @@ impl Store {
         since: ClusterTime,
     ) -> impl Iterator<Item = (ClusterTime, ClusterTime)> {
         let due = &self.keyspace.leases.due;
+        // The lowest possible entry with the deadline `since`. Time zero needs no search.
         let first = (since > ClusterTime::ZERO).then_some((since, i64::MIN));
         due.iter_from(first.map_or(0, |it| due.rank(&it)))
             .map(|&((deadline, _), renewed)| (deadline, renewed))

@@ -1,5 +1,9 @@
 //! The result of a v3 request. The replica only captures the state that a large range needs (see
 //! `source`), and the caller evaluates the range later, on another thread.
+//!
+//! That state is a `Source`: a [`View`], which is a snapshot of the keys, and the history that
+//! leads back from it to older revisions. History is stored in *slices*, of which older ones must
+//! be read from disk. A view may hold *locators*, which are references to large values on disk.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -121,6 +125,7 @@ impl Outcome {
                 body: Body::Written(parts),
             };
         }
+        // All parts are ready, so nothing is read from history and the reader is never called.
         let reply = assemble(
             parts,
             store_bytes,
@@ -249,7 +254,8 @@ impl Outcome {
         (reply, view)
     }
 
-    /// Extracts the outcome of the keepalive at `position` from that of its batch.
+    /// Keepalives are proposed in batches. Given the outcome of a batch, this returns that of the
+    /// keepalive at `position` in it, which is for the lease `id`.
     pub(crate) fn of_keepalive(&self, position: usize, id: i64) -> Self {
         let ttl = match &self.body {
             Body::Ready(Ok(Reply::Renewed(ttls))) => ttls.get(position).copied(),

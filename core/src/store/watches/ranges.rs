@@ -1,6 +1,11 @@
 //! The v3 side of [`Watches`]: cursors that count revisions, and credit in bytes.
 //!
-//! A revision is never split, so a watch can overdraw its credit by one revision.
+//! *Credit* is flow control: the bytes that may still be sent to a watch. A revision is never
+//! split, so a watch can overdraw its credit by one revision.
+//!
+//! A *live* watch is caught up, and is *offered* each new revision as it happens. Other watches
+//! scan history, which has one *row* for each changed key. A *stream* is one client's gRPC stream
+//! of watches, and a *step* is one bounded turn of the member's event loop (see `work`).
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -197,7 +202,8 @@ impl Watches {
                 .inspect(|_| visited += 1);
             let mut behind = watches.next().copied();
             if behind.is_some_and(|first| self.is_caught_up(first)) {
-                // Only a stream that may be ready costs more than one lookup.
+                // The first watch has caught up, so all the others must be checked too. Only this
+                // takes from the budget: one unit for every four watches.
                 if !self.fan_outs[Api::V3 as usize].work.has_budget() {
                     self.ranges.owes_progress = true;
                     return true;
@@ -220,7 +226,8 @@ impl Watches {
         self.first_unoffered(&self.cursors[&watch]) == position(self.ranges.seen + 1)
     }
 
-    /// Marks the batch that a scan has queued at `queued`, if it has brought `watch` up to date.
+    /// If a scan has made `watch` live, sets `caught_up_at` in the batch that this scan has added
+    /// to `Ranges::ready`, at the position `queued`.
     pub(super) fn mark_caught_up(&mut self, watch: WatchId, queued: usize) {
         let cursor = &self.cursors[&watch];
         let (is_live, next) = (cursor.state == State::Live, self.first_unoffered(cursor));
