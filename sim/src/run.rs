@@ -1,4 +1,8 @@
-//! Runs one seed or plan and reports the result.
+//! Runs one simulation and reports the result.
+//!
+//! A run is given either by a seed, from which faults and operations are drawn, or by a plan, which
+//! lists them. *True time* is the simulation's exact time, as opposed to a node's clock. A *step*
+//! is one event. A *coverage mark* is a rare situation whose occurrence is tracked.
 
 use std::any::Any;
 use std::fmt;
@@ -55,7 +59,7 @@ impl Default for Instrumentation {
 pub struct Report {
     /// Its name.
     pub run: Run,
-    /// The hash of its trace.
+    /// A hash of all its events, which is equal for identical runs.
     pub hash: u128,
     /// The number of events.
     pub steps: u64,
@@ -67,7 +71,8 @@ pub struct Report {
     pub snapshots: u64,
     /// The number of faults of each kind.
     pub counters: Counters,
-    /// The black-box checker's partition counts.
+    /// Statistics of the black-box checker, which checks the clients' histories in partitions
+    /// (independent groups of keys).
     pub tally: PartitionCounts,
     /// The coverage marks reached.
     pub marks: Marks,

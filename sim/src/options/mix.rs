@@ -77,7 +77,8 @@ pub struct Mix {
 }
 
 impl Mix {
-    /// The mix of one run: a random half of the kinds is off.
+    /// The mix of one run: a random half of the kinds is off. `timeout_max` is the longest election
+    /// timeout, which is the unit for TTLs.
     #[must_use]
     pub fn new(profile: Profile, timeout_max: Duration, draw: &mut Draw) -> Self {
         let mut weights = Kind::ALL.map(|(_, weight)| {
@@ -137,6 +138,7 @@ impl Mix {
         for number in 0..self.keys {
             let mut draw = seed.draw(Purpose::Keys, number, 0);
             let mut path = Path::root();
+            // The minimum of two draws favors shallow paths.
             for _ in 0..draw.between(1, 5).min(draw.between(1, 5)) {
                 path = path.child(draw.pick(&NAMES).as_bytes());
             }

@@ -13,11 +13,10 @@
 //! write transactions read past revisions only if the run reaches no history limit, because the
 //! model cannot predict whether such a limit fails the transaction.
 //!
-//! Nine runs in ten use the server's own resource limits and thresholds
-//! (`world/policy.rs`). The seed only lowers them, so that a short run reaches
-//! them. Three in four start in cluster format 5 (a format is a feature level of the whole
-//! cluster), and most others upgrade under faults. Half of the links report a round trip of at
-//! least 2 or 30 ms, to run the code for distant members.
+//! Nine runs in ten use the server's own resource limits and thresholds (`world/policy.rs`),
+//! lowered at random so that a short run reaches them. Three in four start in cluster format 5 (a
+//! format is a feature level of the whole cluster), and most others upgrade under faults. Half of
+//! the links report a round trip of at least 2 or 30 ms, to run the code for distant members.
 
 pub(crate) mod mix;
 mod profiles;

@@ -1,4 +1,8 @@
 //! The cluster size, faults and limits that each profile sets on top of the random options.
+//!
+//! Each fault comes with its intensity in percent. `add_faults` keeps the run's other random
+//! faults, and `use_only_faults` turns them off. `think` is a client's mean pause between
+//! operations, and `draw` is a seeded random stream. [`Profile`] describes the aim of each profile.
 
 use std::time::Duration;
 
@@ -12,7 +16,7 @@ impl Options {
     /// Enables membership changes.
     fn add_churn(&mut self, draw: &mut Draw) {
         self.members = *draw.pick(&[1, 2, 3, 3, 3, 4, 5]);
-        // Changes need a responsive quorum, so other faults are rarer than in the swarm.
+        // Membership changes need a responsive quorum, so turn off 40% of the other faults.
         for kind in kinds() {
             if draw.percent(40) {
                 self.set_intensity(kind.fault, 0);
@@ -25,6 +29,7 @@ impl Options {
             self.set_intensity(kind.fault, if is_on { intensity } else { 0 });
         }
         self.set_intensity(Fault::BIT_ROT, *draw.pick(&[0, 100, 100]));
+        // Spread the operations over 50 election timeouts.
         let operations = draw.between(150, 400);
         self.think = Duration::from_nanos(
             nanos(self.election_timeout_max()) * 50 * self.clients as u64 / operations,
@@ -120,8 +125,8 @@ impl Options {
             Profile::Rot => {
                 self.members = *draw.pick(&[3, 3, 5]);
                 self.target_overwritten_entries(draw.between(40, 95));
-                // An idle WAL records its end (the seal). Do that early, so that even the last
-                // record may be corrupted, and keep log tails similar.
+                // A corrupt last record is detectable only after the idle WAL has recorded where it
+                // ends (the seal). Seal early, so that the last record can be a target too.
                 self.config.seal_after = Duration::from_millis(draw.between(5, 40));
                 self.clients = self.clients.min(4);
                 self.operations = draw.between(100, 300);

@@ -1,4 +1,8 @@
 //! Runs a range of seeds in parallel and aggregates the results.
+//!
+//! Such a series is a *sweep*. A profile is a preference for certain faults and loads: `swarm`
+//! mixes them at random, and the others each focus on one area. A *churn* run changes its members.
+//! A *coverage mark* is a rare situation that a long sweep must reach.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +26,7 @@ pub struct Totals {
     pub failed: u64,
     /// The number of events.
     pub steps: u64,
-    /// True time in all of them.
+    /// The simulated time of all runs.
     pub simulated: Duration,
     /// Real time on all threads.
     pub real: Duration,
@@ -32,7 +36,8 @@ pub struct Totals {
     pub entries: u64,
     /// Snapshots installed.
     pub snapshots: u64,
-    /// The black-box checker's partition counts.
+    /// Statistics of the black-box checker, which checks the clients' histories in partitions
+    /// (independent groups of keys).
     pub tally: PartitionCounts,
     /// The number of faults of each kind.
     pub counters: Counters,
@@ -136,7 +141,8 @@ pub fn sweep(
     totals.into_inner().expect("the lock is not poisoned")
 }
 
-/// Reruns a failure through `rerun` with logging enabled, to add its last events.
+/// Reruns a failure through `rerun` with logging enabled, to add its last events. If the rerun
+/// passes, the simulation is not deterministic, which is reported as a violation of X1.
 #[must_use]
 pub fn with_last_events(
     failure: &Failure,
@@ -185,7 +191,8 @@ pub fn default_run(seed: u64) -> Run {
     }
 }
 
-/// The profile for a seed of the default sweep, apart from churn.
+/// The profile for a seed of the default sweep, apart from churn. Every fifth seed takes the next
+/// of the focused profiles in turn, and the others take `swarm`.
 #[must_use]
 pub fn default_profile(seed: u64) -> Profile {
     let focused_profiles = &Profile::ALL[1..];

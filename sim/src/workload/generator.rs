@@ -1,4 +1,9 @@
-//! Generates random operations on a key space small enough to cause conflicts.
+//! Generates the random v2 operations of simulated clients, on a key space small enough to cause
+//! conflicts.
+//!
+//! `draw` is a seeded random stream, and a [`Mix`] has one run's weights for the kinds of
+//! operation. K8 is the ID of the fault that sends large requests. A *refresh* is a put with
+//! `Content::Kept`, which changes only the TTL.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -149,7 +154,8 @@ impl PlannedRequest {
         if draw.one_in(80) {
             command.operation = Operation::Authorize(edits(tag, draw));
         }
-        // Servers attach the version of users and roles that authorized a write. It may be stale.
+        // A server attaches the index of the users and roles under which it authorized a write. Do
+        // the same with the last one that the client has seen, which may be stale.
         if draw.one_in(4) {
             command.admitted = Some(memory.authorized);
         }
@@ -209,7 +215,8 @@ impl Memory {
         }
     }
 
-    /// Sometimes adds the missing condition for a known key, so that only one of the two may hold.
+    /// Sometimes makes a comparison of a known key test both the value and the index, to cover the
+    /// case in which only one of the two conditions holds.
     fn add_condition(&self, path: &Path, compare: &mut Compare, draw: &mut Draw) {
         if let Some((value, modified)) = self.seen.get(path)
             && draw.one_in(3)
@@ -395,7 +402,7 @@ pub fn generate(
     }))
 }
 
-/// The key for which the clients of a mixed run compete by compare-and-swap.
+/// The key for which v2 and v3 clients compete by compare-and-swap, in runs that have both.
 pub(super) fn contended_key() -> Path {
     Path::root().child(b"lock")
 }

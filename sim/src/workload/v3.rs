@@ -1,4 +1,8 @@
 //! Generates v3 requests on the keys that the v2 clients use, and on a few that v2 cannot name.
+//!
+//! `draw` is a seeded random stream. In `match draw.below(n)`, each arm's share of the `n` values
+//! is its probability, and a value that is repeated in `pick` is that much more likely. The model
+//! is the reference implementation that predicts each response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -92,7 +96,7 @@ pub(super) struct Generator<'a> {
     pub tag: String,
     /// The extra bytes of the first value, for a large request (K8).
     pub padding: usize,
-    /// Whether no history limit is reached in this run.
+    /// Whether the run's history limits are so high that only a compaction drops old revisions.
     pub keeps_history: bool,
     /// Whether the run has purge requests, which erase old values from disk.
     pub purges: bool,
@@ -126,8 +130,10 @@ const KINDS: [(u64, Kind); 16] = [
 ];
 
 impl Generator<'_> {
-    /// Generates the next operation. `run_draw` gives the same numbers throughout a run, and scales
-    /// or disables each kind of request.
+    /// Generates the next operation. `run_draw` gives the same numbers throughout a run, and so
+    /// scales or disables each kind of request for the whole run. `id` is the request ID for a
+    /// write, and `authorized` is the index of the last change to users and roles that the client
+    /// has seen.
     pub(super) fn generate(
         &mut self,
         run_draw: &mut Draw,
@@ -171,9 +177,9 @@ impl Generator<'_> {
         };
         let is_grant = matches!(request, Request::Grant { .. });
         let is_write = Access::of_v3(&request) == Access::Write;
-        // The store ignores the user of these requests, so that field can carry the tag that
-        // identifies them in the log. Their content cannot: grants are rewritten, compactions may
-        // be automatic, and purges may repeat.
+        // The checker must find each request in the log. Most are recognized by their content, but
+        // a grant is rewritten before it is logged, a compaction may be automatic, and a purge may
+        // repeat. The store ignores the user of these three, so that field carries the unique tag.
         let has_user = is_grant || matches!(request, Request::Compact(_) | Request::Purge(_));
         let user = has_user.then(|| self.tag.clone());
         PlannedRequest::Write(Arc::new(Command {
@@ -391,11 +397,13 @@ impl Generator<'_> {
         }
     }
 
+    /// A transaction that may write, nested at most `levels` deep.
     fn write_txn(&mut self, levels: u8) -> Op {
         Op::Txn(self.txn(|it| match it.draw.below(8) {
             0 if levels > 1 => it.write_txn(levels - 1),
             1 => it.delete(),
-            // The model cannot predict whether a history limit fails the transaction.
+            // Read a past revision only if history is kept. Otherwise a history limit may have
+            // dropped it, and the model cannot predict whether the transaction then fails.
             2 | 3 => Op::Range(it.range(it.keeps_history)),
             _ => it.put(),
         }))
@@ -405,7 +413,9 @@ impl Generator<'_> {
         self.txn(|it| Op::Range(it.range(true)))
     }
 
-    /// A transaction that goes through the log but changes nothing, so it can read any revision.
+    /// A transaction that goes through the log because of its delete, but changes nothing, as that
+    /// key never exists. The state is the same whether or not it fails, so it can read any
+    /// revision.
     fn logged_read(&mut self) -> Op {
         let mut txn = self.read_txn();
         txn.success.push(Op::Delete(Delete {

@@ -1,4 +1,8 @@
 //! The storage device: which sectors and file names are durable, and which survive a crash.
+//!
+//! A job is a list of disk operations that a node issues together. A *record* is one write,
+//! remembered so that corruption faults can target it. A `FaultSite` decides which faults apply, a
+//! `Draw` is a seeded random stream, and codes such as D11 are IDs of faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -336,6 +340,7 @@ impl StoredFile {
         // `Loss::Tail` loses every write from a random one onward.
         let mut sorted = Vec::from_iter(volatile.values().map(|(order, _)| *order));
         sorted.sort_unstable();
+        // The write order from which on sectors are lost, or `u64::MAX` for none.
         let lost_from = match loss {
             Loss::Tail if !sorted.is_empty() => sorted[draw.index(sorted.len())],
             Loss::All => 0,
@@ -359,6 +364,7 @@ impl StoredFile {
                 };
                 self.bytes[start + old.start..start + old.end].copy_from_slice(&before[old]);
             } else if lost {
+                // Attribute the loss to the fault that allowed it.
                 site.count(match loss {
                     _ if dropped.contains(&sector) => Fault::SYNC_ERROR,
                     Loss::Subset => Fault::REORDERED_WRITES,
@@ -368,6 +374,7 @@ impl StoredFile {
                 self.bytes[start..start + before.len()].copy_from_slice(&before);
             }
         }
+        // An unsynced change of the file's length can be lost too.
         let keeps_len = loss == Loss::Nothing || (loss == Loss::Subset && draw.percent(50));
         if !keeps_len && self.synced_len < self.bytes.len() {
             self.bytes.truncate(self.synced_len);

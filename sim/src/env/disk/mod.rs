@@ -3,6 +3,11 @@
 //! A process sees its own writes at once (`view`). They reach the device (`device`) when their job
 //! completes in virtual time. A crash applies a prefix of the job and keeps an arbitrary subset of
 //! the unsynced sectors, some of them torn.
+//!
+//! A *job* is a list of operations that a node issues together. The *reserve* is space that a
+//! member holds back, and releases to finish its work on a full disk. The codes are IDs of faults:
+//! D10 is an unreadable sector, D11 a failed fsync, D12 a full disk, and D16 a member that runs the
+//! production storage code on another model, `SimFileSystem`.
 
 mod corruption;
 mod device;
@@ -172,7 +177,7 @@ impl Disk {
         (self.full, self.free_bytes) = (true, Some(bytes));
     }
 
-    /// Whether there is no space at all, even for the tables.
+    /// Whether there is no space at all, even for a checkpoint of the store.
     #[must_use]
     pub fn has_no_space(&self) -> bool {
         self.full && self.free_bytes == Some(0)
@@ -282,7 +287,8 @@ impl Disk {
         }
     }
 
-    /// May evict the data that a failed fsync dropped (D11) from the page cache.
+    /// If the last failed fsync (D11) was chosen to have this effect, evicts the data that it
+    /// dropped from the page cache, so that reads return the old contents again.
     pub fn evict_dropped_data(&mut self) {
         if std::mem::take(&mut self.evicts_dropped_data) {
             self.device.evict_dropped_sectors();

@@ -4,7 +4,8 @@
 //! entries, and tears writes. The volume can fill up, operations on one kind of file can fail, and
 //! the process can die after any operation. Operations take no time: the caller delays whole steps.
 //!
-//! A *change* is any operation but a read. A *table store* is the model of fjall in `rows.rs`.
+//! A *change* is any operation but a read. A *table store* is the model, in `rows.rs`, of fjall,
+//! the LSM-tree database that holds a member's checkpoints.
 
 mod rows;
 mod tree;
@@ -115,6 +116,7 @@ struct State {
     changes_left: Option<u64>,
     /// The number of changes after which `copied` is taken.
     changes_until_copy: Option<u64>,
+    /// A copy of the volume in the middle of a step, on which recovery can be tested.
     copied: Option<Box<Self>>,
     failure: Option<Failure>,
     /// The operations so far, and those that failed with `EIO`.
@@ -308,6 +310,7 @@ impl SimFileSystem {
             state.changes_left = state.changes_left.map(|left| left - 1);
         }
         let applies = |it: &Failure| it.kind == kind && it.operation == operation;
+        // Hashing the operation's number gives a repeatable choice without a random stream.
         if let Some(failure) = state.failure.filter(applies)
             && xxh3_64(&state.operations.to_le_bytes()) % 100 < failure.percent
         {
@@ -368,6 +371,7 @@ impl State {
         Ok(())
     }
 
+    /// Updates the used and free space for a file whose size goes from `before` to `after`.
     fn account(&mut self, kind: FileKind, before: u64, after: u64) {
         self.used = self.used + after - before;
         if let Some(free) = self.pool(kind) {
@@ -461,6 +465,8 @@ impl FileSystem for SimFileSystem {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.begin(FileKind::of(to), Operation::Name)?;
         let (inode, replaced) = (state.tree.find(from)?, state.tree.find(to));
+        // Within one directory, a rename is one atomic change. Between two, it is an addition and a
+        // removal, which a power cut can separate.
         if from.parent() == to.parent() {
             state.tree.change(to, Some(from), Some(inode))?;
         } else {

@@ -1,4 +1,10 @@
-//! Breadth-first exploration, so that the first failure found is a shortest one.
+//! Explores every order of events in a small cluster, as a model checker does. The search is
+//! breadth-first, so that the first failure found is a shortest one.
+//!
+//! A state consists of the members, the messages in flight to each (its inbox), the state of the
+//! property checkers, and what remains of the budget, which limits how often each kind of event may
+//! occur. An event is `slow` if the disk write that it causes stays in flight. `budget.late` keeps
+//! obsolete and useless messages deliverable; without it they are discarded, to save states.
 //!
 //! Member states, checker states, messages and inboxes are interned. A `u32` named `member`,
 //! `checker_state`, `message` or `inbox` is the ID of such a value.
@@ -121,6 +127,8 @@ impl Search {
     }
 
     pub(super) fn run(mut self) -> Report {
+        // `states` is also the queue: `next` is its head, and the current depth ends at
+        // `level_end`.
         let (mut next, mut depth, mut level_end) = (0, 0, 1);
         let mut failure = None;
         while next < self.states.len() && self.states.len() < self.budget.states {
@@ -220,8 +228,8 @@ impl Search {
         ]
     }
 
-    /// The messages that have an effect on a member. The others stay in the inbox, since losing a
-    /// message allows no behavior that delaying it does not.
+    /// The messages that have an effect on a member. The others stay in the inbox. No event loses a
+    /// message: never delivering it has the same result, and the search covers that.
     fn effective_messages(
         &mut self,
         state: &State,
@@ -315,7 +323,8 @@ impl Search {
         self.intern_inbox(remaining)
     }
 
-    /// Whether a message is obsolete, given the member's durable term.
+    /// Whether a message is from a term that the member has durably left behind. Always false under
+    /// `budget.late`.
     fn is_obsolete(&self, message: u32, member: u32) -> bool {
         let message = &self.messages.get(message).message;
         let durable = self.members.get(member).hard_state();
@@ -343,6 +352,7 @@ impl Search {
         );
         let mut useless = discardable.useless.clone();
         for (message, step) in &discardable.answered {
+            // The request is useless if each response is already in flight, or has no effect.
             let is_known = step.sent.iter().all(|&(to, response)| {
                 self.inboxes
                     .get(state.inboxes[to])
@@ -464,8 +474,8 @@ impl Search {
             ..Outcome::default()
         };
         self.handle(&mut after, node_index, event, &mut checks, &mut outcome)?;
-        // The checker state includes the disks, so durability (R11) is checked once per checker
-        // state.
+        // Check that committed data would survive a power loss (property R11). The checker state
+        // includes what is on the disks, so this result can be cached with the rest.
         let images: Vec<Image> = (0..MEMBERS)
             .map(|other| {
                 let member: &Member = self.members.get(state.members[other]);

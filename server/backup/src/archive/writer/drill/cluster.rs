@@ -1,5 +1,8 @@
 //! Model clusters for the drill, a simulation test of the backup writer. Each serves a real store,
 //! and has a plain map to compare restores with.
+//!
+//! A `Mark` identifies a state by its log position, v2 index, v3 revision and time. `now` is the
+//! drill's true time, and a clock's `offset_ms` is its error.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -43,6 +46,7 @@ impl State {
         std::iter::successors(Some(self), |state| state.parent.as_deref())
     }
 
+    /// Whether `earlier` is this state or one of its ancestors.
     pub(super) fn includes(&self, earlier: &Self) -> bool {
         self.history().any(|state| std::ptr::eq(state, earlier))
     }
@@ -139,6 +143,7 @@ impl Cluster {
         self.append(now, 0, Payload::Command(Arc::new(command)), keys);
     }
 
+    /// Starts a new term, with the new leader's empty entry.
     pub(super) fn elect(&mut self, now: Duration) {
         self.append(now, 1, Payload::Empty, self.disks.state.keys.clone());
     }
@@ -148,7 +153,8 @@ impl Cluster {
         self.offsets.push((now, offset_ms));
     }
 
-    /// `--force-new-cluster` on a lone member of 0.2.0, which keeps its ID and its retained log.
+    /// `--force-new-cluster` on a single member of quorate 0.2.0. It raises the v2 index outside
+    /// the log, but keeps the cluster ID and the retained log.
     pub(super) fn force(&mut self, now: Duration) {
         self.disks.store.skip_lost_writes(START, START);
         self.elect(now);
@@ -160,6 +166,7 @@ impl Cluster {
             self.drop_log();
         }
         let store = &mut self.disks.store;
+        // Despite its name, `Store::revision` is the v2 index.
         store.advance_restored(store.revision().0 + distance);
         self.elect(now);
     }
@@ -244,7 +251,7 @@ impl Cluster {
         }
     }
 
-    /// The state that a restore claims to have reached.
+    /// The state after the entry at `position`, if the cluster ever had that entry.
     pub(super) fn find(&self, position: LogPosition) -> Option<&Rc<State>> {
         let mut states = self.states.iter().map(|(_, state)| state);
         states.rfind(|state| state.mark.position == position)

@@ -1,5 +1,10 @@
 //! The event loop of the drill, a simulation test of the backup writer: virtual time, the backup
 //! processes, and the effects of their actions.
+//!
+//! Each process is the writer's real state machine. It returns actions, which the loop performs on
+//! model clusters and a model store (`bucket`) after a random delay. The store's files are called
+//! objects. The checker's `damage` counts events that spoil the archive without the writer's
+//! knowledge; a process's claims are verified only if it has listed the archive since the last one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -154,7 +159,7 @@ impl World {
 
     fn step(&mut self) -> Result<(), String> {
         let ((at, _), event) = self.events.pop_first().expect("the writes never end");
-        // No two events share an instant, so no two entries share a stamp.
+        // Advance by at least 10 µs, so that no two log entries get the same stamp (cluster time).
         self.now = at.max(self.now + Duration::from_micros(10));
         match event {
             Event::Write => self.write(),
@@ -170,7 +175,9 @@ impl World {
             Event::Deliver(id, lane, outcome) => {
                 if let Some(now) = self.moment(id) {
                     self.log(format_args!("{id} gets {outcome:?}"));
-                    // Only a listing after the acknowledgement can show that an object is lost.
+                    // If the object was lost before its write is acknowledged, an earlier listing
+                    // cannot have told the writer so. Count the damage again, to require a later
+                    // listing.
                     if let Outcome::Session(SessionOutcome::LogWritten(Ok(object))) = &outcome
                         && self.checker.damage > 0
                         && !self.bucket.objects().contains(object)
@@ -239,6 +246,7 @@ impl World {
         })
     }
 
+    /// Schedules the process's new actions, checks its claims, and sets its next wake-up.
     pub(super) fn poll(&mut self, id: u64) -> Result<(), String> {
         let Some(now) = self.moment(id) else {
             return Ok(());
@@ -340,7 +348,8 @@ impl World {
             return Ok(failure(&action));
         }
         if matches!(action, StoreAction::WriteFull { lost: Some(_), .. }) {
-            // A jump of the clocks can shorten a small retention, which is a loss too.
+            // The writer is recording that objects were deleted too early. That is justified only
+            // after damage, or after a jump of the clocks, which can shorten a small retention.
             let has_jumped = self.clusters.iter().any(|it| it.offsets.len() > 1);
             if self.checker.damage == 0 && !has_jumped {
                 return Err("it reports a loss, but only expired objects were deleted".into());
@@ -357,6 +366,7 @@ impl World {
         ) = &outcome
         {
             self.check_written(id, object)?;
+            // An unreliability of `n` affects one write in `n`, in one of two ways.
             match self.bucket.unreliability.map(|it| self.rng.below(2 * it)) {
                 // The write took effect, but is reported as failed.
                 Some(0) => return Ok(lost_response),
@@ -383,6 +393,7 @@ impl World {
     }
 }
 
+/// The outcome of `action` if the store fails.
 fn failure(action: &StoreAction) -> Outcome {
     let error = other("the store failed");
     Outcome::Session(match action {
