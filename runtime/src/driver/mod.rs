@@ -1,6 +1,9 @@
 //! The event loop that owns the replica: feeds it the inbox and dispatches its outputs.
 //!
-//! One iteration of the loop is called a *round*.
+//! One iteration of the loop is called a *round*. The *replica* is the state machine of
+//! `quorate_core` ("core"): Raft and the store, without I/O. *Mail* is a message in the inbox, from
+//! a client request, a peer or a worker thread. A *checkpoint* saves the applied state to disk, so
+//! that the WAL can be trimmed.
 
 mod backup_log;
 mod diagnostics;
@@ -64,7 +67,7 @@ pub(crate) struct Driver {
     workers: Workers,
     pending: PendingRequests,
     streams: WatchStreams,
-    /// The requests for a report in the current batch of mail.
+    /// The requests for a status report in the current batch of mail: see `send_reports`.
     view_requests: Vec<oneshot::Sender<View>>,
     diagnostics_requests: Vec<oneshot::Sender<Diagnostics>>,
     checkpoint: Option<RunningCheckpoint>,
@@ -80,17 +83,22 @@ pub(crate) struct Driver {
     snapshots: Snapshots,
     traffic: Traffic,
     membership: MembershipState,
+    /// What has been logged about this member's ability to keep up with requests.
     fitness: fitness::Logged,
+    /// The hash of the store at recently applied log indexes.
     recent_hashes: VecDeque<(Index, u128)>,
+    /// The comparison of state hashes with other members, which detects corruption.
     hashes: hash_check::HashCheckState,
+    /// The recording of wall-clock times for log entries.
     times: times::TimesState,
+    /// How far the applied entries have been queued for a continuous backup.
     backup_cursor: backup_log::Cursor,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
     /// The leader as of the previous round.
     leader: Option<NodeId>,
     leader_changed_at: Instant,
-    /// When shutdown was requested. Core is finishing its pending work since then.
+    /// When shutdown was requested. Core has been finishing its pending work since then.
     stop: Option<Instant>,
 }
 
@@ -173,6 +181,7 @@ impl Driver {
         self.report_rollback();
         self.report_slow_checkpoint(now);
         self.publish_store_stats();
+        // `round_max` is half the heartbeat interval. Only a leader sends heartbeats.
         let heartbeat_interval = self
             .replica
             .raft()
@@ -226,8 +235,12 @@ impl Driver {
         .min()
     }
 
+    /// Handles one piece of mail. Most kinds become an input for the replica; the rest return
+    /// early.
     fn handle_mail(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
+        // How soon this request fails if the member cannot keep up, so its client tries another.
         let failover = mail.failover();
+        // The last argument of `pending.add` says whether the request is a read.
         let input = match mail {
             Mail::Propose { command, reply, .. } => Input::Propose {
                 request: self.pending.add(now, reply, false),
@@ -322,6 +335,8 @@ impl Driver {
         Ok(())
     }
 
+    /// Handles a message or a connection event from the peer transport. A `permit` counts a message
+    /// against the bytes that its sender may have unprocessed at this member.
     fn handle_arrival(&mut self, now: Instant, arrival: Arrival) {
         match arrival {
             Arrival::Message {
@@ -441,6 +456,8 @@ impl Driver {
             self.shared.auth.store(Arc::clone(auth));
             self.shared.auth_changes.send_replace(());
         }
+        // After a restart, the log may have changes of users and roles that are not applied yet.
+        // Forget them once the last one is applied, or can no longer be committed.
         if let Some(recovered) = &*self.shared.recovered_auth.load()
             && recovered.is_settled(self.replica.store().applied())
         {
@@ -449,6 +466,8 @@ impl Driver {
     }
 
     fn handle_output(&mut self, now: Instant, output: Output) {
+        // The data about to be written may need a newer format. The workers record that in the data
+        // directory first, so that an older release refuses to open it.
         if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
             self.shared
                 .storage
@@ -485,6 +504,7 @@ impl Driver {
             }
             Output::Reply { request, result } => {
                 self.finish_join(request, &result);
+                // A store error, such as a missing key, is a normal answer and not a failure.
                 if matches!(&result, Err(error) if !matches!(error, RequestError::Store { .. })) {
                     let metrics = &self.shared.metrics.raft;
                     if self.pending.is_read(request) {
@@ -570,7 +590,7 @@ impl Driver {
         let status = &view.status;
         metrics.raft.publish(status, self.shared.inbox.len());
         metrics.v3.publish(now, &self.replica);
-        let (keys, _, _) = view.counts;
+        let (keys, ..) = view.counts;
         let watchers = self.streams.len();
         metrics
             .store

@@ -21,8 +21,8 @@ const DRIFT_MAX_MS: u64 = 100;
 const CLOCK_READ_GAP_MAX: Duration = Duration::from_millis(5);
 const CLOCK_READ_ATTEMPTS_MAX: usize = 3;
 
-/// A span lasts about the history's retention time divided by this, so that a new span begins in
-/// every long idle period.
+/// A span lasts about the history's retention time divided by this. The first entry after a longer
+/// idle period therefore starts a new span, which records the revision that the store had.
 const SPANS_PER_HISTORY: u32 = 16;
 const SPAN_LENGTH_MIN: Duration = Duration::from_secs(1);
 
@@ -30,9 +30,11 @@ const SPAN_LENGTH_MIN: Duration = Duration::from_secs(1);
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct TimesState {
-    /// The store's position after the previous round.
+    /// The last applied entry as of the previous round (iteration of the event loop).
     applied: LogId,
+    /// The stamp of that entry.
     clock: ClusterTime,
+    /// The v3 revision after that entry.
     revision: i64,
     /// The last span that this member started.
     own_span: Option<Span>,
@@ -70,8 +72,8 @@ impl Driver {
         }
         let is_new_term = applied.term != state.applied.term;
         if is_new_term {
-            // Confirm the last entries of earlier terms that this round has applied. They are not
-            // in the log if the round installed a snapshot.
+            // This round may also have applied the last entries of earlier terms, so extend those
+            // terms' spans over them. Entries that a snapshot replaced are gone, and are skipped.
             let first = state.applied.index.max(raft.log_start().index).next();
             for entry in (first.0..applied.index.0).map_while(|index| raft.entry(Index(index))) {
                 timeline.confirm(entry.id.term.0, entry.stamp);
@@ -97,7 +99,8 @@ impl Driver {
         let (state, term) = (&self.times, raft.hard_state().term);
         let own_span = state.own_span.filter(|span| span.term == term.0);
         let has_applied = store.applied().term == term && store.clock() > state.clock;
-        if !raft.is_leader() || own_span.is_some() && !has_applied {
+        // A leader starts its first span at once, and further ones only when it applies entries.
+        if !raft.is_leader() || (own_span.is_some() && !has_applied) {
             return None;
         }
         let origin_ms = self.read_origin()?;
@@ -107,12 +110,15 @@ impl Driver {
             Some(own_span) => {
                 let length = store.settings().history_age / SPANS_PER_HISTORY;
                 let is_old = store.clock().since(own_span.start) > length.max(SPAN_LENGTH_MIN);
-                // A purge (an erasure of history) removes the change that would give the time of
-                // the state after it, so a new span must record that time.
+                // The time at which a revision was reached normally comes from its event in
+                // history. A purge erases those events. So if one happened during this span, start
+                // another, whose `revision` and `start` give a time for that state.
                 let is_purged = (store.last_purge()).is_some_and(|it| {
                     own_span.revision < it.revision && it.revision <= state.revision
                 });
-                if !is_old && !is_purged && own_span.origin_ms.abs_diff(origin_ms) <= DRIFT_MAX_MS {
+                let has_drifted = own_span.origin_ms.abs_diff(origin_ms) > DRIFT_MAX_MS;
+                let needs_new_span = is_old || is_purged || has_drifted;
+                if !needs_new_span {
                     return None;
                 }
                 // The new span covers the entries that this round has applied.

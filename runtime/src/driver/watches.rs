@@ -1,8 +1,13 @@
 //! The sending ends of open v2 watches and v3 streams. Core's [`Pacer`] decides when to deliver.
 //!
-//! Flow control uses *credit*: the number of events or bytes that a client may have unread. Each
-//! watch is charged a fixed amount of its client's memory budget. Events beyond that amount are
-//! recorded in the reader's [`Backlog`], so that they are charged too.
+//! Items wait in a watch's [`Outbox`] until they are due, and then go through a channel to its
+//! *reader*, the task that writes them to the client. Flow control uses *credit*: the number of
+//! events (v2) or bytes (v3) that may be sent before the reader reports having consumed some.
+//!
+//! The member also limits the memory that clients make it hold, by counting (*charging*) it against
+//! a budget. Opening a watch is charged a fixed amount, which covers a short queue. Events beyond
+//! that amount are *recorded* in the reader's [`Backlog`], its list of unread deliveries, so that
+//! they are charged too.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,9 +37,12 @@ const CHANNEL_CAPACITY_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 pub(crate) struct WatchStreams {
     shared: Arc<Shared>,
     dispatch: Dispatch,
+    /// The v2 watches.
     open: HashMap<WatchId, Stream>,
+    /// The most recently assigned ID.
     last: WatchId,
     pacer: Pacer<WatchId>,
+    /// The v3 streams, each of which can carry many watches.
     v3: HashMap<u64, (Outbox<Notification>, V3Channel)>,
     v3_pacer: Pacer<u64>,
 }
@@ -121,6 +129,7 @@ impl WatchStreams {
 
     /// Queues an event, which all of `watches` share.
     pub(crate) fn notify(&mut self, now: Instant, watches: &[WatchId], notice: Notice) {
+        // A large event uses up several credits. `index` is the event's v2 index.
         let (credits, index) = (notice.event.credits(CREDIT_BYTES), notice.event.id.index());
         self.pacer.on_change(now, index.0, watches.len());
         let notice = Arc::new(notice);
@@ -131,6 +140,7 @@ impl WatchStreams {
 
     /// Queues the report that a watch has received all its events below `next`.
     pub(crate) fn queue_progress(&mut self, watch: WatchId, next: V2Index) {
+        // A progress report uses no credit.
         self.queue(watch, WatchItem::Progress(next), 0);
     }
 
@@ -197,9 +207,12 @@ impl Dispatch {
             if let WatchItem::Event(notice) = &item {
                 let (event, bytes) = (&*notice.event, notice.event.payload_bytes());
                 let queued = sender.max_capacity() - sender.capacity();
+                // Estimate the queue's size as if all its items were as large as this one.
                 if bytes.saturating_mul(queued + 1) > V2_UNRECORDED_BYTES {
                     let backlogs = &self.shared.backlogs;
-                    unread = Some(self.deliveries.add(backlogs, backlog, [event; 2], bytes));
+                    // A delivery is described by its first and last event, here the same one.
+                    let ends = [event; 2];
+                    unread = Some(self.deliveries.add(backlogs, backlog, ends, bytes));
                 }
             }
             let sent = sender.try_send((item, unread));
@@ -217,7 +230,8 @@ impl Dispatch {
         for notification in notifications {
             let mut unread = None;
             // The stream is already charged for its credit, so record only a batch that may exceed
-            // it.
+            // it. For such a batch, `overdraft` returns the first and last event. `credit` is the
+            // batch's size in bytes.
             if let WatchUpdate::Events(batch) = &notification.update
                 && let Some(ends) = batch.overdraft()
                 && batch.credit() as usize > V3_UNRECORDED_BYTES

@@ -1,9 +1,11 @@
-//! Measures the events that wait for a watch's reader, so that their memory can be charged to its
-//! client.
+//! Measures the events that wait for a watch's reader, so that their memory can be counted against
+//! its client's memory limit. The *reader* is the task that writes a watch's events to the client,
+//! and the *driver* is the member's event loop.
 //!
 //! A reader that has stalled is not polled, so it cannot do this itself. The driver records what it
 //! queues, and one task reports the sums. An event that several readers wait for is divided between
-//! them, and one that is read promptly is usually never counted.
+//! them (1 MB for four readers counts as 250 KB for each), and one that is read promptly is usually
+//! never counted.
 //!
 //! A *delivery* is a batch of events, which several readers may share. A reader's *backlog* lists
 //! its unread deliveries, and its *meter* is the callback that is told their size.
@@ -21,12 +23,13 @@ use tokio::time::sleep;
 /// The time between reports while any event is unread.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Reporting takes at most this fraction of a thread's time.
+/// The pause after a report is this many times as long as the report took, so that reporting takes
+/// about 5% of a thread's time at most.
 const REPORT_DUTY_DIVISOR: u32 = 20;
 
-/// The most bytes that a delivery counts for during its first [`FRESH_FOR`]. A huge revision goes
-/// to every lagging watch unfiltered, and counting all of it at once would disconnect readers that
-/// are merely busy.
+/// The most bytes that a delivery counts for during its first [`FRESH_FOR`]. A revision is never
+/// split, so a lagging watch may be sent a huge one, including events that it will filter out.
+/// Counting all of it at once would disconnect readers that are merely busy.
 const FRESH_BYTES_MAX: usize = 4 << 20;
 const FRESH_FOR: Duration = Duration::from_secs(5);
 
@@ -119,6 +122,7 @@ impl Backlog {
             } else {
                 usize::MAX
             };
+            // Only backlogs hold strong references, so the count is the number of readers.
             delivery.bytes.min(bytes_max) / Arc::strong_count(delivery)
         });
         let bytes: usize = shares.sum();
@@ -157,7 +161,8 @@ impl BacklogReader {
         self.meter = Some(meter);
     }
 
-    /// Keeps the current events counted for as long as the result lives.
+    /// Hands out the guard of the current events and the meter. The events stay counted for as long
+    /// as the caller keeps both, even after this reader is dropped.
     pub(crate) fn detach(&mut self) -> Option<(Unread, UnreadMeter)> {
         self.current.take().zip(self.meter.clone())
     }
@@ -184,6 +189,7 @@ impl Deliveries {
         let nodes = [Some(&first.node), first.previous.as_ref()];
         let value = nodes.into_iter().flatten().find_map(|it| it.value.as_ref());
         let address = value.map_or(0, |value| value.as_ptr().addr());
+        // Share the delivery of another reader that still waits for the same events, if any.
         let known = self.0.entry(([first.id, last.id], bytes, address));
         let known = known.or_default();
         let delivery = known.upgrade().unwrap_or_else(|| {

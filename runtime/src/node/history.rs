@@ -1,4 +1,4 @@
-//! Reads the retained changes with their wall-clock times, outside the driver.
+//! Reads the retained changes with their wall-clock times, outside the member's event loop.
 //!
 //! A *stamp* is an entry's cluster time, which the [timeline](crate::times::timeline) converts to
 //! wall-clock time, one *span* of stamps at a time. Older changes are read from *slices*, the
@@ -87,7 +87,8 @@ impl Node {
         if limits.history_scans.is_full_for(&owner, QUEUED_SCANS_MAX) {
             return Err(RequestError::Busy.into());
         }
-        // In a task, so that a caller that is no longer polled cannot keep a slot.
+        // Only a few scans may run at once, each with a slot. Wait for the slot in a separate task:
+        // a caller that is no longer polled could be granted one, and never release it.
         let (node, mut task) = (self.clone(), tokio::task::JoinSet::new());
         task.spawn(async move {
             let history = node.history_through(revision).await?;
@@ -125,8 +126,9 @@ impl Node {
                 let store = replica.store();
                 let now = replica.raft().cluster_time(now).max(store.clock());
                 let mut timeline = shared.times.lock().clone();
-                // Extend the current span to now. Do that only in this copy, since the next entry
-                // may be of another term.
+                // Extend the current span over the last applied entry, and then to now, so that
+                // recent idle times resolve too. Do that only in this copy: the next entry may be
+                // of another term, whose span then covers some of that time.
                 timeline.confirm(store.applied().term.0, store.clock());
                 timeline.confirm(store.applied().term.0, now);
                 History {
@@ -178,6 +180,7 @@ impl History {
     /// See [`UnknownRevision`].
     pub fn revision_at(&self, unix_ms: i64) -> Result<i64, UnknownRevision> {
         let located = self.dates.map.locate(unix_ms, |it| self.revision_after(it));
+        // `oldest` is the first change in history, so the revision just before it is usable too.
         let is_retained = |revision: &i64| *revision >= self.view.oldest - 1;
         let revision = match located.map_err(UnknownRevision::Gone)? {
             Located::Before => return Err(self.too_old()),
@@ -192,6 +195,8 @@ impl History {
                 return Err(self.too_old());
             }
             Located::At(revision, _) => revision,
+            // A time after the last known one is the current revision, unless changes with unknown
+            // times follow.
             Located::After(revision) if revision >= self.view.revision => revision,
             Located::After(after) | Located::Undated(after) => {
                 return Err(UnknownRevision::Undated { after });
@@ -200,15 +205,16 @@ impl History {
         Ok(revision.min(self.view.revision))
     }
 
-    /// The revision after the entries that are stamped up to `stamp`. If that precedes the history,
-    /// the result may be lower.
+    /// The revision after the entries that are stamped up to `stamp`. If history no longer has the
+    /// last of those changes, the result is only a lower bound.
     fn revision_after(&self, stamp: ClusterTime) -> Result<i64, HistoryGone> {
         let found = self.view.revision_at(stamp, &mut |it| self.load(it))?;
         let spans = &self.dates.spans;
         let begun = spans.partition_point(|(span, _)| span.start <= stamp);
         // History may no longer have the change, but its span has the revision at its start.
         let at_span_start = spans[..begun].last().map(|(span, _)| span.revision);
-        // A new cluster starts at revision 1 without a change.
+        // Take the higher of the two, if known. A new cluster starts at revision 1 without a
+        // change.
         Ok(found.max(at_span_start).unwrap_or(0).max(1))
     }
 
@@ -218,6 +224,8 @@ impl History {
             Ok(first) => first,
             Err(gone) => return UnknownRevision::Gone(gone),
         };
+        // The first span that starts at a retained revision gives its start. An earlier one that
+        // reaches the oldest retained change (stamped `first`) gives that change's time.
         let oldest_ms = self.dates.spans.iter().find_map(|&(span, end)| {
             if span.revision.max(1) >= self.view.oldest - 1 {
                 return Some(span.time_of(span.start));

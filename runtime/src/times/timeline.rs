@@ -49,8 +49,8 @@ impl Span {
 pub(crate) struct Timeline(Vec<Span>);
 
 impl Timeline {
-    /// Replaces this member's estimated times in `batch` with the leader's, where they are known.
-    /// History queries report the same times.
+    /// Replaces the wall-clock times in `batch`, which this member estimated from its own clock,
+    /// with the leader's, where they are known. A backup then agrees with history queries.
     pub(crate) fn date_entries(&self, batch: &mut LogBatch) {
         for (time, entry) in &mut batch.entries {
             let known = self.time_of(entry.id.term.0, entry.stamp);
@@ -62,15 +62,18 @@ impl Timeline {
         self.0.len()
     }
 
-    /// Adds a span, or extends its copy. Returns whether that is worth saving; the end of the
-    /// newest span is not, because the store's clock restores it.
+    /// Adds a span, or extends the known span with the same term and start. Returns whether the
+    /// caller should save the timeline to disk. A later end of the newest span needs no saving:
+    /// after a restart, `confirm` sets it again from the stamp of the last applied entry.
     pub(crate) fn insert(&mut self, span: Span) -> bool {
         match self.0.binary_search_by_key(&span.key(), Span::key) {
             Ok(position) => {
                 let end = &mut self.0[position].end;
+                // `None`, a span without committed entries, is less than any end.
                 let is_longer = span.end > *end;
                 *end = span.end.max(*end);
-                is_longer && position + 1 < self.0.len()
+                let is_newest = position + 1 == self.0.len();
+                is_longer && !is_newest
             }
             // The list is full, and this span would be the oldest.
             Err(0) if self.0.len() >= SPANS_MAX => false,
@@ -92,7 +95,7 @@ impl Timeline {
         is_worth_saving
     }
 
-    /// Records that an entry of `term` with this stamp is committed.
+    /// Records that an entry of `term` with this stamp is committed. Extends its span up to it.
     pub(crate) fn confirm(&mut self, term: u64, stamp: ClusterTime) {
         let earlier = self.0.partition_point(|span| span.key() <= (term, stamp));
         if let Some(span) = self.0[..earlier].last_mut().filter(|it| it.term == term) {
@@ -100,7 +103,7 @@ impl Timeline {
         }
     }
 
-    /// The Unix time in milliseconds of a committed entry, if its term has a span.
+    /// The Unix time in milliseconds of a committed entry, if a span of its term starts by then.
     pub(crate) fn time_of(&self, term: u64, stamp: ClusterTime) -> Option<i64> {
         let earlier = self.0.partition_point(|span| span.key() <= (term, stamp));
         let span = self.0[..earlier].last().filter(|it| it.term == term)?;
@@ -110,10 +113,13 @@ impl Timeline {
     /// The spans that cover entries, oldest first and without overlaps.
     pub(crate) fn dates(&self) -> Dates {
         let mut spans: Vec<(Span, ClusterTime)> = Vec::new();
+        // Go from the newest span to the oldest, so that each can be cut where the next begins.
         for &span in self.0.iter().rev() {
             let end = match spans.last() {
                 // A leader's span lasts until its next one, even if no member saw its last entry.
                 Some((next, _)) if next.term == span.term => before(next.start),
+                // The last span of a term ends at its last committed entry. If it has none, the
+                // minimum is `None`, and the span is left out.
                 Some((next, _)) => span.end.min(before(next.start)),
                 None => span.end,
             };

@@ -3,6 +3,9 @@
 //! Core's roster of known peers makes the decision, and this module turns its rejections into error
 //! messages. It also computes *vouchers*: MACs of a member's identity under the cluster secret, by
 //! which a member that has missed a membership change can recognize a new peer.
+//!
+//! A hello's `founder` field is the identity of its sender, whether or not that was an initial
+//! member. Its `run` identifies the sender's process, and its `token` is `--initial-cluster-token`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +22,8 @@ use super::rendezvous;
 use super::roster::{Roster, removal};
 
 impl Network {
-    /// Finds the peer that sent `hello`. `dialed` is the peer that this member meant to reach.
+    /// Finds the peer that sent `hello`. `dialed` is the peer that this member meant to reach. It
+    /// is `None` for an incoming connection. `challenge` is the handshake's sequence number.
     pub(super) fn check_hello(
         self: &Arc<Self>,
         hello: &Hello,
@@ -42,6 +46,7 @@ impl Network {
             Err(rejection) => Err(self.rejection_failure(rejection, hello, dialed, &roster)),
         };
         drop(roster);
+        // While a new cluster forms, the event loop collects the initial members' identities.
         if admission.concerns_bootstrap {
             let initial_member = handshake.sender;
             self.receiver.receive(Arrival::Handshake {
@@ -82,6 +87,8 @@ impl Network {
                 return Failure::Lost(format!("{name} is not yet known as a member"));
             }
             Rejection::OtherCluster => return self.cluster_mismatch(hello.cluster),
+            // Members that convert etcd's data first exchange their status in hellos, to choose the
+            // newest copy. Such a hello has another token, which is no configuration error.
             Rejection::OtherToken if rendezvous::status_in(hello).is_some() => {
                 return Failure::Lost(format!(
                     "{name} is still comparing the copies of etcd's data"
@@ -169,7 +176,8 @@ fn wrong_url(found: &str, dialer: &str, wanted: &str) -> String {
 
 /// Explains that members converted different data with `--import-etcd-data`, if either did.
 fn etcd_data_mismatch(name: &str, theirs: &str, ours: &str) -> Option<String> {
-    // Their checksums have the form `etcd:REVISION:V2_INDEX:AUTH_REVISION:HASH`.
+    // `theirs` and `ours` are the suffixes of the tokens. After a conversion, they have the form
+    // `etcd:REVISION:V2_INDEX:AUTH_REVISION:HASH`.
     let revisions = [theirs, ours].map(|it| it.strip_prefix("etcd:")?.split(':').next());
     match revisions {
         [Some(theirs), Some(ours)] => Some(format!(
@@ -185,7 +193,7 @@ fn etcd_data_mismatch(name: &str, theirs: &str, ours: &str) -> Option<String> {
 }
 
 fn token_mismatch(name: &str, theirs: &str, ours: &str) -> String {
-    // A restore appends the backup's checksum to the token.
+    // A restore appends the backup's checksum to the token. A zero byte separates the two.
     let [(theirs, their_backup), (ours, our_backup)] =
         [theirs, ours].map(|token| token.split_once('\0').unwrap_or((token, "none")));
     if their_backup == our_backup {

@@ -5,6 +5,13 @@
 //! window of BBR. It doubles while the path keeps up, and queues at most one round trip of data at
 //! a bottleneck. It is suspended after ECN marks, an outage, or more than about 3% loss.
 //!
+//! For example, a path whose shortest round trip is 30 ms delivers 1 MB in a sample of 60 ms. That
+//! is 500 KB per round trip, so the floor becomes 1 MB.
+//!
+//! Loss is tracked as a *debt*: each lost byte adds one, and 32 acknowledged bytes repay one. At 1%
+//! loss, the debt is repaid faster than it grows. At 5% it passes 32 KiB, and the floor is zero
+//! until the debt is back within that limit.
+//!
 //! quinn's BBR is no alternative as of quinn-proto 0.11.19. Its bandwidth estimate never falls, it
 //! ignores ECN and persistent congestion, and its window grows without limit on a connection that
 //! is not saturated, which is the usual state between members.

@@ -29,9 +29,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::sleep_until;
 
-/// The most datagrams from unknown addresses that are routed before the handshake thread has had a
-/// turn to process them. Further ones are dropped, because quinn's queue for a connection has no
-/// limit.
+/// The most datagrams from unknown addresses (those without a promoted connection) that are routed
+/// in one *turn*, which ends when the handshake thread has run its ready tasks. Further ones are
+/// dropped, because quinn's queue for a connection has no limit.
 const DATAGRAMS_PER_TURN: usize = 128;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -53,6 +53,7 @@ pub(super) struct Isolation {
     /// The earliest time of the next accept.
     next_accept: tokio::sync::Mutex<Instant>,
     filter: Mutex<Filter>,
+    /// Wakes `reset_datagram_count` when a datagram from an unknown address has arrived.
     datagrams_routed: Notify,
 }
 
@@ -129,6 +130,7 @@ impl Isolation {
         Promoted { isolation, address }
     }
 
+    /// Runs on the handshake thread, and ends a turn whenever that thread gets to it.
     async fn reset_datagram_count(self: Arc<Self>) {
         loop {
             self.datagrams_routed.notified().await;
@@ -138,7 +140,8 @@ impl Isolation {
         }
     }
 
-    /// Empties the datagrams that exceed the limit for unknown addresses.
+    /// Drops the datagrams that exceed the limit for unknown addresses, by setting their length to
+    /// zero.
     fn filter(&self, received: &mut [RecvMeta]) {
         let mut filter = lock(&self.filter);
         for meta in received {
@@ -155,7 +158,8 @@ impl Isolation {
     }
 
     fn poll_endpoint(&self, endpoint: &mut Task, context: &mut Context<'_>) -> Poll<()> {
-        // `accept` needs this lock to wake the paused endpoints, so the wake-up cannot be missed.
+        // Lock `paused` before trying `routing`. `accept` needs `paused` to wake the endpoints, so
+        // it cannot do that between a failed try and the registration of the waker.
         let mut paused = lock(&self.paused);
         let _routing = match self.routing.try_lock() {
             Ok(guard) => guard,
@@ -195,11 +199,13 @@ impl Runtime for ListenerRuntime {
     /// quinn spawns one task for the endpoint, and one for each connection that it accepts.
     fn spawn(&self, mut task: Task) {
         let isolation = Arc::clone(&self.0);
+        // Outside of `Isolation::accept`, the task is the endpoint's.
         let Some(promoted) = ACCEPTING.take() else {
             let endpoint = poll_fn(move |context| isolation.poll_endpoint(&mut task, context));
             self.0.peer_thread.spawn(endpoint);
             return;
         };
+        // Run the connection here until it ends or is promoted, and then on the peer thread.
         self.0.handshake_thread.spawn(async move {
             tokio::select! {
                 () = &mut task => {}

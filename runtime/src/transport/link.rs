@@ -9,10 +9,15 @@
 //! | `s` | one per attempt, bidirectional | a snapshot and its replies |
 //!
 //! Streams are sent in that order of priority, so a large append on a slow link does not delay a
-//! heartbeat. A peer whose hello has no extension does not know `p`, and gets its frames on `r`.
+//! heartbeat. An older release sends its hello without the *extension*, the fields that were added
+//! later. Such a peer does not know `p`, and gets those frames on `r`.
 //!
 //! Memory is bounded: an unread stream holds at most its window, a connection at most
-//! [`RECEIVE_BYTES`], and decoded messages hold permits until the driver takes them.
+//! [`RECEIVE_BYTES`], and decoded messages hold permits until the *driver* (the member's event
+//! loop) takes them. The permits, one per byte, come from semaphores called the peer's *budgets*.
+//!
+//! During *bootstrap*, a new cluster's initial members (`founders`) agree on a *bootstrap record*
+//! that lists them. A peer is *listed* if the current membership includes it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -80,6 +85,7 @@ const TAG_CONTROL: u8 = b'c';
 
 const _: () = assert!(UNI_STREAMS_MAX as usize > FORWARDS_IN_FLIGHT_MAX);
 // Stalled appends, proposals and a snapshot together must leave window for the priority stream.
+// Each of the three counts as one full stream window.
 const _: () = assert!(3 * (STREAM_BYTES as u64) < SEND_BYTES);
 const _: () = assert!(3 * STREAM_BYTES < RECEIVE_BYTES);
 
@@ -119,11 +125,10 @@ impl Kind {
 /// A frame that is not a Raft message. Variants are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Control {
+    /// A message of the bootstrap protocol.
     Confirm(Confirmation),
     /// The sender finished bootstrap after it sent its hello.
-    Initialized {
-        cluster: u128,
-    },
+    Initialized { cluster: u128 },
     /// Lets a member that missed the activation of format 2 verify vouchers, the proofs that a peer
     /// knows the cluster secret.
     Secret(ClusterSecret),
@@ -146,7 +151,9 @@ pub(super) struct Link {
     pub(super) network: Arc<Network>,
     pub(super) peer: Arc<Peer>,
     pub(super) connection: Connection,
+    /// The ID of the peer's data directory.
     pub(super) disk: DiskId,
+    /// The peer's public identity key.
     pub(super) key: [u8; 32],
     /// Identifies the peer's process. It changes when the peer restarts.
     pub(super) run: u64,
@@ -159,11 +166,13 @@ pub(super) struct Link {
     pub(super) format_max: ClusterFormat,
     /// Whether the peer's hello had the extension.
     is_extended: bool,
+    /// Whether the peer can decode `MembershipMessage::Reminder`.
     supports_reminders: bool,
+    /// Whether the peer can decode `MembershipMessage::Priority`.
     supports_priorities: bool,
-    /// An older peer would close the connection on [`Control::Hashes`].
+    /// Whether the peer can decode [`Control::Hashes`]. An older one would close the connection.
     pub(super) supports_hashes: bool,
-    /// The same for [`Control::Times`].
+    /// Whether the peer can decode [`Control::Times`].
     pub(super) supports_times: bool,
     priority: Channel,
     raft: Channel,
@@ -238,14 +247,16 @@ impl Link {
         // An older peer would close the connection on a message that it cannot decode.
         if let PeerMessage::Raft(message) = &message
             && let MessageBody::Membership(body) = &message.body
-            && (matches!(body, MembershipMessage::Reminder(_)) && !self.supports_reminders
-                || matches!(body, MembershipMessage::Priority { .. }) && !self.supports_priorities)
+            && ((matches!(body, MembershipMessage::Reminder(_)) && !self.supports_reminders)
+                || (matches!(body, MembershipMessage::Priority { .. })
+                    && !self.supports_priorities))
         {
             return;
         }
         self.send_by(lane(&message), message);
     }
 
+    /// Queues a message for the stream that `lane` names, or drops and counts it.
     pub(super) fn send_by(&self, lane: Lane, message: PeerMessage) {
         let bytes = weight(&message);
         let (is_queued, queue) = match lane {
@@ -345,8 +356,9 @@ impl Link {
             {
                 let seconds = self.connection.rtt().as_secs_f64();
                 metrics.record_round_trip(node, &self.peer.name, seconds);
-                // Core overlaps appends if the peer is distant. Give it the minimum, because the
-                // smoothed time grows under load, when batching serves a nearby peer better.
+                // Raft pipelines its appends to a distant peer, and batches them for a nearby one.
+                // Report the minimum round trip: the smoothed one grows under load, and would make
+                // a nearby peer look distant just when batching helps most.
                 let time = self.connection.stats().path.min_rtt;
                 let arrival = Arrival::RoundTrip { peer: node, time };
                 self.network.receiver.receive(arrival);
@@ -381,7 +393,7 @@ impl Link {
                 }
                 Item::Control(control) => codec::encode_frame(TAG_CONTROL, control),
             };
-            counts.sent_bytes.inc_by(count(frame.len()));
+            counts.sent_bytes.inc_by(as_u64(frame.len()));
             if frame.len() <= SMALL_BYTES {
                 small.extend_from_slice(&frame);
                 continue;
@@ -404,14 +416,15 @@ impl Link {
         loop {
             for message in self.forwards.take(WRITE_BYTES).await {
                 let frame = codec::encode_peer_message(&message);
-                // The lower bound makes the same permits limit the number of messages too.
+                // Each message takes at least 4 MiB / 512 = 8 KiB of the permits, so they also
+                // limit the number of messages in flight to 512.
                 let bytes = frame.len().clamp(
                     FORWARD_WINDOW_BYTES / FORWARDS_IN_FLIGHT_MAX,
                     FORWARD_WINDOW_BYTES,
                 );
                 let permit = acquire(&permits, bytes, FORWARD_WINDOW_BYTES).await?;
                 self.peer.counts.sent.inc();
-                self.peer.counts.sent_bytes.inc_by(count(frame.len()));
+                self.peer.counts.sent_bytes.inc_by(as_u64(frame.len()));
                 tasks.spawn(forward(self.connection.clone(), frame, permit));
                 // Reap finished tasks. Their results do not matter, because a forwarded message may
                 // be lost.
@@ -502,7 +515,7 @@ impl Link {
 
     /// Delivers one frame. Waiting for the peer's receive budget applies backpressure.
     async fn handle_frame(&self, frame: &[u8]) -> Result<(), Failure> {
-        self.peer.counts.received_bytes.inc_by(count(frame.len()));
+        self.peer.counts.received_bytes.inc_by(as_u64(frame.len()));
         match codec::frame_tag(frame) {
             // Drop a non-member's large message undecoded: decoding can multiply its size.
             Some(tag)
@@ -631,7 +644,7 @@ impl Link {
         frame.resize(length, 0);
         stream.read_exact(&mut frame[HEADER_BYTES..]).await?;
         let message = codec::decode_peer_message(&frame).map_err(invalid_frame)?;
-        self.peer.counts.received_bytes.inc_by(count(length));
+        self.peer.counts.received_bytes.inc_by(as_u64(length));
         self.deliver(message, permit);
         Ok(())
     }
@@ -663,6 +676,7 @@ async fn forward(connection: Connection, frame: Vec<u8>, permit: OwnedSemaphoreP
 /// Splits the first frame off `buffer`, if it is complete.
 fn split_frame(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
     let length = codec::frame_bytes(buffer).map_err(invalid_frame)?;
+    // `length` is `None` until the header is complete, and `None` is less than any `Some`.
     if length > Some(CONTROL_BYTES) && !codec::frame_tag(buffer).is_some_and(codec::is_peer_message)
     {
         return Err(Failure::malformed("control frame is too large"));
@@ -698,7 +712,7 @@ fn permits(bytes: usize, capacity: usize) -> u32 {
     u32::try_from(bytes.min(capacity)).unwrap_or(u32::MAX)
 }
 
-fn count(bytes: usize) -> u64 {
+fn as_u64(bytes: usize) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 

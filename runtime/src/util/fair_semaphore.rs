@@ -4,6 +4,9 @@
 //! The next permit goes to the waiting owner that holds the least. Work that has started cannot be
 //! interrupted, so an owner that holds nothing may also use a few spare permits. Root's first
 //! request never waits.
+//!
+//! For example, with 4 shared permits and 1 spare, an owner with 100 requests runs 4 of them. A
+//! second owner starts at once, on the spare permit. A third waits, but gets the next free permit.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// An owner with fewer waiting requests does not count as the cause of a long queue.
+/// When the queue is long, only owners with at least this many waiting requests are refused.
 const OWN_QUEUE_MIN: usize = 16;
 
 /// The party on whose behalf work runs.
@@ -41,9 +44,13 @@ pub struct FairPermit {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The permits that any owner may use.
     shared: usize,
+    /// The further permits for owners that hold none.
     spare: usize,
+    /// The permits that are held.
     used: usize,
+    /// The number of waiting requests.
     waiting: usize,
     /// A counter that orders requests and grants.
     sequence: u64,
@@ -98,12 +105,13 @@ impl FairSemaphore {
                 permits,
             }
         };
-        // The sender is dropped unused only together with `permit`.
+        // This cannot fail: only dropping `permit` removes the sender without sending.
         let _ = granted.await;
         permit
     }
 
-    /// Whether `limit` requests wait, and more than a few of them are `owner`'s.
+    /// Whether `limit` requests wait, and more than a few of them are `owner`'s. The caller then
+    /// refuses the request, so an owner that floods the queue does not get others refused.
     pub(crate) fn is_full_for(&self, owner: &Owner, limit: usize) -> bool {
         let state = self.lock();
         let own = state.owners.get(owner).map_or(0, |it| it.waiting.len());
@@ -135,6 +143,7 @@ impl Drop for FairPermit {
 }
 
 impl State {
+    /// Starts waiting requests for as long as permits allow.
     fn grant(&mut self) {
         while let Some(owner) = self.next_owner() {
             self.sequence += 1;

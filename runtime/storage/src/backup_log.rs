@@ -7,6 +7,11 @@
 //!
 //! The files hold one contiguous run of entries. After an error or a skipped entry they are
 //! deleted, which is harmless: the backup reads another member's log, or takes a full backup.
+//!
+//! Each file is a *segment*, named after the index of the entry before its first. A backup turns
+//! the retention on with a *request*, which it must repeat within a day. A *purge*, which erases
+//! history on an operator's request, also deletes the entries here, after a grace period in which
+//! the backup can still fetch them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -31,10 +36,12 @@ const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 /// A read ends with the first batch beyond this size.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// The log takes at most the space that would be free without it, divided by this.
+/// The log takes at most a quarter of the space that would be free without it: with 3 GB free and 1
+/// GB of log, the limit is 1 GB.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
-/// The least time between two batches that carry a state hash, which does not compress.
+/// The least time between two batches that carry a hash of the store. Hashes do not compress, so
+/// one in every batch would enlarge the backup.
 const HASH_INTERVAL: Duration = Duration::from_millis(100);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -58,6 +65,7 @@ pub struct BackupLog {
 #[derive(Debug)]
 pub struct Cursor {
     position: LogPosition,
+    /// When a batch may carry a hash again. It starts at the clock's origin, which is past.
     next_hash: Instant,
 }
 
@@ -85,13 +93,15 @@ impl Cursor {
         if after == applied || !log.is_active() {
             return None;
         }
-        // After a snapshot, an empty batch reports the entries that were skipped.
+        // If a snapshot was installed, the entries since `after` are not in the log. An empty batch
+        // at the new position then tells the writer that there is a gap.
         let batch = LogBatch::applied(replica, now, log.disk.wall_clock(), after);
         let mut batch = batch.unwrap_or(LogBatch {
             after: applied,
             ..LogBatch::default()
         });
-        // While the store is still recording a directory's removal, its hash is not comparable.
+        // The removal of a large v2 directory is recorded in history gradually (the backlog). Until
+        // that is done, the hash describes no applied index.
         if now >= self.next_hash && !store.has_backlog() {
             self.next_hash = now + HASH_INTERVAL;
             batch.hash = Some(store.redacted_hash());
@@ -217,7 +227,9 @@ impl BackupLog {
     /// backup may still fetch them, and the caller then tries again.
     pub(crate) fn purge(&self, index: u64, now: Instant) -> io::Result<bool> {
         let mut files = lock(&self.files);
-        self.write(&mut files, false, false);
+        let (is_low_on_space, should_sync) = (false, false);
+        self.write(&mut files, is_low_on_space, should_sync);
+        // No segment has entries through `index`, so no grace period is needed.
         if files.list.front().is_none_or(|first| first.after >= index) {
             return files.erase_unlisted().map(|()| true);
         }
@@ -237,11 +249,13 @@ impl BackupLog {
     pub fn read(&self, index: u64, is_low_on_space: bool) -> Option<Vec<u8>> {
         let mut files = lock(&self.files);
         self.write(&mut files, is_low_on_space, false);
-        let first = files.list.partition_point(|it| it.after <= index);
+        // The last of the segments that start by `index` holds the wanted entry.
+        let started_segments = files.list.partition_point(|it| it.after <= index);
         let (mut page, mut last) = (Vec::new(), index);
-        for segment in files.list.range(first.checked_sub(1)?..) {
-            let is_next = segment.after <= last && page.len() < PAGE_BYTES;
-            if !is_next {
+        for segment in files.list.range(started_segments.checked_sub(1)?..) {
+            // A corrupt batch in the previous segment leaves a gap, which ends the page.
+            let has_gap = segment.after > last;
+            if has_gap || page.len() >= PAGE_BYTES {
                 break;
             }
             let Ok(bytes) = self.disk.read(&files.path(segment.after)) else {
@@ -259,6 +273,7 @@ impl BackupLog {
         (last > index).then_some(page)
     }
 
+    /// Appends the queued batches within the size limit. After an error, deletes all segments.
     fn write(&self, files: &mut Segments, is_low_on_space: bool, should_sync: bool) {
         let batches = mem::take(&mut *lock(&self.queue));
         if files.requested_at.is_some() {
@@ -321,7 +336,8 @@ impl Segments {
             let bytes = self.disk.read(&path)?;
             if let Some(mut frame) = Frame::all(&bytes).take_while(Frame::is_intact).last() {
                 self.end = LogBatch::read(&mut frame.bytes)?.map(|batch| batch.last());
-                // The previous process may not have synced it, and it is not written again.
+                // The previous process may not have synced this segment. This process appends only
+                // to new segments, so no later sync would cover it.
                 return self.disk.open(&path, Mode::Read)?.sync_all();
             }
             self.disk.remove_file(&path)?;
@@ -388,6 +404,7 @@ impl Segments {
         }
     }
 
+    /// Deletes the oldest segments while the log exceeds `limit` bytes, or they have expired.
     fn trim(&mut self, limit: u64) -> io::Result<()> {
         let mut bytes = self.bytes();
         while let Some(first) = self.list.front() {
@@ -420,6 +437,7 @@ impl Segments {
         if self.list.is_empty() {
             (self.open, self.end) = (None, None);
         }
+        // Encode that segment's entries after `index` into `kept`, to become the first segment.
         let (mut unread, mut kept, mut last) = (&bytes[..], Vec::new(), None);
         while let Ok(Some(mut batch)) = LogBatch::read(&mut unread) {
             let purge = batch.entries.iter().find(|(_, it)| it.id.index.0 == index);
@@ -430,7 +448,7 @@ impl Segments {
             }
         }
         if last.is_some() {
-            // It is listed first, so that it is deleted in time even if writing it fails.
+            // List the segment before writing it, so that it is deleted in time even if that fails.
             let mut file = self.create(&format!("{}{index:020}", self.prefix))?;
             self.list.push_front(Segment {
                 after: index,

@@ -1,7 +1,8 @@
 //! Loads the store from the tables and their value files, on several threads.
 //!
-//! A scan of the tables decodes the plain rows at once. *Packed* rows, which refer to value files,
-//! are set aside and decoded afterwards, so that each value file is read sequentially.
+//! A scan of the tables decodes the plain rows at once. *Packed* rows, whose large values are
+//! stored apart in *value files*, are set aside and decoded afterwards, so that each value file is
+//! read sequentially.
 
 use std::num::NonZeroUsize;
 use std::sync::{OnceLock, mpsc};
@@ -18,8 +19,10 @@ use crate::values::{Reader, Values, is_corruption};
 const BATCH_BYTES: usize = 256 << 10;
 /// Values are read by two threads per core, so that some decode while others wait for the disk.
 const THREADS_MAX: usize = 16;
+/// Fewer rows than this are not worth another thread.
 const THREAD_ROWS_MIN: usize = 1024;
 
+/// An encoded key and its stored row.
 type Row = (Bytes, Bytes);
 
 /// A packed row after decoding.
@@ -50,6 +53,7 @@ pub fn load_with(tables: &Tables, values: &Values) -> Result<Store, String> {
             return Ok(());
         }
         if Kind::of(&key).is_some_and(|kind| tables.can_pack(kind, &row)) {
+            // The row has a large value, which the checkpoint thread can move out later.
             values.note_unpacked_row();
         }
         let added = DecodedRow::new(&key, &row, &mut scratch).and_then(|row| loader.add(row));
@@ -59,6 +63,7 @@ pub fn load_with(tables: &Tables, values: &Values) -> Result<Store, String> {
     if is_empty {
         return Ok(Store::new());
     }
+    // If a value file could not be indexed, report that cause instead of a missing value.
     let decoded = unpack(&packed, values).map_err(|what| values.open_error().unwrap_or(what))?;
     drop(packed);
     for row in decoded.into_iter().filter_map(OnceLock::into_inner) {
@@ -85,6 +90,7 @@ fn scan(tables: &Tables, mut visit: impl FnMut(Row) -> Result<(), String>) -> Re
                 while bytes < BATCH_BYTES
                     && let Some(row) = rows.next()
                 {
+                    // An error counts as a full batch, so that it is sent at once.
                     bytes += row
                         .as_ref()
                         .map_or(BATCH_BYTES, |it| it.0.len() + it.1.len());
@@ -99,7 +105,8 @@ fn scan(tables: &Tables, mut visit: impl FnMut(Row) -> Result<(), String>) -> Re
     })
 }
 
-/// Decodes the packed `rows`, in the order of their values on disk. The result is in their order.
+/// Decodes the packed `rows`, in the order of their values on disk. The result is in the order of
+/// `rows`, with one cell per row so that several threads can fill it.
 fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, String> {
     let first = |(_, row): &Row| Packed::parse(row)?.references().next();
     let references: Option<Vec<_>> = rows.iter().map(first).collect();
@@ -108,6 +115,7 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, Stri
         .disk_order(&references)
         .map_err(|it| it.to_string())?;
     let decoded = Vec::from_iter(rows.iter().map(|_| OnceLock::new()));
+    // Decodes a part of `order`, whose items are a value's location and a position in `rows`.
     let decode = |part: &[(_, usize)]| -> Result<(), String> {
         // A row has one or two values. Only the first ones are in disk order, so the second ones
         // get a reader of their own.

@@ -1,4 +1,9 @@
 //! Verifies a data directory at startup and loads the replica's state from it.
+//!
+//! That state is the last checkpoint (in the *tables*, with large values in *value files*), the WAL
+//! after it, and the history files (*slices*). Each set of tables is a numbered directory, its
+//! *generation*. Corrupt history is dropped. Corrupt tables are rebuilt if the WAL is complete, and
+//! a corrupt WAL may be left for the leader to repair. Other corruption stops the start.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -73,6 +78,7 @@ pub fn recover(
     let lost = history::verify(&slices, survey?, tables.values(), store.slices())?;
     let applied = store.applied();
     let hard_state = recovered.hard_state;
+    // A sole voter has no leader that could send it lost entries again.
     let is_alone =
         Membership::recovered(&bootstrap, &store, &recovered.entries).is_sole_voter(node);
     let tail = reconcile_log(layout, is_alone, applied, recovered)?;
@@ -86,6 +92,7 @@ pub fn recover(
         let marked = history::mark_lost(&slices, *id, problem);
         marked.map_err(|error| StartError::io("mark a slice as lost in", slices.path(), error))?;
     }
+    // The slice that was still open had a corrupt value. `revision()` is the v2 index.
     if store.lost_slice().is_some() {
         error!(
             through_index = %store.revision(),
@@ -145,7 +152,8 @@ fn rebuild(
     recovered: &Recovered,
     damage: Damage,
 ) -> Result<(Store, Tables, u64), StartError> {
-    // `held` is set while an earlier corruption of the log awaits repair by the leader.
+    // `held` is set if an earlier start found the log corrupt, and the leader has not yet sent the
+    // lost entries again.
     let is_log_complete = recovered.start == LogId::ZERO
         && recovered.damage.is_none()
         && recovered.held.is_none()

@@ -19,8 +19,8 @@ use crate::values::{Values, Writer};
 
 /// Open tables. Their methods block, so they must not run on an async thread.
 ///
-/// After any error they are reopened. That skips verification: the member has the data in memory,
-/// and its next start verifies the files.
+/// After any error, the caller reopens them. Unlike startup, that does not verify the files: the
+/// member serves from memory meanwhile, and its next start verifies them.
 pub struct Tables {
     directory: PathBuf,
     rows: Box<dyn Rows>,
@@ -43,6 +43,7 @@ impl Tables {
         compaction: Compaction,
         values: Arc<Values>,
     ) -> Result<Self, TablesError> {
+        // Every table store has this file, so this fails if the store is gone.
         values.disk().metadata(&directory.join("version"))?;
         Self::open_rows(directory, compaction, values)
     }
@@ -142,10 +143,12 @@ impl Tables {
         self.rows.start_merge(kind)
     }
 
+    /// Takes the result of the merge, once it has ended.
     pub(crate) fn take_merged(&mut self) -> Option<Result<(), TablesError>> {
         self.rows.take_merged()
     }
 
+    /// Whether a compaction has failed, so that the tables must be reopened.
     pub(crate) fn is_poisoned(&self) -> bool {
         self.rows.is_poisoned()
     }
@@ -162,7 +165,8 @@ impl Tables {
         self.stats().is_merging
     }
 
-    /// Whether so many checkpoints are unmerged that they need a [`MergeKind::CatchUp`].
+    /// Whether no merge runs, and so many checkpoints are not compacted yet that they need a
+    /// [`MergeKind::CatchUp`].
     pub(crate) fn is_compaction_behind(&self) -> bool {
         let stats = self.stats();
         stats.unmerged > UNMERGED_MAX && !stats.is_merging
@@ -187,6 +191,7 @@ impl Tables {
 
     /// Whether any view is open, which prevents reopening the tables.
     pub(crate) fn has_views(&self) -> bool {
+        // Each view holds a clone of `closing`.
         Arc::strong_count(&self.closing) > 1
     }
 
@@ -236,6 +241,7 @@ impl<I: Iterator<Item = Change>> Iterator for Packer<'_, I> {
             if let Some(writer) = &mut self.writer {
                 row = row.map(|row| writer.pack(kind, row));
             } else if row.as_ref().is_some_and(|row| tables.can_pack(kind, row)) {
+                // Have the row packed later, once value files are allowed.
                 tables.values.note_unpacked_row();
             }
         }

@@ -14,8 +14,29 @@
 //!   an outage.
 //! - If the clock never showed the time, it resolves to the state during which the clock stepped
 //!   over it.
+//! A member builds the map from the clock offsets that leaders recorded (see `timeline`), and a
+//! restore from the entries of a backup, which each carry a wall-clock time.
 //!
-//! A member builds the map from its timeline, and a restore from the dated entries of a backup.
+//! # Example
+//!
+//! In seconds, with three entries of one term:
+//!
+//! | Stamp | Leader's wall clock | State after the entry |
+//! |---|---|---|
+//! | 0 | 100 | X |
+//! | 10 | 110 | Y |
+//! | 20 | 180 | Z |
+//!
+//! The clock stepped forward by 60 at an unknown moment between the last two entries. The first
+//! stretch has the stamps 0 to 10 (times 100 to 110). The second begins just after stamp 10 and
+//! ends at 20 (times 170 to 180).
+//!
+//! - 105 is in the first stretch, at stamp 5, and resolves to X.
+//! - 115 is stamp 15 by the old reading, and 175 is stamp 15 by the new one. Both resolve to Y.
+//! - The clock never showed 150. It stepped over it during Y, so 150 resolves to Y too.
+//!
+//! Had the clock stepped back, and shown 105 at the third entry, the second stretch would have the
+//! times 95 to 105. Then 102 would be ambiguous: X by the first stretch, and Y by the second.
 
 #[cfg(test)]
 mod tests;
@@ -28,7 +49,12 @@ use quorate_core::time::{certain, until_certain};
 /// A smaller change of the offset between the clocks is drift, not a step.
 const STEP_MIN_MS: u64 = 250;
 
-/// Dates log entries, and finds the state at a time. Times are Unix times in milliseconds.
+/// One nanosecond less than a millisecond. Times are rounded down to milliseconds, so a time stands
+/// for every instant up to this much later.
+const REST_OF_MILLISECOND: Duration = Duration::from_nanos(999_999);
+
+/// Gives the wall-clock time of log entries, and finds the state at a time. Times are Unix times in
+/// milliseconds.
 #[derive(Clone, Debug, Default)]
 pub struct TimeMap(Vec<Stretch>);
 
@@ -36,9 +62,11 @@ pub struct TimeMap(Vec<Stretch>);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stretch {
     pub(crate) term: u64,
+    /// The first stamp that it covers.
     pub(crate) start: ClusterTime,
+    /// The last stamp that it covers.
     pub(crate) end: ClusterTime,
-    /// The time that corresponds to cluster time zero.
+    /// The offset: the wall-clock time that corresponds to cluster time zero.
     pub(crate) origin_ms: i64,
 }
 
@@ -65,9 +93,14 @@ impl TimeMap {
         Self(stretches)
     }
 
-    /// Adds the entry that follows `previous`, each as its term and stamp. Entries may be missing
-    /// before `previous`. An entry whose date is within `slack_ms` of the expected one takes no
-    /// memory, and is dated as expected.
+    /// Adds a log entry with this `term` and `stamp`, whose wall-clock time is `time_ms`.
+    ///
+    /// `previous` is the term and stamp of the entry just before it in the log. That entry need not
+    /// have been pushed: if the caller has skipped entries, their times stay unknown.
+    ///
+    /// The last stretch's offset predicts a time for the entry. If the entry continues that
+    /// stretch, and `time_ms` is within `slack_ms` of the prediction, the stretch is extended and
+    /// the map reports the predicted time. A larger slack thus trades precision for memory.
     pub fn push(
         &mut self,
         previous: (u64, ClusterTime),
@@ -76,14 +109,18 @@ impl TimeMap {
         slack_ms: u64,
     ) {
         let origin_ms = origin(stamp, time_ms);
-        let mut start = if previous.0 == term {
-            previous.1.min(stamp)
+        let (previous_term, previous_stamp) = previous;
+        // Within a term, a new stretch also covers the idle period before its first entry.
+        let mut start = if previous_term == term {
+            previous_stamp.min(stamp)
         } else {
             stamp
         };
         if let Some(last) = self.0.last_mut() {
-            let continues = last.term == term && last.end == previous.1;
-            if stamp <= last.end || continues && last.origin_ms.abs_diff(origin_ms) <= slack_ms {
+            let continues = last.term == term && last.end == previous_stamp;
+            let is_covered = stamp <= last.end;
+            let is_as_predicted = last.origin_ms.abs_diff(origin_ms) <= slack_ms;
+            if is_covered || (continues && is_as_predicted) {
                 last.end = last.end.max(stamp);
                 return;
             }
@@ -146,16 +183,20 @@ impl TimeMap {
         state_at: &mut impl FnMut(ClusterTime) -> Result<S, E>,
     ) -> Result<Option<Located<S>>, E> {
         let (this, next) = (self.0[position], self.0.get(position + 1));
+        // The stamp at which this stretch's clock shows the time. It may lie beyond `this.end`.
         let stamp = this.stamp_at(time_ms).max(this.start);
         if this.contains(time_ms) {
-            // Drift makes neighboring stretches overlap slightly. A time in the overlap resolves in
-            // the stretch that has changes there.
+            // Drift can make the times of neighboring stretches overlap: one ends at 110.0 s, and
+            // the next begins at 109.9 s. Counting both occurrences could make a time ambiguous
+            // without a step, so a stretch that has no change to add leaves it to its neighbor.
             let is_shared = |other: &&Stretch| !this.has_step_to(other) && other.contains(time_ms);
+            // At 110.0 s, all changes of this stretch are done, so the next one decides.
             if time_ms == this.last_ms() && next.filter(is_shared).is_some() {
                 return Ok(None);
             }
             let stamp = stamp.min(this.end);
             let state = state_at(stamp)?;
+            // At 109.95 s, the previous stretch decides, unless this one has changed the state.
             if let Some(previous) = self.0[..position].last().filter(is_shared)
                 && time_ms < previous.last_ms()
                 && state_at(previous.end)? == state
@@ -171,25 +212,33 @@ impl TimeMap {
         if time_ms <= this.last_ms() {
             return Ok(None);
         }
+        // The same leader continued, and no entry is missing between the two stretches.
         let is_adjacent = next.term == this.term && next.start == next_stamp(this.end);
-        let is_between = time_ms < next.first_ms();
         let is_step = this.has_step_to(next);
         if is_adjacent && is_step {
             // The clock stepped at some point before the next change. Until that change, the old
-            // reading still counts.
+            // reading still counts. In the module's example, 115 is stamp 15, where the state is
+            // still Y, so it counts. 150 is stamp 50, beyond the next stretch, so it does not.
             if stamp > next.end {
                 return Ok(None);
             }
             let state = state_at(this.end)?;
             return Ok((state_at(stamp)? == state).then_some(Located::At(state, this.end)));
         }
-        if !(is_between || is_step && stamp < next.start) {
+        // What remains is a change of term, missing entries, or drift. The time is in the gap if it
+        // precedes the next stretch by either stretch's clock. This stretch's clock matters if the
+        // next one is behind it: with a gap from stamp 10 (time 110) to stamp 12 (time 50), 111 is
+        // stamp 11, and so in the gap.
+        let is_in_gap_by_next_clock = time_ms < next.first_ms();
+        let is_in_gap_by_this_clock = is_step && stamp < next.start;
+        let is_in_gap = is_in_gap_by_next_clock || is_in_gap_by_this_clock;
+        if !is_in_gap {
             return Ok(None);
         }
         // If the state changed within the gap, the entries there have unknown times.
         let state = state_at(this.end)?;
-        let last = ClusterTime(next.start.0.saturating_sub(1));
-        Ok(Some(if state_at(last)? == state {
+        let gap_end = ClusterTime(next.start.0.saturating_sub(1));
+        Ok(Some(if state_at(gap_end)? == state {
             Located::At(state, this.end)
         } else {
             Located::Undated(state)
@@ -205,6 +254,7 @@ impl TimeMap {
         let is_early = self.0.first().is_none_or(|it| time_ms < it.first_ms());
         let mut result = is_early.then_some(Located::Before);
         for (position, this) in self.0.iter().enumerate() {
+            // Only a time after this stretch and before the next was stepped over here.
             let found = match self.0.get(position + 1) {
                 _ if time_ms <= this.last_ms() => continue,
                 Some(next) if time_ms >= next.first_ms() => continue,
@@ -220,7 +270,8 @@ impl TimeMap {
     }
 }
 
-/// Combines the results for two occurrences of the same time.
+/// Combines the results for two occurrences of the same time. Different states make it ambiguous.
+/// With the same state, `Undated` wins, because it is the less certain result.
 fn combine<S: Copy + PartialEq>(earlier: Located<S>, later: Located<S>) -> Located<S> {
     let state = |located| match located {
         Located::At(state, _) | Located::After(state) | Located::Undated(state) => Some(state),
@@ -241,7 +292,8 @@ impl Stretch {
     /// The last stamp whose time is at most `time_ms`, if the stretch continued that long.
     fn stamp_at(&self, time_ms: i64) -> ClusterTime {
         let elapsed = u64::try_from(time_ms.saturating_sub(self.origin_ms)).unwrap_or(0);
-        ClusterTime::ZERO + certain(Duration::from_millis(elapsed) + Duration::new(0, 999_999))
+        // The inverse of `real_ms`: `certain` converts real time to the slower cluster time.
+        ClusterTime::ZERO + certain(Duration::from_millis(elapsed) + REST_OF_MILLISECOND)
     }
 
     fn first_ms(&self) -> i64 {
@@ -266,8 +318,8 @@ pub(crate) fn origin(stamp: ClusterTime, time_ms: i64) -> i64 {
     time_ms.saturating_sub(real_ms(stamp))
 }
 
-/// Converts a stamp to real milliseconds. Cluster time runs slow by a known rate, which this
-/// corrects.
+/// Converts a stamp to real milliseconds. Cluster time runs 0.1% slow on purpose, so that a fast
+/// clock cannot expire a TTL early. `until_certain` undoes that: a stamp of 1,000 s gives 1,001 s.
 pub(crate) fn real_ms(stamp: ClusterTime) -> i64 {
     let real = until_certain(stamp.since(ClusterTime::ZERO));
     i64::try_from(real.as_millis()).unwrap_or(i64::MAX)

@@ -1,9 +1,15 @@
 //! The mark phase of a garbage collection: finds the values that a checkpoint's rows, its history
 //! slices and the outgoing snapshots still refer to.
+//! Large values are stored in *value files*. The rows of the last checkpoint, and the events in the
+//! history files (*slices*), hold references to them. A reference includes the v2 index of the
+//! write that created the value. A *mark* records that a value is still referred to.
 //!
-//! A value file is *young* if history still has the writes of all its values. Such a file has no
-//! garbage, so it is kept whole and its values need no marks. That bounds the memory for marks by
-//! the number of keys, however long history is.
+//! A value file is *young* if history still has the writes of all its values. Those events refer to
+//! every value, so the file has no garbage: it is kept whole and its values need no marks. That
+//! bounds the memory for marks by the number of keys, however long history is.
+//!
+//! For example, if history starts at index 100, a file with the indexes 120 to 150 is young, and
+//! one with 90 to 110 is not. Values up to index 110 are then marked, and later ones are not.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,7 +42,7 @@ pub(super) enum Owner {
 }
 
 enum Task {
-    /// Indexes the value files, and then finds the young ones.
+    /// Adds the value files to the in-memory index, one per step, and then finds the young ones.
     Files,
     /// Marks the checkpoint's rows, and queues a task for each slice that they list.
     Rows(RowIterator, View),
@@ -56,7 +62,8 @@ pub(super) struct Marker {
     /// The files that the collection may remove, unless they are young.
     files: Vec<u32>,
     young_files: BTreeSet<u32>,
-    /// The values from this v2 index on are all in young files, and need no marks.
+    /// The values from this v2 index on are all in young files, and need no marks. It is `u64::MAX`
+    /// while every value needs a mark.
     young_index: u64,
     marks: Marks,
     slice_sizes: BTreeMap<SliceId, SliceSize>,
@@ -84,6 +91,7 @@ impl Marker {
             return Ok(false);
         };
         match task {
+            // All files get indexed, so the order (from v2 index 0 on) does not matter.
             Task::Files => match self.values.index_next(0).map_err(|it| it.to_string())? {
                 true => self.tasks.push_front(Task::Files),
                 false => self.find_young_files(),
@@ -101,7 +109,7 @@ impl Marker {
             }
             Task::Snapshots => self.list_snapshots(),
             Task::SnapshotRows(mut rows, source) => {
-                // An aborted snapshot needs nothing.
+                // `check_view` fails for an aborted snapshot, whose values need not be kept.
                 if source.check_view().is_ok() && self.mark_rows(&mut rows, None)? {
                     self.tasks.push_front(Task::SnapshotRows(rows, source));
                 }
@@ -184,7 +192,8 @@ impl Marker {
                 }
                 continue;
             };
-            // The events whose values were already lost at startup cannot be repaired.
+            // If startup already found events with lost values, a missing value of an event is
+            // expected and cannot be repaired. Any other missing value calls for a repair.
             let is_needed = !(self.plan.has_lost_events && kind == Some(Kind::Event));
             for reference in references {
                 let is_stored = self
@@ -197,6 +206,7 @@ impl Marker {
                     self.values.suspect_history();
                 }
             }
+            // Among the rows that cannot have values are those that list the slices.
             if kind.is_none()
                 && let Some(RowKey::Slice(id)) = RowKey::decode(&key)
             {
@@ -217,7 +227,8 @@ impl Marker {
         let (file_bytes, references) = match read {
             // A slice that was trimmed, evicted or lost is `None`, and has no references.
             Ok(slice) => slice.unwrap_or_default(),
-            // If it cannot be read on the next try either, the repair marks it as lost.
+            // `suspect_history` asks the next collection for a repair. If that cannot read the
+            // slice either, it marks the slice as lost.
             Err(error) if is_corruption(&error) || is_unreadable(&error) => {
                 self.values.suspect_history();
                 return Err(error);
@@ -230,7 +241,8 @@ impl Marker {
         };
         for (reference, is_last_use) in references {
             self.mark(Owner::Slice(Reverse(id)), reference)?;
-            // `Job::select` adds the sizes of marked values, which leaves out the young ones.
+            // The event that overwrote or deleted a value is its last use, so deleting this slice
+            // frees it. Count only young values here: `Job::select` adds the marked ones later.
             if is_last_use && reference.index() >= self.young_index {
                 size.value_bytes += u64::from(reference.length);
             }
@@ -241,8 +253,9 @@ impl Marker {
 
     /// Queues the marking of each outgoing snapshot.
     ///
-    /// A routine collection also keeps the part that has been sent, because a broken stream resumes
-    /// a little earlier. Any other frees it, at the risk that the transfer has to start over.
+    /// A routine collection marks the whole snapshot, because a broken stream resumes a little
+    /// before the point that was sent. Other kinds of collection must free as much as they can, so
+    /// they mark only the unsent part, at the risk that the transfer has to start over.
     fn list_snapshots(&mut self) {
         let is_routine = matches!(self.plan.collection, Collection::Routine { .. });
         for source in self.plan.pins.sources() {

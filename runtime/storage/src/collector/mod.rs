@@ -1,4 +1,5 @@
-//! Collects the garbage in the value files.
+//! Collects the garbage in the value files. These immutable files store the large values, to which
+//! the rows of a checkpoint and the events in the history files (*slices*) refer.
 //!
 //! A *collection* is a mark and sweep. It marks the values that the last checkpoint, its history
 //! slices and the outgoing snapshots refer to. It then copies the marked values out of the files
@@ -30,10 +31,12 @@ use repair::Repair;
 
 /// The inputs and limits of one collection.
 pub(crate) struct Plan {
+    /// How much garbage to free.
     pub(crate) collection: Collection,
     pub(crate) history: Directory,
     /// The first v2 index in the slices on this disk.
     pub(crate) history_start: u64,
+    /// The snapshots that are being sent, whose values must be kept.
     pub(crate) pins: Pins,
     /// After copying about this much, the collection deletes the originals before it copies more.
     pub(crate) batch_bytes: u64,
@@ -46,7 +49,8 @@ pub(crate) struct Plan {
 pub(crate) struct Collected {
     pub(crate) copied_bytes: u64,
     pub(crate) deleted_bytes: u64,
-    /// The selected files that had to stay, because a checkpoint referred to their garbage again.
+    /// The selected files that had to stay, because a checkpoint during the collection referred to
+    /// one of their unmarked values.
     pub(crate) kept_files: usize,
     /// The garbage in the files that remain.
     pub(crate) garbage_bytes: u64,
@@ -163,13 +167,15 @@ struct Job {
     corrupt_files: Option<BTreeSet<u32>>,
     /// `None` once all values are marked.
     marker: Option<Marker>,
+    /// The live values of each file, once marking has ended.
     marks: Marks,
-    /// The files that have yet to be copied.
+    /// The files whose live values have yet to be copied.
     selected: VecDeque<ValueFile>,
     /// The files that are copied but not deleted yet.
     batch: Vec<ValueFile>,
-    /// One writer for the values of rows, and one for all others. In separate files, the former can
-    /// be read in large pieces at startup, and the latter become garbage together.
+    /// Writer 0 takes the values of rows, and writer 1 those that only history or snapshots need.
+    /// In separate files, the former can be read in large pieces at startup, and the latter become
+    /// garbage together.
     writers: [Writer; 2],
     collected: Collected,
 }
@@ -208,6 +214,7 @@ impl Job {
         if !self.selected.is_empty() || !self.batch.is_empty() {
             return Ok(None);
         }
+        // Clearing `corrupt_files` keeps `drop` from requesting another repair.
         if !self.collected.is_unrepaired {
             self.corrupt_files = None;
         }
@@ -233,7 +240,8 @@ impl Job {
         for &number in &self.files {
             let bytes = self.values.describe(number).bytes;
             let live = self.marks.entry(number).or_default();
-            // Of a value's owners, the one that needs it longest comes first.
+            // Keep one mark per value. Sorting puts first the owner (row, slice or snapshot) that
+            // needs it longest, and the value's size is attributed to that owner.
             live.sort_unstable();
             live.dedup_by_key(|(location, ..)| *location);
             let mut live_bytes = 0;
@@ -248,6 +256,7 @@ impl Job {
                     Owner::Snapshot => collected.pinned_bytes += length,
                 }
             }
+            // History still refers to every value of a young file, so they were not marked.
             if young_files.contains(&number) {
                 live_bytes = bytes;
             }

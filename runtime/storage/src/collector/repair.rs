@@ -2,8 +2,8 @@
 //!
 //! A repair runs during the mark phase of a garbage collection. It copies the live values out of a
 //! corrupt file, so that the collection can delete the file. A row's value that is unreadable there
-//! is taken from the store in memory. A history slice that cannot be repaired is marked `.lost`, so
-//! that snapshots leave it out.
+//! is taken from the store in memory. A history file (*slice*) that cannot be repaired is marked
+//! `.lost`, so that snapshots leave it out.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +24,8 @@ pub(super) struct Repair {
     files: BTreeSet<u32>,
     writer: Writer,
     copied: BTreeSet<ValueRef>,
-    /// Values of rows that are neither on disk nor in memory. A later checkpoint drops these rows.
+    /// Values of rows that are neither on disk nor in memory. The store has changed those rows
+    /// since the last checkpoint, so the next checkpoint no longer needs the values.
     unavailable: BTreeSet<ValueRef>,
     lost_slices: u64,
 }
@@ -53,6 +54,7 @@ impl Repair {
         if self.save(reference)? {
             return Ok(());
         }
+        // The values that the store has in memory for this row, if the store is available.
         let mut live = lookup(vec![key.clone()]).into_iter().flatten().flatten();
         if let Some(value) = live.find(|value| reference.matches(value)) {
             self.writer.append(reference, &value);
@@ -81,6 +83,7 @@ impl Repair {
     /// Makes the copies durable.
     pub(super) fn finish(self, collected: &mut Collected) -> io::Result<()> {
         self.writer.finish()?;
+        // A value that was unavailable for one row may have been found for another.
         collected.is_unrepaired = !self.unavailable.is_subset(&self.copied);
         collected.lost_slices = self.lost_slices;
         Ok(())

@@ -1,8 +1,11 @@
 //! Writes, verifies, reads and removes history slices, which are immutable files that each hold a
 //! run of past events.
 //!
-//! A *packed* slice starts with a `PackedHeader`, and its events refer to the value files instead
-//! of containing large values. A snapshot carries such a slice unpacked.
+//! Large values are stored once, in *value files*. A *packed* slice starts with a `PackedHeader`,
+//! and its events refer to those files instead of containing large values. A snapshot carries such
+//! a slice unpacked. A checkpoint lists the slices that belong to history, each with a `SliceInfo`.
+//! A slice's *sum* (`SliceSum`) is computed from its events, and checked against that description.
+//! At startup, the *survey* reads the newest slices, and `verify` compares them with the list.
 //!
 //! A marker file `NAME.lost` lets the member run without a slice that the checkpoint lists, either
 //! because it is corrupt or because it was *evicted*: deleted early to free disk space.
@@ -37,7 +40,8 @@ const HEADER_MARKER: [u8; 2] = [0x81, 0];
 /// That record ends within this many bytes of the file.
 const HEADER_END_MAX: usize = 256;
 
-/// A slice counts as at least this many bytes at a start, since opening it has a cost too.
+/// The survey reads a limited number of bytes. A slice counts as at least this many against that
+/// limit, since opening it has a cost too.
 const SURVEYED_BYTES_MIN: u64 = 128 << 10;
 
 /// Describes a packed slice, which could otherwise be checked only by reading all its values.
@@ -58,6 +62,7 @@ impl PackedHeader {
         let events = closed.events.iter();
         let nodes = (events.clone()).flat_map(|it| [Some(&it.node), it.previous.as_ref()]);
         let mut values = nodes.filter_map(|node| node?.value.as_ref());
+        // Return `None` unless some value is large.
         values.find(|value| value.len() >= value_bytes_min)?;
         let lengths = events.map(|event| serialized_size(&**event).expect("plain data encodes"));
         let header = Self {
@@ -89,8 +94,9 @@ impl SliceFiles {
         }
     }
 
-    /// Reads a slice from `history/` or else from `incoming/`, because the replica uses a snapshot
-    /// while its slices are still being moved. The third try finds a slice that moved in between.
+    /// Reads a slice from `history/` or else from `incoming/`, where a received snapshot's slices
+    /// wait: the replica uses the snapshot while they are still being moved. It then tries
+    /// `history/` again, in case the slice moved between the first two tries.
     fn read_records(&self, id: SliceId) -> Result<SliceRecords, WalError> {
         let in_place = || read_records(&self.directory, id);
         let received = || {
@@ -112,10 +118,10 @@ pub fn write(
     // The slice is packed if there is a writer and a large value. The header is then record 0.
     let mut header = (writer.as_ref()).and_then(|_| PackedHeader::encode(closed, bytes_min));
     let mut writer = writer.filter(|_| header.is_some());
-    let (first, mut bytes) = (usize::from(header.is_some()), 0);
-    let records = (0..first + closed.events.len()).map(|position| {
+    let (header_records, mut bytes) = (usize::from(header.is_some()), 0);
+    let records = (0..header_records + closed.events.len()).map(|position| {
         let record = header.take().unwrap_or_else(|| {
-            let row = Row::Event(Arc::clone(&closed.events[position - first])).encode();
+            let row = Row::Event(Arc::clone(&closed.events[position - header_records])).encode();
             match &mut writer {
                 Some(writer) => writer.pack(Kind::Event, row),
                 None => row,
@@ -188,7 +194,8 @@ pub struct Survey(BTreeMap<SliceId, Result<Surveyed, WalError>>);
 /// The summary of a slice file.
 #[derive(Debug)]
 enum Surveyed {
-    /// An older slice that startup skips. It is verified when it is scrubbed or read.
+    /// An older slice that startup skips. It is verified when it is read, by a request or by the
+    /// background scrubber.
     Unread,
     /// The sum over an unpacked slice's events; `None` if a record is not an event.
     Unpacked(Option<SliceSum>),
@@ -204,6 +211,7 @@ impl Surveyed {
         }
     }
 
+    /// Whether the file agrees with the checkpoint's `info`, and none of its values is missing.
     fn matches(&self, info: &SliceInfo, values: &Values) -> bool {
         match self {
             Self::Unread => true,
@@ -375,8 +383,8 @@ impl OpenSlice {
     }
 }
 
-/// Reuses a local slice for an incoming snapshot. Returns its sum, for the snapshot's verification,
-/// or `None` if it is unreadable.
+/// Reuses a local slice for an incoming snapshot, so that the sender need not transfer it. Returns
+/// its sum, for the snapshot's verification, or `None` if it is unreadable.
 ///
 /// A packed slice refers to value files that are deleted with the current tables. So its values are
 /// added to `writer`, and the slice is copied into the directory `to`.
@@ -399,6 +407,7 @@ pub(crate) fn adopt(
     }
     let values = files.values.load_full();
     let (mut reader, mut is_intact) = (Reader::new(&values), true);
+    // Skip the header. The sum is over the unpacked events, as the sender has computed it.
     let sum = SliceSum::of_owned(records.iter().skip(1).map(|record| {
         let (Some(packed), mut row) = (Packed::parse(record), Vec::new()) else {
             return record.to_vec();
@@ -485,7 +494,8 @@ const EVICTED_MARKER_BYTES: u64 = 1;
 pub(crate) fn evict(files: &Directory, id: SliceId) -> io::Result<()> {
     let (disk, directory, name) = (files.disk(), files.path(), slice::file_name(id));
     let marker = disk.open(&directory.join(lost_marker(&name)), Mode::Create)?;
-    // Each start marks thousands of slices again. Unchanged files sync quickly.
+    // Each startup repeats the earlier evictions, possibly thousands. Leave a correct marker
+    // untouched, because syncing an unchanged file is fast.
     if marker.length()? != EVICTED_MARKER_BYTES {
         marker.set_length(EVICTED_MARKER_BYTES)?;
     }

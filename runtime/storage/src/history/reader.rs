@@ -1,4 +1,5 @@
-//! Reads history slices, and fetches only those large values that the request needs.
+//! Reads history slices (files of past events). Their large values are stored apart, in *value
+//! files*, and only those that the request needs are fetched.
 //!
 //! A slice is first decoded into an [`Outline`]: its events, with an encoded `Locator` in place of
 //! each value that is in a value file. The locators of the wanted events are then *resolved*, which
@@ -18,7 +19,7 @@ use super::{HEADER_MARKER, SliceFiles, is_marked};
 use crate::values::ValueRef;
 use crate::values::packed::Packed;
 
-/// The values that a request reads between two checks of whether it is still wanted.
+/// The number of values that a request reads between two checks of whether it is still wanted.
 const BATCH_VALUES: usize = 4096;
 
 /// Stands in for a value in an [`Outline`].
@@ -40,6 +41,7 @@ pub fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
 /// Reads a slice for the watches of `keys`: see
 /// [`Input::HistoryReadFor`](quorate_core::replica::Input::HistoryReadFor).
 pub fn read_for(files: &SliceFiles, id: SliceId, keys: &[KeyRange]) -> Result<SliceEvents, String> {
+    // Skip the file if the cached summary of its keys rules out all the watched ranges.
     if !keys.iter().any(|keys| files.cache.may_change(id, keys)) {
         return Ok([].into());
     }
@@ -64,6 +66,7 @@ impl SliceReader for Request<'_> {
     }
 
     fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
+        // A canceled request ends with the only error that this trait has.
         if !(self.is_wanted)() {
             return Err(HistoryLost);
         }
@@ -94,6 +97,7 @@ impl SliceFiles {
         }
     }
 
+    /// Replaces each of the encoded `locators` by the value that it stands for.
     fn resolve(&self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
         let decoded = decode_locators(locators).ok_or(HistoryLost)?;
         if self.read_values(&decoded, locators).is_ok() {
@@ -129,6 +133,7 @@ impl SliceFiles {
             return Ok(outline.rows);
         }
         let (mut rows, omitted) = (outline.rows.to_vec(), Arc::clone(&outline.omitted));
+        // Leaves `rows` as the only owner of the events, so `make_mut` need not copy them.
         drop(outline);
         let mut locators = Vec::new();
         for (row, [value_bytes, previous_bytes]) in rows.iter_mut().zip(&*omitted) {
@@ -200,6 +205,7 @@ impl SliceFiles {
             .map_err(|it| it.to_string())?;
         let mut reader = values.reader_for(&references, &order);
         // Read each value once, though one event's value is also the previous value of another.
+        // Each item of `order` is a location and a position in `references`.
         for same in order.chunk_by(|a, b| references[a.1] == references[b.1]) {
             let value = reader.read(&references[same[0].1]);
             let value = Value::new(value.map_err(|error| error.to_string())?);

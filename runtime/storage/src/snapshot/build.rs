@@ -1,6 +1,10 @@
 //! Builds and verifies new tables from a snapshot. This blocks.
 //!
-//! A snapshot consists of *slices* (history files), followed by the rows of the tables.
+//! A snapshot consists of *slices* (history files), followed by the rows of the tables. The rows go
+//! to a new *generation* (numbered directory) of tables, and the slices wait in the directory
+//! `incoming` until the snapshot is installed. A slice's *sum* is computed from its events, and
+//! checked against the slice's description in the rows. An *evicted* slice was deleted early to
+//! free disk space, and a marker file stands in for it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -191,6 +195,7 @@ impl<'a> Builder<'a> {
         let verified = header.verify(&store, |id| sums.get(&id).copied());
         verified.map_err(corruption_error)?;
         let slices = Vec::from_iter(store.slices().cloned());
+        // Tell the store which of its slices are absent, so that it does not offer that history.
         if let Some(eviction) = Eviction::marked(&slices, |id| !sums.contains_key(&id)) {
             store.history_evicted(eviction.through);
         }

@@ -1,7 +1,12 @@
 //! Receives snapshots from peers, and installs them in the data directory.
 //!
-//! Core's [`Receiver`] decides what to accept. A builder writes the snapshot's history files
+//! Core's [`Receiver`] decides what to accept. A *builder* writes the snapshot's history files
 //! (*slices*) and a new *generation* (numbered directory) of tables.
+//!
+//! A transfer goes through `on_header`, `on_frame` and `build`, `on_built`, and then `install` or
+//! `discard`. Slices that this member already has are reused instead of being sent. A *packed*
+//! slice keeps its large values in the value files of the current tables, so reusing it means
+//! copying those values to the new generation.
 
 use std::any::Any;
 use std::fmt;
@@ -123,8 +128,8 @@ impl Incoming {
             if slice.is_packed && self.lock().unlisted.is_some_and(|first| file.id >= first) {
                 continue;
             }
-            // Reusing a packed slice, which refers to value files, copies its values. That counts
-            // twice, because slices may use only half of the free space: the rest is for tables.
+            // Reusing a packed slice copies its values. Slices may use only half of the free space,
+            // since the rest is for the tables, so a copy of 1 GB takes 2 GB of `available`.
             let needed = match slice.is_packed {
                 true => slice.unpacked_bytes.saturating_mul(2),
                 false => 0,
@@ -139,6 +144,7 @@ impl Incoming {
         if !matches!(offer.reply, SnapshotReply::From { .. }) {
             return (offer.reply, Next::End);
         }
+        // The snapshot is accepted. If it is a new one, this drops any interrupted builder.
         let interrupted = state.interrupted.take();
         let next = offer.build.map_or(Next::Resume(interrupted), Next::Build);
         (offer.reply, next)
@@ -274,6 +280,7 @@ impl Incoming {
         })
     }
 
+    /// Moves the slices into place, and then makes the generation `to` the current one.
     fn switch(&self, builder: &Builder<'_>, slices: &[String], to: u64) -> Result<(), StartError> {
         let (incoming, history) = (builder.incoming.path(), self.local.directory.path());
         let moved = self.move_slices(incoming, slices);
@@ -290,6 +297,7 @@ impl Incoming {
         for name in slices {
             let target = history.path().join(name);
             match disk.rename(&from.join(name), &target) {
+                // An earlier attempt must have moved it, so fail unless the target exists.
                 Err(error) if error.kind() == ErrorKind::NotFound => drop(disk.metadata(&target)?),
                 moved => moved?,
             }
@@ -308,7 +316,7 @@ impl Incoming {
             return;
         };
         info!(%last, "discarding an unneeded snapshot");
-        // Closes its tables.
+        // Close the snapshot's tables before their files are removed.
         drop(snapshot);
         self.builder().clear();
         self.lock().receiver.on_discarded();
@@ -323,6 +331,7 @@ impl Incoming {
         tables: &Path,
         clean: impl FnOnce(&Layout) -> T,
     ) -> Option<T> {
+        // `None` if a builder is running, whose files `clean` must not delete.
         let guard = match self.building.try_lock() {
             Ok(guard) => Some(guard),
             Err(TryLockError::Poisoned(guard)) => Some(guard.into_inner()),

@@ -1,8 +1,9 @@
 //! Reads a checkpoint (its tables and history slices) as snapshot frames.
 //!
 //! The checkpoint is first *pinned*: a view of the tables and open slice files keep it readable
-//! while later checkpoints are written. *Packed* rows and slices, which refer to value files, are
-//! sent with their values filled in.
+//! while later checkpoints are written. A *slice* is a file of past events. *Packed* rows and
+//! slices keep their large values apart, in *value files*, and are sent with those values filled
+//! in. A garbage *collection* deletes unused values, so it must know the pinned checkpoints.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,8 +23,9 @@ use crate::values::packed::Packed;
 /// The limit on the rows whose values are looked up in memory together.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Looks up [`Store::values_of_row`] for each of these keys, unless the store is unavailable. Most
-/// values are still those of the checkpoint, and each would cost a random read from its file.
+/// Looks up [`Store::values_of_row`] in memory for each of these keys; `None` if the store is
+/// unavailable. Most keys have not changed since the checkpoint, so this saves a random read from a
+/// value file for each of them.
 pub type Lookup<'a> = dyn Fn(Vec<Bytes>) -> Option<Vec<Vec<Value>>> + 'a;
 
 /// A [`Lookup`] that any thread can call.
@@ -73,6 +75,7 @@ impl From<&Changes> for Summary {
 #[derive(Debug)]
 pub struct SnapshotSource {
     header: SnapshotHeader,
+    /// The file of each slice in `header`; `None` if this member no longer has it.
     pub(crate) files: Vec<Option<OpenSlice>>,
     pub(crate) view: View,
     sent: Mutex<Sent>,
@@ -144,7 +147,8 @@ impl SnapshotSource {
         self.view.values().suspect_history();
     }
 
-    /// Fails if the checkpoint thread waits for this view to be dropped.
+    /// Fails if the checkpoint thread waits for this view to be dropped. The caller then aborts the
+    /// transfer.
     pub fn check_view(&self) -> Result<(), String> {
         match self.view.blocks_reopening() {
             true => Err("the tables must be rewritten, for disk space or a purge".to_owned()),
@@ -217,6 +221,8 @@ impl FrameReader {
         };
         let frame = self.framer.next_frame(&source.header, &mut reader)?;
         let mut sent = lock(&source.sent);
+        // Slices are sent in order, and then the rows. So a frame of the slice at position `place`
+        // means that `place` slices are complete, and a frame of rows means that all are.
         if let Ok(SnapshotFrame::Slice { place, .. }) = &frame {
             sent.slices = *place as usize;
         } else if let Ok(SnapshotFrame::Rows(rows)) = &frame {
@@ -245,6 +251,7 @@ impl Reader<'_> {
     fn read_batch(&mut self, after: Option<&[u8]>) -> Result<(), String> {
         let (view, Position { rows, batch, .. }) = (&self.source.view, &mut *self.position);
         let rows = rows.get_or_insert_with(|| view.rows_after(after));
+        // `packed` collects the positions in `batch` of the packed rows.
         let (mut bytes, mut packed) = (0, Vec::new());
         while batch.len() < view.values().disk().limits().step_rows
             && bytes < BATCH_BYTES
@@ -289,6 +296,7 @@ impl Reader<'_> {
             },
         };
         loop {
+            // Discard the bytes before `offset`, and unpack more until `length` bytes remain.
             let skipped = usize::try_from(offset - rest.offset).unwrap_or(usize::MAX);
             rest.offset += rest.bytes.drain(..skipped.min(rest.bytes.len())).len() as u64;
             if let Some(chunk) = rest.bytes.get(..length).map(<[u8]>::to_vec) {
@@ -331,6 +339,7 @@ impl CheckpointReader for Reader<'_> {
             return Ok(Some((Value::new(&key), Value::new(&row))));
         };
         let unpacked = packed.unpack(&mut self.position.row, |reference, row| {
+            // Use the value in memory if it is still the checkpoint's, or else read the file.
             row.extend_from_slice(match live.iter().find(|it| reference.matches(it)) {
                 Some(value) => value,
                 None => self.values.read(reference)?,

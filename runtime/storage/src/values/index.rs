@@ -4,6 +4,9 @@
 //! order of their v2 indexes, so one entry can cover a *run*: up to `run_values_max` adjacent
 //! values, whose range of v2 indexes overlaps no other run's. Each value file ends with a list of
 //! its values (see `file`), and a lookup reads the part of that list which describes the run.
+//! For example, a file with 100 values of the v2 indexes 500 to 700 can be one run. To find the
+//! value of index 620, a lookup takes the last run that starts at or before 620, and searches its
+//! list. (The v2 index of a value is the number of the write that created it.)
 //!
 //! A value outside any run has an entry of its own. Most of these come from a snapshot, or were
 //! copied by the garbage collector, so there are about as many of them as there are keys.
@@ -18,7 +21,7 @@ use super::file::Contents;
 use super::{Location, ValueId, ValueRef};
 use crate::disk::Limits;
 
-/// A run must have more than `run_values_max` divided by this many values: more than 4 by default.
+/// A run must be longer than `run_values_max / RUN_LENGTH_DIVISOR` values, which is 4 by default.
 /// Shorter sequences are indexed value by value.
 const RUN_LENGTH_DIVISOR: usize = 32;
 
@@ -56,7 +59,7 @@ impl Index {
     /// A value can be in two files, as when the collector has copied it. The copy in a new file, or
     /// else in the file with the higher number, replaces the other one in `others`.
     pub(super) fn add(&mut self, file: u32, contents: &Contents, is_new: bool, limits: &Limits) {
-        // The current position among the file's values, and within its list of them.
+        // The byte offsets of the next value in the file, and of its entry in the file's list.
         let (mut offset, mut listed) = (0_u32, 0);
         let ascending = (contents.values).chunk_by(|a, b| a.id.index <= b.id.index);
         for values in ascending.flat_map(|it| it.chunks(limits.run_values_max)) {
@@ -115,7 +118,9 @@ impl Index {
     }
 
     /// Returns the run that covers the value's v2 index, and the value's own entry, if they exist.
-    /// The caller searches the run first, so it is left out unless its file is the later one.
+    /// If both exist, the value may have two copies, and the one in the file with the higher number
+    /// is preferred. The caller searches the run first, so the run is returned only if that file is
+    /// the run's.
     pub(super) fn get(&self, id: ValueId) -> (Option<Run>, Option<Location>) {
         let other = self.others.get(&id).copied();
         let run = self.runs.range(..=id.index).next_back().map(|(_, run)| run);

@@ -4,6 +4,9 @@
 //! value by its `ValueId`. An index maps IDs to files, so a garbage *collection* (see `collector`)
 //! moves a value without rewriting anything that refers to it. Files are added to the index on
 //! demand, so that startup reads only those that it needs.
+//! Each file ends with a *list* of its values. To *index* a file is to read that list into the
+//! in-memory index. That is unrelated to a value's *v2 index*, the number of the write that created
+//! it. History is kept in files called *slices*.
 //!
 //! Invariants:
 //! - A file is immutable, and enters the index only once it is durable.
@@ -39,7 +42,8 @@ use crate::disk::{Disk, Limits, Mode, unless_missing};
 /// The subdirectory of the tables that has the value files. It is created with the first of them.
 pub const DIRECTORY: &str = "values";
 
-/// Identifies a value. Each write has an index of its own, so clients cannot make two IDs collide.
+/// Identifies a value. The hash is not cryptographic, but each write has a v2 index of its own, so
+/// clients cannot make two IDs collide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ValueId {
     /// The v2 index of the write.
@@ -83,7 +87,8 @@ pub(crate) struct Location {
     offset: u32,
 }
 
-/// The value files of one generation of tables. Its methods block.
+/// The value files of one directory of tables; installing a snapshot creates another. Its methods
+/// block.
 pub struct Values {
     disk: Disk,
     directory: PathBuf,
@@ -125,7 +130,8 @@ impl Values {
     pub(crate) fn open(disk: &Disk, tables: &Path) -> io::Result<Self> {
         let values = Self::open_read_only(disk, tables)?;
         values.remove_unfinished()?;
-        // The previous process may have been killed before it synced a name.
+        // The previous process may have created the subdirectory, and been killed before it synced
+        // the parent. A power loss could then still remove the subdirectory.
         if disk.exists(&values.directory)? {
             disk.sync_directory(tables)?;
         }
@@ -155,7 +161,8 @@ impl Values {
         };
         for number in values.names()?.iter().filter_map(|it| file::number_of(it)) {
             let (bytes, first) = match file::peek(disk, &values.path(number)) {
-                // The corruption is reported later, when the file is indexed.
+                // Register the file with size 0 and first v2 index 0. The corruption is reported
+                // later, when the file is indexed.
                 Err(error) if is_corruption(&error) => (0, 0),
                 peeked => peeked?,
             };
@@ -242,6 +249,8 @@ impl Values {
     /// Finds a value in the files that are already indexed.
     fn locate_indexed(&self, id: ValueId) -> io::Result<Option<Location>> {
         loop {
+            // The index has an entry for the value itself (`other`), or for a `run` of adjacent
+            // values that may include it, or both. A run's part of the list must be searched.
             let (run, other) = self.lock().index.get(id);
             let Some(run) = run else {
                 return Ok(other);
@@ -288,6 +297,7 @@ impl Values {
     /// Returns `false` if all files were already indexed.
     pub(crate) fn index_next(&self, near: u64) -> io::Result<bool> {
         let state = self.lock();
+        // The file that starts last among those that start at or before `near`.
         let before = state.unindexed.range(..=(near, u32::MAX)).next_back();
         let Some(&(first, number)) = before.or(state.unindexed.first()) else {
             return Ok(false);
@@ -302,8 +312,10 @@ impl Values {
                 Err(error) => return Err(error),
             };
         let mut state = self.lock();
+        // Another thread may have indexed the file while the lock was released.
         if state.unindexed.remove(&(first, number)) {
-            state.index_file(number, &contents, false, self.disk.limits());
+            let is_new = false;
+            state.index_file(number, &contents, is_new, self.disk.limits());
             if let Some(error) = corruption {
                 state.open_error.get_or_insert(error);
                 drop(state);
@@ -405,6 +417,7 @@ impl Values {
         if needed.is_some_and(|ids| !ids.is_subset(&copied)) {
             return Ok(false);
         }
+        // Take the file out of the index before unlocking, so that no checkpoint can refer to it.
         if let Some(indexes) = state
             .files
             .get_mut(&number)

@@ -6,7 +6,11 @@
 //!
 //! A position is the offset in `rest` at which the value was cut out. Its length prefix stays.
 //! Unpacking gives the original bytes, so state hashes and snapshots are unaffected. The rows that
-//! can have values all start with a varint, and postcard never encodes one as `0x80 0x00`.
+//! can have values all start with a varint, and postcard never encodes one as `0x80 0x00`. (That
+//! would be an overlong encoding of zero.)
+//!
+//! For example, the row `[header][length][value][trailer]` has the rest
+//! `[header][length][trailer]`, and one reference whose position is that of the trailer.
 
 use std::io;
 
@@ -22,8 +26,11 @@ const MARKER: [u8; 2] = [0x80, 0];
 /// The kinds of rows that can have values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
+    /// A key with its current value.
     Key,
+    /// The cached response to a write, which contains the write's event.
     Response,
+    /// An event in history.
     Event,
 }
 
@@ -43,7 +50,7 @@ impl Kind {
         self.large_values(row, bytes_min).next().is_some()
     }
 
-    /// The large values of an unpacked row, in order, each with the index of its write.
+    /// The large values of an unpacked row, in order, each with the v2 index of its write.
     fn large_values(self, row: &[u8], bytes_min: usize) -> impl Iterator<Item = (u64, &[u8])> {
         let is_candidate = row.len() >= bytes_min && !row.starts_with(&MARKER);
         let values = is_candidate.then(|| self.values(row)).flatten();
@@ -68,6 +75,7 @@ impl Kind {
             }
             Self::Event => prefix(row)?,
         };
+        // An event ends with the key's state after the change, and its state before, if any.
         let (.., current, previous) = event;
         let nodes = [Some(current), previous];
         Some(nodes.map(|node| node.and_then(|(value, _, modified, _)| Some((modified, value?)))))
@@ -146,8 +154,10 @@ impl<'a> Packed<'a> {
         let (references, rest): (Vec<(usize, ValueRef)>, _) =
             postcard::take_from_bytes(row.strip_prefix(&MARKER)?).ok()?;
         let positions = references.iter().map(|(position, _)| *position);
-        let is_valid = matches!(references.len(), 1 | 2);
-        (is_valid && positions.chain([rest.len()]).is_sorted()).then_some(Self { references, rest })
+        // A row has at most a value and a previous value. Their positions ascend within `rest`.
+        let is_valid =
+            matches!(references.len(), 1 | 2) && positions.chain([rest.len()]).is_sorted();
+        is_valid.then_some(Self { references, rest })
     }
 
     /// Like [`parse`](Self::parse), for the table row with the encoded `key`.

@@ -1,4 +1,4 @@
-//! Reads values from their files.
+//! Reads large values from the value files, given the references that rows and events hold.
 
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -40,6 +40,7 @@ impl<'a> Reader<'a> {
         for (location, length) in wanted {
             let next = range_of(location, length);
             match plan.last_mut() {
+                // Extend the last read if this value is near it, and the read stays small enough.
                 Some((file, last))
                     if *file == location.file
                         && next.start <= last.end + GAP_BYTES_MAX
@@ -93,6 +94,7 @@ impl<'a> Reader<'a> {
             };
             // Another copy may exist: a garbage collection may have just moved the value, or an
             // interrupted repair may have left one. Index all files, and retry if there is one.
+            // Each call indexes one file. The argument only affects the order.
             while values.index_next(0)? {}
             if values.locate(reference)? == Some(location) {
                 return Err(values.failed(location.file, &error));
@@ -110,7 +112,8 @@ impl<'a> Reader<'a> {
             open => {
                 let path = self.values.path(location.file);
                 let file = self.values.disk.open(&path, Mode::Read)?;
-                // The disk reads these in parallel, and the kernel then reads no further ahead.
+                // Announce all planned ranges of the file. The disk can then read them in parallel,
+                // and the kernel does not read ahead into parts that are not wanted.
                 plan.iter().for_each(|(_, it)| file.prefetch(it.clone()));
                 self.buffered = 0..0;
                 if let Some((_, finished)) = open.as_ref().filter(|_| self.is_uncached) {
@@ -122,6 +125,7 @@ impl<'a> Reader<'a> {
         let Range { start, end } = range_of(location, length);
         let size = |bytes: u64| usize::try_from(bytes).map_err(io::Error::other);
         if start < self.buffered.start || end > self.buffered.end {
+            // Read on to the end of the planned range, which buffers the values that follow.
             let planned = plan[..plan.partition_point(|it| it.1.start <= start)].last();
             let until = planned.map_or(end, |(_, range)| range.end.max(end));
             self.buffered = 0..0;

@@ -3,6 +3,10 @@
 //!
 //! It also measures for core's policies on *merges* (full compactions of the tables) and on garbage
 //! *collections* of the value files. It runs on the checkpoint thread, which owns these files.
+//!
+//! A *slice* is one history file. *Value files* store the large values of both rows and slices, so
+//! evicting a slice frees its own file at once, but its values only after a collection. The
+//! collection policy is told by `on_change` that there may be new garbage.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -45,6 +49,7 @@ pub(super) struct SpaceManager {
     /// slice, `SliceInfo::bytes` serves as an estimate.
     slice_sizes: BTreeMap<SliceId, SliceSize>,
     shared: Arc<Shared>,
+    /// The earliest time for another warning. It starts at the clock's origin, which is past.
     next_warning: Instant,
 }
 
@@ -66,7 +71,9 @@ impl SpaceManager {
         }
     }
 
-    /// Picks up the evictions marked by an earlier process or by a received snapshot.
+    /// Starts over with `slices`, after startup or a snapshot's installation. Repeats the evictions
+    /// that marker files record, so that the policy and the replica know of them, and forgets the
+    /// sizes that the last collection measured.
     pub(super) fn adopt(&mut self, slices: &[Arc<SliceInfo>]) {
         let is_marked = |id| history::is_evicted(&self.shared.history.directory, id);
         if let Some(eviction) = Eviction::marked(slices, is_marked) {
@@ -231,6 +238,8 @@ impl SpaceManager {
                 return false;
             }
             self.policy.on_evicted(slice);
+            // If no collection has measured the slice, estimate that all of its bytes were values,
+            // which `value_usage` then counts as garbage.
             self.slice_sizes.entry(slice.id).or_insert(SliceSize {
                 file_bytes: 0,
                 value_bytes: slice.bytes,
@@ -240,6 +249,7 @@ impl SpaceManager {
         true
     }
 
+    /// Whether a warning may be logged now. If so, starts the pause until the next one.
     fn may_warn(&mut self) -> bool {
         let is_due = self.now >= self.next_warning;
         if is_due {
@@ -249,6 +259,7 @@ impl SpaceManager {
     }
 }
 
+/// The total and free space of the volume that holds `path`, if known.
 fn measure(shared: &Shared, path: &Path) -> Option<Usage> {
     let volume = shared.layout.disk().volume(path)?;
     let mut usage = Usage::default();

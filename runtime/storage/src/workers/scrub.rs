@@ -1,4 +1,5 @@
-//! Verifies the value files and the history in the background.
+//! Verifies the value files (which store large values) and the history files (*slices*) in the
+//! background.
 //!
 //! A member reads most of these files only when it starts. Corruption must be found before that,
 //! while the live values are still in memory and the garbage collector can repair their files.
@@ -31,7 +32,9 @@ const LOOKUP_BYTES: u64 = 256;
 pub(super) struct Scrubber {
     next_step: Instant,
     next_pass: Option<Instant>,
+    /// The steps since the directories were last listed.
     steps: u32,
+    /// The numbers of the value files that this pass has yet to begin.
     files: VecDeque<u32>,
     /// The value file that is being verified.
     current_file: u32,
@@ -54,7 +57,8 @@ impl Scrubber {
         self.next_step = now + limits.check_interval;
         self.steps = (self.steps + 1) % STEPS_PER_LISTING;
         if self.steps == 0 {
-            // Any other error than a missing file is for the next write to report.
+            // Missing files are noted for repair. Ignore a failure to list the directory: the next
+            // write reports a broken disk.
             let _ = values.check_presence();
             check_presence(shared, slices);
         }
@@ -124,6 +128,7 @@ fn first_pause(shared: &Shared) -> Duration {
 /// Verifies the file of a slice and that its values exist. Returns about how much it has read.
 fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
     let files = &shared.history.directory;
+    // The slice is already known to be lost, or was deleted for disk space.
     if history::is_marked(files, id) {
         return 0;
     }
@@ -131,6 +136,7 @@ fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
         Ok(records) => {
             let references = history::references_in(&records);
             let order = values.disk_order(&references).unwrap_or_default();
+            // A value is missing, so ask the next garbage collection to repair history.
             if order.iter().any(|(location, _)| location.is_none()) {
                 values.suspect_history();
             }

@@ -1,4 +1,8 @@
 //! Writes the WAL. Writes that arrive during one sync form the next batch.
+//!
+//! The *reserve* is a file that sets disk space aside. When the disk is full, this worker releases
+//! it, so that the writes in flight can finish, and the member refuses new ones. It accepts them
+//! again once the next WAL segment and the reserve can both be allocated.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,6 +34,7 @@ pub struct WalWriter {
     installed: Option<LogId>,
     /// Writes that are not durable yet. There is more than one batch only while the disk is full.
     waiting: Vec<Write>,
+    /// Whether the disk is full, and what must succeed before writes are accepted again.
     disk: FullDisk,
 }
 
@@ -120,6 +125,7 @@ impl WalWriter {
                 self.shared.notify(Input::Persisted { through });
                 self.prepare()
             }
+            // The writes stay in `waiting`, and the next step retries them.
             Err(WalError::Full) => Ok(()),
             Err(error) => Err(error.to_string()),
         }
@@ -128,6 +134,7 @@ impl WalWriter {
     /// Appends the waiting writes. A snapshot is installed before the WAL records it. The outer
     /// error is fatal; the inner one may be a full disk, after which the writes are retried.
     fn append(&mut self) -> Result<Result<(), WalError>, String> {
+        // If these writes need a newer data format, record that in the directory first.
         match self.shared.format_gate.ensure() {
             Ok(()) => {}
             Err(error) if error.is_full() => return Ok(Err(WalError::Full)),
@@ -153,6 +160,7 @@ impl WalWriter {
     /// Readies the next segment between writes, so that a full disk is noticed before a write needs
     /// the space. While the segment is being filled in the background, a later call finishes this.
     fn prepare(&mut self) -> Result<(), String> {
+        // `prefill` starts filling the file in the background, and is `true` until that is done.
         if let Some(bytes) = self.log.next_allocation()
             && self.log.files_mut().prefill(bytes)
         {
@@ -176,6 +184,7 @@ impl WalWriter {
         }
     }
 
+    /// Erases the entries before `below` from the disk, for the purge of history at `index`.
     fn purge(&mut self, index: Index, below: Index) -> Result<(), String> {
         let result = self.log.purge(index, below).map_err(|e| e.to_string())?;
         self.shared.notify(Input::LogPurged { index, result });

@@ -1,6 +1,6 @@
-//! Verifies the table store's files before fjall opens them. fjall does not: a corrupt manifest may
-//! open as wrong data, a missing journal resurrects old values, and a missing `current` makes it
-//! delete everything.
+//! Verifies the table store's files before fjall, the LSM tree library, opens them. fjall does not:
+//! a corrupt manifest may open as wrong data, a missing journal resurrects old values, and a
+//! missing `current` makes it delete everything.
 //!
 //! The layout, as fjall 3.1 and lsm-tree 3.1 write it:
 //!
@@ -36,7 +36,10 @@ const JOURNAL: &str = "0.jnl";
 const CURRENT_BYTES: usize = 8 + 16 + 1;
 /// The tables are read by up to this many threads, which helps with a cold disk on few cores too.
 const THREADS_MAX: usize = 8;
+/// Fewer tables than this are not worth another thread.
 const THREAD_TABLES_MIN: usize = 8;
+/// The size of a manifest's trailer, which locates its table of contents.
+const TRAILER_BYTES: usize = 38;
 
 /// Checks every file of the store in `directory` against fjall's own checksums. Repairs the lock
 /// file and the journal, which are known to be empty.
@@ -72,6 +75,7 @@ pub(in crate::os) fn verify(directory: &Path) -> Result<(), StartError> {
 fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
     let current = directory.join("current");
     let pointer = read(&current)?;
+    // The last byte is the checksum's type, and 0 is xxh3-128.
     if pointer.len() != CURRENT_BYTES || pointer[24] != 0 {
         return Err(Damage::new(&current, None, "not a pointer to a manifest").into());
     }
@@ -89,7 +93,8 @@ fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
     };
     verify_tables(&directory.join("tables"), &Vec::from_iter(tables))?;
     // An unlisted table is left over from an interrupted checkpoint or compaction, and fjall
-    // deletes it. Any other file would make fjall fail.
+    // deletes it. Any other file would make fjall fail. The exceptions are the metadata files of
+    // macOS.
     for name in names(&directory.join("tables"))? {
         let is_table = name.parse::<u64>().is_ok();
         if !is_table && !name.starts_with("._") && name != ".DS_Store" {
@@ -127,10 +132,11 @@ fn verify_tables(directory: &Path, tables: &[(u64, u128)]) -> Result<(), StartEr
 /// levels, their runs, and their tables. A table has an ID, a checksum type (0), a checksum and a
 /// sequence number.
 fn listed_tables(manifest: &[u8]) -> Option<BTreeMap<u64, u128>> {
-    let mut trailer = Cursor(manifest.get(manifest.len().checked_sub(38)?..)?);
+    let mut trailer = Cursor(manifest.get(manifest.len().checked_sub(TRAILER_BYTES)?..)?);
     if trailer.take(4)? != b"SFA!" {
         return None;
     }
+    // Skip a version, a checksum type (one byte each) and the checksum.
     trailer.take(2 + 16)?;
     let contents = usize::try_from(trailer.u64()?).ok()?;
 
@@ -150,15 +156,16 @@ fn listed_tables(manifest: &[u8]) -> Option<BTreeMap<u64, u128>> {
 
     let mut section = Cursor(section?);
     let mut tables = BTreeMap::new();
-    for _ in 0..section.u8()? {
-        for _ in 0..section.u8()? {
-            for _ in 0..section.u32()? {
+    for _level in 0..section.u8()? {
+        for _run in 0..section.u8()? {
+            for _table in 0..section.u32()? {
                 let id = section.u64()?;
-                if section.u8()? != 0 {
+                let checksum_type = section.u8()?;
+                if checksum_type != 0 {
                     return None;
                 }
                 tables.insert(id, section.u128()?);
-                section.u64()?;
+                let _sequence_number = section.u64()?;
             }
         }
     }

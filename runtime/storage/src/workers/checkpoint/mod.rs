@@ -3,6 +3,10 @@
 //! A checkpoint saves the store's changed rows and its newly closed history files (*slices*), so
 //! that the WAL can be trimmed. This worker also *pins* checkpoints (keeps them readable while they
 //! are sent as snapshots), frees disk space, and starts *merges* (full compactions of the tables).
+//!
+//! The *tables* are an LSM tree, and a *view* is a read snapshot of them. Large values are kept in
+//! separate *value files*, whose garbage a *collection* frees. To *evict* a slice is to delete it
+//! before its retention ends. A *purge* erases history from the disk, on an operator's request.
 
 mod purge;
 mod values;
@@ -45,7 +49,8 @@ pub struct Checkpointer {
     /// Describes the checkpoint that is in the tables.
     summary: Summary,
     history: Directory,
-    /// The slice that must be evicted instead of being written: see [`Store::lost_slice`].
+    /// The slice that was open at startup, if some of its values were corrupt. When it closes, it
+    /// must be evicted instead of being written: see [`Store::lost_slice`].
     lost_slice: Option<SliceId>,
     incoming: Arc<Incoming>,
     shared: Arc<Shared>,
@@ -53,7 +58,9 @@ pub struct Checkpointer {
     scrubber: Scrubber,
     /// The WAL thread has been notified that a checkpoint lacks disk space.
     is_out_of_space: bool,
+    /// Decides when to evict, merge and collect.
     reclaimer: SpaceManager,
+    /// Whether the tables were opened with background compaction, or with it paused.
     compaction: Compaction,
     /// The number of merges so far.
     merges: usize,
@@ -69,6 +76,7 @@ pub struct Checkpointer {
 /// Why a checkpoint failed.
 #[derive(Debug)]
 struct Failure {
+    /// Whether the cause is a full disk.
     full: bool,
     what: String,
 }
@@ -124,6 +132,7 @@ impl Checkpointer {
                 CheckpointMail::Defragment(request) => self.defragmentation = Some(request),
                 CheckpointMail::Replace(installed) => self.replace(*installed),
                 CheckpointMail::Discard(last) => self.incoming.discard(last),
+                // Large structures are dropped here, so that the event loop is not delayed.
                 CheckpointMail::Free(garbage) => drop(garbage),
                 CheckpointMail::FreeViews(views) => drop(views),
             }
@@ -146,6 +155,7 @@ impl Checkpointer {
         }
     }
 
+    /// Writes the applied entries that are retained for a continuous backup.
     fn flush_backup_log(&self, should_sync: bool) {
         let is_full = self.shared.is_full.load(Ordering::Relaxed);
         let is_low_on_space = is_full || self.reclaimer.policy.is_under_pressure();
@@ -165,6 +175,7 @@ impl Checkpointer {
             self.reclaimer.observe_tables(tables.stats().unmerged);
         }
         self.reclaim_tables();
+        // While background compaction is paused, only a merge removes dead rows.
         if let Some(tables) = &mut self.tables
             && self.compaction == Compaction::Paused
             && !tables.is_merging()
@@ -205,7 +216,8 @@ impl Checkpointer {
             true => Compaction::Paused,
             false => Compaction::Background,
         };
-        // Without compaction, a large level 0 would soon make checkpoints fail.
+        // Do not pause compaction while it is behind: level 0 of the LSM tree is already large, and
+        // its further growth would soon make checkpoints fail.
         let is_allowed = compaction == Compaction::Background || !tables.is_compaction_behind();
         if compaction != self.compaction && is_allowed {
             self.compaction = compaction;
@@ -231,6 +243,8 @@ impl Checkpointer {
         // again.
         self.flush_backup_log(true);
         let first_closed = changes.closed.first().map(|closed| closed.info.id);
+        // Until this checkpoint is durable, its new slices may refer to values that are not on
+        // disk, so an incoming snapshot must not reuse them.
         self.incoming.set_unlisted(first_closed);
         let input = match self.write(&changes) {
             Ok(()) => {
@@ -240,7 +254,8 @@ impl Checkpointer {
                 self.shared.history.cache.trim(&changes.slices);
                 self.summary = Summary::from(&changes);
                 if self.is_out_of_space {
-                    // Compact while the reserve is still released.
+                    // The WAL thread has released its reserve of disk space, and takes it back
+                    // after `clear_out_of_space`. Use that space to compact first.
                     self.reclaim();
                 }
                 self.clear_out_of_space();
@@ -313,6 +328,8 @@ impl Checkpointer {
     /// listed.
     fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
         let begun = std::time::Instant::now();
+        // Free space first. Then, if the slice with corrupt values has closed, evict it along with
+        // all older history.
         self.make_room_for(changes);
         if let Some(lost) = self.lost_slice
             && changes.slices.last().is_some_and(|slice| slice.id >= lost)
@@ -341,7 +358,9 @@ impl Checkpointer {
                 .summarize(closed.info.id, &closed.events);
         }
         if let Some(writer) = &mut writer {
-            // The index of values is smallest if they are in the order of their events.
+            // Write the values of the open slice's events before those of the other rows. They are
+            // in the order of their v2 indexes, which lets one entry of the in-memory index cover
+            // many of them.
             writer.add_values_of(&changes.history);
         }
         // The handle stays in `self` after an error, so that `handle_failure` can close it before
@@ -427,6 +446,8 @@ impl Checkpointer {
     /// Reopens the tables without counting that in the metric `quorate_tables_reopened`.
     fn reopen_uncounted(&mut self) {
         self.has_merged_files = false;
+        // A running collection may hold one of the views, which would block the reopening. Cancel
+        // it, and let the policy start another later.
         if self.tables.as_ref().is_some_and(Tables::has_views) {
             self.maintenance.cancel();
             self.reclaimer.collections.on_change();

@@ -3,8 +3,11 @@
 //!
 //! The rewrite (a *merge*) runs on its own thread, so checkpoints continue. Snapshots for other
 //! members wait, because their read views of the tables would keep the old rows.
+//! *Value files* store the large values, and a *collection* rewrites them without their garbage.
 //!
-//! A defragmentation takes the same steps, but tolerates some garbage and aborts no snapshot.
+//! A purge takes the steps `Draining`, `Merging`, `Collecting` and `Cleaning`. A defragmentation
+//! only has to free space, so it begins with `Waiting`, which aborts no snapshot, tolerates some
+//! garbage, and ends after `Collecting`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,7 +35,7 @@ pub(super) struct Purge {
 
 #[derive(Clone, Copy, Debug)]
 enum Goal {
-    /// The purge at this entry.
+    /// The purge that the log entry with this index requested.
     Erase(Index),
     /// The defragmentation with this number.
     Shrink(u64),
@@ -61,7 +64,8 @@ impl Checkpointer {
         let before = self.purge.replace(Purge { goal, step });
         if let Some(Goal::Shrink(number)) = before.map(|it| it.goal) {
             // Repeat the interrupted defragmentation after the purge. It has already deleted the
-            // compacted history, so the new request names none.
+            // compacted history, so the new request has zero indexes: it is due at once, and
+            // deletes no history.
             self.defragmentation.get_or_insert(Defragmentation {
                 number,
                 applied: Index::ZERO,
@@ -79,6 +83,7 @@ impl Checkpointer {
         };
         info!(compacted_index = %request.compacted, "defragmenting");
         let slices = self.summary.slices();
+        // The newest history file (slice) whose events all precede the v3 compaction, or are at it.
         let compacted = slices.iter().rfind(|it| it.last_index <= request.compacted);
         let is_deleted = match compacted {
             Some(last) => self.reclaimer.evict_through(slices, last.id),
@@ -97,7 +102,9 @@ impl Checkpointer {
             Ok(()) => info!("finished defragmenting"),
             Err(what) => warn!(what, "cannot defragment"),
         }
-        if self.shared.defragmented.load().0 < number {
+        // Requests are numbered in order. Publish the result, unless a later request has one.
+        let last_ended = self.shared.defragmented.load().0;
+        if last_ended < number {
             self.shared.defragmented.store(Arc::new((number, result)));
         }
     }
@@ -149,6 +156,7 @@ impl Checkpointer {
         if matches!(step, Step::Waiting { until } if now < until) {
             return Ok(Some(step));
         }
+        // `restart` is the step to return to if the work has to be repeated.
         let (restart, collection) = match goal {
             Goal::Erase(_) => (Step::Draining, Collection::Complete),
             Goal::Shrink(_) => (Step::Waiting { until: now }, Collection::Thorough),
@@ -192,6 +200,7 @@ impl Checkpointer {
             },
             // The tables were reopened or replaced meanwhile.
             Step::Collecting if !self.maintenance.is_collecting() => restart,
+            // An ended collection yields the number of files that it could not delete.
             Step::Collecting => match (self.take_collected()?, goal) {
                 (None, _) => step,
                 (Some(_), Goal::Shrink(_)) => return Ok(None),
@@ -207,6 +216,7 @@ impl Checkpointer {
     /// Fails if the merge may not fit, because filling the disk would also stop the WAL.
     fn check_space_for_merge(&self) -> Result<(), String> {
         let row_bytes = self.shared.row_bytes.load(Ordering::Relaxed);
+        // The merge's output is about the size of the live rows, and no larger than its input.
         let needed = row_bytes.min(self.reclaimer.table_bytes);
         match self.shared.layout.disk().volume(&self.directory) {
             Some(volume) if volume.available < needed => Err(format!(
@@ -219,8 +229,8 @@ impl Checkpointer {
 
     /// Deletes the remaining files and records the purge. Returns whether that was possible yet.
     fn clean(&mut self, now: Instant, index: Index) -> Result<bool, String> {
-        let retained = self.shared.backup_log.purge(index.0, now);
-        if !retained.map_err(|error| format!("cannot delete the backup log: {error}"))? {
+        let is_deleted = self.shared.backup_log.purge(index.0, now);
+        if !is_deleted.map_err(|error| format!("cannot delete the backup log: {error}"))? {
             return Ok(false);
         }
         let synced = self.tables().map_err(|error| error.what)?.sync_deletions();

@@ -2,6 +2,11 @@
 //!
 //! It also *packs* the rows that were stored before cluster format 5 or by a restore: it moves
 //! their large values to the value files.
+//!
+//! Value files store large values once, for both the rows in the tables and the history files
+//! (*slices*). To *evict* slices is to delete them early, for disk space. A *view* is a read
+//! snapshot of the tables. Collections and outgoing snapshots hold one, and `close_views` makes
+//! them abort. A *merge* is a full compaction of the tables.
 
 use std::thread;
 use std::time::Duration;
@@ -22,8 +27,9 @@ use crate::tables::Tables;
 /// Packing needs this much disk space besides a second copy of the tables.
 const PACK_SPARE_BYTES: u64 = 1 << 30;
 
-/// A checkpoint waits for at most this many steps that free space: the collection in progress, the
-/// abort of snapshots, and a collection after each of two evictions.
+/// How often a checkpoint that lacks space tries to free some before it is written anyway. Four
+/// tries allow for the collection in progress, the abort of outgoing snapshots, and two rounds of
+/// evicting history and then collecting its values.
 const FREEING_STEPS_MAX: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The most polls to wait for aborted snapshots to be dropped, which normally takes far fewer.
@@ -98,6 +104,7 @@ impl Checkpointer {
             if uses_threads {
                 thread::sleep(POLL_INTERVAL);
             } else {
+                // The store is not reachable from here, so a repair finds no values in memory.
                 self.step_collection(&|_| None);
             }
         }
@@ -106,6 +113,7 @@ impl Checkpointer {
         }
     }
 
+    /// Advances the verification, collection and packing, and schedules a retry after a failure.
     pub(super) fn maintain_values(&mut self, now: Instant) {
         if self.purge_needs_tables() {
             return;
@@ -117,7 +125,7 @@ impl Checkpointer {
             self.reclaimer.collections.on_change();
         }
         self.reclaimer.can_collect = self.maintenance.is_collecting()
-            || self.maintenance.retry_at.is_none() && self.tables.is_some();
+            || (self.maintenance.retry_at.is_none() && self.tables.is_some());
         let (corrupt, found) = self.shared.history.values.load().report_corruption();
         let metrics = &self.shared.metrics().files;
         metrics.corrupt_files.set(gauge(corrupt));
@@ -137,7 +145,8 @@ impl Checkpointer {
             return Ok(());
         }
         let needs_repair = (self.tables.as_ref()).is_some_and(|it| it.values().needs_repair());
-        // Without a target size, this collection does little besides the repair.
+        // Repairs run as part of a collection. Any size meets a target of `u64::MAX`, so this one
+        // does little else.
         let repair = needs_repair.then_some(Collection::Routine {
             target_bytes: u64::MAX,
         });
@@ -173,11 +182,13 @@ impl Checkpointer {
         let mut slices = self.summary.slices().iter();
         let oldest = slices.find(|it| !self.reclaimer.policy.is_evicted(it));
         let plan = Plan {
+            // `revision` is the v2 index at which the slice starts. `u64::MAX` means no history.
             history_start: oldest.map_or(u64::MAX, |slice| slice.id.revision.0),
             collection,
             history: self.shared.layout.history(),
             pins: self.pins.clone(),
-            // The copies take extra space until their originals are deleted.
+            // The copies take extra space until their originals are deleted. Allow them a quarter
+            // of the free space.
             batch_bytes: batch_bytes_max.min(self.available_bytes() / 4),
             has_lost_events: self.lost_slice.is_some(),
         };
@@ -207,6 +218,7 @@ impl Checkpointer {
         let (kept_files, is_unrepaired) = (collected.kept_files, collected.is_unrepaired);
         self.reclaimer.on_collected(collected);
         if is_unrepaired {
+            // The store has changed that row since, so a new checkpoint will not need the value.
             self.shared.notify(Input::CheckpointNow);
             return Err("a corrupt value of the last checkpoint is no longer in memory".to_owned());
         }
@@ -222,9 +234,11 @@ impl Checkpointer {
             return Ok(());
         };
         let cursor = &mut self.maintenance.packed_through;
+        // Packing needs a format with value files, and spare space. A new pass (no cursor) begins
+        // only if an unpacked row was noted; `take_has_unpacked_rows` clears that note.
         if !self.shared.format_gate.allows_value_files()
             || available_bytes < tables.stats().bytes.saturating_add(PACK_SPARE_BYTES)
-            || cursor.is_none() && !tables.values().take_has_unpacked_rows()
+            || (cursor.is_none() && !tables.values().take_has_unpacked_rows())
         {
             return Ok(());
         }
