@@ -77,7 +77,8 @@ impl SnapshotData {
         rows + files
     }
 
-    /// Corrupts the snapshot (D14), and returns whether it changed. An empty one cannot.
+    /// Corrupts the snapshot (fault D14) by removing, truncating or flipping a bit in a slice or
+    /// the rows. Returns whether it changed, which an empty one cannot.
     pub fn corrupt(&mut self, draw: &mut Draw) -> bool {
         let before = self.clone();
         if !self.files.is_empty() && draw.percent(40) {
@@ -161,6 +162,8 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
+    /// `hash` is the hash of the store's state. The header lists the `evicted` slices without a
+    /// size, so that their data is not sent.
     pub(crate) fn new(data: Rc<SnapshotData>, hash: u128, evicted: &BTreeSet<SliceId>) -> Self {
         let slices = data
             .tables

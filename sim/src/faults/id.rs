@@ -7,6 +7,9 @@
 //! [`FaultSchedule`](super::schedule::FaultSchedule) allows. A fault with a nonzero `gap` is
 //! injected at scheduled times, and needs an arm in `Simulation::inject_added`. Seeds, plans,
 //! sweeps and the shrinker need no change.
+//!
+//! In the table, `runs` is the percentage of runs that enable the fault, and `gap` is the mean time
+//! between two injections at full intensity, in longest election timeouts.
 
 use std::fmt;
 use std::str::FromStr;

@@ -3,6 +3,10 @@
 //!
 //! The keys and the permitted ranges are few, and they nest and adjoin, so that about half of the
 //! requests are allowed. A repeated entry in a list is picked more often.
+//!
+//! `draw` is a seeded random stream. In `match draw.weighted(&[..])`, the n-th weight is the
+//! relative probability of the n-th arm. An [`Intent`] is a request as a client issues it, before
+//! any permission check.
 
 use std::time::Duration;
 
@@ -319,12 +323,14 @@ pub(crate) fn stream_request(revision: i64, draw: &mut Draw) -> StreamRequest {
         2 => return StreamRequest::Progress,
         _ => return StreamRequest::Timer,
     }
+    // Start from now (0), in the past, or in the future.
     let start = match draw.weighted(&[10, 9, 1]) {
         0 => 0,
         1 => (revision - draw.skewed(40).cast_signed()).max(1),
         _ => revision + 4,
     };
     let filter = Watch {
+        // Sometimes an inverted range.
         keys: if draw.one_in(8) {
             KeyRange::new(b"/app/b", b"/app/a")
         } else {

@@ -45,6 +45,7 @@ pub(super) fn open(target: &str, location: &Location) -> Result<Arc<dyn ObjectSt
     let ca_file = (location.s3_ca_file.clone()).or(from_environment.map(PathBuf::from));
     let verifier = match PemFile::read_ca(ca_file.as_deref(), "--s3-ca-file") {
         Ok(bundle) => Verifier::new(&bundle).map_err(other)?,
+        // A plain HTTP endpoint needs no CA bundle, so the system's may be missing.
         Err(_) if ca_file.is_none() && endpoint(&builder).is_some_and(is_http) => {
             Verifier::default()
         }
@@ -74,8 +75,9 @@ fn is_http(endpoint: String) -> bool {
     endpoint.starts_with("http://")
 }
 
-/// Refuses settings that cannot go into a request, and the lack of credentials. The library would
-/// then ask the cloud's metadata service, which is slow to fail and which the user has not chosen.
+/// Refuses settings that cannot go into a request, and the lack of credentials. Without
+/// credentials, `object_store` would ask the cloud's metadata service, which is slow to fail and
+/// which the user has not chosen.
 fn check(builder: &AmazonS3Builder) -> Result<(), Error> {
     let get = |key| builder.get_config_value(&key);
     let is_name = |it: char| it.is_ascii_alphanumeric() || "-._".contains(it);

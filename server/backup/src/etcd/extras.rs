@@ -4,6 +4,9 @@
 //! Its values, joined, are a fingerprint of the other buckets and then a complete quorate backup in
 //! which the names and values of the keys are blank. etcd keeps the bucket but does not update it,
 //! so it is valid only while the fingerprint matches.
+//!
+//! The names and values are blank because etcd's own bucket of keys already has them. Both list the
+//! keys in the same order, by which `restore` pairs them up again.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -30,6 +33,7 @@ pub(super) fn fingerprint(
     digest(&SHA256, &bytes).as_ref().to_vec()
 }
 
+/// The bucket's entries: the fingerprint and then the chunks of the backup, numbered from 0.
 pub(super) fn entries(
     fingerprint: Vec<u8>,
     header: Header,
@@ -59,7 +63,8 @@ pub(super) fn are_current(store: &V3Store) -> bool {
         let Record::Revision(saved) = reader.next()?.ok()? else {
             return None;
         };
-        // A put would have left a later revision, and a deletion fewer keys.
+        // `saved` is the revision at which quorate wrote the snapshot. A put since then would have
+        // left a key with a later revision, and a deletion fewer keys.
         let has_same_keys = reader.header().keys == store.keys.len() as u64
             && store.keys.values().all(|key| key.mod_revision <= saved);
         Some(has_same_keys && matches(saved))

@@ -56,7 +56,8 @@ impl Snapshot {
         store.index = saved.current_index;
         let mut pending = vec![saved.root];
         while let Some(saved) = pending.pop() {
-            // A permanent node has Go's zero time, in the year 1, which is out of this range.
+            // A node without a TTL has Go's zero time, in the year 1. That does not fit into 64-bit
+            // nanoseconds, so the conversion below yields `None`.
             let expires = OffsetDateTime::parse(&saved.expire_time, &Rfc3339)?;
             let node = Node {
                 value: saved

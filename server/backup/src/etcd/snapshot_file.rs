@@ -66,6 +66,7 @@ impl SnapshotFile {
             return Err("the snapshot is corrupt (checksum mismatch); use another copy".to_owned());
         }
         let store = V3Store::load(file).map_err(|it| it.to_string())?;
+        // A snapshot has no v2 store and no cluster ID. `merge` fills in the index and the keys.
         let header = Header {
             cluster_id: 0,
             index: 0,

@@ -1,4 +1,7 @@
 //! Converts etcd's v2 store to backup records.
+//!
+//! A record is one item of a quorate backup: a key, a directory, a user or a role. etcd keeps the
+//! clients' keys below `/1`, and users and roles as JSON below `/2`.
 
 use std::time::Duration;
 
@@ -37,8 +40,9 @@ pub(super) fn convert(mut store: Store, cluster_id: u64, now: i64) -> Result<Imp
             "left out {expired} key(s) and directories whose TTL has run out"
         ));
     }
-    // In-order keys that were copied from another cluster can have higher indexes in their names.
-    // The index must not be lower than those.
+    // A v2 `POST` creates an in-order key, which is named after the current index. If such keys
+    // were copied from another cluster, their names can be above this store's index. Raise the
+    // index to the highest name, so that new keys still sort after them.
     let named = records
         .iter()
         .filter_map(|record| in_order_index(&record.node()?.path));

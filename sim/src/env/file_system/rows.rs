@@ -1,7 +1,13 @@
-//! The model that stands in for fjall: a map that changes atomically and durably.
+//! Models fjall, the LSM-tree database that holds a member's checkpoints, as a map that changes
+//! atomically and durably.
 //!
 //! Like fjall, it keeps overwritten rows until it is compacted, keeps the files that a merge has
 //! replaced until it is reopened, and cannot be opened while a handle or a view exists.
+//!
+//! A *view* is a read snapshot, and a *merge* is a compaction. An overwritten row goes through
+//! three stages before it is gone from the disk: `dead` in a current file, `replaced` after a
+//! merge, and `deleted` until the file's removal is synced. The model tracks them so that the
+//! simulator can check that a purge really erases old data.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -72,6 +78,7 @@ impl TableFiles {
     /// Copies the live rows to new files. An open view keeps the dead ones too.
     fn merge(&mut self) {
         self.replaced.bytes += self.live_bytes;
+        // A count of 1 is the store's own reference, so no view is open.
         if self.lock.strong_count() == 1 {
             self.replaced.add(std::mem::take(&mut self.dead));
         }
@@ -206,6 +213,7 @@ impl Rows for SimRows {
     }
 
     fn take_merged(&mut self) -> Option<Result<(), TablesError>> {
+        // Count down the polls. The merge happens in the poll that finds zero.
         self.merge = self.merge?.checked_sub(1);
         self.merge.is_none().then(|| self.merge_now())
     }

@@ -1,4 +1,5 @@
-//! Files and directories, each with what the process sees and what is durable.
+//! The files and directories of the simulated file system, each with what the process sees and what
+//! is durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -125,6 +126,7 @@ impl Tree {
     /// Keeps any subset of the unsynced changes to each directory, and of the unsynced sectors of
     /// each file, some of them torn.
     pub(super) fn lose_power(&mut self, draw: &mut Draw) {
+        // The probability that an unsynced directory change survives this power cut.
         let percent = *draw.pick(&[0, 0, 50, 50, 80]);
         for directory in self.directories.values_mut() {
             for change in directory.unsynced.drain(..) {
@@ -134,6 +136,7 @@ impl Tree {
             }
             directory.names.clone_from(&directory.durable);
         }
+        // The same for an unsynced sector.
         let percent = *draw.pick(&[0, 50, 90]);
         for file in self.files.values_mut() {
             if !Arc::ptr_eq(&file.bytes, &file.durable) {
@@ -203,6 +206,7 @@ fn apply(names: &mut BTreeMap<String, Inode>, change: &NameChange) {
 /// Each changed sector is written with a probability of `percent`, and one in four of those is
 /// torn.
 fn contents_after_power_cut(old: &[u8], new: &[u8], percent: u64, draw: &mut Draw) -> Vec<u8> {
+    // The file may end up with its old length, its new one, or any in between.
     let between = draw.between(
         old.len().min(new.len()) as u64,
         old.len().max(new.len()) as u64,

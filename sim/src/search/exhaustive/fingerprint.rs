@@ -1,4 +1,5 @@
-//! Hashes members and checker state to detect duplicate states.
+//! Hashes members and checker state so that the exhaustive search, which tries every order of
+//! events, recognizes states that it has already seen.
 
 use std::fmt::{self, Debug, Write};
 
@@ -12,8 +13,8 @@ use super::member::QUANTUM;
 /// collections print deterministically. Five things that cannot affect a search are omitted:
 ///
 /// - `Rng`, which is only used for election timeout jitter.
-/// - The fraction of an instant beyond whole [`QUANTUM`]s, unless it is zero or a half. Clocks
-///   stop only there, so a deadline in between fires at the next step.
+/// - The fraction of an instant beyond whole [`QUANTUM`]s (seconds), unless it is zero or a half.
+///   Clocks advance in whole or half quanta, so deadlines at 2.1 s and 2.2 s behave alike.
 /// - `WriteSeq`, because at most one write is in flight.
 /// - `cut`, the log's cache of its last batch, which is rebuilt when it does not match.
 /// - `witnessed`, what peers had on disk, which is only sent to a peer that reconnects.

@@ -1,4 +1,9 @@
-//! One member in a search: the production replica, its disk and its clock.
+//! One member in the exhaustive search, which tries every order of events in a small cluster. It
+//! consists of the production replica, a disk and a clock.
+//!
+//! A member's clock moves only through its own timer events. `Checks` holds the property checkers,
+//! which are told of every input and output; its `witness` checks the clients' requests and
+//! responses, and its `ledger` has the committed entries.
 
 use std::fmt;
 use std::rc::Rc;
@@ -48,6 +53,7 @@ struct Disk {
     /// checkpoints.
     tables: Option<Rc<Store>>,
     entries: Vec<Entry>,
+    /// The sequence number of the last durable write.
     last: WriteSeq,
     writing: Option<Write>,
     /// Received snapshots that may be installed.
@@ -95,8 +101,8 @@ pub(super) struct Outcome {
 impl Member {
     /// Creates a member with an empty disk.
     pub(super) fn new(cluster: &Cluster, node_index: usize) -> Self {
-        // With pipelining, start one quantum late: a leader's allowance for its first burst of
-        // appends accrues from the clock's origin.
+        // A leader earns the allowance for pipelined appends over time, counted from its clock's
+        // origin. To test pipelining, start one quantum late, so that it already has some.
         let now = Instant(0) + QUANTUM * u32::from(cluster.bounds.pipeline);
         let disk = Disk::default();
         Self {
@@ -147,6 +153,7 @@ impl Member {
                 checks.check_after_message(node_index, before, &self.replica)?;
             }
             MemberEvent::ElectionTimeout => {
+                // The randomized election timeout is at most two quanta.
                 let quanta = if self.replica.raft().is_leader() {
                     1
                 } else {
@@ -333,7 +340,7 @@ impl Member {
                     outcome.answered |= u64::from(result.is_ok()) << request.0;
                     return Ok(());
                 }
-                // A read may find no key.
+                // An error of the store, such as a missing key, also counts as an answer.
                 let is_served = matches!(result, Ok(_) | Err(RequestError::Store { .. }));
                 outcome.answered |= u64::from(is_served) << request.0;
                 let result = result.map(Reply::into_response);
@@ -464,6 +471,7 @@ fn start_replica(
             format_max: ClusterFormat::LATEST,
         };
         replica.handle_input(now, connected);
+        // To test pipelining, report a round trip of 100 ms. Otherwise report zero.
         let time = QUANTUM / 10 * u32::from(cluster.bounds.pipeline);
         replica.handle_input(now, Input::RoundTrip { peer, time });
     }

@@ -1,4 +1,4 @@
-//! Builds the members with which a search begins.
+//! Builds the members with which the exhaustive search begins. `bounds` are that search's settings.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ pub(super) fn start(cluster: &mut Cluster, checks: &mut Checks) -> Vec<Member> {
     if !cluster.bounds.starts_with_leader() {
         return members;
     }
-    // A sole voter campaigns as soon as it runs.
+    // A sole voter campaigns as soon as it runs, so any event will do. Others need a timeout.
     let first = match voters {
         1 => MemberEvent::Heartbeat,
         _ => MemberEvent::ElectionTimeout,
@@ -34,6 +34,7 @@ pub(super) fn start(cluster: &mut Cluster, checks: &mut Checks) -> Vec<Member> {
             learner: true,
         };
         let identity = Identity::new(machine.name, machine.disk, machine.key);
+        // A member joins in two steps: it is added, and a machine then claims that ID.
         for change in [add, MembershipChange::Claim { id, identity }] {
             let operation = cluster.operations.len();
             cluster.operations.push(Request::Change(change));

@@ -1,4 +1,8 @@
 //! A search state, made of interned IDs, and the transitions between states.
+//!
+//! The exhaustive search tries every order of events in a small cluster. Each distinct member
+//! state, inbox (the messages in flight to a member) and checker state is stored once, and a `u32`
+//! is its ID. The budget limits how often each kind of event may occur on one path.
 
 use super::{Bounds, MEMBERS};
 
@@ -79,6 +83,8 @@ impl State {
                 snapshots: budget.snapshots,
                 operations: budget.operations.len(),
             },
+            // Once a leader is elected, the members are no longer symmetric, so all count as
+            // touched.
             touched: if bounds.starts_with_leader() {
                 u8::MAX
             } else {

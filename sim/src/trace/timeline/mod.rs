@@ -12,6 +12,9 @@
 //! | [`Notice`] | A watch notification |
 //! | [`Try`] | One attempt of a client operation |
 //! | `seat` | A node's index |
+//!
+//! A step is one event of the simulation. A [`Ring`] keeps only the latest items. Items with a
+//! duration stay in an `open_` map until they end.
 
 mod items;
 mod ring;
@@ -278,7 +281,8 @@ impl Recording {
         }
     }
 
-    /// Records the start of a disk job. `number` orders it among the jobs of its kind.
+    /// Records the start of a disk job. `number` orders it among the jobs of its kind, and
+    /// `indexes` is the range of log indexes that it covers.
     pub(crate) fn start_job(
         &mut self,
         node_index: usize,
@@ -428,7 +432,8 @@ impl Recording {
         }
     }
 
-    /// Records an operation, unless it is already known.
+    /// Records an operation, unless it is already known. `describe` returns its description, its
+    /// key, and whether it writes.
     pub(crate) fn record_operation(
         &mut self,
         client: usize,

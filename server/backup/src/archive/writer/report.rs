@@ -1,4 +1,8 @@
 //! The writer's status for metrics, and its rate-limited warnings about failures.
+//!
+//! The writer maintains an archive (a continuous backup), whose files are called objects. It
+//! periodically lists them to check that the latest state can be restored. A timeline is one
+//! history of one cluster, and a [`Mark`] identifies a state in it.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -63,6 +67,7 @@ pub(super) struct FailureStreak {
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) status: Status,
+    /// Both arrays are indexed by `Task`. The second has the earliest time for its next warning.
     streaks: [Option<FailureStreak>; 4],
     next_warnings: [Duration; 4],
 }
