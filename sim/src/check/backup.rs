@@ -3,6 +3,9 @@
 //!
 //! A *forced recovery* starts a new cluster from one member's data directory. The *model* is the
 //! simulator's reference implementation of the store.
+//!
+//! `revision()` of a store or a snapshot returns its v2 index, and `v3_revision()` its v3 revision
+//! (0 until v3 is active). `at` is always a log index.
 
 use std::time::Duration;
 
@@ -34,12 +37,12 @@ impl Checks {
             return Ok(());
         }
         let at = snapshot.applied().index;
-        let index = snapshot.revision();
+        let v2_index = snapshot.revision();
         let clock = snapshot.clock();
         let store = restore(node_index, snapshot)?;
         self.check_state("O1", node_index, &store, at, clock)?;
         let found = (store.revision(), store.v3_revision());
-        let expected = (index, self.model.v3.revision_at(at));
+        let expected = (v2_index, self.model.v3.revision_at(at));
         let is_exact = found == expected && store.auth().token_secret().is_none();
         ensure(is_exact, "O1", &[node_index], || {
             format!("a backup is restored at {found:?}; expected {expected:?}, and no token secret")
@@ -116,6 +119,7 @@ impl Checks {
         store.skip_lost_writes(Duration::ZERO, Duration::ZERO);
         let store = restore(node_index, store.snapshot())?;
         let skipped = store.revision().0.saturating_sub(index);
+        // Both counters must have skipped ahead, and neither API may have any history left.
         let has_skipped = skipped >= SKIP_MIN
             && store.oldest() > store.revision()
             && (revision == 0
@@ -216,12 +220,12 @@ fn is_same_tree(found: &Tree, expected: &Found, origin: ClusterTime) -> bool {
 
 /// Encodes a backup, decodes it and loads it.
 fn restore(node_index: usize, snapshot: Snapshot) -> Result<Store, Violation> {
-    let index = snapshot.revision().0;
+    let v2_index = snapshot.revision().0;
     let records = snapshot.into_backup().map(|record| {
         let bytes = postcard::to_allocvec(&record).expect("a record encodes");
         postcard::from_bytes::<Record>(&bytes).expect("a record decodes")
     });
-    backup::load(index, records).map_err(|error| {
+    backup::load(v2_index, records).map_err(|error| {
         Violation::new(
             "O1",
             &[node_index],
@@ -296,6 +300,7 @@ fn first_reply(
     mut now: Instant,
     tick_interval: Duration,
 ) -> Option<ReplyBody> {
+    // Give up after 100 ticks, so that a stuck replica fails the check instead of hanging it.
     for _ in 0..100 {
         while let Some(output) = replica.poll_output(now) {
             if let Output::Persist(write) = output {

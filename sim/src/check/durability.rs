@@ -188,13 +188,15 @@ impl Durability {
             })?;
         }
         let (old, new) = (before.hard_state, recovered.hard_state);
+        // Within one term, a vote that was persisted must be recovered unchanged.
         let keeps_vote = old.term < new.term || old.vote.is_none() || old == new;
         let keeps_hard_state = old.term <= new.term && keeps_vote;
         ensure(keeps_hard_state, "R11", &[node_index], || {
             format!("n{node_index} had persisted {old:?} but recovers {new:?}")
         })?;
-        // An unacknowledged write may have replaced the log's tail. So may the tables, which can
-        // hold committed entries that never reached this node's WAL.
+        // The last durable entry must be recovered, unless it was legitimately replaced: by a
+        // submitted write that reached the disk before it was reported as synced, or by tables that
+        // hold a later leader's committed entries, which never reached this node's WAL.
         let (last, start) = (before.last(), recovered.start);
         let is_replaced = !submitted.contains(last)
             || before
@@ -226,7 +228,7 @@ impl Durability {
         leader_term: Option<Term>,
         is_quorum: &dyn Fn(&[usize]) -> bool,
     ) -> Verdict {
-        // Raft §5.4.2.
+        // A leader may commit by counting replicas only an entry of its own term (Raft §5.4.2).
         let is_own_term = leader_term.is_none_or(|term| term == id.term);
         ensure(is_own_term, "R8", &[node_index], || {
             format!(
@@ -352,6 +354,7 @@ pub(super) fn check_power_loss_with(
             continue;
         }
         let last = image.last();
+        // This node lacks the entry. Collect those that would vote for it: their logs are no newer.
         let voters: Vec<_> = (0..recovered.len())
             .filter(|&voter| may_vote(&recovered[voter]) && recovered[voter].last() <= last)
             .collect();

@@ -1,6 +1,9 @@
 //! Checks elections: one leader per term (R1, R13), durable votes and terms (R2, R3), votes only
 //! for up-to-date logs (R19), no effect of stale messages (R16), and when a node may campaign (V2,
 //! M8). `docs/simulation.md` defines the IDs, except that M8 names a fault in `faults/catalog.rs`.
+//!
+//! "Thesis" is Ongaro's *Consensus: Bridging Theory and Practice*. The exhaustive search turns
+//! `keeps_counters` off, and with it the checks that need a record of earlier steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -318,6 +321,8 @@ fn votes_go_to_recent_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     if before == hard_state || checks.records[node_index].just_loaded {
         return Ok(());
     }
+    // A vote for itself starts a campaign, so record its log. Check any other vote against the log
+    // recorded for that candidate.
     match hard_state.vote {
         Some(id) if id == raft.id() => {
             election

@@ -8,6 +8,10 @@
 //! * **T10.** An expiring directory produces one event.
 //!
 //! The *ledger* is the simulator's global list of committed entries.
+//!
+//! An event's `id.index()` is its v2 index. Its `id.revision`, despite the name, is the v2 index of
+//! the first event of the same log entry, so equal values mean the same entry. `Store::revision` is
+//! the current v2 index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

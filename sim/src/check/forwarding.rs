@@ -5,6 +5,8 @@
 //! store caches the response under that ID. Each ID also has an `acked` number, which *releases*
 //! the cached responses through that number: the store may then drop them. A member must never
 //! release a response that it still awaits.
+//!
+//! A forwarded write's `ticket` is the [`RequestId`] under which its member awaits the response.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -105,6 +107,9 @@ impl Forwarding {
                 let oldest = *open.next().expect("at least this one");
                 let state = self.sessions.entry(session).or_default();
                 if sequence > state.sequence {
+                    // `oldest` is the first response that the member still awaits, so it could
+                    // release all before it. With `oldest` 100, an `acked` below 67 leaves more
+                    // than 32 unreleased.
                     let is_late = acked + 1 + UNRELEASED_MAX < oldest;
                     state.sequence = sequence;
                     state.late_releases = if is_late { state.late_releases + 1 } else { 0 };
@@ -237,7 +242,8 @@ impl Forwarding {
 }
 
 impl Checks {
-    /// Whether `node_index` has sent `request` to a leader. With checks off, that is not recorded.
+    /// Whether `node_index` may have sent `request` to a leader. With checks off, sends are not
+    /// recorded, so the result is always true.
     pub(crate) fn may_be_forwarded(&self, node_index: usize, request: RequestId) -> bool {
         let sent = &self.forwarding.last_sent;
         !self.enabled || sent.contains_key(&(node_index, request.0))
@@ -255,13 +261,15 @@ fn forwarded_writes_are_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         && checks.keeps_counters
     {
         let forwarding = &mut checks.forwarding;
-        // No request waits for such a write, so it is not tracked as pending.
+        // No client waits for a write with the ticket `UNAWAITED`, so it is not tracked as pending.
         if let [only] = requests.as_slice()
             && only.ticket == Forwarded::UNAWAITED
         {
             return forwarding.check_release(&only.command);
         }
         forwarding.on_forward(sent.node_index, requests)?;
+        // Resends closer together than `pause` count as early. It is far below the real resend
+        // interval, so that only a busy loop fails. A drifting clock gives no lower bound at all.
         let pause = if checks.clocks_drift {
             Duration::ZERO
         } else {

@@ -6,6 +6,13 @@
 //! started or last applied an entry. "TTLs during an outage" in `docs/guarantees.md` gives the
 //! lengths of the grace periods. *Cluster time* is the replicated clock that TTLs use: the leader
 //! *stamps* each entry with it. *True time* is the simulator's own clock.
+//!
+//! The checker keeps two lists per member. The *required* periods assume the shortest outage that
+//! it can have measured, and give the earliest valid expiry. The *allowed* ones assume the longest,
+//! and give the latest.
+//!
+//! The *ledger* lists all committed entries. For each, `stamp` is its cluster time, `stamped` the
+//! true time at which the leader appended it, and `committed` the true time of its commit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +41,10 @@ const GRACE_TIMEOUTS_MAX: u32 = 30;
 const RESTART_GRACE_TIMEOUTS: u32 = 5;
 
 /// The grace period after an outage of which a member saw `length`, before it is limited to a key's
-/// TTL. One more election timeout is added to it.
+/// TTL. The callers add one more election timeout to it.
+///
+/// It is twice the part of the outage beyond an ordinary failover. With an election timeout of 1 s
+/// and an outage threshold of 1.5 s, an outage of 6.5 s gives 2 * (6.5 - 2.5) = 8 s.
 fn grace_length(config: &Config, length: Duration, has_restarted: bool) -> Duration {
     let timeout = config.election_timeout;
     let excess = length.saturating_sub(outage_threshold(config) + timeout);
@@ -121,6 +131,8 @@ impl Checks {
         if self.suspended_until > since || !self.ttl_periods.spans(first, applied.index) {
             return Vec::new();
         }
+        // Take each outage that ended since the member last applied an entry, and whose end it has
+        // now applied. Only the part after `since` counts, less the error of the member's clock.
         let outages = self.grace.outages.iter().rev();
         let recent = outages.take_while(|it| self.committed_entry(it.after).committed > since);
         let ended = recent.filter(|it| it.after <= applied.index);
@@ -146,6 +158,8 @@ impl Checks {
         let gap = step.now.since(since);
         let gap = gap + self.clock_error(gap, applied.term, applied.term);
         let member = &mut self.records[step.node_index].grace;
+        // A member that has applied nothing yet has just started. One that had no TTLs, and is now
+        // in a later term, is allowed the grace period of a restart too.
         let (may_have_restarted, had_ttls) =
             member.last_applied.map_or((true, false), |(id, had_ttls)| {
                 (!had_ttls && id.term < applied.term, had_ttls)
@@ -153,10 +167,12 @@ impl Checks {
         if may_have_restarted || had_ttls && gap > outage_threshold(&self.config) {
             let clock = step.replica.raft().cluster_time(local);
             let new = grace_length(&self.config, gap, may_have_restarted);
+            // A new period lasts at least as long as what remains of the earlier ones.
             let ends = member.allowed.iter().map(|&(start, length)| start + length);
             let length = ends.map(|end| end.since(clock)).fold(new, Duration::max);
             member.allowed.push((clock, length));
         }
+        // Forget the required periods that must have ended by now.
         let is_open =
             |it: &GracePeriod| step.now.since(it.since) <= timeout * (GRACE_TIMEOUTS_MAX + 1);
         member.required.retain(is_open);
@@ -200,6 +216,8 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     };
     let (raft, store, member) = (step.replica.raft(), step.replica.store(), &mut record.grace);
     let applied = store.applied();
+    // Note when the member was last unable to append an expiry, because lateness counts only from
+    // then on.
     let is_busy = step.leader_term.is_none()
         || applied != raft.last()
         || store.has_backlog()
@@ -216,6 +234,7 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     {
         member.busy_at = local + checks.config.heartbeat_interval * 4;
     }
+    // The rest applies only if the member has applied new entries of its current term.
     let Some(previous) = member.applied.replace(applied.index) else {
         member.last_applied_at = step.now;
         return Ok(());
@@ -223,6 +242,7 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     if applied.index == previous || applied.term < raft.hard_state().term {
         return Ok(());
     }
+    // As leader, it measures the commit time of its first entry and of those that grant a TTL.
     let new = (previous.0 + 1..=applied.index.0).filter_map(|it| checks.ledger.get(Index(it)));
     for entry in new.filter(|entry| Some(entry.id.term) == step.leader_term) {
         let before = checks.ledger.get(Index(entry.id.index.0 - 1));
@@ -268,6 +288,8 @@ fn nothing_expires_during_an_outage(checks: &mut Checks, step: &Step<'_>) -> Ver
     })
 }
 
+/// Records an outage if TTLs existed throughout a long gap between two commits. Entries that a
+/// later leader committed are skipped: only an entry committed in its own term ends a gap.
 fn record_outage(checks: &mut Checks, commit: &Commit) -> Verdict {
     let entry = commit.entry(&checks.ledger);
     if !checks.keeps_counters || entry.id.term < entry.committed_in {
@@ -309,6 +331,7 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
         let elapsed = entry.stamped.since(resumed);
         let error = checks.clock_error(Duration::ZERO, after.id.term, entry.id.term);
         for (path, lease) in ttl::expired_by(checks, commit) {
+            // A TTL that was granted or restarted after the outage began gets no grace period.
             if lease.by > before.id.index || lease.deadline - lease.granted > before.stamp {
                 continue;
             }
@@ -344,6 +367,8 @@ fn an_idle_leader_has_nothing_overdue(checks: &mut Checks, idle: &Idle<'_>) -> V
     if idle_for <= interval * 3 / 2 || member.applied != Some(last) || checks.clocks_drift {
         return Ok(());
     }
+    // Find the TTLs with the earliest deadline, and the latest time at which one of them may
+    // expire.
     if checks.grace.first_due.0 != last {
         let first = checks.model.timers().map(|(_, lease)| lease.deadline).min();
         let due = checks.model.timers();

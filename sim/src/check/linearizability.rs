@@ -10,6 +10,9 @@
 //! A client *invokes* an operation once, and *submits* it to a member once per attempt. A request
 //! ID is either *numbered* (a session and a sequence number) or *opaque* (arbitrary bytes). It
 //! *expires* when the store evicts its cached response.
+//!
+//! `header.index()` is a log index. `header.revision`, `error.revision` and `Model::revision_at`
+//! are v2 indexes. `checks.witness` is the run's [`ClientHistory`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -315,6 +318,7 @@ impl ClientHistory {
         let index = header.index();
         let is_expired = matches!(outcome, Err(error) if error.reason == Refusal::Expired);
         let has_number = matches!(command.client, Some(ClientRequest::Numbered { .. }));
+        // Only a numbered ID can be recognized as expired, unless a purge has erased its response.
         let may_expire = has_number || model.v3.purge(index).index > Index::ZERO;
         ensure(may_expire || !is_expired, "L5", &[node_index], || {
             format!("{command:?} has no sequence number but was rejected as expired")
@@ -342,7 +346,8 @@ impl ClientHistory {
             }
             (Some(_) | None, _) => false,
         };
-        // A retry with a client-assigned ID must get the original response.
+        // Choose the ID under which a mismatch is reported. An entry that was not executed is a
+        // retry, which must get the original response.
         let id = if !model.was_executed(index) {
             "L4"
         } else if outcome.is_err() {
@@ -472,7 +477,8 @@ fn command_key(command: &Command) -> Vec<u8> {
 
 fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
     let payload = &commit.entry(&checks.ledger).payload;
-    // No client requests the two commands with which a new cluster uses up its first indexes.
+    // A new cluster uses up its first two v2 indexes by creating and removing this key. No client
+    // requests those commands, and they must not occur later.
     if let Some(change) = checks.model.changes().get(commit.change_count_before)
         && &*change.path == b"/_quorate_bootstrap"
     {

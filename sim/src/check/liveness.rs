@@ -288,6 +288,7 @@ pub fn check_leadership_transferred(
     leader_term: Option<Term>,
     successor_term: Option<Term>,
 ) -> Verdict {
+    // A successor's later term shows that an election began. `None` sorts below every term.
     let has_transferred = leader_term.is_none() || successor_term > leader_term;
     ensure(has_transferred, "M8", &[node_index], || {
         format!(
@@ -402,13 +403,19 @@ pub(crate) struct Service {
 /// Fails with V11 if the write hangs, fails without that signal, or is refused by a healthy member,
 /// or if the member keeps a watch open although it has fallen behind.
 pub(crate) fn check_serves_or_steps_aside(node_index: usize, service: &Service) -> Verdict {
+    // A member that does not step aside must have written. Only an unhealthy one may step aside.
     let is_served = match service.impairment {
         None => service.has_written,
         Some(_) => !service.is_healthy,
     };
-    let may_watch = service.impairment.is_none_or(Impairment::keeps_up);
-    let has_stale_watches = service.watches > 0 && !may_watch || may_watch && !service.is_current;
-    let is_timely = service.has_responded || service.may_wait && !may_watch;
+    let claims_to_keep_up = service.impairment.is_none_or(Impairment::keeps_up);
+    // A member that claims to keep up must be current. Any other must have ended its watches.
+    let has_stale_watches = if claims_to_keep_up {
+        !service.is_current
+    } else {
+        service.watches > 0
+    };
+    let is_timely = service.has_responded || service.may_wait && !claims_to_keep_up;
     let is_acceptable = is_timely && is_served && !has_stale_watches;
     ensure(is_acceptable, "V11", &[node_index], || {
         format!("n{node_index} neither serves nor steps aside: {service:?}")

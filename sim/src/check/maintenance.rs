@@ -5,6 +5,10 @@
 //! A *seal* is an empty write that a member makes when its WAL is idle, so that recovery can detect
 //! the loss of the write before it. A *slice* is a run of consecutive watch events, stored in one
 //! file once it is closed.
+//!
+//! A *checkpoint* writes the applied state to disk. One is *due* after `Config::checkpoint_bytes`
+//! of entries, or after `Config::checkpoint_interval`. The checks leave wide margins on both sides,
+//! so that retuning core does not fail them.
 
 use std::time::Duration;
 
@@ -31,7 +35,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(20);
 /// The shortest allowed delay before a retry.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
-/// A checkpoint is early if it comes before this fraction (1/n) of its size or time threshold.
+/// A checkpoint is early if it has reached neither 1/64 of its size threshold nor 1/64 of its time
+/// threshold.
 const EARLY_FRACTION: u32 = 64;
 
 /// Limit on consecutive early checkpoints.
@@ -130,7 +135,7 @@ impl Maintenance {
         })
     }
 
-    /// Allows the next checkpoint to be early.
+    /// Allows the next checkpoint to be early, by resetting the count of early ones.
     pub(super) const fn allow_early_checkpoint(&mut self) {
         self.early_checkpoints = 0;
     }
@@ -164,7 +169,7 @@ impl Maintenance {
         self.is_stopping = true;
     }
 
-    /// Records that a WAL write was submitted.
+    /// Records that a WAL write was submitted. No seal is due while a write is in flight.
     pub const fn on_write_submitted(&mut self) {
         (self.is_unsealed, self.idle_since) = (false, None);
     }
@@ -210,6 +215,8 @@ impl Maintenance {
         let (limit, interval) = (2 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
         let is_late = match self.failed_at {
             Some(failed_at) => {
+                // The retry is due within 2 s, doubled for each further failure up to 64 s, but the
+                // checker always allows `RETRY_DELAY_MAX`.
                 let doublings = (self.failures - 1).min(DOUBLINGS_MAX);
                 has_exceeded(
                     failed_at,

@@ -3,6 +3,9 @@
 //! `docs/simulation.md` defines the IDs.
 //!
 //! The quorum arithmetic here is independent of core's.
+//!
+//! To detect a request that takes effect wrongly, the simulated operator gives each request a
+//! unique first peer URL. The *ledger* is the simulator's list of committed entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -133,6 +136,7 @@ impl Checks {
     }
 
     /// The latest configuration, and its index, in a log that was compacted through `start`.
+    /// `term_at` gives the term of each later entry; for the compacted part, the ledger is used.
     pub(super) fn configuration_of(
         &self,
         start: Index,
@@ -198,6 +202,7 @@ pub(crate) fn check_acknowledged(
             (id, committed.find_by_disk(identity.disk) == Some(*id))
         }
         MembershipChange::Promote { id } => (id, committed.configuration().is_voter(*id)),
+        // A removal shows only in `is_removed`, below. A format change names no member.
         MembershipChange::Remove { id } => (id, false),
         MembershipChange::RaiseFormat { format } => (&NodeId::ZERO, committed.format() >= *format),
         _ => unreachable!("the simulator never requests {change:?}"),
@@ -224,8 +229,10 @@ fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
             .iter()
             .next_back()
             .map_or(LogId::ZERO, |it| it.id);
-        // A format activation may follow a commit in the same step, which the ledger lacks so far.
-        // It changes no quorum, so that commit cannot have depended on it.
+        // An entry that only raises the cluster format repeats the old configuration. The leader
+        // may append it in the same step that commits the previous change, which the ledger does
+        // not show yet. The leader's own commit index is safe to use here, because this entry
+        // changes no quorum.
         if old == new {
             committed.index = committed.index.max(raft.committed());
         }

@@ -1,5 +1,10 @@
 //! The hooks through which the simulator runs the checkers on peer messages, client responses and
 //! watch events. `docs/simulation.md` defines the IDs.
+//!
+//! `witness` is the history of client operations, `streams` tracks v2 watches, and `windows` the
+//! appends that await a response. The *ledger* is the simulator's list of committed entries. The
+//! *healthy majority* is the members whose faults have ended. The exhaustive search turns
+//! `keeps_counters` off, because counters would make every state distinct.
 
 use quorate_core::raft::{AppendOutcome, Forwarded, Message, MessageBody};
 use quorate_core::store::v3::Request;
@@ -255,7 +260,8 @@ impl Checks {
         }
     }
 
-    /// Records a response that the caller checks itself.
+    /// Records a response whose content the caller checks itself, so that the request no longer
+    /// counts as a pending forwarded write.
     pub(crate) fn on_session_response(&mut self, node_index: usize, request: RequestId) {
         self.forwarding.on_response(node_index, request);
     }
@@ -288,6 +294,7 @@ impl Checks {
             return Ok(());
         }
         let change = self.model.change_at(event.id.index().0);
+        // For coverage only: note a v2 watch that sees a change made through v3.
         let is_from_v3 = change.is_some_and(|it| self.model.v3_response(it.by).is_some());
         self.model
             .marks

@@ -49,6 +49,7 @@ pub fn check_limits(
         1 => usize::MAX,
         _ => 2 * config.uncommitted_bytes_max + WRITE_BYTES,
     };
+    // Each row has the property's ID, a description, the actual count and the limit.
     let limits = [
         ("B1", "writes", queues.writes, config.proposals_max),
         (
@@ -124,9 +125,11 @@ pub fn check_forward_queue(
 
 /// Whether a member with these `queues` may refuse a write of size `bytes` as busy.
 #[must_use]
+/// Whether a member with these `queues` may refuse a write of size `bytes` as busy. A write that is
+/// alone in a queue is never too large for it.
 pub fn may_refuse(queues: &Queues, bytes: usize, config: &Config) -> bool {
     let is_over = |others: usize| others > 0 && others + bytes > config.uncommitted_bytes_max;
-    // Up to a quarter of the queue may be reserved.
+    // A member may set aside a quarter of its queue, so it may refuse at three quarters.
     queues.writes >= config.proposals_max - config.proposals_max / 4
         || is_over(queues.forwarded_bytes)
         || is_over(queues.uncommitted_bytes)
@@ -289,8 +292,8 @@ fn response_cache_is_bounded(checks: &mut Checks, apply: &Apply<'_>) -> Verdict 
     if apply.index < configured {
         return Ok(());
     }
-    let count = apply.replica.store().answer_count();
-    check_response_cache(apply.node_index, count, configured, apply.index, settings)
+    let cached = apply.replica.store().answer_count();
+    check_response_cache(apply.node_index, cached, configured, apply.index, settings)
 }
 
 fn watches_are_bounded(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
@@ -307,16 +310,21 @@ fn watches_are_bounded(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
     )
 }
 
+/// B4: after a checkpoint, the slices that it saved stay in memory only up to `history_hot_bytes`.
 fn saved_history_leaves_memory(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
     let just_checkpointed = std::mem::take(&mut checks.records[idle.node_index].just_checkpointed);
     if !just_checkpointed {
         return Ok(());
     }
     let (store, checkpointed) = (idle.replica.store(), idle.replica.checkpointed().index);
-    let through = checks.model.revision_at(checkpointed).unwrap_or_default();
+    let saved_v2_index = checks.model.revision_at(checkpointed).unwrap_or_default();
     let (mut cached_bytes, mut largest) = (0, 0);
-    for slice in store.slices().take_while(|it| it.last_index.0 <= through) {
+    for slice in store
+        .slices()
+        .take_while(|it| it.last_index.0 <= saved_v2_index)
+    {
         largest = largest.max(slice.bytes);
+        // `event` returns only events that are in memory.
         if store.event(slice.last_index).is_some() {
             cached_bytes += slice.bytes;
         }

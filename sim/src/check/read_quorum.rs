@@ -7,6 +7,10 @@
 //!
 //! An echo counts from the moment at which the leader first sent that round, because the leader
 //! cannot know more about its age. A follower's request for a read index confirms the leader too.
+//!
+//! For example, a read arrives at moment 10. An echo of a round that was first sent at moment 9
+//! does not confirm it, even if the echo arrives at 12; one of a round sent at 11 does. Round 0
+//! means that a message carries no round.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +80,8 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// The latest moment, up to `now`, since which a quorum is known to have followed `leader`.
+    /// The latest moment, up to `now`, since which a quorum is known to have followed `leader`, or
+    /// 0 if there is none. `now` qualifies only if the leader alone is a quorum.
     fn confirmed(&self, configuration: &Configuration, leader: NodeId, now: Moment) -> Moment {
         let has_quorum = |since: &Moment| {
             is_quorum(configuration, |id| {
@@ -144,12 +149,14 @@ impl Checks {
                 member.latest = self.read_quorum.next_moment();
                 let arrival = rounds.requests.entry((from, nonce));
                 let arrival = arrival.or_insert(member.latest);
-                // `counts` says that the request itself confirms the leader for its sender.
+                // With `counts`, the request itself is its sender's confirmation of the leader. If
+                // the two are a quorum, no round is needed, which the arrival moment 0 records.
                 if counts && is_quorum(raft.configuration(), |id| id == from || id == raft.id()) {
                     *arrival = 0;
                 }
             }
             MessageBody::ReadIndexReply { nonce, .. } => {
+                // The reply confirms the follower's reads that arrived before it sent the request.
                 if let Some(start) = self.read_quorum.requests.get(&(raft.id(), nonce)) {
                     member.confirmed = member.confirmed.max(start.moment);
                 }
@@ -193,8 +200,8 @@ fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let state = &mut checks.read_quorum;
     let member = &mut checks.records[node_index].read_quorum;
     let rounds = member.terms.entry(sent.message.term).or_default();
-    // A member that has lost part of its log, and awaits repair, may have forgotten a vote for a
-    // later leader.
+    // A member that has lost part of its log, and awaits repair, must not confirm a leader: it may
+    // have forgotten a vote for a later one.
     let may_confirm = raft.repairing().is_none();
     let is_justified = match *body {
         MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {

@@ -39,8 +39,8 @@ impl Rules {
 }
 
 /// Runs the rules of all families for one hook. The first violation returns from the caller. A
-/// family is one checker module. More specific ones come first: an expiry in the wrong order is
-/// reported as T7, not E5.
+/// family is one checker module. More specific ones come first, so that an expiry in the wrong
+/// order is reported as that (T7), and not as a general difference from the model (E5).
 ///
 /// This is a macro so that the calls, made several times per event, are direct.
 macro_rules! enforce {

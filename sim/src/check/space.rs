@@ -3,6 +3,9 @@
 //!
 //! An entry's *weight* is the approximate size in bytes that the limits count. A *slice* is a run
 //! of consecutive watch events, stored in one file once it is closed.
+//!
+//! To *trim* the log is to drop its oldest entries once a checkpoint covers them. The WAL is stored
+//! in *segment* files. A member is *under pressure* while its next writes may not fit on its disk.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -217,6 +220,7 @@ pub fn check_snapshot_count(node_index: usize, count: usize) -> Verdict {
     })
 }
 
+/// B2: once a trim has finished, the log keeps no more than the limit for lagging peers.
 fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (raft, record) = (step.replica.raft(), &mut checks.records[step.node_index]);
     if raft.is_trimming() {
@@ -230,6 +234,8 @@ fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let appended_bytes: usize = record.new_entries(raft).map(Entry::weight).sum();
     let is_sending_snapshot = !record.snapshot_targets.is_empty() || !raft.sending().is_empty();
     let mut limit = checks.config.log_bytes_max;
+    // A peer that receives a snapshot needs the log after it. So the limit grows by its own size or
+    // that of the snapshot, whichever is larger.
     if is_sending_snapshot {
         let snapshot_bytes = usize::try_from(record.snapshot_bytes).unwrap_or(usize::MAX);
         limit = limit.saturating_add(limit.max(snapshot_bytes));
@@ -275,6 +281,7 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let Some(lowest) = lowest.filter(|lowest| *lowest < start) else {
         return Ok(());
     };
+    // Sum the bytes that this step has trimmed although the slowest responsive peer lacks them.
     let trimmed = (lowest.max(record.log_start).0 + 1..=start.0).map(Index);
     let trimmed = trimmed.filter_map(|index| checks.ledger.get(index));
     let trimmed = trimmed.map(|entry| entry.entry().weight()).sum();
@@ -283,6 +290,8 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     // A member that is short of space may keep only an eighth of the usual limit.
     let is_short = record.is_under_pressure || had_pressure;
     let limit = checks.config.log_bytes_max / if is_short { 8 } else { 1 };
+    // The log size up to which such a trim is a violation. For a limit of 16 MB, that is 7 MB, or
+    // 18 MB during a snapshot transfer that began before this step.
     let retention_min = if is_sending_snapshot && !is_new_transfer {
         limit.saturating_add(limit / 8)
     } else {

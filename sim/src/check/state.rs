@@ -8,6 +8,10 @@
 //! History is kept and evicted in *slices* of consecutive events. The newest slice is *open*, and
 //! the others are *closed*. A *tombstone* records when a key was removed. The *ledger* is the
 //! simulator's global list of committed entries.
+//!
+//! Every `revision` in this file is a v2 index, unless it comes from `model.v3`. A slice's
+//! `id.revision` is the v2 index of its first event. `oldest_by_count` is the oldest event that the
+//! limit on the number of events retains.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -137,7 +141,9 @@ impl RetainedHistory {
         if self.oldest.0 != oldest_by_count.max(first.id.revision.0) {
             return fail("the oldest index does not match the retention settings");
         }
-        // Each entry evicts at most one slice, however many are due.
+        // An entry evicts at most one slice, however many are due. So a slice over a limit is an
+        // error only if it was already the first one at the previous check, and has no event of the
+        // last entry.
         let was_first = before.slices.first().is_some_and(|it| it.id == first.id);
         let is_new = first.last_index.0 > previous_index;
         if was_first
@@ -278,8 +284,9 @@ impl States {
             }
         });
         let stale = tombstones.filter(|removed| *removed < first).count() as u64;
-        // Each entry removes only a bounded number of tombstones, and each tombstone had an event
-        // of its own. So stale ones may remain only after that many events were evicted.
+        // An entry removes at most `TOMBSTONES_RETIRED_MAX` tombstones, so stale ones may remain
+        // while the cleanup catches up. Each tombstone had an event of its own. So that excuse
+        // holds only if more events were evicted than that limit plus the stale tombstones.
         let is_cleanup_running = first.0 > Settings::TOMBSTONES_RETIRED_MAX as u64 + stale;
         let is_clean = stale == 0 || is_cleanup_running;
         ensure(is_clean, "B3", &[node_index], || {
@@ -352,9 +359,10 @@ impl States {
         model: &Model,
     ) -> Verdict {
         let previous_index = model.revision_at(Index(applied.0.saturating_sub(1)));
+        // A purge or a skip of the v2 index clears all history through this index (0 for none).
         let cleared = model.cleared_through(applied);
-        let is_cleared = cleared == 0 || oldest.0 > cleared;
-        ensure(is_cleared, "W6", &[node_index], || {
+        let has_no_cleared_event = cleared == 0 || oldest.0 > cleared;
+        ensure(has_no_cleared_event, "W6", &[node_index], || {
             format!(
                 "n{node_index} retains history from {oldest}, but the index skipped to {cleared}"
             )

@@ -3,6 +3,9 @@
 //!
 //! An entry's *weight* is the approximate size in bytes that the limits count. A leader's *window*
 //! for a peer holds the batches that it has sent since that peer last responded to an append.
+//!
+//! The *healthy majority* is the members whose faults have ended. `docs/simulation.md` defines the
+//! IDs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -111,7 +114,8 @@ impl AppendWindows {
             window.heartbeat_replies = 0;
         }
         window.batches.insert(first.id, bytes);
-        // The newest batches need no pipeline, so only the older ones count against its limits.
+        // The newest `UNPIPELINED_BATCHES_MAX` batches are always allowed, so only the older ones
+        // count against the pipeline's limits. Six unacknowledged batches are a depth of 1 + 2 = 3.
         let pipelined = window.batches.values().rev().skip(UNPIPELINED_BATCHES_MAX);
         let depth = 1 + pipelined.len();
         let pipelined_bytes: usize = pipelined.sum();
@@ -152,7 +156,8 @@ pub struct SnapshotRequests(BTreeMap<(usize, NodeId), RequestSeries>);
 struct RequestSeries {
     term: Term,
     last_at: Time,
-    /// Requests at the same time count once, because a pause ends in a burst of responses.
+    /// The number of requests in the series. Those at the same time count once, because a leader
+    /// that resumes from a pause handles a burst of delayed responses at once.
     count: u32,
 }
 

@@ -5,6 +5,11 @@
 //! *True time* is the simulator's own clock. The *ledger* is the simulator's global list of
 //! committed entries. A *renewal* is a new leader's first entry, if it restarts the TTLs that were
 //! granted just before the election.
+//!
+//! For each ledger entry, `stamp` is its cluster time, `stamped` the true time at which the leader
+//! appended it, and `committed` the true time of its commit. `lease.by` is the entry that granted a
+//! TTL. Most checks are off if `clocks_drift`, which means that clocks drift beyond the supported
+//! bound. `suspended_until` is the true time until which some member's clock was suspended.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -55,8 +60,8 @@ pub(super) struct ExpiryEntry {
     hit_limit: bool,
 }
 
-/// Checks the timestamps of two consecutive ledger entries, with a tolerance of the coarsest
-/// clock `resolution` (C6). No member ran during `outages`.
+/// Checks the timestamps of two consecutive ledger entries, with a tolerance of the `resolution`
+/// of the coarsest simulated clock. No member ran during `outages`.
 ///
 /// # Errors
 /// Fails with T9 if cluster time decreased or ran faster than true time, and with T5 if it advanced
@@ -178,6 +183,7 @@ impl Outages {
 /// Fails with T5 if a restart changed a deadline.
 pub fn check_deadlines_kept(node_index: usize, tree: &Tree, found: &Found) -> Verdict {
     let (node, expected) = (&tree.node, &found.node);
+    // Compare only the deadline of the same version of the node. E5 reports other differences.
     let is_same = tree.path == found.path && node.modified.index().0 == expected.modified;
     let deadline = node.lease.map(|lease| lease.deadline);
     let expected_deadline = expected.lease.map(|lease| lease.deadline);
@@ -229,6 +235,10 @@ pub fn check_renewal(
 /// by up to half of `window`. If another member responded (`responded_at`), the leader cannot know
 /// the extra delay and allows for up to twice its own commit time.
 ///
+/// For example, a TTL of 50 ms is stamped at 100 ms and committed at 120 ms. If the leader
+/// responds, the key must live until 170 ms. If a follower responds at 130 ms, it must live until
+/// 180 ms. However late the follower responds, 190 ms is enough.
+///
 /// # Errors
 /// Fails with T1 if the key expired early in true time.
 pub fn check_not_early(
@@ -273,7 +283,9 @@ pub fn check_not_early(
     })
 }
 
-/// The entry that committed `grant`: itself, or the first one of a later leader.
+/// The entry from which the TTL of `grant` counts. That is the first entry of a later leader if
+/// that leader committed `grant`, and `grant` was stamped within `window` of the end of the old
+/// log. Otherwise it is `grant` itself.
 fn committing_entry<'a>(
     grant: &'a Committed,
     ledger: &'a Ledger,
@@ -446,6 +458,7 @@ pub fn check_wall_clock_independent(with_jumps: (Index, u128), without: (Index, 
     })
 }
 
+/// The rates of the slowest and fastest supported clocks, in parts per million of true time.
 const SLOWEST_PPM: u128 = 1_000_000 - RATE_ERROR_PPM as u128;
 const FASTEST_PPM: u128 = 1_000_000 + RATE_ERROR_PPM as u128;
 
@@ -477,6 +490,7 @@ fn snapshots_set_the_clock(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let raft = step.replica.raft();
     let start = checks.ledger.get(raft.log_start().index);
     let last = raft.entry(raft.last().index).map(|entry| entry.stamp);
+    // Ask at local time zero, so that no elapsed time is added to the last stamp.
     let clock = raft.cluster_time(Instant::default());
     check_resumed_clock(
         step.node_index,
@@ -502,8 +516,9 @@ fn stamps_follow_true_time(checks: &mut Checks, commit: &Commit) -> Verdict {
     Ok(())
 }
 
-/// Whether the leader went without applying an entry for so long that cluster time may have
-/// stopped between two of its stamps.
+/// Whether the leader went without applying an entry for so long that cluster time may have stopped
+/// between two of its stamps. The caller then skips the check of the clock's rate. Time stops after
+/// 1.5 ticks (the interval of an idle leader's entries); 1.25 leaves a margin.
 fn may_span_outage(checks: &Checks, before: &Committed, entry: &Committed) -> bool {
     let mut progress = checks.leader_progress.iter().rev();
     let last = progress.find(|it| it.at < before.stamped && it.term == before.id.term);
@@ -547,7 +562,8 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
     {
         // Allow more than core does, so that retuning core does not fail the check.
         let interval = (checks.config.expiry_interval / 4).saturating_sub(checks.clock_resolution);
-        // Measured in true time, because cluster time stops while commits are slow.
+        // The interval is measured in true time, because cluster time stops while commits are slow.
+        // The value is wrapped in `ClusterTime` only to fit `check_expiry_batching`.
         let (id, appended_at) = (entry.id, ClusterTime(entry.stamped.0));
         let hit_limit = checks.model.last_expiry_count >= limit as usize;
         let current = ExpiryEntry {
@@ -595,7 +611,8 @@ fn nothing_expires_early(checks: &mut Checks, commit: &Commit) -> Verdict {
     for (path, lease) in expired_by(checks, commit) {
         let responded_at = |start: &Committed| {
             let leader = checks.election.leader(start.id.term)?;
-            // C5: a leader whose clock was suspended underestimates the delay.
+            // A leader whose clock was suspended underestimates the delay, so only its commit time
+            // is required of it.
             let is_known = checks.suspended_until <= start.stamped;
             let responded_at = checks.response_times.last_at_follower(lease.by, leader);
             responded_at.filter(|_| is_known)

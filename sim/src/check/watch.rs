@@ -12,6 +12,10 @@
 //! is the number of events that the client is ready to receive. It is *cleared* if it needs history
 //! that was evicted. A *slice* is a run of consecutive watch events, stored in one file once it is
 //! closed.
+//!
+//! `Model::revision` and the parameter `revision` are v2 indexes. Several checks detect the same
+//! gap or repeat, and choose the ID by its circumstances: W1 in general, W3 at the switch from
+//! replay to live delivery, and W10 after a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -206,6 +210,7 @@ impl Streams {
             return Err(Violation::new("W1", &[node_index], description));
         };
         let requested = stream.requested;
+        // A watch without a start index has `None`, which every index exceeds.
         ensure(Some(index) >= requested, "W7", &[node_index], || {
             format!("{watch} of {filter:?} starts at {requested:?} but receives {index}")
         })?;

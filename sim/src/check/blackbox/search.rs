@@ -16,6 +16,9 @@
 //! * Backtracking tries only unobserved changes to paths that the failure depends on.
 //!
 //! The order suggested by [`guide`] is tried first, then those with few unobserved changes.
+//!
+//! A `PathSet` is a bit mask of paths. An *order key* is twice the v2 index of a response, plus one
+//! for an error, so that an error sorts after the write whose index it reports.
 
 mod guide;
 
@@ -48,7 +51,8 @@ pub(super) struct DeadEnd {
     pub(super) blocked: Vec<usize>,
 }
 
-/// The passes, tried in order. Only the last is exhaustive.
+/// The passes, tried in order. Only the last is exhaustive. The arguments of `quick` are the limits
+/// on consecutive unobserved changes (`u32::MAX` for none) and on steps.
 const PASSES: [Pass; 4] = [
     Pass::quick(1, 200_000),
     Pass::quick(3, 400_000),
@@ -227,6 +231,7 @@ impl<'a> Search<'a> {
             dead_end: DeadEnd::default(),
             ops,
         };
+        // Link the required operations into the list, in order of invocation.
         for op in (0..count).filter(|&op| search.ops[op].is_required) {
             let previous = search.previous[count];
             search.next[previous] = op;
@@ -341,7 +346,7 @@ impl<'a> Search<'a> {
     }
 
     /// Takes the next untried choice, and returns the resulting number of consecutive unobserved
-    /// changes.
+    /// changes, or `None` if no choice is left.
     fn advance(&mut self, node: &mut SearchNode) -> Option<u32> {
         while let Some(&candidate) = node.candidates.get(node.next_candidate) {
             node.next_candidate += 1;
@@ -368,7 +373,10 @@ impl<'a> Search<'a> {
         Some(node.consecutive_unobserved.saturating_add(1))
     }
 
-    /// Selects the unobserved change to try next.
+    /// Selects the untried unobserved change that helps most, among those that touch a path in the
+    /// node's conflict. If none helps, it adds the paths on which those changes depend to the
+    /// conflict, and looks again. For example, a create of `/a` has no effect while `/a` exists,
+    /// but would have after an unobserved delete.
     fn choose_unobserved(&mut self, node: &mut SearchNode) -> Option<Choice> {
         let choices = self.choices(node);
         if node.consecutive_unobserved >= self.pass.unobserved_max {
@@ -420,7 +428,8 @@ impl<'a> Search<'a> {
             .collect()
     }
 
-    /// Whether the earlier copies of the same write are placed.
+    /// Whether the earlier copies of the same write are placed. Identical writes are
+    /// interchangeable, so trying them in one order is enough.
     fn is_next_copy(&self, op: usize) -> bool {
         let previous = self.ops[op].previous_copy;
         let previous = previous.and_then(|it| self.positions.get(&it));

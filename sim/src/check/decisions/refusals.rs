@@ -1,10 +1,14 @@
 //! Checks that a request fails only for a reason that held between its arrival and its reply (J1 to
 //! J5, J8, J9). `docs/simulation.md` defines the IDs.
 //!
-//! B1 and B4 check the same for writes and reads that are refused as busy, and B7 for the quota.
+//! The IDs cover the errors `Stopping` (J1), `NotLeader` (J2), `DiskFull` (J3), `Busy` (J4) and
+//! `Dropped` (J5). `queues.rs` checks writes and reads that are refused as busy, and `quota.rs`
+//! refusals by the quota.
 //!
 //! A member *steps aside* when it cannot keep up: it refuses requests, so that clients fail over.
-//! The reason is its [`Impairment`].
+//! The reason is its [`Impairment`]. To *send a client away* is to refuse its requests and end its
+//! watches. *Throttling* is the refusal of new data while a checkpoint is far behind. The *ledger*
+//! is the simulator's list of committed entries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -216,7 +220,9 @@ impl Checks {
             }
             Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::Read => false,
         };
-        // A leader with a full disk may be transferring leadership, and then forwards the write.
+        // New data must be refused if no quorum has disk space, or by a follower whose disk is
+        // full. A leader with a full disk is exempt: it may be transferring leadership, and then
+        // forwards the write.
         let has_no_space =
             replica.is_quorum_full() || record.is_disk_full && !replica.raft().is_leader();
         let must_refuse =
@@ -285,6 +291,7 @@ impl Checks {
         };
         let (record, justifications) = (&self.records[node_index], pending.justifications);
         let is_stopping = record.shutdown_term.is_some();
+        // The property that governs this error, and whether the error had a reason.
         let (id, is_justified) = match (result, &pending.kind) {
             (Ok(_), Kind::Change(change)) => {
                 return self.check_change_result(
@@ -330,13 +337,15 @@ impl Checks {
             (Err(RequestError::Busy), Kind::KeepAlive(_) | Kind::Change(_)) => {
                 ("J4", justifications.overloaded)
             }
-            // B1, B4 and L5 check these.
+            // `queues.rs` checks these refusals, and `linearizability.rs` these unknown outcomes.
             (Err(RequestError::Busy), _)
             | (Err(RequestError::Dropped), Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite) =>
             {
                 return Ok(());
             }
             (Err(RequestError::Dropped), Kind::KeepAlive(_)) => {
+                // The member cannot know the result if a snapshot skipped the entry, or if the
+                // entry committed after its request ID had expired.
                 let mut entries = (pending.committed.0 + 1..=self.ledger.last().0).map(Index);
                 let is_result_lost = record.has_installed_snapshot
                     || entries.any(|index| self.model.was_id_expired(index));
@@ -383,7 +392,9 @@ impl Checks {
         }
         let member = &record.decisions;
         let lasted = member.impaired_since.map(|it| member.now().since(it));
-        // Each class is sent away after its number of `units`, give or take a factor of two.
+        // Each class is sent away after its number of `units`, give or take a factor of two: with a
+        // unit of 1 s, `Delayed` clients go after 2 to 8 s. `lasted` is `None` if the member is not
+        // impaired, which compares below every duration.
         let unit = self.config.election_timeout.max(Duration::from_secs(1));
         for (failover, units) in [
             (Failover::Immediate, 0),

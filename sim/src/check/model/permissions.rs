@@ -3,6 +3,8 @@
 //!
 //! A role has v2 *patterns*, such as `/a/*`, and v3 *grants*, which are key ranges. A *guest* is a
 //! v2 client without credentials.
+//!
+//! The boolean `write` of the methods below selects write access if true, and read access if false.
 
 use std::collections::BTreeMap;
 
@@ -66,6 +68,7 @@ fn pattern_span(pattern: &str) -> Option<Span> {
     };
     let first = format!("/{prefix}").into_bytes();
     let mut end = first.clone();
+    // A prefix ends where its last byte is one higher: `/a/*` is the range from `/a/` to `/a0`.
     *end.last_mut()? += 1;
     Some((first, Some(end)))
 }
@@ -129,6 +132,7 @@ impl<'a> Rights<'a> {
     ) -> AllowedKinds {
         let matches = |pattern: &str| match pattern.strip_suffix('*') {
             Some(prefix) => raw_path.starts_with(prefix.as_bytes()),
+            // An exact pattern does not allow a user's recursive request, but does allow a guest's.
             None => pattern.as_bytes() == raw_path && (!recursive || user.is_none()),
         };
         if self.is_root(user) || self.patterns(user, write).any(matches) {
@@ -137,6 +141,8 @@ impl<'a> Rights<'a> {
                 directory: true,
             };
         }
+        // Otherwise a v3 grant must cover the path itself (for a key) or everything below it (for a
+        // directory). A write needs read access as well.
         let is_granted = |keys: KeyRange| {
             covers(&self.granted(user, write), &span(&keys.key, &keys.end))
                 && self.allows(user, false, &keys)

@@ -1,5 +1,9 @@
 //! Describes a client's credentials ([`Login`]) and its request ([`Intent`]), and decides whether
 //! one version of the users and roles ([`Rights`]) allows that request.
+//!
+//! The boolean argument of `Rights::allows` and `Rights::allowed_kinds` is true for a write and
+//! false for a read. A v2 permission can cover a path only as a key or only as a directory;
+//! [`AllowedKinds`] says which.
 
 use quorate_core::session::Denial;
 use quorate_core::store::v3::{Call, KeyRange, Op, Request};
@@ -103,6 +107,8 @@ impl Intent {
                 let user = login.v2_user(rights)?;
                 let mut kinds = rights.allowed_kinds(user, true, raw_path, self.is_recursive());
                 let path = self.path().expect("a v2 write has a path");
+                // A directory's expiry removes all keys below it, so its TTL needs write access to
+                // them.
                 if sets_directory_ttl(operation) {
                     kinds.directory &= rights.allows(user, true, &prefix_of(path));
                 }
@@ -164,6 +170,8 @@ fn allows_call(rights: Rights<'_>, user: Option<&str>, request: &Request) -> boo
     allows_op(&|write, keys| rights.allows(user, write, keys), op)
 }
 
+/// Whether every branch of `op` is permitted. `allows(is_write, keys)` tests one access. A write
+/// that returns the previous value needs read access too.
 fn allows_op(allows: &dyn Fn(bool, &KeyRange) -> bool, op: &Op) -> bool {
     let writes =
         |keys: &KeyRange, prev_kv: bool| allows(true, keys) && (!prev_kv || allows(false, keys));

@@ -4,6 +4,10 @@
 //! Users and roles can change while a request runs, so the checks consider each *version* of them
 //! (`Rights`) that was in force meanwhile. A member *submits* a write again if the version that
 //! authorized it is no longer current when the write is applied.
+//!
+//! The IDs cover forbidden writes (U1), forbidden results (U2), unjustified denials (U3) and
+//! needless resubmissions (U4). `actual` gives access to the reference model and the committed
+//! entries. A version of the users and roles is identified by the log index that made it.
 
 use quorate_core::raft::Payload;
 use quorate_core::session::Denial;
@@ -121,6 +125,8 @@ impl RequestCheck {
         let (model, before) = (actual.model, Index(at.0 - 1));
         let node = intent.path().and_then(|path| model.node_at(before, path));
         let is_directory = node.map(|node| node.value.is_none());
+        // A user may have permission for a path only as a key, or only as a directory. The store
+        // then refuses the write if it finds the other kind of node, so it has no effect.
         let is_refused_by_guard = submission.refusal().is_some() && self.found_directory.is_some();
         let verdict = intent.authorize(login, model.rights(before), is_directory);
         actual.ensure(verdict.is_ok() || is_refused_by_guard, "U1", || {
@@ -150,6 +156,8 @@ impl RequestCheck {
             || matches!(intent, Intent::Call(it) if !Access::of_v3(it).is_read());
         let index = submission.and_then(Submission::index);
         let index = index.filter(|&at| !is_forwardable || actual.model.was_executed(at));
+        // The log index from which versions count. A change to users or roles is judged by the
+        // version before it, because it may revoke its own author's permission.
         let since = match index {
             Some(at) if matches!(intent, Intent::Edit(_)) => Index(at.0 - 1),
             Some(at) => at,
@@ -189,6 +197,8 @@ impl RequestCheck {
         let may_be_stored = matches!(intent, Intent::Write(_, _, Some(_)))
             && denial == Denial::Forbidden
             && self.admitted.is_some();
+        // Normally a denial must reflect every change that was acknowledged before the request
+        // arrived. A member that may be stale need only reflect what it had applied.
         let since = if self.may_be_stale || may_be_stored {
             self.applied
         } else {
@@ -296,6 +306,8 @@ impl RequestCheck {
             user: user.map(String::from),
             request: request.clone(),
         };
+        // The leases that the request uses, and the first log index at which the member may have
+        // checked them. Except for a transaction, that is the state just before the entry `at`.
         let (leases, first) = if let Request::Kv(op) = request {
             // A transaction's leases are checked by a read before it is proposed.
             let is_txn = matches!(op, Op::Txn(_));
@@ -393,6 +405,9 @@ impl V2WatchCheck {
         kinds.unwrap_or_default()
     }
 
+    /// Whether `rights` let the client see `event`. The watched key itself needs permission as a
+    /// key, and a node below it as a directory. Either suffices for other events, such as a
+    /// parent's removal.
     fn may_see(&self, login: &Login, rights: Rights<'_>, event: &Event) -> bool {
         let AllowedKinds { key, directory } = self.allowed_kinds(login, rights);
         let has_value = event

@@ -8,6 +8,10 @@
 //! As in etcd, each *contender* creates a key under the lock's name. These keys form a *queue*, and
 //! the oldest one holds the lock. A *ticket* names a contender's key, with its creation revision
 //! and lease.
+//!
+//! The IDs stand for key ownership (Q1), exclusion (Q2), fencing (Q3) and waiters that neither hang
+//! nor fail without reason (Q4). A *proclamation* is a new value set by an election's leader.
+//! `actual` gives access to the reference model, which has the true keys at every revision.
 
 use quorate_core::Index;
 use quorate_core::session::{QueueError, QueueReply, Ticket};
@@ -93,6 +97,7 @@ impl ContenderCheck {
         reply: &Reply,
     ) -> Verdict {
         (self.revision, self.last_failed) = (revision, false);
+        // A call without a lease first grants one. That reply does not concern the key.
         if let Reply::Lease { id, .. } = *reply {
             self.lease = id;
             return Ok(());
@@ -101,6 +106,8 @@ impl ContenderCheck {
         let before = actual.model.v3.revision_at(Index(at.0 - 1));
         let has_written = self.is_writing && actual.model.was_executed(at) && revision > before;
         let own_key = actual.key_at(&key, revision);
+        // The first reply about the key shows whether the call created it, or found the key of an
+        // earlier call with the same lease.
         if self.joined_at.is_none() {
             self.joined_at = Some(revision);
             let is_new = has_written && own_key.as_ref().is_some_and(|kv| kv.version == 1);
@@ -108,6 +115,9 @@ impl ContenderCheck {
             self.was_held =
                 !is_new && own_key.is_some() && own_key == actual.holder(self.name, revision);
         }
+        // The key may have been deleted and created again by another call. So a write is this
+        // call's own only if it changes the key with the creation revision that the call saw on
+        // joining.
         let joined = self
             .joined_at
             .and_then(|joined| actual.key_at(&key, joined));
@@ -183,6 +193,7 @@ impl ContenderCheck {
         let created = |revision| Some(actual.key_at(&self.key(), revision)?.create_revision);
         let own_key = created(actual.revision());
         let holder = actual.holder(self.name, actual.revision());
+        // The key with which the call joined still exists, and the holder's key is older.
         let is_behind = own_key.is_some()
             && own_key == self.joined_at.and_then(created)
             && holder.as_ref().map(|kv| kv.create_revision) < own_key;
@@ -224,7 +235,8 @@ impl TicketUse {
                 });
             }
         };
-        // A stored response to a forwarded write does not say where that write is in the log.
+        // If the entry at `at` is a duplicate of a forwarded write, the response is a cached one.
+        // The write's real position in the log is then unknown, so its effect cannot be checked.
         if !actual.model.was_executed(at) {
             return Ok(());
         }
@@ -233,6 +245,8 @@ impl TicketUse {
         let is_valid = old
             .as_ref()
             .is_some_and(|kv| kv.create_revision == ticket.revision);
+        // With a valid ticket, Proclaim sets the value and Resign deletes the key (both sides are
+        // then `None`). With a stale one, nothing changes.
         let has_expected_effect = if is_valid {
             new.map(|kv| (kv.value, kv.lease)) == value.map(|it| (it.clone(), ticket.lease))
         } else {

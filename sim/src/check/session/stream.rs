@@ -6,6 +6,10 @@
 //!
 //! A member queues responses in an *outbox*, and may delay them briefly to batch them (*pacing*). A
 //! watch's *credit* limits how much the client may have unread.
+//!
+//! The other IDs cover responses to create and cancel requests (S1), events (S2), progress
+//! notifications (S3), stalls (S4) and read permission (U2). `actual` gives access to the reference
+//! model and the member's applied index. `Rights` are one version of the users and roles.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -40,7 +44,7 @@ pub(crate) struct StreamCheck {
     creating: VecDeque<CreateRequest>,
     open: BTreeMap<i64, OpenWatch>,
     last_assigned: Option<i64>,
-    /// The cancel request that waits for `creating`.
+    /// The watch ID of a cancel request that must wait until those in `creating` are answered.
     canceling: Option<i64>,
     /// The progress requests that may still be answered.
     progress_requests: usize,
@@ -122,7 +126,7 @@ impl StreamCheck {
         }
     }
 
-    /// Records an update that the stream reads from the member. A4 to A6 have checked it.
+    /// Records an update that the stream reads from the member. `v3/watch.rs` has checked it.
     pub(crate) fn on_update(&mut self, update: &WatchUpdate) {
         match *update {
             WatchUpdate::Compacted { compact_revision } => {
@@ -143,7 +147,7 @@ impl StreamCheck {
         login: &Login,
         response: &WatchResponse,
     ) -> Verdict {
-        let (id, is_valid_response) = match *response {
+        let (property, is_valid_response) = match *response {
             WatchResponse::Created { id, revision } => {
                 ("S1", self.is_valid_creation(actual, login, id, revision))
             }
@@ -185,7 +189,7 @@ impl StreamCheck {
             }
             WatchResponse::Stopped | _ => ("S1", self.is_stopping),
         };
-        actual.ensure(is_valid_response, id, || {
+        actual.ensure(is_valid_response, property, || {
             format!("{login:?} receives the invalid response {response:?} on {self:?}")
         })
     }
@@ -219,6 +223,7 @@ impl StreamCheck {
             })?;
             watch.checked = revision;
         }
+        // A progress request may stay unanswered while some watch starts at a future revision.
         let has_future_watch = self.open.values().any(|it| it.next > revision + 1);
         let has_unanswered =
             !self.creating.is_empty() || self.awaited_revision.is_some() && !has_future_watch;
@@ -358,8 +363,8 @@ impl DeliveryCheck {
         self.queued.is_empty()
     }
 
-    /// Charges `cost` to a watch. Its unread events must stay within its credit, apart from the
-    /// last batch.
+    /// Records that a batch of size `cost` is queued for `watch`. Its unread events must be below
+    /// its `credit` before that, so only the last batch may exceed the credit.
     pub(crate) fn on_charge(
         &mut self,
         node_index: usize,

@@ -86,7 +86,8 @@ impl Search<'_> {
         invoked_by: u64,
         placeholders: &mut Placeholders<'c>,
     ) -> bool {
-        // An operation or a gap may already be known to have the index of this change.
+        // An operation or a gap may already be known to have the index of this change. The `false`
+        // asks for the key of a successful write, not that of an error.
         let indexed_op = self.next_ordered(order_key(change.index, false));
         if let Some(indexed_op) = indexed_op
             && !matches!(self.ops[indexed_op].observed, Observed::Gap(..))
