@@ -5,7 +5,11 @@
 //! [crate's documentation](crate) has an example.
 //!
 //! A *step* is the work done for one reading of the clock. Each kind of work has a budget per step,
-//! and the rest waits for the next one.
+//! and the rest waits for the next one. The store's *backlog* is such deferred work of a large
+//! operation, like recording a recursive delete in history.
+//!
+//! A *checkpoint* writes the applied changes to the *tables* on disk. An entry's *stamp* is its
+//! time on the replicated TTL clock. `Store::revision` is the v2 index, not the v3 revision.
 
 mod budget;
 mod checkpoint;
@@ -431,7 +435,8 @@ impl Replica {
                 continue;
             }
             self.tick(now);
-            // Under overload there is always another entry, so a checkpoint must not wait for it.
+            // A checkpoint normally starts last, when Raft has no more output. Under overload there
+            // is always another entry to apply, so start one that is due here instead.
             if self.has_unapplied_entries()
                 && self.policy.removal_step.is_some()
                 && !self.stopping
@@ -473,6 +478,7 @@ impl Replica {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let timers = [
+            // The default is the earliest time, and so means "at once".
             self.has_deferred_work().then_some(Instant::default()),
             self.raft.deadline(),
             self.expiry_deadline(),
@@ -514,6 +520,7 @@ impl Replica {
             matched: raft.matched(),
             revision: store.revision(),
             clock: store.clock(),
+            // 0 stands for "not available" until the store has finished its backlog.
             state_hash: if store.has_backlog() { 0 } else { store.hash() },
             pending: (self.writes(), self.reads(), self.watches.len()),
             repairing: raft.repairing(),
@@ -746,6 +753,7 @@ impl Replica {
         if self.policy.scales_checkpoints {
             self.schedule.scale_to(self.store.row_bytes());
         }
+        // The open history slice (the latest run of events) shrinks when a new one begins.
         if self.store.open_slice_bytes() < open_bytes {
             self.schedule.on_slice_closed();
         }
@@ -865,6 +873,7 @@ impl Replica {
 
     fn checkpoint_if_due(&mut self, now: Instant) -> Option<Output> {
         let due = self.checkpoint_deadline()?;
+        // A member that is stopping writes a last checkpoint early, once nothing else is pending.
         let is_quiet = self.requests.proposals() == 0 && self.raft.is_settled();
         let is_final = self.stopping && is_quiet && !self.schedule.is_failing();
         if due > now && !is_final {

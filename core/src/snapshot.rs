@@ -10,7 +10,8 @@
 //! in chunks, oldest first, then table rows in key order. Each frame has a checksum, and the
 //! receiver verifies the state hash on loading.
 //!
-//! [`Sender`] and [`Receiver`] make the decisions at the two ends; their drivers move the bytes.
+//! [`Sender`] and [`Receiver`] make the decisions at the two ends; their drivers (the I/O code)
+//! move the bytes. A slice's *place* is its position in the header's list.
 
 mod framer;
 mod limits;
@@ -47,8 +48,7 @@ pub struct SnapshotHeader {
 pub struct SliceFile {
     /// The slice's ID.
     pub id: SliceId,
-    /// The file size, or `None` if the sender runs without this slice because it was marked as
-    /// lost.
+    /// The file size, or `None` if the sender no longer has the file of this slice.
     pub bytes: Option<u64>,
 }
 
@@ -280,6 +280,8 @@ impl Assembly {
         let Cursor::Rows { after, count } = &mut self.cursor else {
             return Err("unexpected rows frame");
         };
+        // Pair each key with the one before it. The first row of all has `None` before it, which is
+        // less than any key.
         let keys = rows.iter().map(|(key, _)| Some(key));
         let before = core::iter::once(after.as_ref()).chain(keys.clone());
         if rows.is_empty() || before.zip(keys).any(|(before, key)| before >= key) {

@@ -1,4 +1,7 @@
 //! The sizes at which core switches to another code path.
+//!
+//! A *step* is the work that a member does for one reading of the clock. A history *slice* is a run
+//! of past events. A *read round* is one ReadIndex exchange with a quorum.
 
 use serde::{Deserialize, Serialize};
 
@@ -145,6 +148,8 @@ impl Thresholds {
         }
         self.step_work_max = self.step_work_max.max(1);
         self.trim_step = self.trim_step.max(1);
+        // `raft::catch_up` divides by 1/200 of the byte limit and by 1/64 of the rate, and
+        // multiplies the rate by up to 10,000.
         self.catch_up_bytes_min = self.catch_up_bytes_min.max(200);
         self.catch_up_rate_max = self.catch_up_rate_max.clamp(64, 1 << 40);
         self

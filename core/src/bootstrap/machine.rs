@@ -1,4 +1,10 @@
 //! The bootstrap state machine of one member. Like [`Raft`](crate::raft::Raft), it does no I/O.
+//!
+//! The initial members (*founders*) prove their identities to each other, including the *disk ID*
+//! of each data directory. Each builds the *bootstrap record*, which lists all of them, stores it,
+//! and sends its hash as a *confirmation*. A member is *born*, that is, initialized, once all
+//! others have confirmed the same record. A confirmation without a record from a member that is not
+//! born yet also serves as a request for the receiver's.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
@@ -224,8 +230,9 @@ impl Bootstrap {
         }
         if self.is_requesting_confirmations() && self.resend_at <= now {
             self.resend_at = now + self.resend_interval;
+            let with_record = false;
             for to in self.others() {
-                self.send_confirmation(to, false);
+                self.send_confirmation(to, with_record);
             }
         }
         self.outputs.pop_front()
@@ -337,6 +344,7 @@ impl Bootstrap {
                 self.maybe_initialize();
             }
         } else if is_request {
+            // The peer has a different record, so send it this one in full.
             self.send_confirmation(String::from(from), true);
         } else if confirmation.born
             && let Some(record) = confirmation.record
@@ -355,10 +363,11 @@ impl Bootstrap {
             let member = self.own.name.clone();
             return self.report(self.own.disk, InitialClusterError::NotFounded { member });
         }
-        // Bootstrap with `record` required this disk's confirmation, so this member replaced the
-        // record only afterwards, when a peer was wiped. Trust the sender only if it is in the
-        // current record. Otherwise its disk appears to have been replaced; if it was not, the next
-        // handshake will show that.
+        // The sender could finish only after this member had confirmed `record`. This member has
+        // since built another record, because some peer came back with a wiped disk. Return to
+        // `record`, but only if the sender's disk is in the current record too. If it is not, the
+        // sender itself seems to have been wiped, and this message is stale. Should that be wrong,
+        // the next handshake with it corrects the current record.
         let is_peer = self
             .current
             .record
@@ -375,7 +384,7 @@ impl Bootstrap {
     fn on_persisted(&mut self) {
         let written = self.writing.take().expect("a write is in flight");
         self.durable = written;
-        // Announce the newly durable state immediately.
+        // Announce the newly durable state immediately: the default is the earliest time.
         self.resend_at = Instant::default();
         self.maybe_initialize();
     }

@@ -4,10 +4,12 @@
 //! batches. A member therefore sends its recent [`Sample`]s, and the receiver looks for an index
 //! that it has sampled too. A receiver that is behind keeps the samples until it has applied that
 //! far. One that is ahead replies with its own, and the roles swap. Without a common index there is
-//! no result, so delays, losses and restarts cannot raise an alarm; the request is repeated.
+//! no result, so delays, losses and restarts cannot raise an alarm; the request is repeated. For
+//! example, if A has sampled the indexes 10, 14 and 20, and B 12, 14 and 17, they compare at 14.
 //!
 //! Every member draws its own conclusion, since the leader may be the corrupt one. Nothing enters
-//! the log, so members of older versions are unaffected. They do not respond.
+//! the log, so members of older versions are unaffected. They do not respond. A mismatch is
+//! *attributed* once a majority of the voters shows which side is corrupt.
 
 #[cfg(test)]
 mod tests;
@@ -21,7 +23,8 @@ use crate::ids::{Index, NodeId};
 use crate::raft::Configuration;
 use crate::time::{Duration, Instant};
 
-/// The time between requests to a peer that has not responded, and to all while any differs.
+/// The time between requests to a peer that has not responded. While any peer's hash differs, all
+/// peers are asked this often.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a mismatch waits for the other members' results before it counts as unattributed.
@@ -40,7 +43,8 @@ pub type Sample = (Index, u128);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message(Body);
 
-/// Variants are only ever appended.
+/// The content of a [`Message`]. New variants must go last, because older versions decode them by
+/// position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Body {
     Samples(Samples),
@@ -161,7 +165,8 @@ impl HashCheck {
     }
 
     /// Starts responding to peers, for the indexes from `applied` on. Earlier states may differ for
-    /// a good reason: each member converts its own copy of etcd's data, with its own salts.
+    /// a good reason: each member converts its own copy of etcd's data, with its own password
+    /// salts.
     pub fn start(&mut self, applied: Index) {
         self.floor.get_or_insert(applied);
     }
@@ -183,6 +188,7 @@ impl HashCheck {
             return;
         }
         match message.0 {
+            // No correct peer sends this many, so ignore the message.
             Body::Samples(samples) if samples.list.len() > SAMPLES_MAX => {}
             Body::Samples(samples) => self.compare(now, from, samples, recent),
             Body::Result {
@@ -200,6 +206,7 @@ impl HashCheck {
             let is_selected = match member {
                 Some(member) if member == self.id => self.alarm.corrupt.contains(&member),
                 Some(member) => member == id,
+                // The unattributed alarm covers the peers that are not known to be corrupt.
                 None => self.alarm.is_unattributed && !self.alarm.corrupt.contains(&id),
             };
             if is_selected && peer.mismatch.is_some() {
@@ -214,8 +221,8 @@ impl HashCheck {
     /// Runs the comparisons, requests and alarm updates that are due. Call it after the methods
     /// above, at the [deadline](Self::deadline), and whenever `recent` has grown.
     pub fn step(&mut self, now: Instant, members: &Configuration, recent: &VecDeque<Sample>) {
-        let pending_samples = self.peers.iter_mut();
-        let pending_samples: Vec<_> = pending_samples
+        let peers = self.peers.iter_mut();
+        let pending_samples: Vec<_> = peers
             .filter_map(|(&id, peer)| Some((id, peer.pending_samples.take()?)))
             .collect();
         for (from, samples) in pending_samples {
@@ -311,7 +318,8 @@ impl HashCheck {
             self.send(from, result);
             self.record(now, from, index, own_hash, peer_hash);
         } else if applied < last {
-            // Keep the older samples, or a member that lags by seconds would never reach any.
+            // If samples are already waiting, keep the list that starts at the lower index. If
+            // newer ones always replaced them, a member that lags by seconds would never reach any.
             let pending_samples = &mut self.peers.entry(from).or_default().pending_samples;
             if pending_samples
                 .as_ref()
@@ -326,6 +334,7 @@ impl HashCheck {
 
     fn record(&mut self, now: Instant, id: NodeId, index: Index, own_hash: u128, peer_hash: u128) {
         let peer = self.peers.entry(id).or_default();
+        // Ignore a result that is older than the latest one.
         if peer.compared > Some(index) {
             return;
         }
@@ -333,7 +342,7 @@ impl HashCheck {
         let is_new_mismatch = own_hash != peer_hash && peer.mismatch.is_none();
         if is_new_mismatch {
             peer.mismatch = Some((index, now));
-            // The other members' hashes show which of the two is corrupt.
+            // Ask all peers at once, because their hashes show which of the two is corrupt.
             self.next_retry = Some(now);
         } else if own_hash == peer_hash {
             peer.mismatch = None;

@@ -1,7 +1,8 @@
 //! Decides whether to accept a peer connection, and which member it belongs to.
 //!
 //! The decision is based on the *hello*, the signed handshake message with the sender's identity.
-//! The driver has already verified its signature.
+//! The driver (the I/O layer) has already verified its signature. The *roster* is this member's
+//! table of known peers. A *disk ID* identifies a data directory.
 //!
 //! A member is normally recognized by the disk ID and key in the membership. But a member that was
 //! down may never have heard of the current leader. So each hello carries a voucher, a MAC of the
@@ -174,6 +175,7 @@ impl Roster {
         }
         let mut entries = self.entries.iter();
         let known = entries.find(|entry| entry.id.is_some_and(|id| id.disk == sender.disk));
+        // An unknown sender that already has a member ID may prove its membership with a voucher.
         if known.is_none()
             && let Some(node) = hello.node.filter(|&node| Some(node) != own_node)
         {
@@ -210,7 +212,8 @@ impl Roster {
         if hello.has_leader || self.entries.len() >= self.peers_max {
             return Err(Rejection::NotYetKnown);
         }
-        // This member's log may hold a claim of that ID which was never committed.
+        // This member's log may bind that member ID to another disk, in an entry that was never
+        // committed. The voucher overrides that.
         self.entries.retain(|entry| entry.node() != Some(id.node));
         let entry = self.add(&hello.sender.name, &[]);
         entry.id = Some(id);

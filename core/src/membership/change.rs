@@ -1,4 +1,8 @@
 //! Validates membership changes and computes the membership that results from each.
+//!
+//! An added member is *unstarted* until a process claims its ID. A request's *token* is a random
+//! number that identifies it across retries. The *cluster format* is the version of what members
+//! store and send.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -18,7 +22,8 @@ pub(super) const TEXT_BYTES_MAX: usize = 1024;
 /// How many request tokens a membership retains.
 const REQUESTS_MAX: usize = 64;
 
-/// A request to change the membership. Variants are only ever appended: members exchange them.
+/// A request to change the membership. New variants must go last, because members of different
+/// versions decode them by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 #[non_exhaustive]
@@ -88,6 +93,7 @@ impl Membership {
         let mut next = self.clone();
         match change {
             MembershipChange::Remove { id } => next.remove(*id)?,
+            // Format 1 supports only removals.
             _ if self.format < ClusterFormat::V2 => return Err(MembershipError::UpgradeRequired),
             MembershipChange::Add {
                 id,
@@ -135,6 +141,7 @@ impl Membership {
     /// effect.
     pub(crate) fn includes(&self, token: u64, since: u64, change: &MembershipChange) -> bool {
         // A removal in cluster format 1 records no token, but is recognizable by its result.
+        // `since` is 0 only for a request from that format.
         let is_removed = matches!(change, MembershipChange::Remove { id } if self.is_removed(*id));
         self.requests.contains(&token) || since == 0 && is_removed
     }
@@ -206,6 +213,7 @@ impl Membership {
     }
 
     fn remove(&mut self, id: NodeId) -> Result<(), MembershipError> {
+        // Fails unless `id` is a current member.
         self.member_mut(id)?;
         let mut configuration = self.configuration.clone();
         if !configuration.learners.remove(&id) {

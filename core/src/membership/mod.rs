@@ -2,7 +2,11 @@
 //!
 //! A [`Membership`] is a single value. Each membership entry of the log carries a complete new
 //! one, which takes effect for Raft when it is appended (Raft §6) and is saved with the store when
-//! it is applied. Until the first such entry, it is derived from the bootstrap record.
+//! it is applied. Until the first such entry, it is derived from the bootstrap record, the list of
+//! initial members that all of them agreed on.
+//!
+//! A member is added by its peer URLs, and is *unstarted* until a process *claims* its ID, which
+//! binds the ID to that process's data directory and key.
 
 mod admission;
 mod bootstrap_record;
@@ -54,7 +58,8 @@ impl ClusterFormat {
     /// The highest format that this version supports.
     pub const MAX: Self = Self::V5;
 
-    /// The format that a cluster activates by itself if all its members support this one.
+    /// The format that a cluster activates by itself if all its members support this one. That is
+    /// the same format, except that [`V4`](Self::V4) needs an explicit request.
     #[must_use]
     pub const fn automatic(self) -> Self {
         match self {

@@ -2,6 +2,9 @@
 //!
 //! Before bootstrap, peers are the names in `--initial-cluster`. Afterwards each has a [`PeerId`].
 //! A peer that the membership does not list is never dialed, and is dropped once it disconnects.
+//!
+//! Such a peer, for example a new member that this one has not heard of yet, proves its membership
+//! with the *cluster secret*, which all members share. The *driver* is the code that does the I/O.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -79,7 +82,8 @@ pub struct Roster {
     pub(super) me: MemberIdentity,
     pub(super) token: String,
     pub(super) cluster: Option<Cluster>,
-    /// This member takes no part in a bootstrap, so it admits no peer until it is initialized.
+    /// Whether this member takes no part in a bootstrap. It then admits no peer until it is
+    /// initialized.
     pub(super) awaits_cluster: bool,
     pub(super) peers_max: usize,
     pub(super) entries: Vec<RosterEntry>,
@@ -200,7 +204,8 @@ impl Roster {
     fn add_or_update_entries(&mut self, members: &BTreeMap<NodeId, MemberIdentity>) {
         for (&node, member) in members {
             let id = PeerId::new(node, member);
-            // An uncommitted claim may have been overwritten by that of another data directory.
+            // Drop an entry that binds this member ID to another data directory. It came from an
+            // uncommitted log entry, which has since been overwritten.
             self.entries
                 .retain(|entry| entry.node() != Some(node) || entry.id == Some(id));
             let is_initial = |it: &&mut RosterEntry| it.id.is_none() && it.name == member.name;

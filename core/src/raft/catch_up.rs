@@ -1,9 +1,10 @@
 //! Slows down writes while they outrun a peer that catches up from a snapshot.
 //!
 //! The leader retains a limited amount of log for that peer, and sends another snapshot if it runs
-//! out. Under steady load, that would repeat forever. Writes are free for the first half of the
-//! limit, and are then spaced out further and further. The rate never reaches zero, so a peer that
-//! makes no progress exceeds the limit in the end, and then slows down no write.
+//! out. Under steady load, that would repeat forever. Writes are not delayed until the retained log
+//! reaches half of that limit, and are then spaced out further and further. The rate never reaches
+//! zero, so the log for a peer that makes no progress exceeds the limit in the end. It is then
+//! trimmed, and writes return to full speed.
 
 use crate::raft::role::RoleState;
 use crate::raft::{Payload, Raft};
@@ -11,14 +12,16 @@ use crate::store::Command;
 use crate::time::{Duration, Instant};
 
 /// Beyond half of the limit, the write rate falls with the square of the log that may still be
-/// retained. It falls by at most this factor.
+/// retained. It falls by at most this factor. For example, with a limit of 100 MB, it is the
+/// maximum rate at 50 MB, a quarter of it at 75 MB, and 1/64 of it from about 94 MB on.
 const RATE_RANGE: u64 = 64;
 
-/// The most time that one write accounts for, so that clients with large values do not time out.
+/// The longest pause after one write, so that clients with large values do not time out.
 const SPACING_MAX: Duration = Duration::from_millis(25);
 
-/// When the next write of each origin may be appended. The two have separate clocks: local writes
-/// reserve future slots, and forwarded ones cannot, so a shared clock would starve them.
+/// When the next write of each origin may be appended. A local write that comes too early waits for
+/// a reserved future time, whereas a forwarded one is refused. With one shared schedule, local
+/// writes would reserve all times and starve the forwarded ones.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WriteSlots {
     local: Instant,
@@ -45,7 +48,8 @@ impl Raft {
         let Some(spacing) = spacing.filter(|_| payload.is_refused_when_full()) else {
             return true;
         };
-        // Retries arrive in bursts, a heartbeat interval apart.
+        // Retries arrive in bursts, a heartbeat interval apart, so admit a whole interval's worth
+        // of writes at once.
         let due = self.write_slots.forwarded.max(now);
         let is_admitted = due <= now + self.config.heartbeat_interval;
         if is_admitted {
@@ -60,10 +64,11 @@ impl Raft {
         if limit < self.thresholds.catch_up_bytes_min || used <= limit / 2 {
             return None;
         }
-        // The unused share of the limit's second half.
+        // The unused share of the limit's second half, of which `limit / 200` is one percent.
         let percent_left = (limit.saturating_sub(used) / (limit / 200)) as u64;
         let rate_max = self.thresholds.catch_up_rate_max;
         let rate = (rate_max * percent_left.pow(2) / 10_000).max(rate_max / RATE_RANGE);
+        // `rate` is in bytes per second, and a command's weight is its size in bytes.
         let nanos = (command.weight() as u64).saturating_mul(1_000_000_000) / rate;
         Some(Duration::from_nanos(nanos).min(SPACING_MAX))
     }

@@ -1,7 +1,8 @@
 //! Tracks which writes are durable, and holds back the messages that depend on the others.
 //!
-//! A write is identified by its `WriteSeq`, not by its contents. Truncation clamps the write in
-//! flight, so its late completion cannot mark overwritten entries as durable.
+//! A write is identified by its sequence number (`WriteSeq`), not by its contents. If entries 4 to
+//! 9 are being written when a new leader replaces those from 7 on, the completion of that write
+//! marks only the entries through 6 as durable.
 //!
 //! A *seal* is an empty write to an idle log. It proves that the previous write was synced, so
 //! recovery can tell corruption of that write from a torn write.
@@ -43,6 +44,7 @@ type HeldMessage = (NodeId, Term, MessageBody);
 struct InFlight {
     seq: WriteSeq,
     hard_state: HardState,
+    /// The value that `persisted` takes when this write completes.
     through: Index,
     is_seal: bool,
     since: Instant,

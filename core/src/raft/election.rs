@@ -1,4 +1,8 @@
 //! Leader election: pre-vote, vote, check-quorum (Raft §5.2, §5.4.1; thesis §4.2.3, §6.2, §9.6).
+//!
+//! A member *under repair* (`Raft::held` is `Some`) has lost synced entries, and neither votes nor
+//! campaigns until it has them again. `transfer` marks an election that the leader has requested.
+//! An entry's *stamp* is the time on the replicated TTL clock at which it was appended.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -166,6 +170,7 @@ impl Raft {
                 return now;
             }
             let progress = leadership.progress.get(&node);
+            // An untracked peer counts as never heard from: the default is the earliest time.
             progress.map_or(Instant::default(), Progress::last_contact)
         };
         Some(quorum::reached(
@@ -273,8 +278,9 @@ impl Raft {
     }
 
     /// Raft §5.4.1: vote only for a candidate whose log is at least as up to date. A member under
-    /// repair has lost entries that it acknowledged, so the comparison would be unsafe. It may
-    /// also have lost entries without knowing, so those that its peers have committed count too.
+    /// repair has lost entries that it acknowledged, so the comparison would be unsafe. A member
+    /// that was restored from an old copy may have lost entries without knowing. The candidate must
+    /// therefore also have the last entry that peers have reported as committed.
     fn would_vote(&self, last: LogId) -> bool {
         last >= self.log.last().max(self.committed_by_peers) && self.held.is_none()
     }
@@ -286,7 +292,8 @@ impl Raft {
         match tally.result(self.configurations.in_force()) {
             VoteResult::Pending => {}
             VoteResult::Won if self.is_promotable() && self.would_vote(self.log.last()) => {
-                self.campaign(now, false);
+                let is_transfer = false;
+                self.campaign(now, is_transfer);
             }
             // A win is discarded if this member may no longer campaign, as during shutdown.
             VoteResult::Won | VoteResult::Lost => {
@@ -370,6 +377,7 @@ impl Raft {
             return Payload::Empty;
         };
         let window = 2 * self.config.election_timeout;
+        // Searching backwards, the last match is the oldest recent entry that grants a TTL.
         let first = (self.committed.0 + 1..=last.id.index.0)
             .rev()
             .map(|index| self.log.get(Index(index)).expect("after what is committed"))

@@ -18,12 +18,14 @@ pub(super) struct Health {
     /// Whether it has responded since [`Raft::begin_health_check`].
     passed_check: bool,
     pub(super) disk_full: bool,
-    /// Its announcements of a priority to lead, while it is ready to.
+    /// The leader priority that the peer has announced, while it is ready to take over.
     pub(super) candidacy: Option<Candidacy>,
     /// Catching up is measured in rounds (thesis §4.2.1). A round ends when the peer has stored
     /// the entry that was last when the round began.
     round_target: Index,
     round_start: Instant,
+    /// How long the last round took. `Duration::MAX` until one has ended, so that a new peer does
+    /// not count as caught up.
     last_round: Duration,
 }
 
@@ -53,7 +55,7 @@ impl Health {
         }
     }
 
-    /// How long the peer takes to store an entry.
+    /// How far the peer is behind: the length of the last round, or of the current one if longer.
     pub(super) fn lag(&self, now: Instant) -> Duration {
         self.last_round.max(now.since(self.round_start))
     }
@@ -110,7 +112,8 @@ impl Raft {
         quorum::reached(self.configurations.in_force(), counts)
     }
 
-    /// Pings all peers. Recent contact is not enough: a member may have been stopped a moment ago.
+    /// Pings all peers, so that `is_available` counts only those that respond from now on. Recent
+    /// contact is not enough for a membership change: a member may have been stopped a moment ago.
     pub(crate) fn begin_health_check(&mut self) {
         if let RoleState::Leader(leadership) = &mut self.role {
             for progress in leadership.progress.values_mut() {

@@ -3,6 +3,10 @@
 //! An empty append refers to the last entry in flight. It therefore detects a lost batch, but must
 //! queue behind that batch on a slow link. From cluster format 2 on, the leader also sends a
 //! `Heartbeat`, which does not refer to the log and may safely overtake appends.
+//!
+//! Heartbeats also carry the `quorum_full` alarm: so many voters have full disks that the others
+//! are no quorum. The leader may then ask followers to *drain*: to write their remaining entries to
+//! the disk space that they keep in reserve. `round` numbers the leader's ReadIndex checks.
 
 use crate::ids::{Index, NodeId};
 use crate::membership::ClusterFormat;
@@ -68,8 +72,8 @@ impl Raft {
         if self.can_drain(progress) {
             return self.log.last().index;
         }
-        // The whole log is too much. But reads wait for the entries that followers were allowed to
-        // commit (see `follower_commit`), so request at least those.
+        // The peer lacks too much to drain the whole log. But reads wait for the entries that
+        // followers may commit by themselves (see `follower_commit`), so request those if they fit.
         let (needed, bytes_max) = (
             self.committed_anywhere(),
             self.thresholds.leftover_bytes_max,

@@ -5,12 +5,15 @@
 //! linearizable reads, and `durability` delays messages until their writes are synced.
 //! `follower_commit` saves a round trip in a cluster of three.
 //!
-//! Three terms go beyond the paper:
+//! These terms go beyond the paper:
 //!
 //! - A member is *under repair* after it lost synced entries, through corruption or a start on an
 //!   old copy of its data. It neither votes nor counts toward a quorum until it has them again.
 //! - A *seal* is an empty write to an idle log, which proves that the previous write was synced.
 //! - *Cluster time* is the replicated clock for TTLs; see `clock`.
+//! - A *rollback* is a start on an old copy of the data. Peers reveal it with a *reminder* of what
+//!   the member once had on disk; see `rollback`.
+//! - A *disk ID* identifies a member's data directory. A message's `birth` identifies its cluster.
 
 mod catch_up;
 mod clock;
@@ -167,7 +170,7 @@ impl Raft {
                     Timer::Heartbeat => self.on_heartbeat_timer(now),
                     Timer::Transfer => self.on_transfer_timeout(now),
                     Timer::Seal => self.seal_due = true,
-                    // The next poll sends it.
+                    // The timer only wakes the driver. The next poll sends the append that is due.
                     Timer::Pipeline => {}
                 }
             }
@@ -237,6 +240,7 @@ impl Raft {
                     self.on_heartbeat_reply(now, from, round, disk_full);
                 }
             }
+            // The replica handles these itself.
             MessageBody::Membership(_) => {}
             MessageBody::TimeoutNow => {
                 if self.observe_term(now, term) {
@@ -499,6 +503,7 @@ impl Raft {
         };
         let entries = self.log.slice(persisted, through, self.batch_limits());
         let has_changed = !entries.is_empty() || !self.durability.has_synced(self.hard_state);
+        // Seal an idle log after `seal_after`, or at once during shutdown.
         if !has_changed && !self.durability.is_sealed() {
             if self.closed {
                 self.seal_due = true;
@@ -538,6 +543,8 @@ impl Raft {
             term: Term(self.hard_state.term.0.saturating_sub(1)),
             ..last
         };
+        // The end of the entries of the first two cases: a leader's whole log, or a follower's last
+        // entry of an earlier term.
         let leftover_end = match self.is_leader() {
             true => Some(last.index),
             false => self.log.last_possible_match(older).map(|id| id.index),
@@ -551,6 +558,7 @@ impl Raft {
         if let RoleState::Follower(Some(following)) = &self.role {
             through = through.max(following.drain.min(following.matched));
         }
+        // Spend a copy. `write` spends the real allowance on the entries that it issues.
         let mut allowance = self.allowance;
         while let Some(entry) = self.log.get(through.next())
             && allowance.spend(entry)

@@ -1,4 +1,6 @@
-//! Initializes Raft from recovered state.
+//! Initializes Raft from the state that was recovered from disk, which is called its *opening*.
+//!
+//! The *tables* hold the applied state on disk. *Cluster time* is the replicated clock for TTLs.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -26,7 +28,7 @@ use crate::time::{ClusterTime, Instant};
 pub struct RaftOpening {
     /// This member's ID.
     pub id: NodeId,
-    /// The hash of the bootstrap record.
+    /// The hash of the bootstrap record, which identifies the cluster.
     pub birth: u128,
     /// The disk ID of each member, including this one.
     pub disks: BTreeMap<NodeId, DiskId>,
@@ -44,7 +46,8 @@ pub struct RaftOpening {
     pub applied: LogId,
     /// The last durable write.
     pub persisted: WriteSeq,
-    /// After corruption, the highest index that the log once held.
+    /// After corruption, the highest index that the log once held. The member neither votes nor
+    /// counts toward a quorum until its log is that long again.
     pub held: Option<Index>,
     /// The seed for election timeouts.
     pub seed: u64,
@@ -144,6 +147,7 @@ impl Raft {
             outputs: VecDeque::new(),
         };
         raft.learn_disks();
+        // Replay the membership changes in the log after `base`.
         for index in base_index.next().0..=last.index.0 {
             let entry = raft.log.get(Index(index)).expect("in the log");
             if raft.configurations.append_entry(entry) {

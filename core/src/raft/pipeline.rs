@@ -4,8 +4,9 @@
 //! On a fast network that is best, because the wait is short and fills the next batch. On a slow
 //! one, messages overlap instead, and are spaced out so that busy members still send batches.
 //!
-//! A peer that responds without acknowledging has a stalled disk. It gets about one more batch per
-//! heartbeat, because it applies committed entries from memory, and so keeps serving its clients.
+//! A peer that answers heartbeats without acknowledging entries has a stalled disk. It gets about
+//! one more batch per heartbeat, because it applies committed entries from memory, and so keeps
+//! serving its clients.
 
 use alloc::collections::BTreeMap;
 use core::cmp::Reverse;
@@ -53,6 +54,8 @@ impl Window {
         }
     }
 
+    /// The window for a link with this round-trip time. Messages overlap only if more than two of
+    /// the shortest gaps fit in a round trip.
     fn new(round_trip: Duration, limits: &Thresholds) -> Self {
         if round_trip / 2 <= limits.pipeline_gap_min {
             return Self::SINGLE;
@@ -65,7 +68,12 @@ impl Window {
     }
 }
 
-/// A token bucket for the messages of a [`Window`].
+/// A token bucket for the messages of a [`Window`]. It is stored as one time: each gap by which
+/// `next` lies in the past is a saved token, and each message moves `next` forward by one gap.
+///
+/// For example, with a gap of 10 and after a long pause, a message at time 1000 raises `next` to
+/// 850 and then adds the gap. 16 messages ([`BURST`]) can start at 1000, and later ones at 1010,
+/// 1020 and so on.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pace {
     /// When the next message may start, if others are in flight.

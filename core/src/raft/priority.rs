@@ -13,9 +13,10 @@ const READY_TIMEOUTS: u32 = 10;
 /// A member that looks healthy as a follower may fail whenever it leads. So each transfer doubles
 /// that wait, up to this many times.
 const DOUBLINGS_MAX: u32 = 5;
-/// The wait is back to normal after this many election timeouts without a transfer.
+/// The wait is back to normal after this many election timeouts without a transfer, which is four
+/// times the longest wait.
 const RESET_TIMEOUTS: u32 = 4 * (READY_TIMEOUTS << DOUBLINGS_MAX);
-/// An announcement is valid for this many election timeouts, in which two more are due.
+/// An announcement is valid for this many election timeouts, in which the follower sends two more.
 const VALID_TIMEOUTS: u32 = 2;
 
 /// An unbroken series of announcements from a follower that is ready to lead.
@@ -26,7 +27,8 @@ pub(super) struct Candidacy {
     valid_until: Instant,
 }
 
-/// This member's recent transfers for priority. It outlasts their terms.
+/// Counts the transfers that this member recently started because of priorities. It is kept across
+/// terms, so that the wait is longer if leadership comes back.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Backoff {
     doublings: u32,
@@ -53,8 +55,8 @@ impl Backoff {
 }
 
 impl Raft {
-    /// Handles a follower's announcement at a leader whose own priority is `own`. A transfer starts
-    /// only here, when the target has just been healthy, because writes wait until it ends.
+    /// Handles a follower's announcement at a leader whose own priority is `own`. Writes wait while
+    /// a transfer runs, so one starts only here, when the target has just shown that it is healthy.
     pub(crate) fn on_priority(&mut self, now: Instant, from: NodeId, priority: u16, own: u16) {
         let timeout = self.config.election_timeout;
         let is_ready = priority > 0
@@ -74,7 +76,7 @@ impl Raft {
         let mut voters = self.configurations.in_force().voters.iter();
         let is_best = self.priority_of(now, from) > own
             && voters.all(|&it| self.priority_of(now, it) <= priority);
-        // A new leader would start a snapshot over.
+        // Wait for a snapshot in transit too, because a new leader would have to send it again.
         let is_busy = self.is_handing_over()
             || self.is_sending_snapshot()
             || self.configurations.in_force().is_joint();

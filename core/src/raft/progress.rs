@@ -1,4 +1,12 @@
 //! The leader's replication progress for one peer, which determines what to send next.
+//!
+//! - A *batch* is the entries of one append. A *probe* is an append that tests where the logs
+//!   match.
+//! - The peer's *window* limits the number and bytes of unacknowledged batches, and their rate.
+//! - A *send slot* is a time at which the window allows the next append.
+//! - A *read round* is a numbered check that a quorum still follows this leader, for ReadIndex.
+//! - A peer *under repair* has lost entries that it had synced, and is receiving them again.
+//! - The *driver* is the code around the core that does the I/O.
 
 use alloc::collections::VecDeque;
 
@@ -8,11 +16,17 @@ use crate::raft::health::Health;
 use crate::raft::pipeline::{Pace, Window};
 use crate::time::{Duration, Instant};
 
-/// The size that a probe's batch counts as while it is in flight, which fills any window.
-const PROBE_BYTES: usize = usize::MAX / 2;
+/// A marker in place of a size, for a probe's batch that is still in flight when replication
+/// resumes. It exceeds every window's byte limit, so no batch follows until the peer has
+/// acknowledged this one. It is only half of the maximum so that a sum of sizes cannot overflow.
+const FILLS_WINDOW: usize = usize::MAX / 2;
 
-/// A peer confirms a snapshot before it installs it, and rejects appends until then. A second
-/// snapshot would discard the log that was retained for the first, so the leader waits this long.
+/// The earliest instant. As a send slot it means "at once", and as a last contact "never".
+const DISTANT_PAST: Instant = Instant(0);
+
+/// For this many heartbeats after a snapshot was delivered, a rejected append causes no second
+/// snapshot. The peer confirms delivery before it installs the snapshot, and rejects appends until
+/// then. Starting over would discard the log that the leader retained for the first snapshot.
 const INSTALL_HEARTBEATS: u8 = 10;
 
 /// The leader's view of one peer.
@@ -51,11 +65,11 @@ pub(super) struct Progress {
     append_due: bool,
     /// The heartbeat timer has fired, and nothing has been sent since.
     heartbeat_due: bool,
-    /// The value of `quorum_full` in the last `Heartbeat`.
+    /// Whether the last `Heartbeat` told the peer that full disks leave no quorum for writes.
     sent_quorum_full: bool,
     /// The start of the leader's log in the last `Heartbeat`.
     sent_trimmed: Index,
-    /// The last index that the leader has reported as synced on its own disk.
+    /// The last index that the leader has reported to this peer as synced on the leader's disk.
     sent_synced: Index,
     /// The end of the batch sent with the current probe.
     probed: Index,
@@ -140,7 +154,7 @@ impl Progress {
 
     /// Records that the peer has not responded in this term.
     pub(super) fn on_silent(&mut self) {
-        self.last_contact = Instant::default();
+        self.last_contact = DISTANT_PAST;
     }
 
     /// Records that the peer durably holds the leader's entries through `through`.
@@ -196,8 +210,10 @@ impl Progress {
         }
     }
 
-    /// The index to report as synced, which is `synced` or the peer's last entry if that is lower.
-    /// Returns `None` if it was reported before.
+    /// Returns the index through which to tell the peer that the leader's own log is synced:
+    /// `synced`, or the peer's `matched` if that is lower. The peer remembers it to detect a later
+    /// rollback of the leader's disk. `None` if it was reported before, or the peer is not
+    /// replicating.
     pub(super) fn take_synced_report(&mut self, synced: Index) -> Option<Index> {
         let through = synced.min(self.matched);
         let is_due = self.is_replicating() && through > self.sent_synced;
@@ -217,18 +233,24 @@ impl Progress {
         self.heartbeat_due = true;
     }
 
-    /// Whether to send a `Heartbeat` message, which can overtake appends. It is needed if an append
-    /// would wait behind a batch, or to exchange news of full disks or of a trimmed log.
+    /// Whether to send a `Heartbeat` message. An empty append usually serves as the heartbeat, but
+    /// it queues behind the batches in flight, and carries no disk state or log start.
+    ///
+    /// The arguments are the leader's current read round, whether full disks leave no quorum for
+    /// writes, and the start of its log.
     pub(super) fn is_heartbeat_due(&self, round: u64, quorum_full: bool, trimmed: Index) -> bool {
         let is_busy = match self.state {
             State::Probe { sent } => sent,
             State::Replicate => !self.in_flight.is_empty(),
             State::Snapshot(_) => false,
         };
-        self.heartbeat_due && (is_busy || quorum_full || self.health.disk_full)
-            || is_busy && self.sent_round < round
-            || self.sent_quorum_full != quorum_full
-            || self.heartbeat_due && self.sent_trimmed < trimmed
+        let must_overtake_batch = is_busy && (self.heartbeat_due || self.sent_round < round);
+        // While disks are full, each heartbeat renews the peer's alarm, and its reply tells the
+        // leader whether the peer has space again.
+        let must_refresh_disk_state = self.heartbeat_due && (quorum_full || self.health.disk_full);
+        let has_alarm_changed = self.sent_quorum_full != quorum_full;
+        let must_report_trim = self.heartbeat_due && self.sent_trimmed < trimmed;
+        must_overtake_batch || must_refresh_disk_state || has_alarm_changed || must_report_trim
     }
 
     pub(super) fn on_heartbeat_sent(&mut self, round: u64, quorum_full: bool, trimmed: Index) {
@@ -299,15 +321,17 @@ impl Progress {
             return None;
         }
         if self.in_flight.is_empty() {
-            return Some(Instant::default());
+            return Some(DISTANT_PAST);
         }
         let bytes = || self.in_flight.iter().map(|it| it.bytes).sum::<usize>();
         (self.in_flight.len() < window.depth && bytes() < window.bytes).then_some(self.pace.next)
     }
 
-    /// Whether the peer has responded at least `delay` after the last slot was used. Batches that
-    /// are still in flight then probably wait for its disk. Always `false` if that disk is full,
-    /// since it would never store further batches.
+    /// Whether the peer has responded at least `delay` after the last send slot was used. If
+    /// batches are still unacknowledged then, the network works and the peer's disk is probably
+    /// stalled. The caller gives such a peer a larger window, so that it can keep applying entries
+    /// from memory. Always `false` if the peer's disk is full, since it would never store further
+    /// batches.
     pub(super) fn has_responded_after(&self, delay: Duration) -> bool {
         self.last_contact.since(self.slot_used) >= delay && !self.health.disk_full
     }
@@ -431,16 +455,16 @@ impl Progress {
         self.next = self.next.max(through.next());
         let acknowledged = self.in_flight.partition_point(|it| it.through <= through);
         let sizes = self.in_flight.drain(..acknowledged).map(|it| it.bytes);
-        let bytes: usize = sizes.filter(|&bytes| bytes != PROBE_BYTES).sum();
+        let bytes: usize = sizes.filter(|&bytes| bytes != FILLS_WINDOW).sum();
         self.replayed_bytes = self.replayed_bytes.saturating_add(bytes);
-        // The probe's batch may still be in transit, or on its way to the peer's disk. An empty
-        // append behind it finds out whether it was lost. Until then it counts as filling the
-        // window.
+        // The reply may cover less than the probe's batch, which is then still in transit or on its
+        // way to the peer's disk. Track the rest as in flight instead of resending it, and send an
+        // empty append after it, which the peer rejects if the batch was lost.
         if self.state == (State::Probe { sent: true }) && self.probed >= self.next {
             self.in_flight.push_back(InFlight {
                 previous: Index(self.next.0 - 1),
                 through: self.probed,
-                bytes: PROBE_BYTES,
+                bytes: FILLS_WINDOW,
             });
             self.next = self.probed.next();
             self.append_due = true;
@@ -462,6 +486,7 @@ impl Progress {
 
     /// Whether an outstanding append may have `refused` as its previous index.
     fn is_outstanding(&self, refused: Index) -> bool {
+        // A probe or an empty append does not advance `next`, so its previous index is `next - 1`.
         let matches_empty_append = refused.next() == self.next;
         match self.state {
             State::Replicate => {

@@ -1,6 +1,6 @@
 //! ReadIndex (thesis §6.4): a read is served at the commit index from when it arrived, once the
-//! leader has confirmed its leadership. That includes what followers may have committed; see
-//! `follower_commit`.
+//! leader has confirmed its leadership. In a cluster of three, followers can commit entries before
+//! the leader does, so the index also covers those; see `follower_commit`.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -68,7 +68,8 @@ impl Reads {
         true
     }
 
-    /// Returns the oldest round if it is complete, given that a quorum acknowledged `round`.
+    /// Returns the oldest round if it is complete, given that a quorum acknowledged `round`. For
+    /// example, if rounds 5 to 7 are in flight, 4 completes none, and 6 completes 5 and then 6.
     pub(super) fn finish(&mut self, round: u64) -> Option<Round> {
         assert!(round <= self.round, "round {round} never began");
         if self.round - round >= self.in_flight.len() as u64 {

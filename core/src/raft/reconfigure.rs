@@ -1,4 +1,7 @@
 //! The rules for changing the configuration (Raft §6), and for learning the identity of new peers.
+//!
+//! A peer's identity is its *disk ID*, which names its data directory. `configurations.changed()`
+//! is the log index of the latest configuration.
 
 use alloc::sync::Arc;
 
@@ -22,7 +25,8 @@ impl Raft {
     }
 
     /// Raft §6: one change at a time, each after the last one is committed, and none before the
-    /// leader has committed in its own term (Ongaro 2015, the single-server bug).
+    /// leader has committed in its own term (otherwise an uncommitted change of an earlier leader
+    /// could form a disjoint quorum; Ongaro 2015, "bug in single-server membership changes").
     pub(crate) fn may_reconfigure(&self) -> bool {
         self.configurations.changed() <= self.committed && self.has_committed_in_term()
     }

@@ -1,7 +1,12 @@
 //! Log replication and commitment (Raft §5.3, §5.4.2).
 //!
 //! A member *under repair* has lost synced entries. It does not count toward a quorum until the
-//! leader has sent them again.
+//! leader has sent them again. `Raft::held` is `Some` during a repair.
+//!
+//! A *read round* is a numbered check that a quorum still follows the leader, for ReadIndex.
+//! Appends carry the number and replies echo it. A peer's *window* limits the appends in flight to
+//! it, and a *slot* is a time at which the window allows the next one. An entry's *stamp* is the
+//! cluster time (the replicated clock for TTLs) at which the leader appended it.
 
 use alloc::vec::Vec;
 
@@ -39,7 +44,8 @@ impl Raft {
             return self.fault(from, fault);
         }
         if self.closed {
-            // Accept no more entries during shutdown, or under load the log would never be sealed.
+            // Accept no more entries during shutdown, or under load the log would never become idle
+            // and get its seal, the final empty write that proves that all before it was synced.
             return;
         }
         self.track_lag(now, committed);
@@ -62,7 +68,8 @@ impl Raft {
                     .map_or(previous.index, |entry| entry.id.index);
                 following.matched = following.matched.max(through);
                 // New entries are acknowledged once they are durable, but a read round must not
-                // wait for the disk. A round that arrived during repair is still unconfirmed.
+                // wait for the disk. Replies during a repair confirm no round, so a round that
+                // arrived then needs another reply once the repair has ended.
                 let is_unconfirmed = self.held.is_none() && round > following.confirmed_round;
                 if !has_appended || round > following.round || is_unconfirmed {
                     following.answer = Some(PendingReply::Matched);
@@ -183,7 +190,7 @@ impl Raft {
         if needs_padding {
             // The peer once held uncommitted entries beyond the end of this log. Its repair ends
             // only when its log is that long again, so without client writes it would never vote or
-            // count toward a quorum.
+            // count toward a quorum. Empty entries make up the length.
             for _ in 0..self.thresholds.repair_padding {
                 drop(self.propose(now, Payload::Empty));
             }
@@ -207,7 +214,8 @@ impl Raft {
     }
 
     /// Appends the lease renewals among writes that were forwarded in an earlier term. A member
-    /// whose disk is stalled cannot store the current term, and so must not send it. A renewal
+    /// whose disk is stalled cannot store the current term, so its messages still carry the old
+    /// one. Accepting its renewals keeps its clients' leases alive. That is safe, because a renewal
     /// promises nothing about its sender's state, and only delays expiry.
     pub(super) fn on_outdated_propose(&mut self, now: Instant, requests: Vec<Forwarded>) {
         for Forwarded { command, .. } in requests {
@@ -239,8 +247,8 @@ impl Raft {
                 true => self.round_trips.window_to(to, &self.thresholds),
                 false => Window::SINGLE,
             };
-            // A peer with a full window gets a larger one if only its disk is stalled; see
-            // `pipeline`.
+            // A peer that responds but leaves its window full has a stalled disk. It gets a larger
+            // window, because it can still apply committed entries from memory.
             let slot = progress.slot(last, self.committed, window).or_else(|| {
                 let delay = self.config.heartbeat_interval / 2;
                 let is_stalled = responds && uses_heartbeats && progress.has_responded_after(delay);

@@ -2,7 +2,8 @@
 //!
 //! Each member keeps a reserve of disk space, which it releases when the disk is full. The deletes
 //! that would free the disk come after other writes in the log, so the follower spends part of the
-//! reserve on those writes.
+//! reserve on those writes. That part is the *allowance*. *New data* means the writes that a full
+//! disk refuses, unlike deletes and keepalives.
 
 use crate::ids::Index;
 use crate::raft::role::RoleState;
@@ -24,7 +25,8 @@ impl Allowance {
         self.left = self.limit;
     }
 
-    /// Charges for an entry, and returns whether the allowance covered it.
+    /// Subtracts the size of an entry with new data, and returns whether enough was left. The entry
+    /// may be written only then. Other entries are free.
     pub(super) fn spend(&mut self, entry: &Entry) -> bool {
         if !entry.payload.is_refused_when_full() {
             return true;
@@ -45,7 +47,7 @@ impl Raft {
     }
 
     /// Records since when a follower with a full disk has lagged behind the leader without any
-    /// progress.
+    /// progress. `lag` holds its commit index and the time at which it was first seen stuck there.
     pub(super) fn track_lag(&mut self, now: Instant, leader_committed: Index) {
         if let RoleState::Follower(Some(following)) = &mut self.role {
             let lags = self.disk_full && leader_committed > self.committed;
@@ -60,13 +62,15 @@ impl Raft {
             return false;
         };
         let persisted = self.durability.persisted();
-        // The leader gets no acknowledgement until these entries have been written.
+        // First case: committed entries wait to be written, and the allowance covers none of them.
+        // The leader gets no acknowledgement for them, and so stops sending more.
         let is_over_allowance = !self.durability.is_writing()
             && !self.is_installing()
             && persisted < self.committed
             && self.committed == self.log.last().index
             && self.last_writable_on_full_disk(persisted) == persisted;
-        // A write or a snapshot that does not fit shows only as a lack of progress.
+        // Second case: a write or a snapshot does not fit. That shows only as a commit index that
+        // has not moved for an election timeout, although the leader is in contact.
         is_over_allowance
             || following.lag.is_some_and(|(at, since)| {
                 at == self.committed

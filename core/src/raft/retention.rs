@@ -1,4 +1,8 @@
 //! Decides how much of the log to keep in memory.
+//!
+//! An entry can be trimmed once it is applied, written and covered by a checkpoint (a save of the
+//! applied state). It is kept longer for peers that lack it, up to a size limit, to spare them a
+//! snapshot. A *purge*, which erases old values on an operator's request, overrides that.
 
 use crate::ids::{Index, NodeId};
 use crate::raft::Raft;
@@ -60,7 +64,7 @@ impl Raft {
         self.trimming.store_bytes = bytes;
     }
 
-    /// The size of the log while a peer receives a snapshot or catches up from one.
+    /// The size limit of the log while a peer receives a snapshot or catches up from one.
     pub(super) fn snapshot_log_bytes_max(&self) -> usize {
         let usual = self.config.log_bytes_max;
         usual.saturating_add(usual.max(self.trimming.snapshot_bytes))
@@ -86,6 +90,8 @@ impl Raft {
     /// Trims a bounded number of checkpointed entries. Those that peers may need are trimmed only
     /// while the log exceeds its size limit.
     pub(super) fn maybe_trim(&mut self) {
+        // `own`, `wanted` and `connected` are each the first entry to keep for someone: this
+        // member, any peer, and a connected peer. `Index(u64::MAX)` means that none is needed.
         let own = self.first_needed_here();
         let wanted = self.first_needed_by_peers().max(self.trimming.purged_below);
         // A snapshot transfer is wasted if the entries after it are trimmed before the peer has
@@ -105,9 +111,10 @@ impl Raft {
         self.trimming.is_under_way = true;
         for _ in 0..self.thresholds.trim_step.saturating_add(2 * appended) {
             let first = self.log.first();
-            let is_needed = self.log.bytes() <= bytes_max
+            // For a connected peer, the log may exceed `bytes_max`, up to half of the store's size.
+            let is_within_limit = self.log.bytes() <= bytes_max
                 || first >= connected && self.log.bytes() <= self.trimming.store_bytes / 2;
-            if first >= own || first >= wanted && is_needed {
+            if first >= own || first >= wanted && is_within_limit {
                 self.trimming.is_under_way = false;
                 break;
             }
@@ -150,7 +157,8 @@ impl Raft {
     }
 
     /// The first entry that a connected peer of a large store needs. Under heavy writes, a stall of
-    /// seconds exceeds the usual limit, and a snapshot would then hold far more log for minutes.
+    /// seconds exceeds the usual limit, and the peer would need a snapshot, during whose transfer
+    /// the leader retains far more log, for minutes.
     fn first_needed_by_connected_peers(&self) -> Index {
         let mut lowest = None;
         if let RoleState::Leader(leadership) = &self.role

@@ -9,12 +9,12 @@
 //! Terms never decrease and committed entries are never removed, so even a delayed reminder cannot
 //! cause a false alarm.
 //!
-//! A leader can commit entries before its own disk has them, so its followers cannot conclude from
-//! a commit that it once had the entry. It therefore tells them how far it has synced, once per
-//! heartbeat. Lacking a later entry, or any before cluster format 5, does not prove a rollback, and
-//! a needless repair would cost a vote that the cluster may need. In that case the member only
-//! refuses to vote for a candidate that lacks the peer's last committed entry, which every rightful
-//! leader has.
+//! A former leader needs more care. It can commit entries before its own disk has them, so its
+//! followers cannot conclude from a commit that it once had the entry. From cluster format 5 on, it
+//! therefore tells them how far it has synced, once per heartbeat. If it restarts without a
+//! committed entry that it never reported as synced, that does not prove a rollback, and a needless
+//! repair would cost a vote that the cluster may need. In that case the member only refuses to vote
+//! for a candidate that lacks the peer's last committed entry, which every rightful leader has.
 
 use alloc::vec::Vec;
 
@@ -57,6 +57,7 @@ impl Raft {
 
     /// Records the term of an admitted message, if its sender must have synced that term.
     pub(super) fn record_peer_term(&mut self, from: NodeId, message: &Message) {
+        // A pre-vote and its grant carry a proposed term, which no member has stored.
         let is_synced = !matches!(
             message.body,
             MessageBody::PreVote { .. }
@@ -121,6 +122,8 @@ impl Raft {
             committed,
         } = reminder;
         self.committed_by_peers = self.committed_by_peers.max(committed);
+        // `held` is the target of a repair under way. One that reaches the acknowledged entry
+        // already covers this loss.
         let is_known = self.held.is_some_and(|held| held >= acknowledged.index);
         if term <= self.hard_state.term && (is_known || self.holds(acknowledged)) {
             return;

@@ -15,7 +15,7 @@ use crate::time::{ClusterTime, Instant};
 pub struct SnapshotHead {
     /// The last entry it contains.
     pub last: LogId,
-    /// The stamp of that entry.
+    /// The cluster time (the replicated clock for TTLs) of that entry.
     pub stamp: ClusterTime,
     /// The configuration as of that entry.
     pub configuration: Configuration,
@@ -52,6 +52,7 @@ impl Raft {
         if last.term > self.hard_state.term {
             self.become_follower(now, last.term);
         }
+        // Only the committed entries on disk are certain to agree with the snapshot.
         let agreed = self.committed;
         self.log.restart(last, stamp);
         self.configurations = Configurations::new(membership);

@@ -1,5 +1,5 @@
 //! Stops the log from growing while a member cannot apply or save it fast enough, and moves
-//! leadership away from a member for which that lasts.
+//! leadership away from a leader that stays throttled.
 
 use crate::ids::Index;
 use crate::raft::progress::Progress;
@@ -32,7 +32,7 @@ impl Throttle {
 pub(super) struct ThrottleTest {
     index: Index,
     appended: Instant,
-    /// Since when a quorum of the peers has acknowledged each test promptly.
+    /// The start of the unbroken series of tests that a quorum of the peers acknowledged promptly.
     passing_since: Instant,
 }
 
@@ -70,7 +70,9 @@ impl Raft {
         else {
             return;
         };
+        // A test from an earlier period of throttling does not count.
         let test = leadership.throttle_test.filter(|it| it.appended >= since);
+        // Without a test yet, every peer that could lead passes, since `None` is the lowest value.
         let has_passed = |node| {
             let matched = leadership.progress.get(&node).map(Progress::matched);
             self.could_lead(now, node) && matched >= test.map(|it| it.index)
@@ -81,6 +83,7 @@ impl Raft {
         let timeout = self.config.election_timeout;
         let delay_max = timeout / 2 + self.config.heartbeat_interval;
         let prompt = test.filter(|it| now.since(it.appended) <= delay_max);
+        // A late acknowledgement restarts the series.
         let passing_since = prompt.map_or(now, |it| it.passing_since);
         let next = if now.since(passing_since) >= timeout {
             self.transfer_to_best_voter(now);

@@ -1,5 +1,5 @@
 //! Leadership transfer (thesis §3.10), on request or when the leader shuts down or its disk fails
-//! to keep up.
+//! to keep up. To *hand over* is to transfer leadership.
 
 use core::cmp::Reverse;
 
@@ -137,9 +137,9 @@ impl Raft {
         Some((transfer.to, MessageBody::TimeoutNow))
     }
 
-    /// Handles a failed transfer, or retries one on a full disk. The member stays leader unless it
-    /// is stopping or client writes block its log, in which cases it would keep the others from
-    /// electing a working leader.
+    /// Handles a failed transfer, or retries one on a full disk. After a failed transfer, the
+    /// member steps down in two cases: it is stopping, or its disk is full and client writes block
+    /// its log. Its heartbeats would otherwise keep the others from electing a working leader.
     pub(super) fn on_transfer_timeout(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &mut self.role else {
             unreachable!("only a leader hands over");
@@ -152,7 +152,8 @@ impl Raft {
             // and members write those even to a full disk.
             self.become_follower(now, self.hard_state.term);
         } else if self.disk_full && was_tried {
-            // Pause so that clients get `DiskFull` instead of `Busy`: all disks may be full.
+            // Pause before the next attempt. Writes fail with `Busy` during a transfer, so if all
+            // disks are full, constant attempts would hide the real error, `DiskFull`.
             self.timers
                 .set(Timer::Transfer, now + self.config.election_timeout);
         } else if self.disk_full {
@@ -191,12 +192,14 @@ impl Raft {
                     && now.since(progress.last_contact()) < self.config.election_timeout
             })
             .max_by_key(|(node, progress)| {
-                // Rotate, so that the previous target comes last.
+                // Ties go to the next ID after the previous target. With IDs 1 to 4 and a previous
+                // target of 3, the order is 4, 1, 2, 3.
                 let steps = node
                     .0
                     .wrapping_sub(leadership.last_transfer_target.0)
                     .wrapping_sub(1);
                 let is_untried = **node != leadership.last_transfer_target;
+                // The previous target gets no priority, since the transfer to it may have failed.
                 let priority = if is_untried {
                     self.priority_of(now, **node)
                 } else {

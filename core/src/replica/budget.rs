@@ -1,5 +1,7 @@
 //! Sets the work budgets of each step, and refuses writes that are costly enough to delay all
-//! others. A *step* is the work that a replica does for one reading of the clock.
+//! others. A *step* is the work that a replica does for one reading of the clock. Its *budget*
+//! limits that work, so that large requests cannot delay heartbeats. Work and *cost* are counted in
+//! units of roughly 200 ns.
 //!
 //! Entries are applied in order, so a costly one delays every later write even though it is divided
 //! into steps. It must be refused before it reaches the log: once there, it must be applied
@@ -17,8 +19,9 @@ use crate::work::Meter;
 
 /// Writes below this cost, such as those of a lock, are not counted.
 const COUNTED_COST_MIN: u64 = 1024;
-/// A write that costs at most this fraction of the limit is admitted until the writes in flight
-/// cost twice the limit, so that one client's costly transactions do not fail ordinary ones.
+/// A write that costs at most `Policy::write_cost_max` divided by this number is admitted until the
+/// writes in flight cost twice the limit, so that one client's costly transactions do not fail
+/// ordinary ones.
 const CHEAP_WRITE_DIVISOR: u64 = 256;
 
 #[derive(Clone, Debug, Default)]
@@ -42,7 +45,7 @@ impl Budget {
 
 impl Replica {
     /// The work that this replica has done since it was opened, in units of roughly 200 ns. It
-    /// covers what clients can multiply: entries, keys, reads, events and history.
+    /// covers the work that grows with clients' requests: entries, keys, reads, events and history.
     ///
     /// Under [`Policy::production`](super::Policy::production), it grows by at most
     /// [`Policy::step_work_bound`](super::Policy::step_work_bound) between two readings of the
@@ -85,6 +88,7 @@ impl Replica {
         self.watches.begin_step(budget);
     }
 
+    /// The work allowed per step. A policy without `removal_step` does not divide work into steps.
     pub(super) const fn step_budget(&self) -> u64 {
         match self.policy.removal_step {
             Some(_) => self.policy.thresholds.step_work_max,

@@ -1,6 +1,7 @@
 //! Schedules checkpoints and tracks the one in flight.
 //!
 //! A checkpoint saves the store's changes to the tables on disk, so that the log can be trimmed.
+//! *Disk pressure* means that free space is short even after all history has been deleted.
 
 use crate::config::Config;
 use crate::ids::LogId;
@@ -10,6 +11,9 @@ use crate::time::{Duration, Instant};
 /// Under disk pressure, the threshold in bytes is lower by this factor and deleted data counts
 /// toward it, since only a checkpoint frees the log and the rows of deleted keys.
 const PRESSURE_DIVISOR: u64 = 4;
+
+/// Failures are counted up to this number, which limits the backoff to 32 seconds.
+const COUNTED_FAILURES_MAX: u32 = 6;
 
 /// Decides when to checkpoint. At most one checkpoint is in flight. The next is due when enough
 /// bytes were applied since the last one began, or the oldest unsaved change is too old.
@@ -107,6 +111,7 @@ impl Schedule {
         let reclaimable = self.freed.saturating_add(self.bytes as u64);
         let is_urgent =
             self.is_under_pressure && reclaimable >= self.base_bytes as u64 / PRESSURE_DIVISOR;
+        // `changed_at` is in the past, so it means "at once".
         let due = if is_urgent || self.is_failing() || self.bytes >= self.bytes_max {
             changed_at
         } else {
@@ -156,7 +161,7 @@ impl Schedule {
             .expect("only a checkpoint in flight can fail");
         self.bytes = self.bytes.saturating_add(taken.bytes);
         self.changed_at = taken.changed_at.or(self.changed_at);
-        self.failures = (self.failures + 1).min(6);
+        self.failures = (self.failures + 1).min(COUNTED_FAILURES_MAX);
         self.not_before = now + Duration::from_secs(1 << (self.failures - 1));
     }
 
@@ -173,7 +178,7 @@ impl Schedule {
     }
 
     /// The applied bytes that no durable checkpoint holds, while one is in flight or enough of them
-    /// wait for the next; otherwise zero.
+    /// wait for the next; otherwise zero. The replica throttles writes when this grows too large.
     pub(super) fn backlog(&self) -> usize {
         match &self.in_flight {
             Some(taken) => taken.bytes.saturating_add(self.bytes),

@@ -1,4 +1,10 @@
 //! This member's view of the cluster: its peers, their formats, and whether it has been removed.
+//!
+//! - The *cluster format* is the version of what members store and send.
+//! - A *disk ID* identifies a data directory. A new member *claims* its member ID, which binds that
+//!   ID to its disk ID, and receives a *join ticket*: the cluster's bootstrap record (`birth`) and
+//!   the membership to start from.
+//! - The *directory* lists the peers that the transport connects to.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -249,6 +255,7 @@ impl Replica {
         let is_active = self.required_format() >= ClusterFormat::V2;
         let is_enabled = is_active || self.cluster.options.format_max >= ClusterFormat::V2;
         let format = self.peer_format(peer);
+        // Trust the peer's handshake if there was one, and otherwise the active format.
         is_enabled && format.map_or(is_active, |format| format >= ClusterFormat::V2)
     }
 
@@ -262,7 +269,7 @@ impl Replica {
         must_query.then_some(self.cluster.next_query)
     }
 
-    /// Asks all peers whether this member was removed, if that is due. Returns whether it was.
+    /// Asks all peers whether this member was removed, if that is due. Returns whether it asked.
     pub(super) fn query_removal(&mut self, now: Instant) -> bool {
         if self.removal_query_deadline().is_none_or(|due| due > now) {
             return false;
@@ -278,6 +285,7 @@ impl Replica {
     fn send_notice(&mut self, to: NodeId, notice: MembershipMessage) {
         if self.supports_membership(to) && self.raft.disk_of(to).is_some() {
             let mut message = self.raft.message_to(to, MessageBody::Membership(notice));
+            // The current term may not be durable yet, so send a fixed placeholder.
             message.term = Term(1);
             self.outbox.push_back(Output::Send {
                 to,

@@ -32,7 +32,9 @@ pub(super) struct Compactor {
 }
 
 impl Compactor {
-    /// Schedules the next check, and returns the oldest revision to keep.
+    /// Schedules the next check, and returns the oldest revision to keep. In periodic mode, that is
+    /// the revision of the newest sample that is at least one period old, or 0 if there is none
+    /// yet.
     fn check(
         &mut self,
         now: Instant,

@@ -1,6 +1,11 @@
 //! The leader's membership duties: it activates cluster formats, decides requests one at a time,
 //! promotes learners and leaves joint configurations.
 //!
+//! The *cluster format* is the version of what members store and send. A request's *token*
+//! identifies it across retries. A membership's *version* is 0 until the first membership entry,
+//! which needs format 2. Before each decision, a *health check* pings all peers, so that a change
+//! is refused if the members that respond could not commit it.
+//!
 //! Nothing here needs a timer of its own, because a leader is polled at every heartbeat.
 
 use alloc::collections::VecDeque;
@@ -72,7 +77,9 @@ impl Coordinator {
 }
 
 impl Replica {
-    /// Queues a request, unless it may already be in the log.
+    /// Queues a request, unless it may already be in the log. `since` is the membership version
+    /// that the sender had applied before its first attempt. The membership remembers only recent
+    /// tokens, so a request from too many versions ago is ignored too.
     pub(super) fn enqueue_change(
         &mut self,
         now: Instant,
@@ -83,7 +90,8 @@ impl Replica {
     ) {
         let latest = self.raft.membership();
         let may_be_logged = !latest.remembers(since) || latest.includes(token, since, &change);
-        // In format 1, a retry cannot be recognized until its removal is final.
+        // Format 1 records no tokens. While a removal is in its joint configuration, a retry of it
+        // cannot be told from a new request.
         let is_ambiguous = latest.version() == 0 && latest.configuration().is_joint();
         if !self.raft.is_leader() || may_be_logged || is_ambiguous {
             return;
@@ -119,6 +127,8 @@ impl Replica {
         };
         let peers = latest.identities().map(|(id, _)| id);
         let formats = peers.filter(|&id| id != self.raft.id()).map(supported);
+        // Take the highest format that all support, limited to those that need no operator's
+        // request.
         let format = formats.fold(options.format_max, Ord::min).automatic();
         if format > latest.format() || lacks_entry {
             self.propose_membership(now, latest.activated(format, options.secret));

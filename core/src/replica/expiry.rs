@@ -1,6 +1,9 @@
 //! Schedules the leader's entries that expire keys and advance cluster time.
 //!
-//! Cluster time is the replicated clock for TTLs, and an entry's *stamp* is its cluster time.
+//! Cluster time is the replicated clock for TTLs, and an entry's *stamp* is the cluster time at
+//! which the leader appended it. A *node* is a v2 key or directory. A `LeaseId` numbers a v2 TTL,
+//! in the order of granting. v3 leases expire by the same entries. An *outage* is a time in which
+//! the cluster applies no entries; see `outage`.
 
 use alloc::collections::BTreeMap;
 
@@ -38,8 +41,9 @@ pub(super) fn tick_interval(config: &Config) -> Duration {
 /// restart extends TTLs.
 ///
 /// A key must not expire early as seen by its client, who counts the TTL from the response. The
-/// deadline counts from the write's stamp, which is earlier by the commit delay. Three grace
-/// periods cover that difference:
+/// deadline counts from the write's stamp, which is earlier by the commit delay. For example, a
+/// write with a TTL of 5 s that is stamped at 10 s and answered at 10.2 s has its deadline at 15 s,
+/// but must live until 15.2 s. Three grace periods cover that difference:
 /// - *Slack*: every node outlives its deadline by the longest normal commit delay seen.
 /// - *Holds*: after an unusually slow commit, as when a disk or peer stalled, nodes due at that
 ///   write's deadline are held back by its delay. Later deadlines wait too, because nodes expire in
@@ -54,6 +58,7 @@ pub(super) struct Expiry {
     interval: Duration,
     /// How long after the last stamp an empty entry is appended to advance cluster time.
     tick_interval: Duration,
+    /// The most nodes that one entry expires. An entry that expires this many is a *full batch*.
     limit_max: u32,
     /// The last proposed entry. It is in flight while it is in the log and not yet applied.
     proposed: Option<LogId>,
@@ -66,6 +71,7 @@ pub(super) struct Expiry {
     /// later deadline may expire.
     holds: BTreeMap<ClusterTime, ClusterTime>,
     pub(super) holds_max: usize,
+    /// The longest commit delay that a grace period makes up for.
     delay_max: Duration,
     /// Deadlines through this one get `late_slack`, because a slow write found `holds` full.
     late: Option<ClusterTime>,
@@ -185,6 +191,7 @@ impl Expiry {
         if !is_behind || self.outages.is_in_grace(raft.cluster_time(now)) {
             return 1;
         }
+        // Count the due nodes, up to twice the appended entries plus one batch, in whole batches.
         let appended = raft.last().index.0 - previous.index.0;
         let limit = usize::try_from(self.limit_max).unwrap_or(usize::MAX);
         let most = usize::try_from(2 * appended).unwrap_or(usize::MAX);
@@ -246,6 +253,7 @@ impl Expiry {
     /// Lowers `until` to just before the first inherited deadline that is still in its grace
     /// period, because nodes expire in order.
     fn before_inherited(&self, now: ClusterTime, until: ClusterTime, store: &Store) -> ClusterTime {
+        // The earliest deadline whose inherited slack has not run out yet.
         let held = now - self.inherited_slack + Duration::from_nanos(1);
         let mut due = self
             .due_from(store, held)
@@ -289,10 +297,13 @@ impl Expiry {
     /// inherited. Clients of the writes that it commits get their responses `after` its stamp.
     pub(super) fn inherit_leases(&mut self, last: LeaseId, after: Duration) {
         self.inherited = last;
+        // The lower bound is one election timeout.
         self.inherited_slack = after.clamp(self.delay_max / DELAY_TIMEOUTS_MAX, self.delay_max);
     }
 
-    /// Records that a write with this `deadline` gets its response `after` its stamp.
+    /// Records that a write with this `deadline` was answered with the delay `after`, counted from
+    /// its stamp. A delay within one interval is normal and raises the slack. A longer one adds a
+    /// hold.
     pub(super) fn record_response(&mut self, deadline: ClusterTime, after: Duration) {
         let after = after.min(self.delay_max);
         if after <= self.interval {
@@ -359,6 +370,7 @@ pub(super) fn has_ttls(store: &Store) -> bool {
     store.v3_lease_count() > 0 || store.lease_count() > 0
 }
 
+/// The last cluster time before `moment`.
 fn before(moment: ClusterTime) -> ClusterTime {
     moment - Duration::from_nanos(1)
 }

@@ -16,13 +16,14 @@ impl Replica {
     /// Proposes whichever of the two commands is missing. An earlier leader may have replicated
     /// only the first.
     pub(super) fn reserve_first_indexes(&mut self, now: Instant) {
-        let revision = self.store.revision();
-        if revision > V2Index(1) || !self.policy.reserve_first_indexes || !self.raft.is_leader() {
+        // The two commands take v2 indexes 1 and 2, so nothing is missing from index 2 on.
+        let v2_index = self.store.revision();
+        if v2_index > V2Index(1) || !self.policy.reserve_first_indexes || !self.raft.is_leader() {
             return;
         }
         let path = Path::root().child(b"_quorate_bootstrap");
         // A cluster that has already served clients is not new, even if it has no writes yet.
-        let mut is_new = revision == V2Index::ZERO && self.store.members().is_empty();
+        let mut is_new = v2_index == V2Index::ZERO && self.store.members().is_empty();
         let mut exists = self.store.get(&path, false).is_ok();
         let create = Operation::Put(Put {
             path: path.clone(),

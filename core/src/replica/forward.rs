@@ -4,6 +4,11 @@
 //! timeout. This member responds when it applies the first entry with that ID.
 //!
 //! A leader queues its own clients' writes here while it transfers leadership or throttles writes.
+//!
+//! Two kinds of ID appear here. A `RequestId` is local, and names a call that waits for its reply.
+//! A *request ID* in the comments is a `ClientRequest`, which is replicated with the write so that
+//! the store can recognize duplicates. It is either a client's opaque string, or a sequence number
+//! in a *session*. A write's *weight* is its size in bytes.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -16,9 +21,12 @@ use crate::store::{ClientRequest, Command, RequestKey};
 use crate::thresholds::Thresholds;
 use crate::time::{Duration, Instant};
 
-/// How often the retry interval doubles. It is kept low because a client waits only a few election
-/// timeouts, and a lost write must be resent within that time.
+/// How many times the retry interval doubles. It is kept low because a client waits only a few
+/// election timeouts, and a lost write must be resent within that time.
 const DOUBLINGS_MAX: u32 = 1;
+
+/// The due time of a write that is to be sent at once.
+const AT_ONCE: Instant = Instant(0);
 
 /// The due time of a write that needs no retry.
 const NEVER: Instant = Instant(u64::MAX);
@@ -72,7 +80,7 @@ pub(super) enum WriteOutcome {
 }
 
 impl Forwards {
-    /// `client` must be random.
+    /// `client` becomes this process's session ID, and must be random so that it is unique.
     pub(super) fn new(config: &Config, client: u64) -> Self {
         Self {
             client,
@@ -111,7 +119,7 @@ impl Forwards {
         );
         self.bytes += command.weight();
         self.awaited.entry(key.clone()).or_default().insert(request);
-        let due = Instant::default();
+        let due = AT_ONCE;
         self.due.insert((due, request));
         let open = Open {
             command,
@@ -185,7 +193,7 @@ impl Forwards {
         let waiting = self.due.iter().take_while(|&&(due, _)| due < NEVER);
         let requests: Vec<_> = waiting.map(|&(_, request)| request).collect();
         for request in requests {
-            self.schedule(request, Instant::default());
+            self.schedule(request, AT_ONCE);
         }
     }
 
@@ -214,7 +222,7 @@ impl Forwards {
     pub(super) fn retry_now(&mut self) {
         let requests: Vec<_> = self.due.iter().map(|&(_, request)| request).collect();
         for request in requests {
-            self.schedule(request, Instant::default());
+            self.schedule(request, AT_ONCE);
         }
     }
 
@@ -231,8 +239,9 @@ impl Forwards {
     }
 
     /// Removes and returns the requests that wait for `id` and were authorized under a version of
-    /// the users and roles other than `current`. The remaining ones may still take effect, although
-    /// an earlier submission was just refused.
+    /// the users and roles other than `current`. The store has just refused an entry with `id`
+    /// because permissions had changed. Requests that were authorized again since then keep
+    /// waiting, because their own entries may still succeed.
     pub(super) fn take_outdated(
         &mut self,
         id: &ClientRequest,
@@ -250,8 +259,8 @@ impl Forwards {
         requests
     }
 
-    /// Whether `id` is a numbered ID from a client's own session. Only then does `Expired` mean
-    /// something to the client.
+    /// Whether `id` is a numbered ID from a client's own session. Only such a client can be told
+    /// that its session has `Expired`. Others get an unknown outcome instead.
     pub(super) fn is_client_session(&self, id: &ClientRequest) -> bool {
         matches!(id, ClientRequest::Numbered { client, .. } if *client != self.client)
     }
@@ -310,6 +319,8 @@ impl Forwards {
     fn with_request_id(&mut self, command: Arc<Command>, since: Index) -> Arc<Command> {
         let client = match &command.client {
             None => self.next_request_id(),
+            // The store remembers opaque IDs only for a while. `since` lets it refuse a copy that
+            // is so late that the first execution may have been forgotten.
             Some(ClientRequest::Opaque(id)) => ClientRequest::Passed {
                 id: id.clone(),
                 since,

@@ -6,7 +6,9 @@
 //! this affects safety or replicated state.
 //!
 //! An error helps only a client that reacts to it. Each request and watch therefore has a
-//! [`Failover`], which says how long the impairment must have lasted.
+//! [`Failover`], a class that says how long the impairment (the reason to step aside) must have
+//! lasted before its client is *sent away*, that is, refused. With the default election timeout,
+//! that is at once, after 4 seconds or after a minute.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -33,7 +35,7 @@ const STARTUP_UNITS: u32 = 5;
 /// a peer sends one at least every two timeouts.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// How many units an impairment lasts before such clients are sent away.
+/// How many units an impairment lasts before the clients of the class `failover` are sent away.
 const fn wait_units(failover: Failover) -> u32 {
     match failover {
         Failover::Immediate => 0,
@@ -59,8 +61,8 @@ pub enum Impairment {
 }
 
 impl Impairment {
-    /// The error of all writes and linearizable reads of the clients that the member sends away, if
-    /// it refuses them all. Their watches then end too.
+    /// The error with which the member refuses the writes and linearizable reads of the clients
+    /// that it sends away, whose watches end too. `None` if this impairment sends no client away.
     #[must_use]
     pub const fn refusal(self) -> Option<RequestError> {
         match self {
@@ -152,7 +154,8 @@ impl Fitness {
     }
 
     /// Tracks how long this member takes to store committed entries. It counts as behind once that
-    /// takes two units, and until it has caught up or takes less than one.
+    /// takes two units, and until it has caught up or takes less than one. One commit index,
+    /// `target`, is timed at a time, and the next is chosen once that one is stored.
     fn track_lag(&mut self, now: Instant, stored: Index, committed: Index, unit: Duration) {
         if let Some((target, since)) = self.target {
             if stored < target {
@@ -174,9 +177,11 @@ impl Replica {
         self.fitness.current
     }
 
-    /// Whether this member refuses the requests of such clients, and ends their watches.
+    /// Whether this member refuses the requests of clients of the class `failover`, and ends their
+    /// watches.
     #[must_use]
     pub fn sends_away(&self, failover: Failover) -> bool {
+        // `None`, when no class is sent away, is less than any `Some`.
         Some(failover) <= self.fitness.sent_away
     }
 
@@ -188,6 +193,7 @@ impl Replica {
             .then_some(error)
     }
 
+    /// Records the peers that are known not to be running, while there is no leader.
     pub(super) fn on_peers_down(&mut self, now: Instant, peers: BTreeSet<NodeId>) {
         if self.raft.leader().is_some() {
             return;
@@ -204,6 +210,7 @@ impl Replica {
         self.assess_fitness(now);
     }
 
+    /// The length of one unit; see [`TIMEOUT_MIN`].
     fn timeout(&self) -> Duration {
         self.config.election_timeout.max(TIMEOUT_MIN)
     }
@@ -238,7 +245,8 @@ impl Replica {
         let before = (self.fitness.current, self.fitness.sent_away);
         self.fitness.current = corrupt.or(impairment);
         self.fitness.escalate(now, unit);
-        if before.0 != self.fitness.current {
+        let (previous_impairment, _) = before;
+        if previous_impairment != self.fitness.current {
             let output = Output::Impairment(self.fitness.current);
             self.outbox.push_back(output);
         }
@@ -290,6 +298,7 @@ impl Replica {
         // In cluster format 1, a member cannot know whether the others have space.
         let reports_space = raft.membership().format() >= ClusterFormat::V2;
         match (raft.is_disk_full(), fitness.is_behind) {
+            // No other member could store a write either.
             _ if raft.is_quorum_full() => None,
             (true, true) => Some(Impairment::StalledByFullDisk),
             (true, false) => reports_space.then_some(Impairment::DiskFull),

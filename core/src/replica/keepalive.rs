@@ -17,7 +17,8 @@ use crate::protocol::{MessageBody, RequestError};
 use crate::store::v3::{Call, Request};
 use crate::time::{Duration, Instant};
 
-/// A user, and the version of the permissions under which its request was authorized.
+/// A user, and the version of the permissions under which its request was authorized. That version
+/// is a log index, and is called `admitted` below.
 type Caller = (Option<String>, Option<Index>);
 
 /// The leases of a [`Request::KeepAlive`] or a [`Request::Renew`], whose replies differ.
@@ -72,6 +73,7 @@ impl Keepalives {
         self.count
     }
 
+    /// When to propose the waiting keepalives, if any: at once, unless a batch is in flight.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let due = if self.batches.is_empty() {
             Instant::default()
@@ -125,7 +127,8 @@ impl Replica {
     }
 
     pub(super) fn queue_keepalive(&mut self, request: RequestId, leases: Leases, caller: Caller) {
-        // A member that merely lags can still renew leases through the leader.
+        // Refuse only if this member is cut off or corrupt. One that merely lags can still renew
+        // leases through the leader.
         let is_futile = matches!(
             self.impairment(),
             Some(Impairment::Isolated | Impairment::Corrupt)
@@ -220,6 +223,8 @@ impl Replica {
                 }
             }
         }
+        // The delay is this member's if it lags behind the leader's commit index, or if it cannot
+        // forward writes in the usual way.
         let is_behind = self.raft.leader_committed() > Some(self.raft.committed());
         if is_behind || self.raft.leader_to_ask().is_none() {
             let was_sent = self.renew_again(by_caller);

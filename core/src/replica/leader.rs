@@ -1,4 +1,8 @@
 //! Routes writes and linearizable reads to the leader, which may be this member.
+//!
+//! A write that cannot be proposed here and now waits in the `forwards` queue, even on the leader.
+//! *New data* means the writes that a full disk refuses, unlike deletes and keepalives. A `leader`
+//! value is a pair of the term and the leader's ID.
 
 use alloc::sync::Arc;
 
@@ -11,6 +15,7 @@ use crate::store::{ClientRequest, Command, Refusal, StoreError};
 use crate::time::Instant;
 
 impl Replica {
+    /// Handles a client's write: refuses it, appends it to the log, or queues it for the leader.
     pub(super) fn on_propose(&mut self, now: Instant, request: RequestId, mut command: Command) {
         if self.stopping {
             return self.reply(request, Err(RequestError::Stopping));
@@ -51,6 +56,7 @@ impl Replica {
         // While a peer catches up from a snapshot, the write may have to wait in the queue.
         if is_new_data && let Some(due) = self.raft.delay_write(now, &command) {
             self.forward(request, command);
+            // As after a refusal, the queue holds the write back until `due`.
             return self.forwards.refused(request, due);
         }
         match self.raft.propose(now, payload) {
@@ -201,10 +207,10 @@ impl Replica {
         };
         for request in requests {
             if is_expired && !is_client_session {
-                // The client has no session that could expire, so report an unknown outcome. Either
-                // this copy of the write came too late and the results of the others were evicted,
-                // or this member lagged so far that the store cannot tell whether there were
-                // others.
+                // `Expired` means that the store no longer knows whether it has executed another
+                // copy of this resent write: it has evicted the result, or this member lagged too
+                // far. The client has no session that could expire, so report an unknown outcome
+                // instead.
                 self.reply(request, Err(RequestError::Dropped));
             } else {
                 self.reply_applied(now, request, result.clone());

@@ -1,4 +1,7 @@
 //! Membership requests of this member's clients, sent to the leader until they are decided.
+//!
+//! A request succeeds when this member applies a membership that records its token. It fails when
+//! the leader sends a refusal.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -97,7 +100,8 @@ impl Replica {
         } else if let MembershipChange::RaiseFormat { format } = change
             && !self.supports_format(to, format)
         {
-            // This leader could not decode the request. An earlier one may have accepted it.
+            // This leader could not decode the request, so do not send it. Refuse it only on the
+            // first attempt: after that, an earlier leader may have accepted it.
             if is_first_attempt {
                 let members = alloc::vec![to];
                 self.refuse_change(now, request, MembershipError::FormatUnsupported { members });
@@ -129,7 +133,8 @@ impl Replica {
         let done = self.member_requests.open.iter().filter(|(_, open)| {
             let is_applied = !membership.configuration().is_joint()
                 && membership.includes(open.token, open.since, &open.change);
-            // A removed follower never receives the final entry.
+            // A follower that removes itself never receives the entry that completes the removal,
+            // so the notice of its removal counts as success.
             is_applied || self.is_removed() && open.change == own_removal
         });
         for request in done.map(|(&request, _)| request).collect::<Vec<_>>() {

@@ -21,7 +21,8 @@ use crate::time::{ClusterTime, Duration, Instant};
 /// period delays all that are due after it.
 const GRACE_TIMEOUTS_MAX: u32 = 30;
 
-/// The shortest grace period of a member that has just started, and so missed when an outage began.
+/// The shortest grace period, in election timeouts, of a member that has just started, and so
+/// missed when an outage began.
 const RESTART_TIMEOUTS: u32 = 5;
 
 /// Detects outages, and tracks the grace period after the last one.
@@ -90,6 +91,7 @@ impl Outages {
             }
             LastApplied::Irrelevant | LastApplied::At(_) => return,
         };
+        // A new grace period never ends before the one that is still running.
         let left = self.grace.map(|it| (it.start + it.length).since(clock));
         self.grace = Some(Grace {
             start: clock,
@@ -111,6 +113,11 @@ impl Outages {
     }
 
     /// The end of the grace period of a key that is due at `deadline`, `ttl` after its renewal.
+    /// `ClusterTime::ZERO` if the key gets none.
+    ///
+    /// The period starts when the outage ends, and lasts at most one TTL. One election timeout is
+    /// added. For example, with a timeout of 1 s, a TTL of 10 s and an outage that ended at 100 s,
+    /// a grace length of 3 s ends at 104 s, and one of 19 s at 111 s.
     pub(super) fn grace_end(&self, deadline: ClusterTime, ttl: Duration) -> ClusterTime {
         match self.grace {
             // Only a key that was last renewed before the outage ended gets a grace period.
@@ -124,7 +131,8 @@ impl Outages {
 
     /// How long clients may take to reconnect after `outage`. An exponential back-off waits about
     /// as long again as it has already waited. An outage no longer than an ordinary election gets
-    /// no extra time.
+    /// no extra time. With a tick and an election timeout of 1 s, an outage of 4 s gives (4 - 1.5 -
+    /// 1) * 2 = 3 s.
     fn back_off(&self, outage: Duration) -> Duration {
         let stopped = outage.saturating_sub(self.clock_lead_max());
         stopped.saturating_sub(self.election_timeout) * 2

@@ -1,6 +1,12 @@
 //! Member-local resource policies.
 //!
 //! None of them changes what an entry does, so members with different policies stay consistent.
+//!
+//! - A *step* is the work done for one reading of the clock; see [`Replica::work_done`] for its
+//!   unit.
+//! - *Watch credit* is the number of events that a watch may send before its client has read more.
+//! - *New data* means the writes that a full disk refuses, unlike deletes and keepalives.
+//! - A *checkpoint* writes the applied changes to the *tables* on disk.
 
 use core::num::NonZeroUsize;
 
@@ -19,7 +25,7 @@ use crate::work;
 /// Under disk pressure, the log kept for lagging peers shrinks by this factor.
 const PRESSURE_LOG_DIVISOR: usize = 8;
 
-/// A follower with a full disk accepts new data up to this fraction of its reserved space. The data
+/// A follower with a full disk accepts new data up to 1/8 of its reserved space. The data
 /// is stored in the WAL, the tables and history, and votes, deletes and compaction need the
 /// remaining space.
 const RESERVE_DIVISOR: u64 = 8;
@@ -66,7 +72,7 @@ pub struct Policy {
     /// If that lasts, the leader transfers leadership to a member that keeps up.
     pub checkpoint_backlog_max: Option<usize>,
     /// The same limit for the committed log that waits to be applied. If either backlog exceeds its
-    /// limit by this much, a leader refuses deletes and keepalives.
+    /// own limit by a further `apply_backlog_max` bytes, a leader refuses deletes and keepalives.
     #[serde(default)]
     pub apply_backlog_max: Option<usize>,
     /// While this member cannot keep up with a healthy majority, it refuses requests and ends its
@@ -123,6 +129,8 @@ impl Policy {
         let (rows, limits) = (self.removal_step?.get() as u64, &self.thresholds);
         // Six activities have a budget: applying, two kinds of reads, delivery for each API, and
         // scanning history. Each can begin one more operation just before its budget ends.
+        // Three more kinds of work come on top: one indivisible part of an entry, recording a
+        // removal in history, and one scan for a watch that is catching up.
         let entry = rows * (2 * work::ROW + limits.comparisons_per_unit as u64 * work::VISIT)
             + u64::from(config.expiry_batch_max) * 2 * work::ROW;
         let history = (rows + limits.inline_history_units as u64) * work::ROW;
@@ -144,6 +152,7 @@ impl Replica {
             .set_full_disk_allowance(policy.full_disk_allowance);
         self.policy = policy;
         if !self.policy.scales_checkpoints {
+            // The threshold for an empty store is the configured one.
             self.schedule.scale_to(0);
         }
         self.begin_step();
@@ -198,9 +207,10 @@ impl Replica {
 
     /// Whether the throttle keeps clients from renewing their TTLs, so that none may expire.
     ///
-    /// A v2 client may renew a key by writing its value again, which is new data. Clients leave a
-    /// margin that covers a short delay of that write, and full disks need the space that expiry
-    /// frees.
+    /// `NewData` lets keepalives pass, but a v2 client may renew a key by writing its value again,
+    /// which is new data. So it counts if there are v2 TTLs, with two exceptions. A short throttle
+    /// is covered by the margin that clients leave. On full disks expiry must go on, because it
+    /// frees space.
     fn throttles_renewals(&self, now: Instant) -> bool {
         let raft = &self.raft;
         match raft.throttle {

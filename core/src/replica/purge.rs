@@ -1,10 +1,10 @@
 //! Erases this member's remaining copies of old values, once it has applied a purge: a log entry
 //! that removes history through a revision.
 //!
-//! The log holds every value that was written, and the tables keep overwritten rows until they are
-//! merged. Each member removes both by itself, in the order of [`PurgeStage`]. The work follows
-//! from the replicated record of the purge, so it also starts after a restart or a snapshot, and
-//! every stage can be repeated.
+//! The log holds every value that was written, and the tables (the applied state on disk, an LSM
+//! tree) keep overwritten rows until they are merged. Each member removes both by itself, in the
+//! order of [`PurgeStage`]. The work follows from the replicated record of the purge, so it also
+//! starts after a restart or a snapshot, and every stage can be repeated.
 
 use super::{Output, Replica};
 use crate::ids::Index;
@@ -42,18 +42,20 @@ pub(super) struct Purger {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Waits until a checkpoint covers the entry `awaits`, the last in the old WAL segments, and
-    /// then emits `PurgeLog`. It also does so at `retry_at`, because that entry can be overwritten.
+    /// Waits to emit `PurgeLog`, which asks the I/O layer to delete the old WAL segments. If an
+    /// earlier attempt found entries in them that no checkpoint covers, `awaits` is the last of
+    /// those, and the next attempt follows its checkpoint. A new leader may truncate that entry, so
+    /// an attempt is also made at `retry_at`.
     Log {
         awaits: Option<Index>,
         retry_at: Instant,
     },
+    /// Waits for the result of `PurgeLog`.
     LogRequested,
     /// Trims the log in memory. At the time `grace`, the entries are dropped even if peers need
     /// them.
-    Memory {
-        grace: Option<Instant>,
-    },
+    Memory { grace: Option<Instant> },
+    /// Waits for the result of `PurgeTables`.
     TablesRequested,
 }
 
@@ -110,6 +112,8 @@ impl Replica {
         self.purger.task = Some((index, step));
     }
 
+    /// Trims the log in memory through `index`, and requests the rewrite of the tables once that is
+    /// done. `grace` is when peers stop being waited for, or `None` if that time has passed.
     fn purge_memory(&mut self, now: Instant, index: Index, grace: Option<Instant>) -> Step {
         let grace = grace.filter(|&end| now < end);
         if !self.raft.is_trimming() {
@@ -169,6 +173,8 @@ impl Replica {
         let (index, step) = self.purger.task.filter(|_| self.may_purge())?;
         match step {
             Step::Log { retry_at, .. } => self.is_logged(index).then_some(retry_at),
+            // The log is trimmed, so the next step is due at once: the default is the earliest
+            // time.
             Step::Memory { .. } if self.raft.log_start().index >= index => Some(Instant::default()),
             Step::Memory { grace } => grace,
             Step::LogRequested | Step::TablesRequested => None,

@@ -1,4 +1,5 @@
-//! Reports the sizes of a replica's queues.
+//! Reports the sizes of a replica's queues and reservations, so that tests can check for unbounded
+//! growth and leaks. IDs such as B1 name the properties that the simulator checks.
 
 use super::Replica;
 use crate::ids::LogId;
@@ -12,22 +13,24 @@ pub struct Queues {
     /// Pending writes, whether forwarded or in the log. At most `proposals_max`.
     pub writes: usize,
     /// The bytes of the forwarded writes. It exceeds `uncommitted_bytes_max` only by a single
-    /// write, or by writes that were in the log until a snapshot hid their outcome.
+    /// write, or after a snapshot has replaced the log: this member then cannot tell whether its
+    /// pending writes in that log were applied, and forwards those with a request ID again.
     pub forwarded_bytes: usize,
     /// Pending reads. At most `reads_max`.
     pub reads: usize,
     /// Open watches. At most `watches_max`.
     pub watches: usize,
-    /// Open watches whose request has no reply yet.
+    /// Open watches whose creation has not been confirmed to the client yet.
     pub unanswered: usize,
     /// Paths with a watch that waits for live events. At most the number of watches.
     pub watched_paths: usize,
-    /// History slices on disk that watches need. While there are any, some are being read.
+    /// The history files (*slices*) that lagging watches need to catch up. While this is not zero,
+    /// a read of at least one of them is under way.
     pub slices: usize,
     /// On a leader, the bytes of the uncommitted entries. It exceeds `uncommitted_bytes_max` only
     /// by entries inherited from earlier terms, by a single entry, or by a membership change.
     pub uncommitted_bytes: usize,
-    /// Messages that wait for the hard state to become durable; a few per peer.
+    /// Messages that wait for this member's term and vote to become durable; a few per peer.
     pub held: usize,
 }
 
@@ -35,20 +38,23 @@ pub struct Queues {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holdings {
-    /// The quota that pending writes have reserved.
+    /// The bytes of the storage quota that are set aside for writes that have not been applied yet.
     pub quota_bytes: u64,
-    /// The estimated work of pending costly writes.
+    /// The estimated work of applying the pending writes, in the units of [`Replica::work_done`].
+    /// Cheap writes are not counted.
     pub write_cost: u64,
     /// Pending keepalives.
     pub keepalives: usize,
     /// Pending membership changes.
     pub membership_changes: usize,
-    /// Snapshots that are cached for paged reads.
+    /// Views of the keys at a fixed revision, cached for the next page of a paged read.
     pub cached_views: usize,
-    /// The used part of [`full_disk_allowance`](super::Policy::full_disk_allowance). It is refilled
-    /// by the first write to a disk with space.
+    /// How much of [`full_disk_allowance`](super::Policy::full_disk_allowance), the new data that a
+    /// follower may write although its disk is full, is used. It returns to zero with the first
+    /// write after the disk has space again.
     pub full_disk_bytes: usize,
-    /// Whether the member keeps its log from growing, because too much is unapplied or unsaved.
+    /// Whether the member keeps its log from growing, because too many entries are not yet applied
+    /// or not yet in a checkpoint.
     pub is_throttled: bool,
     /// Whether the member checkpoints early or keeps less log, to save disk space.
     pub is_saving_space: bool,

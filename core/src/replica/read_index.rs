@@ -1,4 +1,8 @@
-//! Batches linearizable reads into ReadIndex rounds on the requesting member (thesis §6.4).
+//! Batches linearizable reads into ReadIndex rounds on the requesting member (Raft thesis §6.4).
+//!
+//! A *round* is one request to the leader for a read index, identified by a nonce. A [`Window`]
+//! limits the rounds in flight, and a [`Pace`] spaces them out. As a deadline,
+//! `Instant::default()`, the earliest time, means "at once".
 
 use alloc::collections::{BTreeMap, VecDeque};
 use core::mem;
@@ -63,7 +67,9 @@ impl Rounds {
         mem::replace(&mut self.term, term) != term
     }
 
-    /// Returns the nonce of the request to send to `leader` now, if any.
+    /// Returns the nonce of the request to send to `leader` now, if any. That is a new round for
+    /// the waiting reads if the window allows one. Otherwise it is the latest round again, if that
+    /// has timed out or was sent to another leader.
     pub(super) fn next(
         &mut self,
         now: Instant,

@@ -1,4 +1,9 @@
 //! Admits reads of both APIs, and serves each once the store is recent enough.
+//!
+//! A local read waits until the store has reached its v2 index `at_least`, which `Store::revision`
+//! returns. A linearizable read waits for a read index from the leader. All reads wait while the
+//! store is *mid-entry*, that is, applying a large entry in several steps, and when the work budget
+//! of the current step is used up.
 
 use alloc::boxed::Box;
 
@@ -79,15 +84,16 @@ impl Replica {
         if self.store.is_mid_entry() || !self.budget.reads.has_budget() {
             return false;
         }
-        let (applied, revision) = (self.store.applied().index, self.store.revision());
-        // Reads of past revisions that waited for history to be recorded go first.
+        let (applied, v2_index) = (self.store.applied().index, self.store.revision());
+        // A read of a past revision is *parked* while the store has a backlog of changes to record
+        // in history. Once that is gone, the parked reads go first.
         let next = if self.store.has_backlog() {
             None
         } else {
             self.requests.unpark()
         };
         let Some((request, read)) =
-            next.or_else(|| self.requests.pop_ready_read(applied, revision))
+            next.or_else(|| self.requests.pop_ready_read(applied, v2_index))
         else {
             return false;
         };

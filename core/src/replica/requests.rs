@@ -30,7 +30,7 @@ pub(super) struct Requests {
     /// Reads that wait for a log index to be applied.
     indexes: BTreeMap<(Index, RequestId), Read>,
     /// Reads that wait for a v2 index.
-    revisions: BTreeMap<(V2Index, RequestId), Read>,
+    v2_indexes: BTreeMap<(V2Index, RequestId), Read>,
     awaited: BTreeMap<RequestId, ReadCondition>,
     /// The quota that each unanswered write has reserved, and the sum.
     reservations: BTreeMap<RequestId, u64>,
@@ -113,7 +113,7 @@ impl Requests {
         self.awaited.insert(request, ReadCondition::Index(at));
     }
 
-    /// Removes and returns the reads that wait for a log index after `index`.
+    /// Removes and returns the reads that wait for a log index after `index`. Parked reads stay.
     pub(super) fn take_reads_after(&mut self, index: Index) -> Vec<(RequestId, Read)> {
         let mut taken = self.indexes.split_off(&(index.next(), RequestId(0)));
         let mut parked = taken.split_off(&(PARKED, RequestId(0)));
@@ -138,8 +138,9 @@ impl Requests {
         Some((request, read))
     }
 
+    /// Holds a read until the store has reached the v2 index `at`.
     pub(super) fn wait_for_revision(&mut self, at: V2Index, request: RequestId, read: Read) {
-        self.revisions.insert((at, request), read);
+        self.v2_indexes.insert((at, request), read);
         self.awaited.insert(request, ReadCondition::V2Index(at));
     }
 
@@ -153,7 +154,7 @@ impl Requests {
     pub(super) fn cancel_read(&mut self, request: RequestId) -> bool {
         let read = match self.awaited.remove(&request) {
             Some(ReadCondition::Index(at)) => self.indexes.remove(&(at, request)),
-            Some(ReadCondition::V2Index(at)) => self.revisions.remove(&(at, request)),
+            Some(ReadCondition::V2Index(at)) => self.v2_indexes.remove(&(at, request)),
             None => None,
         };
         read.is_some()
@@ -163,7 +164,7 @@ impl Requests {
     pub(super) fn pop_ready_read(
         &mut self,
         applied: Index,
-        revision: V2Index,
+        v2_index: V2Index,
     ) -> Option<(RequestId, Read)> {
         if let Some(first) = self.indexes.first_entry()
             && first.key().0 <= applied
@@ -172,8 +173,8 @@ impl Requests {
             self.awaited.remove(&request);
             return Some((request, read));
         }
-        if let Some(first) = self.revisions.first_entry()
-            && first.key().0 <= revision
+        if let Some(first) = self.v2_indexes.first_entry()
+            && first.key().0 <= v2_index
         {
             let ((_, request), read) = first.remove_entry();
             self.awaited.remove(&request);
@@ -193,10 +194,10 @@ impl Requests {
     pub(super) fn drop_reads(&mut self) -> Vec<RequestId> {
         self.awaited.clear();
         let indexes = core::mem::take(&mut self.indexes).into_keys();
-        let revisions = core::mem::take(&mut self.revisions).into_keys();
+        let v2_indexes = core::mem::take(&mut self.v2_indexes).into_keys();
         indexes
             .map(|(_, request)| request)
-            .chain(revisions.map(|(_, request)| request))
+            .chain(v2_indexes.map(|(_, request)| request))
             .collect()
     }
 
@@ -205,7 +206,7 @@ impl Requests {
     }
 
     pub(super) fn reads(&self) -> usize {
-        self.indexes.len() + self.revisions.len()
+        self.indexes.len() + self.v2_indexes.len()
     }
 
     /// Counts `bytes` against the quota until the write is answered.

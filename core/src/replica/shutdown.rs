@@ -1,4 +1,8 @@
 //! Graceful shutdown: finishes the requests in progress, up to a deadline.
+//!
+//! The member first *drains*: it refuses new requests and waits for its pending writes. It then
+//! *closes*, and accepts no more entries. A write whose outcome is still unknown fails with
+//! `Dropped`.
 
 use alloc::vec::Vec;
 
@@ -64,6 +68,8 @@ impl Replica {
     /// does not wait for a failing checkpoint, because the log holds the same changes.
     #[must_use]
     pub fn is_finished(&self) -> bool {
+        let needs_no_checkpoint =
+            self.is_removed() || self.schedule.is_failing() || !self.schedule.is_behind();
         self.stopping
             && self.outbox.is_empty()
             && !self.watches.has_work()
@@ -72,6 +78,6 @@ impl Replica {
             && self.requests.proposals() == 0
             && self.raft.is_settled()
             && !self.schedule.in_flight()
-            && (self.is_removed() || self.schedule.is_failing() || !self.schedule.is_behind())
+            && needs_no_checkpoint
     }
 }

@@ -67,8 +67,9 @@ impl Replica {
         self.on_membership_applied(now);
         for Proposal { request, command } in self.requests.take_covered_by_snapshot(last.index) {
             // The snapshot hides whether these proposals committed. One with a request ID can be
-            // retried safely, because the snapshot has its response if it was applied. It was
-            // appended after `before`, since it had not been applied here.
+            // retried safely, because the snapshot has its response if it was applied. The queue
+            // also needs an index up to which the write is certainly not in the log. `before` is
+            // one, since the write had not been applied here.
             match command.client {
                 Some(_) => self
                     .forwards
@@ -76,8 +77,8 @@ impl Replica {
                 None => self.reply(request, Err(RequestError::Dropped)),
             }
         }
-        // Proposals of earlier terms cannot follow the snapshot. Retry them now, because the next
-        // entry, which would reveal that, may be a long time away.
+        // Proposals of earlier terms cannot follow the snapshot. Applying the next entry would
+        // retry them too, but that may be a long time away, so retry them now.
         for Proposal { request, command } in self.requests.superseded(last) {
             self.propose_again(request, command, before);
         }

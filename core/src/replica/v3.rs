@@ -1,4 +1,7 @@
 //! Admits v3 requests, which share the queues, forwarding and read rounds of v2.
+//!
+//! `admitted` is the version of the users and roles under which a request was authorized. The
+//! *cluster format* is the version of what all members can store and send.
 
 use alloc::boxed::Box;
 
@@ -42,6 +45,7 @@ pub(super) fn command(call: Call, admitted: Option<Index>) -> Command {
 }
 
 impl Replica {
+    /// Routes a v3 request to the path for keepalives, writes or reads.
     pub(super) fn on_call(
         &mut self,
         now: Instant,
@@ -131,14 +135,15 @@ impl Replica {
         let Operation::V3(call) = &command.operation else {
             return false;
         };
-        let is_active = match matches!(call.request, Request::Purge(_)) {
+        // A purge needs format 4, and every other v3 request format 3.
+        let is_supported = match matches!(call.request, Request::Purge(_)) {
             true => self.membership().format() >= ClusterFormat::V4,
             false => is_active,
         };
-        if is_active && !call.request.is_too_deep() {
+        if is_supported && !call.request.is_too_deep() {
             return false;
         }
-        let error = if is_active {
+        let error = if is_supported {
             Error::TooManyOps
         } else {
             Error::NotCapable

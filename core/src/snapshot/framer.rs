@@ -47,6 +47,8 @@ impl Framer {
         header: &SnapshotHeader,
         reader: &mut impl CheckpointReader,
     ) -> Option<Result<SnapshotFrame, String>> {
+        // The cursor stays at `End` unless `chunk` or `rows` moves it on, so an error ends the
+        // stream.
         match core::mem::replace(&mut self.cursor, Cursor::End) {
             Cursor::Slice { place, offset } => Some(self.chunk(header, reader, place, offset)),
             Cursor::Rows { after, count } => Some(self.rows(reader, after, count)),
@@ -61,7 +63,7 @@ impl Framer {
         place: u32,
         offset: u64,
     ) -> Result<SnapshotFrame, String> {
-        // The position comes from the peer.
+        // The position comes from the peer, so it must be validated.
         let file = header.slices.get(place as usize);
         let total = file.and_then(|file| file.bytes).unwrap_or(0);
         if offset >= total {

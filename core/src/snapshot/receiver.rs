@@ -2,7 +2,9 @@
 //!
 //! A snapshot consists of table rows and *slices*, which are immutable files of history events. The
 //! receiver reuses the slices that it already has, and declines the oldest if its disk is short of
-//! space or they would take too long.
+//! space or they would take too long. A declined slice counts as *evicted*: this member lacks that
+//! part of history. A *purge* is a log entry that erases old values. The *driver* is the code that
+//! does the I/O.
 
 use alloc::format;
 use alloc::string::String;
@@ -85,7 +87,8 @@ impl Receiver {
         if self.installed.is_some_and(|last| last >= header.last) {
             return respond(SnapshotReply::Received);
         }
-        // Claim success, so that the sender stops. This member has applied more than it holds.
+        // The snapshot predates a purge that this member has applied, so it is not needed and may
+        // hold purged values. Claim success, so that the sender stops.
         if header.last.index < self.purged {
             return respond(SnapshotReply::Received);
         }
@@ -116,6 +119,7 @@ impl Receiver {
         local: &[Option<u64>],
         available: Option<u64>,
     ) -> (SnapshotHeader, Vec<u32>) {
+        // For each slice, the bytes to transfer. `None` if it is reused or the sender lacks it.
         let missing = header.slices.iter().enumerate().map(|(position, slice)| {
             let is_reused = self.reuses_slices && local.get(position) == Some(&slice.bytes);
             slice.bytes.filter(|_| !is_reused)
@@ -125,6 +129,7 @@ impl Receiver {
         // size is not known in advance.
         let space = available.map_or(u64::MAX, |bytes| bytes / 2);
         let budget = space.min(self.history_bytes_max);
+        // The number of oldest slices to decline, so that the rest fit in the budget.
         let declined = slices_to_evict(sizes.clone(), budget, sizes.fold(0, u64::saturating_add));
         let mut build = header.clone();
         let mut skipped = Vec::new();

@@ -1,4 +1,8 @@
 //! The sending end of a transfer: pacing, resuming and giving up.
+//!
+//! A snapshot is a checkpoint's table rows and history files (*slices*). The sender opens a stream
+//! and sends a header, and the receiver answers with the position from which it needs data. The
+//! *driver* does the I/O.
 
 use core::mem;
 
@@ -39,6 +43,7 @@ pub struct Sender {
     is_streaming: bool,
     /// Whether that answer differed from the previous one.
     has_advanced: bool,
+    /// The number of streams in a row that ended without the receiver's position having advanced.
     stalled_streams: u32,
     next_frame_at: Instant,
     sent_bytes: u64,
@@ -62,6 +67,7 @@ impl Sender {
     /// Handles a reply on the current stream.
     pub fn on_reply(&mut self, reply: SnapshotReply) -> SendStep {
         let (delivered, pause) = match reply {
+            // A second answer to the header violates the protocol, so treat the stream as broken.
             SnapshotReply::From { .. } if self.is_streaming => return self.on_interrupted(),
             SnapshotReply::From { cursor, have } => {
                 self.is_streaming = true;
@@ -105,8 +111,9 @@ impl Sender {
         self.limits.reply_timeout.saturating_add(verifying)
     }
 
-    /// Returns when a frame of `bytes` that is ready at `now` may be sent. Idle time earns no
-    /// credit, so a slow disk is not followed by a burst.
+    /// Returns when a frame of `bytes` that is ready at `now` may be sent. At 1 MB/s, a frame of
+    /// 250 kB delays the next by 250 ms. Idle time is not saved up, so a slow read from disk is not
+    /// followed by a burst.
     pub fn schedule_frame(&mut self, now: Instant, bytes: usize) -> Instant {
         self.sent_bytes = self.sent_bytes.saturating_add(bytes as u64);
         let at = self.next_frame_at.max(now);

@@ -11,8 +11,9 @@ use super::Usage;
 use crate::config::Config;
 
 /// Merges are deferred only while the live data is within these bounds, in multiples of the size
-/// of a checkpoint. Continuous compaction of a smaller store is as cheap. During one merge of a
-/// larger store, too many checkpoints would accumulate.
+/// of a checkpoint. With checkpoints of 16 MiB, that is 64 MiB to 2.5 GiB. Continuous compaction of
+/// a smaller store is as cheap. During one merge of a larger store, too many checkpoints would
+/// accumulate.
 const LIVE_MIN: u64 = 4;
 const LIVE_MAX: u64 = 160;
 
@@ -24,15 +25,16 @@ const SPARE: u64 = 64;
 const UNMERGED_MIN: usize = 4;
 const UNMERGED_MAX: usize = 48;
 
-/// Checkpoints that have added less than this fraction to the tables are not worth a merge.
+/// Checkpoints that have added less than 1/8 to the tables are not worth a merge.
 const GROWTH_DIVISOR: u64 = 8;
 
-/// A scaled checkpoint is this fraction of the store, but at most `SCALE_MAX` times the configured
-/// size. That is a quarter of the log that may wait for a checkpoint by default.
+/// A scaled checkpoint is 1/32 of the store, but at most `SCALE_MAX` times the configured size. By
+/// default, that maximum is a quarter of the log that may wait for a checkpoint.
 const STORE_DIVISOR: u64 = 32;
 const SCALE_MAX: u64 = 4;
 
-/// The log that triggers a checkpoint of a store with `row_bytes` of rows: at least `base_bytes`.
+/// How many bytes of applied log trigger a checkpoint of a store with `row_bytes` of rows: at least
+/// `base_bytes`.
 pub(crate) fn scaled_checkpoint_bytes(base_bytes: u64, row_bytes: u64) -> u64 {
     (row_bytes / STORE_DIVISOR).clamp(base_bytes, base_bytes.saturating_mul(SCALE_MAX))
 }
@@ -65,14 +67,15 @@ impl MergePolicy {
         }
     }
 
-    /// Takes over [`Policy::scales_checkpoints`](crate::Policy::scales_checkpoints).
+    /// Sets whether checkpoints grow with the store, as in
+    /// [`Policy::scales_checkpoints`](crate::Policy::scales_checkpoints).
     #[must_use]
     pub const fn with_scaled_checkpoints(mut self, is_scaled: bool) -> Self {
         self.scales_checkpoints = is_scaled;
         self
     }
 
-    /// Chooses the mode for `live_bytes` of current rows. The limits for starting to defer are
+    /// Chooses the mode for `live_bytes` of current rows. The limits for starting to defer are 25%
     /// stricter than those for continuing, because each change reopens the tables.
     pub fn update(&mut self, usage: Usage, live_bytes: u64) {
         let margin = |it: u64| if self.is_deferring { 0 } else { it / 4 };

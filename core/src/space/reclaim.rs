@@ -3,6 +3,11 @@
 //! History is stored in *slices*, immutable files of events. Evicting one deletes this member's
 //! file. *Headroom* is the space kept free for the WAL, and *dead rows* are overwritten or deleted
 //! rows that the tables still hold.
+//!
+//! The *tables* are the LSM tree that holds the applied state, and a *checkpoint* writes changes to
+//! them. The *reserve* is a preallocated file that is released when the disk is full. Large values
+//! are stored in shared files, from which a *collection* removes the unused ones (*garbage*). The
+//! *driver* is the code that does the I/O.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -13,7 +18,7 @@ use crate::ids::V2Index;
 use crate::store::{Changes, Row, SliceId, SliceInfo, slices_to_evict};
 
 /// Slices share their large values with the live keys. If evicting all history would free less than
-/// this fraction of its size, it "takes hardly any space of its own".
+/// its size divided by this number, it "takes hardly any space of its own".
 const FREED_DIVISOR: u64 = 8;
 
 /// A measurement of the disk.
@@ -153,6 +158,7 @@ impl Reclaimer {
         let sizes = candidates.clone().map(|slice| freed_by(slice));
         let available = usage.available_bytes.saturating_add(usage.garbage_bytes);
         let mut count = slices_to_evict(sizes.clone(), available, wanted);
+        // Keep the history if evicting all of it would neither end the shortage nor free much.
         if count > 0 && !usage.is_full {
             let freed = sizes.clone().fold(0, u64::saturating_add);
             let lost: u64 = candidates.clone().map(|slice| slice.bytes).sum();
@@ -182,26 +188,28 @@ impl Reclaimer {
             } else if let Row::Answer(answer) = row
                 && let Ok(Some(event)) = &answer.outcome
             {
+                // A response that is cached for retries holds a copy of its event.
                 bytes += event.payload_bytes();
             }
         }
         bytes as u64 + changes.len() as u64 * self.limits.row_overhead_bytes
     }
 
-    /// Whether space was short before the last eviction, if any.
+    /// Whether the last `make_room` found space short, not counting what it chose to evict.
     #[must_use]
     pub const fn is_short(&self) -> bool {
         self.is_short
     }
 
-    /// How much space was missing before the last eviction, if any.
+    /// How much space the last `make_room` found missing, not counting what it chose to evict.
     #[must_use]
     pub const fn shortage_bytes(&self) -> u64 {
         self.shortage_bytes
     }
 
-    /// Whether the checkpoint of the last call must wait for space that is being freed. Evicted
-    /// history and garbage count as free, but their values leave the disk only with a collection.
+    /// Whether the checkpoint given to the last `make_room` must wait for space that is being
+    /// freed. Evicted history and garbage count as free, but their values leave the disk only with
+    /// a collection.
     #[must_use]
     pub const fn delays_checkpoint(&self, available_bytes: u64) -> bool {
         available_bytes < self.pending_bytes

@@ -2,7 +2,11 @@
 //!
 //! A large value is stored once, in a *value file*, and table rows and history refer to it. It is
 //! garbage once neither does. A *collection* finds the live values and copies them out of the files
-//! that have the fewest. The more garbage may accumulate, the fewer values are still live by then.
+//! that have the fewest. Waiting longer costs disk space but saves copying, because fewer values in
+//! the old files are still live.
+//!
+//! To *evict* history is to delete it early for lack of space. A *purge* erases old values on an
+//! operator's request.
 
 use alloc::vec::Vec;
 
@@ -10,6 +14,7 @@ use alloc::vec::Vec;
 const GARBAGE_BYTES_MIN: u64 = 64 << 20;
 /// An idle member's checkpoints write smaller files than this, which collections combine.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
+/// More small files than this start a collection.
 const SMALL_FILES_MAX: usize = 256;
 /// An idle member scans at most this many bytes of rows for each byte of garbage.
 const ROWS_PER_GARBAGE_MAX: u64 = 16;
@@ -53,6 +58,9 @@ impl ValueUsage {
     /// file. An [urgent](Collection::Urgent) one frees the rest too, but may copy much to free
     /// little. That garbage therefore counts only up to the space that is still free. If writes
     /// outrun the collection, history is evicted, which makes collections cheaper.
+    ///
+    /// For example, of 100 MB stored with at least 50 MB of garbage, 30 MB are cheap to collect.
+    /// With 50 MB of known garbage and 40 MB free, the result is 40 MB.
     #[must_use]
     pub const fn collectable_bytes(&self) -> u64 {
         let cheap = self
@@ -148,7 +156,9 @@ impl Collection {
         let mut stored: u64 = files.iter().map(|file| file.bytes).sum();
         let small = files.iter().filter(|file| ValueFile::is_small(file.bytes));
         let combines = ValueFile::are_combined(small.count());
+        // The key is the live share in 1024ths.
         files.sort_by_key(|file| file.live_bytes.saturating_mul(1024) / file.bytes.max(1));
+        // `stored` tracks the size that remains after collecting the files selected so far.
         files.retain(|file| {
             let garbage = file.garbage_bytes();
             let is_worthwhile = match self {
@@ -193,10 +203,11 @@ impl CollectionPolicy {
 
     /// Returns the collection to start now, if any.
     ///
-    /// Garbage may grow as large as the rows, and is then halved. Under uniformly random
-    /// overwrites, that copies about a third of the values. It may not exceed half of the free
-    /// space, so it is collected before history has to be evicted. An idle member frees it once
-    /// it may be a quarter of the files.
+    /// Garbage may grow as large as the rows plus a quarter of the history, and is then halved.
+    /// Under uniformly random overwrites, that copies about a third of the values. Garbage may not
+    /// exceed half of the free space, so it is collected before history has to be evicted. An idle
+    /// member collects once garbage may be a quarter of the stored bytes. A member that is short of
+    /// space collects after every change.
     pub fn poll(&mut self, usage: ValueUsage) -> Option<Collection> {
         let likely = usage.garbage_bytes_min().max(self.dropped_bytes);
         let worthwhile = (usage.stored_bytes / 4).max(usage.row_bytes / ROWS_PER_GARBAGE_MAX);

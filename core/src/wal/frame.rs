@@ -5,9 +5,9 @@
 //! | body | zeros to a multiple of 8
 //! ```
 //!
-//! Integers are little-endian. The checksum also covers the owner (a segment's generation or a
-//! file's name) and the file offset, so stale bytes in a recycled file and misdirected writes
-//! (fault D8) fail verification.
+//! Integers are little-endian. The checksum also covers the file offset and the *owner*, a number
+//! that identifies the file, such as the one in a WAL segment's name. Stale bytes in a recycled
+//! file therefore fail verification, as does a write that the disk put in the wrong place.
 
 use alloc::vec::Vec;
 use core::ops::Range;

@@ -2,7 +2,10 @@
 //! and spare ones that are kept for recycling.
 //!
 //! A segment's *generation* is the number in its file name. It is *listed* while the segment list
-//! on disk names it.
+//! on disk names it. The generation is part of each record's checksum, so the old records in a
+//! recycled file do not verify under its new name. The *active* segment, or *tail*, is the one
+//! being written. A *purge* erases old values from the disk, so its files are deleted instead of
+//! recycled.
 
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -69,7 +72,8 @@ impl Pool {
         pool
     }
 
-    /// Chooses the first generation of a new log.
+    /// Chooses the first generation of a new log. It derives from the random `secret`, so that a
+    /// client cannot compute checksums and store a value that looks like a record.
     pub(super) fn begin(&mut self, secret: u64) {
         self.generation = self.generation.max(first_generation(secret));
     }
@@ -191,12 +195,14 @@ impl Pool {
         disk: &mut Disk<F>,
         start: Position,
     ) -> Result<(), WalError> {
+        // A minimum size of 0 asks for a segment of the standard size.
         self.prepare_one(disk, 0)?;
         let dropped = mem::take(&mut self.live);
         let repair_target = self.repair_target;
         self.clear_repair_target_if_reached(start.last);
         self.enter_next(start);
         if let Err(error) = self.store(disk) {
+            // Undo the changes in memory, so that the call can be repeated.
             let entered = mem::replace(&mut self.live, dropped);
             self.ready.push_front(entered[0].listed);
             self.repair_target = repair_target;
@@ -271,6 +277,7 @@ impl Pool {
     /// Allocates or recycles a ready segment, and adds it to the list on disk.
     fn add<F: Files>(&mut self, disk: &mut Disk<F>, bytes: u64) -> Result<(), WalError> {
         let name = segment_name(self.generation);
+        // Spare files have the standard size, so only such a segment can take one.
         let spare = self.spare.pop_if(|_| bytes == self.limits.segment_bytes);
         match spare {
             Some(spare) => disk.rename(&spare, &name)?,
@@ -286,7 +293,8 @@ impl Pool {
         disk.sync_dir()?;
         if let Err(error) = self.store(disk) {
             self.ready.pop_back();
-            // After any other error, the list on disk may already name the segment.
+            // Only `Full` proves that the list on disk is unchanged. After any other error it may
+            // already name the segment, so the file must stay.
             if error == WalError::Full {
                 self.retire_file(disk, name)?;
             }

@@ -7,6 +7,8 @@
 //! ```
 //!
 //! Every record repeats the term, vote and last entry ID, so any surviving record provides them.
+//! `voted` is whether `vote` is set. `chain` is the hash of all earlier batches, which links each
+//! record to its predecessor.
 
 use alloc::vec::Vec;
 
@@ -38,7 +40,7 @@ pub(super) struct Position {
     pub(super) hard_state: HardState,
     /// The last log entry at this point.
     pub(super) last: LogId,
-    /// A hash chained over all batches so far, which exposes a lost write in the middle (fault D9).
+    /// A hash chained over all batches so far, which exposes a lost write in the middle.
     pub(super) chain: u64,
 }
 
@@ -115,7 +117,8 @@ pub(super) fn finish(
     chain
 }
 
-/// Encodes a record without entries, checksummed for `owner` and `offset`.
+/// Encodes a record without entries, to be written at `offset` of the file `owner`, such as a
+/// segment's number. The checksum covers both.
 pub(super) fn empty(kind: Kind, at: &Position, owner: u64, offset: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(EMPTY_BYTES);
     begin(&mut bytes);
@@ -143,6 +146,7 @@ impl<'a> Record<'a> {
             return Err("record of an unknown version");
         }
         let entry_count = u32::from_le_bytes([fixed[4], fixed[5], fixed[6], fixed[7]]);
+        // The 64-bit fields after the first eight bytes, in the order of `words` in `finish`.
         let word = |number: usize| {
             let bytes = &fixed[8 * (number + 1)..8 * (number + 2)];
             u64::from_le_bytes(bytes.try_into().expect("the slice has eight bytes"))

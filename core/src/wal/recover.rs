@@ -10,6 +10,14 @@
 //! - A *cut* is a truncation point in the segment list, where an earlier start abandoned corrupt
 //!   data and continued in the next segment.
 //! - A *seal* is a record in a separate file that holds the end of the log when it was last idle.
+//! - The *segment list* is a file that names the log's files in order. *Ready* segments are
+//!   preallocated but unused.
+//! - A `Position` is the state of the log after a write: its sequence number `seq`, the term and
+//!   vote, the last entry, and a *chain* hash, which the next record repeats.
+//!
+//! For example, if the record of write 7 is unreadable and that of write 8 is intact, write 7 was
+//! synced before 8 began, and may have been acknowledged. If nothing shows a write after 6, write 7
+//! was interrupted.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -111,6 +119,8 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     let mut log = Log::new(&list);
     let (image, at) = read_segments(files, &list, &mut log)?;
 
+    // Reading stopped at the offset `at` in `image`. Search the rest of that segment and all later
+    // ones for evidence of later writes.
     let segments_read = log.live.len();
     let mut later_writes = LaterWrites::new();
     later_writes.search(&image, at, log.position)?;
@@ -132,8 +142,8 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
         .iter()
         .any(|s| s.cut.is_some())
     {
-        // Reaching the repair target before this cut does not complete the repair, so restore the
-        // target.
+        // Reading did not get past a cut. The repair target in the list belongs to that cut, but
+        // `log` clears it if the records before the cut reach its index. Restore it.
         log.repair_target = list.held;
     }
     // The lost end of this segment may have held any number of writes, unless a later segment shows
@@ -226,6 +236,8 @@ impl LaterWrites {
         from: usize,
         position: Position,
     ) -> Result<(), WalError> {
+        // `end` is the offset in this segment at which the write after the newest would begin. If
+        // that place is unreadable, it could hide an acknowledged write.
         let mut end = core::mem::take(&mut self.next_write_starts_here).then_some(from);
         for found in image.records(from) {
             let (record, after) = found?;
@@ -314,6 +326,7 @@ impl Log {
         repair_target: Option<Index>,
     ) -> Result<Option<usize>, WalError> {
         let mut at = 0;
+        // Whether the previous record was the segment's `Open` record.
         let mut opened = false;
         loop {
             if let Some(cut) = cut

@@ -1,4 +1,5 @@
-//! The seal file. A *seal* records the end of the log when it was last idle.
+//! The seal file. A *seal* records the end of the log when it was last idle. The file has two
+//! *slots*, numbered 0 and 1, so `1 - slot` is the other one.
 //!
 //! Without a seal, losing the last record would be indistinguishable from an unfinished write.
 
@@ -78,7 +79,8 @@ impl Seals {
     }
 }
 
-/// Each slot is checksummed as if it were a file of its own.
+/// The number that goes into a slot's checksum, in place of a segment's generation (its file
+/// number). Each slot has its own, so a seal that is written to the wrong place does not verify.
 fn owner_of_slot(slot: u64) -> u64 {
     u64::MAX - slot
 }

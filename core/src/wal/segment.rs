@@ -1,5 +1,6 @@
 //! Names, describes and reads segments, the files that make up the WAL. A segment's *generation* is
-//! the number in its file name.
+//! the number in its file name. A `Position` is the state of the log after a write: its sequence
+//! number, the term and vote, and the last entry.
 
 use alloc::format;
 use alloc::string::String;
@@ -23,7 +24,8 @@ const PIECE_BYTES: usize = 512;
 /// recycled files for records, including the bytes of client values. Checksums cover the
 /// generation, so a client cannot embed a valid record without knowing the secret.
 pub(super) const fn first_generation(secret: u64) -> u64 {
-    // In the decimal file name, the secret is followed by a ten-digit counter.
+    // In the decimal file name, nine digits of the secret are followed by a ten-digit counter that
+    // starts at 1. The secret 7 gives `wal.70000000001`.
     secret % 1_000_000_000 * 10_000_000_000 + 1
 }
 
@@ -127,7 +129,8 @@ impl SegmentImage {
             .filter_map(|at| self.record(at).transpose())
     }
 
-    /// Whether a frame of this generation, intact or not, starts at or after `from`.
+    /// Whether a frame of this generation, intact or not, starts at or after `from`. After the end
+    /// of the log, that shows an interrupted write.
     pub(super) fn is_torn(&self, from: usize) -> bool {
         (from..self.bytes.len())
             .step_by(frame::ALIGNMENT)
@@ -151,7 +154,7 @@ impl SegmentImage {
     }
 }
 
-/// Reads piece by piece, so that one bad sector (fault D10) does not lose the whole segment.
+/// Reads piece by piece, so that one bad sector does not lose the whole segment.
 /// Returns the offsets of the unreadable pieces.
 fn read_pieces<F: Files>(files: &F, name: &str, bytes: &mut [u8]) -> Vec<usize> {
     let mut unread = Vec::new();

@@ -3,6 +3,9 @@
 //!
 //! A file has a header frame, one frame per record, and a final frame with a hash of them all. The
 //! store provides the records. A slice is written before the checkpoint that lists it.
+//!
+//! A slice's ID is a `ChangeId`: a v2 index, in the field `revision`, and a position `sub` among
+//! the events of that index. A *frame* is a checksummed piece of the file; see `frame`.
 
 use alloc::format;
 use alloc::string::String;
@@ -24,7 +27,8 @@ const VERSION: u16 = 1;
 const PREFIX: &str = "slice.";
 const PIECE_BYTES: usize = 1 << 20;
 
-/// version: u16, reserved: u16, sub: u32, revision: u64, records: u64.
+/// The size of the header, whose fields are version: u16, reserved: u16, sub: u32, revision: u64,
+/// records: u64.
 const HEADER_BYTES: usize = 24;
 
 /// The name of the file of slice `id`.
@@ -71,6 +75,7 @@ pub fn encode(
     let mut first = Vec::new();
     frame::append(&mut first, owner(id), &header);
 
+    // `next` is the piece to fill, or `None` after the last one. `start` is its offset in the file.
     let (mut next, mut start, mut hash) = (Some(first), 0, Xxh3Default::new());
     core::iter::from_fn(move || {
         let mut piece = next.take()?;
@@ -178,8 +183,9 @@ fn check_header(name: &str, id: ChangeId, header: &[u8]) -> Result<u64, WalError
     Ok(u64::from_le_bytes(count))
 }
 
-/// Makes the frames of one slice fail verification in another. Index and sub share no bits in
-/// practice; if they do, the header still distinguishes the slices.
+/// A number for the slice that goes into each frame's checksum, so that the frames of one slice
+/// fail verification in another. The v2 index takes the low bits and `sub` the high ones. They do
+/// not overlap in practice; if they do, the header still distinguishes the slices.
 fn owner(id: ChangeId) -> u64 {
     id.revision.0 ^ u64::from(id.sub).rotate_right(16)
 }

@@ -64,12 +64,14 @@ impl fmt::Display for LogMismatch {
 }
 
 impl Recovered {
-    /// Reconciles the log with tables whose last entry is `applied`. `alone` means that the member
-    /// has no peers to repair it.
+    /// Returns the log to start with, given tables whose last entry is `applied`. `alone` means
+    /// that the member has no peers to repair it.
     ///
     /// # Errors
     /// If the member cannot know what it acknowledged. It must not start then.
     pub fn beside(self, applied: LogId, alone: bool) -> Result<Tail, LogMismatch> {
+        // `self.held` is the index that the log reached before corruption. No repair is needed if
+        // the tables already cover it.
         let held = self.held.filter(|held| *held > applied.index);
         if let (Some(held), true) = (held, alone) {
             let last = self.entries.last().map_or(self.start, |entry| entry.id);

@@ -2,6 +2,11 @@
 //!
 //! The log is a list of preallocated files called *segments*. A *purge* deletes every segment that
 //! holds entries through an index, so that old values leave the disk.
+//!
+//! A segment holds an opening record, batch records and a closing record. Its *generation* is the
+//! number in its file name. A *ready* segment is preallocated but unused. A *position* is the state
+//! of the log after a write: its sequence number, the term and vote, and the last entry. The
+//! *tables* are the applied state on disk, which a *checkpoint* writes.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -99,8 +104,9 @@ pub struct Wal<F> {
     pending: Option<Pending>,
     /// The record being built, kept to reuse its allocation.
     buffer: Vec<u8>,
-    /// The purge in progress. Cleared when the last entry of the old segments is replaced, since
-    /// the log may never reach its index again.
+    /// The purge in progress. It waits for a checkpoint of the old segments' last entry. If a new
+    /// leader replaces that entry, the log may never reach its index again, so this is cleared and
+    /// the purge starts over.
     rotation: Option<Rotation>,
 }
 
@@ -234,8 +240,8 @@ impl<F: Files> Wal<F> {
                 self.pool.store(&mut self.disk)?;
             }
         }
-        // Remove unlisted files last: until the list is stored, unlisted files are the evidence of
-        // corruption.
+        // Remove unlisted files last. Until the new segment list is stored, they may hold the later
+        // writes from which the next recovery would detect the corruption.
         self.pool.remove_unlisted(&mut self.disk)
     }
 
@@ -263,6 +269,8 @@ impl<F: Files> Wal<F> {
         let done = self.position.seq;
         let mut rest = writes.iter().skip_while(|w| w.seq <= done).peekable();
         while rest.peek().is_some() {
+            // Each iteration packs as many writes as possible into one record, and syncs it.
+            // `after` is the position after the writes packed so far.
             let mut buffer = mem::take(&mut self.buffer);
             buffer.clear();
             let at = record::begin(&mut buffer);
@@ -273,15 +281,17 @@ impl<F: Files> Wal<F> {
             }
             let mut after = self.position;
             while let Some(write) = rest.peek() {
+                let has_earlier_write = after.seq != self.position.seq;
                 // A snapshot resets the log, so its write must begin a record.
-                if write.install.is_some() && after.seq != self.position.seq {
+                if write.install.is_some() && has_earlier_write {
                     break;
                 }
                 let before = buffer.len();
                 put_entries(&mut buffer, write);
-                // One sync must write one record, or a torn write could look like corruption. The
-                // record must therefore fit in a segment, unless it holds a single write.
-                if after.seq != self.position.seq && !self.fits_a_segment(buffer.len()) {
+                // One sync must write one record. If it wrote two, a crash could tear the first and
+                // leave the second intact, which recovery would take for corruption. The record
+                // must therefore fit in a segment, unless it holds a single write.
+                if has_earlier_write && !self.fits_a_segment(buffer.len()) {
                     buffer.truncate(before);
                     break;
                 }
@@ -470,8 +480,8 @@ impl<F: Files> Wal<F> {
     /// Closes the active segment and continues in one with space for a record of `bytes`.
     fn close_segment(&mut self, bytes: usize) -> Result<(), WalError> {
         self.pool.prepare_one(&mut self.disk, space_for(bytes))?;
-        // Sync the closing record before using the next segment, or it would look like a lost
-        // record.
+        // Sync the closing record before using the next segment. Otherwise a crash could keep later
+        // writes but not this record, and recovery would see a gap in the log.
         let tail = self.pool.tail();
         let name = segment_name(tail.generation);
         let closing = record::empty(Kind::Close, &self.position, tail.generation, self.offset);
