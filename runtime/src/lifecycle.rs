@@ -1,4 +1,11 @@
 //! Starts a member's threads and shuts them down in order.
+//!
+//! The member's main thread opens the data directory, bootstraps or joins a cluster if necessary,
+//! and recovers the state. It then starts the *workers*, the threads that do disk I/O, and runs the
+//! *driver*, the event loop that owns the replica.
+//!
+//! In the recovered state, `opening` holds the store and the log, and its `birth` is the cluster's
+//! bootstrap record.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -92,6 +99,7 @@ pub(crate) async fn start_in(
     let path = options.data_dir.clone();
     let member = {
         let inbox = Arc::clone(&inbox);
+        // Peer traffic gets its own thread and runtime, unless the caller's is to be used.
         let peer_thread =
             (!extended.drive_on_runtime).then(|| RuntimeThread::start("quorate-peers"));
         let peer_thread = (peer_thread.transpose())
@@ -255,7 +263,9 @@ fn prepare(
     clock: Clock,
 ) -> Result<Option<(DataDir, RecoveredState, Peers)>, StartError> {
     let mut options = options.clone();
+    // A member that joins a cluster may format a new data directory.
     options.format |= extended.join && cluster::can_join(&options);
+    // Refuse peers explicitly while the directory opens. Silence would look like a firewall.
     let port = StartingPort::open(&options.peer_listen);
     let mut data_dir = DataDir::open(&options, disk)?;
     let (identity, state) = data_dir.identity()?;
@@ -331,6 +341,7 @@ fn run(
             );
             shared.membership.store(Arc::clone(replica.membership()));
             replica.handle_input(clock.now(), Input::SetPolicy(policy(options, extended)));
+            // Tell the replica which purge of history the disk has already completed.
             if let Some(index) = data_dir.purged() {
                 replica.handle_input(clock.now(), Input::Purged { index });
             }

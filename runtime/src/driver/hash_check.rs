@@ -118,11 +118,13 @@ impl Driver {
             info!("alarm CORRUPT cleared");
         }
         let is_corrupt = alarm.corrupt.contains(&self.shared.id);
+        // The input may produce outputs. `has_outputs` makes the event loop fetch them at once.
         self.replica.handle_input(now, Input::Corrupt(is_corrupt));
         self.has_outputs = true;
         if is_corrupt {
-            // Step aside right now. Otherwise the check at startup could end, and let clients in,
-            // before the event loop's next round publishes the impairment.
+            // Publish right now that this member must refuse clients (its *impairment*). The event
+            // loop would do so only in its next round. The check at startup could end before that,
+            // and let clients in.
             self.shared
                 .impairment
                 .send_replace(self.replica.impairment());

@@ -1,8 +1,9 @@
 //! `--force-new-cluster`: turns one survivor's directory into a new single-member cluster.
 //!
 //! The whole log is applied, because any entry in it may have been acknowledged. The new cluster
-//! gets a random token and so a new ID, and refuses the old members in the handshake. Its index and
-//! revision move ahead, because the survivor may have missed writes that clients have seen.
+//! gets a random token and so a new ID, and refuses the old members in the handshake. Its v2 index
+//! (`Store::revision`) and its v3 revision move ahead, because the survivor may have missed writes
+//! that clients have seen.
 //!
 //! The change spans the tables, the WAL and the bootstrap record. The new record is first stored
 //! in a marker file, and any start that finds the marker finishes the change. A half-changed
@@ -10,6 +11,10 @@
 //!
 //! The flag is ignored if the previous start had it too. Left in a service file, it would otherwise
 //! split the regrown cluster into two that both accept writes.
+//!
+//! The marker file is `FORCE_NEW`, and the file `FORCED` says that the previous start had the flag.
+//! In the recovered state, `opening` holds the store and the log, and `birth` is the bootstrap
+//! record. `born` means that the bootstrap is complete.
 
 use std::io;
 use std::path::Path;
@@ -62,7 +67,9 @@ pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(
     Ok(())
 }
 
-/// Makes `me` the only member of a new cluster with this directory's data.
+/// Makes `me` the only member of a new cluster with this directory's data. `bump` is how far to
+/// move the index and the revision; without it, that is estimated from the time since the last
+/// write.
 ///
 /// # Errors
 /// The directory has no data or is corrupt, or the disk fails.
@@ -86,8 +93,10 @@ pub(crate) fn force_new_cluster(
     let mut state = recover(data_dir, enrollment.clone(), options)?;
     let opening = &state.opening;
     if !is_pending {
+        // A fresh attempt. A pending one skips this block, and finishes with the stored record.
         let is_empty = opening.store.applied() == LogId::ZERO && opening.entries.is_empty();
-        if state.membership.members().keys().eq([&opening.node]) {
+        let is_only_member = state.membership.members().keys().eq([&opening.node]);
+        if is_only_member {
             info!("--force-new-cluster: this is already the only member, so it keeps its IDs");
             if !is_empty {
                 interrupt_log(data_dir, state)?;
@@ -98,6 +107,7 @@ pub(crate) fn force_new_cluster(
             }
             return Ok(());
         }
+        // `held` is set if corruption cost the WAL entries that only a leader could send again.
         if is_empty || opening.held.is_some() {
             let problem = if is_empty {
                 "it has no data"
@@ -125,6 +135,7 @@ pub(crate) fn force_new_cluster(
         record: Some(record),
         born: true,
     })?;
+    // The ticket with which this member joined the old cluster, if any, is obsolete.
     data_dir.remove_file(TICKET)?;
     data_dir.remove_file(FORCE_NEW)?;
     warn!(
@@ -159,12 +170,14 @@ pub fn forced_from(data_dir: &Path) -> Option<(String, u64)> {
 /// drops the log that holds it.
 ///
 /// A lone member keeps its cluster ID, and its revision is about to change outside the log. A
-/// continuous backup that followed the log across that change could not be replayed. No member can
-/// supply this entry, so the backup takes a full backup instead, however small the change is.
+/// continuous backup that followed the log across that change could not be replayed. The backup
+/// cannot fetch the dropped entry from anywhere, so it takes a full backup instead of following the
+/// log.
 fn interrupt_log(data_dir: &DataDir, mut state: RecoveredState) -> Result<(), StartError> {
     let opening = &mut state.opening;
     opening.store.replay_log(&opening.entries);
-    // Recovery refuses a lone member's checkpoint that is ahead of its WAL.
+    // Append the entry to the WAL first. After a crash, recovery would refuse a lone member's
+    // checkpoint that is ahead of its WAL.
     let appended = state.files.log.append(&Write {
         seq: state.files.log.persisted().next(),
         hard_state: opening.hard_state,
@@ -225,6 +238,7 @@ fn fits_32_bits(store: &Store) -> bool {
 fn checkpoint(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartError> {
     let changes = state.opening.store.take_changes();
     let slices = data_dir.history();
+    // Write the newly closed history files (slices), except one whose values were corrupt.
     let lost = state.opening.store.lost_slice();
     for closed in changes.closed.iter().filter(|it| Some(it.info.id) != lost) {
         history::write(&slices, closed, None).map_err(|error| wal_error(slices.path(), error))?;

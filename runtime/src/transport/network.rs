@@ -1,5 +1,10 @@
 //! State shared by the transport's tasks: the known peers (the *roster*) and their connections
 //! (*links*). A connection is authenticated by a signed handshake message, the *hello*.
+//!
+//! A member is *initialized* once it knows its cluster, from the bootstrap or by joining. Each peer
+//! has two *slots* for a link: `member`, and `unknown` for a connection that has the peer's name
+//! but not its identity. The *driver* is the member's event loop, which `receiver` passes arrivals
+//! to.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -58,6 +63,7 @@ pub(super) struct Network {
     format_max: ClusterFormat,
     initial_token: String,
     roster: Mutex<Roster>,
+    /// The number of handshakes so far.
     challenges: AtomicU64,
     /// `None` after shutdown.
     tasks: Mutex<Option<JoinSet<()>>>,
@@ -67,6 +73,7 @@ pub(super) struct Network {
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) bootstrap: BootstrapRecord,
+    /// The hash of the bootstrap record, which identifies the cluster in hellos.
     pub(super) hash: u128,
     /// This member's ID.
     pub(super) node: NodeId,
@@ -162,6 +169,7 @@ impl Network {
             extension: Some(Extension {
                 node: id.map(|id| id.node),
                 to: to.and_then(Peer::node),
+                // Proves to a peer that missed our addition that we know the cluster secret.
                 voucher: secret.zip(id).map(|(secret, id)| voucher(secret, &id)),
                 is_joining: self.awaits_cluster && cluster.is_none(),
             }),
@@ -213,7 +221,8 @@ impl Network {
     ) -> Result<Arc<Link>, Failure> {
         let link = Link::new(self, &peer, connection, hello, challenge, dialed);
         let link = Arc::new(link);
-        // The roster's lock excludes initialization and membership changes.
+        // Hold the roster's lock throughout, so that neither initialization nor a membership change
+        // can come between these checks and the registration.
         let roster = self.roster();
         if !roster.state.is_current(peer.handle) {
             return Err(Failure::Lost("the membership changed".to_owned()));
@@ -240,7 +249,7 @@ impl Network {
                 self.unreachable(&peer);
             }
         }
-        // This member has finished its bootstrap since it sent its hello.
+        // If this member was initialized after it sent its hello, tell the peer its cluster.
         if let (None, Some(cluster)) = (own.cluster, self.cluster.get()) {
             let cluster = cluster.hash;
             link.control(Control::Initialized { cluster });
@@ -336,7 +345,8 @@ impl Network {
         link.node()
     }
 
-    /// Aborts all tasks and drops all connections, which hold references back to this.
+    /// Aborts all tasks and drops all connections, which hold references back to this `Network` and
+    /// would keep it alive.
     pub(super) fn shut_down(&self) {
         let tasks = self
             .tasks
@@ -368,8 +378,10 @@ impl Network {
         let is_same_peer = new.disk == old.disk && new.run == old.run;
         let is_alive = old.connection.close_reason().is_none();
         if is_same_peer && is_alive && new.dialed != old.dialed {
+            // With disk IDs 3 here and 7 there, both sides keep the one that this member dialed.
             return new.dialed == (self.me.disk < new.disk);
         }
+        // `challenge` numbers the handshakes, so the higher one is newer.
         new.challenge > old.challenge || !is_alive
     }
 

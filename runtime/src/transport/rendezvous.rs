@@ -1,12 +1,13 @@
 //! Lets the future members of a cluster compare and transfer their data before they bootstrap.
+//! Members that convert etcd's data directories use it to agree on the newest copy.
 //!
 //! A [`Rendezvous`] uses the peer port, its TLS settings and its handshake message (the hello),
-//! whose token field carries a status text. A member that has moved on to the real transport
-//! responds with its usual hello, so no member has to wait until its peers have seen its last
-//! status.
+//! whose token field carries a status text. A member that has closed its rendezvous and started the
+//! real transport responds with its usual hello. Its peers can tell from that hello that it has
+//! moved on (see [`PeerPhase`]), so it need not wait until they have seen its last status.
 //!
-//! With self-signed certificates, anyone can connect. A status is therefore only read from, and
-//! data only sent to, a URL that this process has dialed.
+//! With self-signed certificates, anyone can connect. This process therefore trusts a status, and
+//! sends data, only on connections that it has dialed itself. Incoming data is unverified.
 
 use std::io::{self, Read};
 use std::net::{SocketAddr, UdpSocket};
@@ -33,7 +34,8 @@ use super::{dial, endpoint, socket};
 use crate::error::StartError;
 use crate::identity::Identity;
 
-/// Precedes the status in a hello's token. No flag can produce it.
+/// Precedes the status in a hello's token. A real token comes from a command-line flag, which
+/// cannot contain a zero byte.
 const STATUS_PREFIX: &str = "\0status:";
 
 /// How long a transfer may make no progress.
@@ -63,9 +65,10 @@ pub struct RendezvousDialer(Arc<Shared>);
 struct Shared {
     limits: Limits,
     credentials: Credentials,
-    /// Signs the hellos, and is never a member's identity.
+    /// A throwaway identity that signs the hellos. The member later gets its own.
     identity: Identity,
     names: DnsCache,
+    /// The endpoints for outgoing IPv4 and IPv6 connections, where the host has the family.
     dialing: [Option<Endpoint>; 2],
     name: String,
     status: Mutex<String>,
@@ -193,6 +196,7 @@ impl RendezvousDialer {
         chunks: impl Iterator<Item = Vec<u8>> + Send + 'static,
     ) -> io::Result<()> {
         let dialed = self.0.dial(url).await;
+        // The peer's phase is not needed here.
         let (connection, _) = dialed.map_err(|error| io::Error::other(error.message))?;
         let (mut stream, runtime) = (connection.open_uni().await?, Handle::current());
         let sending = spawn_blocking(move || {
@@ -204,7 +208,7 @@ impl RendezvousDialer {
             io::Result::Ok(())
         });
         sending.await??;
-        // Closing first would discard what the peer has not read yet.
+        // Wait for the peer to close. Closing here would discard what it has not read yet.
         timeout(STALL_TIMEOUT, connection.closed()).await?;
         Ok(())
     }
@@ -236,6 +240,8 @@ impl Shared {
         Hello {
             protocol: Versions::PROTOCOL,
             formats: Versions::FORMATS,
+            // Only the token matters here. `run` would identify the process, and `founder` is the
+            // sender's identity.
             run: 0,
             token: format!("{STATUS_PREFIX}{status}"),
             cluster: None,
@@ -322,7 +328,8 @@ impl Shared {
                 (None, Some(_)) => PeerPhase::Initialized,
                 (None, None) => PeerPhase::Bootstrapping(Some(hello.token)),
             },
-            // An older release closes the connection before its hello has arrived.
+            // An older release refuses our status as a wrong token, and closes the connection
+            // before its own hello has arrived here.
             Err(Failure::RefusedByPeer(refusal)) if refusal.reason == Reason::Token => {
                 PeerPhase::Bootstrapping(None)
             }

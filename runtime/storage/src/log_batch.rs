@@ -9,14 +9,15 @@ use quorate_core::{Index, Instant, Replica};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The body length, the last log index and the checksum.
+/// A *frame* is an encoded batch. Its header has the body's length (4 bytes), the last log index
+/// (8) and a checksum (8), all little-endian. The index seeds the checksum, and so is covered too.
 const HEADER_BYTES: usize = 20;
 
 /// Far above what a member applies in one round. Bounds what a corrupt length can allocate.
 const BODY_BYTES_MAX: u64 = 1 << 30;
 
-/// Identifies a log entry. The stamp tells apart two logs that reused a term and an index, as
-/// after a lone member's directory was replaced by an older copy.
+/// Identifies a log entry. The stamp, its cluster time, tells apart two logs that reused a term and
+/// an index, as after a lone member's directory was replaced by an older copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LogPosition {
@@ -79,8 +80,9 @@ impl LogBatch {
         let cluster_time = raft.cluster_time(now);
         let entries = (after.index..store.applied().index.0).map(|before| {
             let entry = raft.entry(Index(before + 1))?;
-            // Date the entry by its age in cluster time. That clock never runs fast, so the result
-            // is never earlier than the true time, even for an entry that is applied late.
+            // The entry's time is now minus its age in cluster time, the clock of the stamps. That
+            // clock never runs fast, so the age is never too high, and the result is never earlier
+            // than the true time.
             let time = wall_clock.checked_sub(cluster_time.since(entry.stamp));
             Some((time.map_or(0, unix_millis), entry.redacted()))
         });

@@ -1,14 +1,18 @@
 //! Searches for a valid chain from a presented certificate to a trusted CA.
 //!
-//! The rules are those of Go's `crypto/x509`, which etcd uses; the `certificate_chains` gate
-//! compares the two. webpki's path validation does not fit: it ignores the restrictions on a
-//! trusted CA and the key usage of issuers, and refuses version 1 certificates, URI constraints and
-//! critical policies.
+//! The rules are those of Go's `crypto/x509`, which etcd uses; the interoperability test
+//! `certificate_chains` compares the two. webpki's path validation does not fit: it ignores the
+//! restrictions on a trusted CA and the key usage of issuers, and refuses version 1 certificates,
+//! URI constraints and critical policies.
 //!
 //! Any remote host can present a chain, so forged certificates must not make the search expensive.
 //! Issuer and subject names first select the certificates that could lie on a path. Signatures are
 //! then verified from the trusted CAs downward, so that no key is used before a trusted CA has
 //! vouched for it.
+//!
+//! For example, with the leaf L, the intermediate I and the trusted CA (*anchor*) R, the search
+//! verifies I with R's key, and only then L with I's. After each valid signature, it tries to build
+//! a path upward from L along the signatures verified so far, and checks the CAs' restrictions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,11 +51,12 @@ pub(super) struct Search<'a> {
     pub(super) now: UnixTime,
 }
 
-/// A certificate that may lie on a path, and the positions of the CAs that signed it and are
-/// themselves trusted or signed by a trusted CA, directly or not.
+/// A certificate that may lie on a path.
 struct Candidate<'a> {
     cert: &'a X509Certificate<'a>,
     is_trusted: bool,
+    /// The positions, among the candidates, of the CAs whose signature on it has been verified.
+    /// Each of them is *authentic*: trusted, or signed by an authentic CA.
     signers: Vec<usize>,
 }
 
@@ -60,7 +65,8 @@ struct SearchState<'a> {
     candidates: Vec<Candidate<'a>>,
     /// Starts with the end entity. Each certificate is signed by the next.
     path: Vec<&'a X509Certificate<'a>>,
-    /// The verdicts so far, by candidate and key. Renewed CAs share a key.
+    /// Whether a key has signed a candidate, for each pair tried so far. Renewed CA certificates
+    /// share a key, so this saves verifying the same signature again.
     verified: BTreeMap<(usize, &'a [u8]), bool>,
     mismatches_left: usize,
     signatures_left: usize,
@@ -68,7 +74,8 @@ struct SearchState<'a> {
     comparisons_left: usize,
     /// Why the first issuer that did sign was refused.
     refusal: Option<Error>,
-    /// Why a signature did not verify. This says less, since several CAs may share a name.
+    /// Why a signature did not verify. It is reported only without a `refusal`, since it may just
+    /// mean that another CA with the same name was tried.
     mismatch: Option<Error>,
 }
 
@@ -127,6 +134,7 @@ impl<'a> Search<'a> {
             names.insert(name);
             unvisited.extend(by_subject.remove(name).unwrap_or_default());
         }
+        // `names` now has every issuer name that is reachable. Pair each CA with `is_trusted`.
         let anchors = self.anchors.iter();
         let mut seen: BTreeSet<_> = anchors.clone().map(|ca| ca.as_raw()).collect();
         let intermediates = self.intermediates.iter();
@@ -145,8 +153,9 @@ impl<'a> Search<'a> {
 
     /// Verifies signatures from the trusted CAs downward, until they complete a valid chain.
     fn verify_from_anchors(&self, state: &mut SearchState<'a>) -> Result<bool, Error> {
-        // Pairs of an authentic issuer and a certificate that names it. The last is tried first, so
-        // a chain in the usual order needs no signature but its own.
+        // Pairs of an authentic issuer and a certificate that names it. The newest pair is tried
+        // first, so the search follows one chain down to the leaf before it verifies the signatures
+        // of another.
         let mut untried = Vec::new();
         for anchor in (0..state.candidates.len()).rev() {
             if state.candidates[anchor].is_trusted {
@@ -154,7 +163,8 @@ impl<'a> Search<'a> {
             }
         }
         while !untried.is_empty() {
-            // A second signer of the same certificate matters only if the first leads nowhere.
+            // Prefer a certificate without a verified signer. A second signer of the same
+            // certificate matters only if the first yields no valid chain.
             let is_new = |&(_, child): &(_, usize)| state.candidates[child].signers.is_empty();
             let next = untried.iter().rposition(is_new);
             let (issuer, child) = untried.remove(next.unwrap_or(untried.len() - 1));
@@ -162,6 +172,7 @@ impl<'a> Search<'a> {
                 continue;
             }
             state.candidates[child].signers.push(issuer);
+            // With its first signer, an intermediate becomes authentic, so its key may be used.
             if child != LEAF && state.candidates[child].signers.len() == 1 {
                 untried.extend(state.issuer_child_pairs(child));
             }
@@ -203,13 +214,15 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
+    /// Checks `ca` as an issuer with this many `intermediates` between it and the leaf.
     fn check_issuer(
         &self,
         ca: &X509Certificate<'_>,
         is_trusted: bool,
         intermediates: usize,
     ) -> Result<(), String> {
-        // A root may share its serial number with a certificate that it has revoked.
+        // Do not look up a self-issued root: its own revocation list may name another certificate
+        // that happens to have the root's serial number.
         if is_trusted && !is_self_issued(ca) && self.crls.is_trusted_cert_revoked(ca) {
             return Err("is revoked".to_owned());
         }

@@ -1,15 +1,16 @@
 //! `--wal-dir`: keeps the log on another disk.
 //!
-//! The log is in a subdirectory that is named after the disk ID, so that it is never mixed with
-//! etcd's log or another member's. The data directory's `wal` is a symbolic link to it, which tools
-//! and earlier releases follow without knowing the flag.
+//! The log is in a subdirectory that is named after the disk ID (which identifies the data
+//! directory), so that it is never mixed with etcd's log or another member's. The data directory's
+//! `wal` is a symbolic link to it, which tools and earlier releases follow without knowing the
+//! flag.
 //!
 //! A move survives a crash at any step, because `wal` always names a complete log, if it exists:
 //!
-//! 1. The link `wal.new` is created, which claims the subdirectory.
-//! 2. The log is copied there.
-//! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move.
-//! 4. `wal.new` becomes `wal`, and the old log is deleted.
+//! 1. The link `wal.new` is created, pointing at the subdirectory. This *claims* it: a later start
+//! knows that a log there is an unfinished copy, and may overwrite it. 2. The log is copied there.
+//! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move. 4. `wal.new` becomes
+//! `wal`, and the old log is deleted.
 //!
 //! For a move back into the data directory, `wal.new` is the copy itself.
 
@@ -101,6 +102,7 @@ impl DataDir {
             );
             return Err(StartError::io("use", &link, io::Error::other(problem)));
         }
+        // Record this directory as the log's owner, so that a copy of it can be recognized.
         if is_placed(&link) {
             let own = std::path::absolute(self.path()).map_err(failed)?;
             // A full disk must not stop the start.
@@ -147,10 +149,13 @@ impl DataDir {
             let is_empty = log_files(path).is_ok_and(|names| names.is_empty());
             path.canonicalize().ok().filter(|_| !is_empty)
         };
+        // `current` is the log that `wal` names, and `wanted` the one already in `target`.
         let current = if is_copy { None } else { log_in(&link) };
         let wanted = log_in(target);
         let is_in_place = current == wanted || current == wal_dir.canonicalize().ok();
-        if current.is_some() && is_in_place || current.is_none() && wanted.is_none() {
+        let needs_no_move = current.is_some() && is_in_place;
+        let has_no_log = current.is_none() && wanted.is_none();
+        if needs_no_move || has_no_log {
             return Ok(false);
         }
         let is_claimed = fs::read_link(&new).is_ok_and(|it| it == target);
@@ -176,7 +181,8 @@ impl DataDir {
             Os.sync_directory(self.path())?;
             copy_log(&link, target)
         };
-        // Earlier releases ignored the flag, so a directory that cannot be used is no error.
+        // Earlier releases ignored the flag, so a member may have run with a directory that cannot
+        // be used. It must still start after an upgrade, so only warn, and leave the log in place.
         let prepared = prepare().inspect_err(|error| {
             warn!(wal_dir = %wal_dir.display(), %error, "cannot move the log to --wal-dir");
             if current.is_some() {
@@ -201,6 +207,7 @@ impl DataDir {
 
     /// Steps 3 and 4 of a move: makes the copy the member's log.
     fn switch_to_copy(&self, wal_dir: &Path) -> io::Result<()> {
+        // There is no `wal.new` if `prepare_move` only had to replace the link.
         if self.path().join(NEW).symlink_metadata().is_ok() {
             match fs::rename(self.path().join(WAL), self.path().join(OLD)) {
                 Err(error) if error.kind() == ErrorKind::ResourceBusy => {
@@ -237,6 +244,7 @@ impl DataDir {
             Os.sync_directory(self.path())?;
         }
         if old.is_symlink() {
+            // Delete the log that the old link points to, unless it is also the current one.
             if link.exists() && old.exists() && link.canonicalize()? != old.canonicalize()? {
                 for name in log_files(&old)? {
                     fs::remove_file(old.join(name))?;
@@ -264,7 +272,8 @@ fn copy_log(from: &Path, to: &Path) -> io::Result<()> {
     unless_missing(fs::remove_dir_all(to))?;
     Os.make_directory(to)?;
     for name in log_files(from)? {
-        // Unlike `fs::copy`, this never shares blocks, whose first overwrite would need space.
+        // `fs::copy` may share blocks with the original. Overwriting those would allocate space,
+        // which defeats the preallocation of WAL segments, so copy the bytes.
         let mut copy = Os.open(&to.join(&name), Mode::CreateNew)?;
         for piece in fs::read(from.join(&name))?.chunks(COPY_BYTES) {
             copy.append(piece)?;

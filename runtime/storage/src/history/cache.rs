@@ -1,8 +1,9 @@
-//! Caches a summary of each history slice, and the most recently used *outlines*. An [`Outline`] is
-//! a decoded slice without its large values.
+//! Caches a summary of each history slice (a file of past events), and the most recently used
+//! *outlines*. An [`Outline`] is a decoded slice without its large values.
 //!
 //! Clients tend to read several keys or pages at one revision, and decoding a slice costs far more
-//! than searching it. A slice's ID determines its events on every member.
+//! than searching it. A slice's ID determines its events on every member, so the cache stays valid
+//! when a snapshot replaces the files.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,6 +33,7 @@ struct State {
 
 #[derive(Debug)]
 struct Summary {
+    /// Key ranges that cover all of the slice's events.
     spans: KeySpans,
     changes_ttl: bool,
 }
@@ -53,6 +55,7 @@ impl SliceCache {
             .is_none_or(|it| it.spans.overlaps(keys))
     }
 
+    /// Whether the slice may have an event that changes a TTL. True if it has no summary yet.
     pub(super) fn may_change_ttl(&self, id: SliceId) -> bool {
         self.lock()
             .summaries

@@ -11,7 +11,9 @@ const SPANS_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 64;
 
 /// A few inclusive key ranges, each as `[first, last]`, that together cover all keys of a slice.
-/// The sorted keys are split where two neighbors have the shortest common prefix.
+/// The sorted keys are split where two neighbors have the shortest common prefix. With two spans,
+/// `/leases/a`, `/leases/b`, `/pods/x` and `/pods/y` are split after `/leases/b`, so a read of
+/// `/nodes/` overlaps neither span.
 #[derive(Debug)]
 pub(super) struct KeySpans(Box<[[Box<[u8]>; 2]]>);
 
@@ -44,6 +46,7 @@ impl KeySpans {
     /// Whether any of the keys may be in `range`.
     pub(super) fn overlaps(&self, range: &KeyRange) -> bool {
         let start = truncated(&range.key);
+        // Two ranges overlap if one of them contains the start of the other.
         let has_start = |[first, last]: &[Box<[u8]>; 2]| (&**first..=&**last).contains(&start);
         self.0
             .iter()

@@ -1,4 +1,6 @@
-//! The table store in fjall.
+//! The table store, which holds the rows of the last checkpoint, implemented with the LSM tree
+//! library fjall. Each checkpoint is one *ingestion*: a bulk write of sorted rows into new table
+//! files. A *merge* is a compaction that the caller requests, on its own thread.
 //!
 //! Invariants:
 //! - There is one keyspace, created at formatting and never dropped, because fjall can lose a live
@@ -64,8 +66,9 @@ pub(super) struct Fjall {
 
 impl Fjall {
     pub(super) fn open(directory: &Path, compaction: Compaction) -> Result<Self, TablesError> {
-        // An earlier process or handle may have switched to a new manifest without syncing. Opening
-        // deletes the old one, and the caller may trim the log that only the new one covers.
+        // An earlier process or handle may have switched to a new manifest without syncing. Sync it
+        // now: opening deletes the old manifest, and the caller may then trim WAL entries whose
+        // changes only the new one has. A power loss must not undo the switch.
         let keyspace = directory.join("keyspaces").join(STATE_DIRECTORY);
         unless_missing(Os.sync_directory(&keyspace))?;
         let database = Database::builder(directory)
@@ -138,6 +141,8 @@ impl Rows for Fjall {
     fn start_merge(&mut self, kind: MergeKind) -> Result<(), TablesError> {
         let state = self.state.clone();
         let tracker = self.database.supervisor.snapshot_tracker.clone();
+        // Overwritten rows below this sequence number are dropped. A purge drops them all, and has
+        // no open views. Other merges keep those that a view may still read.
         let gc_below_seqno = match kind {
             MergeKind::Purge => u64::MAX,
             MergeKind::Full | MergeKind::CatchUp => tracker.get_seqno_safe_to_gc(),
@@ -173,6 +178,7 @@ impl Rows for Fjall {
 
     fn is_poisoned(&self) -> bool {
         // The journal is empty, so this writes nothing.
+        // `persist` serves as a probe: it fails if the database is poisoned.
         self.database.persist(PersistMode::Buffer).is_err()
     }
 
