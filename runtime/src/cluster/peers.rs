@@ -152,6 +152,7 @@ impl Peers {
         record: &BootstrapRecord,
         arrival: Arrival,
     ) {
+        // After a restart, recreate the protocol's state as completed (`born`) with our record.
         let mut bootstrap = self.responder.take().unwrap_or_else(|| {
             let (token, me) = (record.token.clone(), self.options.me.clone());
             let names = [me.name.clone()].into();
@@ -171,6 +172,7 @@ impl Peers {
             match output {
                 BootstrapOutput::Send { to, confirmation } => self.confirm(to, confirmation),
                 BootstrapOutput::Error(error) => error!("{error}"),
+                // This reports that the bootstrap is complete, which is already known here.
                 BootstrapOutput::Born(_) => {}
                 BootstrapOutput::Persist(_) => unreachable!("the record is final after bootstrap"),
             }

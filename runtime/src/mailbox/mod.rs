@@ -41,10 +41,12 @@ pub(crate) struct Shared {
     pub(crate) id: NodeId,
     pub(crate) bootstrap: BootstrapRecord,
     pub(crate) metrics: Arc<Metrics>,
+    /// The number of events that a v2 watch may have unread.
     pub(crate) watch_credit: u32,
     /// The users and roles as of this member's applied index.
     pub(crate) auth: ArcSwap<Auth>,
-    /// Cleared after `auth` has caught up with it.
+    /// The users and roles at the end of the log that was recovered at startup. Cleared after
+    /// `auth` has caught up with them.
     pub(crate) recovered_auth: ArcSwapOption<RecoveredAuth>,
     /// The applied membership.
     pub(crate) membership: ArcSwap<Membership>,
@@ -52,9 +54,12 @@ pub(crate) struct Shared {
     pub(crate) is_removed: AtomicBool,
     pub(crate) space: space::SpaceState,
     pub(crate) v3: v3::V3Shared,
+    /// The wall-clock times of log entries.
     pub(crate) times: times::SharedTimes,
+    /// The watches' unread events, whose memory counts against their clients.
     pub(crate) backlogs: unread::Backlogs,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
+    /// Why this member currently sends clients to other members (*steps aside*), if it does.
     pub(crate) impairment: watch::Sender<Option<Impairment>>,
     pub(crate) corruption: watch::Sender<Alarm>,
     pub(crate) request_timeout: Duration,
@@ -138,11 +143,14 @@ pub(crate) enum Mail {
 
 /// A message to the driver's [`HashCheck`](quorate_core::hash_check::HashCheck).
 pub(crate) enum HashCheckMail {
+    /// Begins a comparison at the applied index.
     Start,
+    /// Sets the interval between comparisons. `done` is signaled once the current one has finished.
     Schedule {
         interval: Option<Duration>,
         done: oneshot::Sender<()>,
     },
+    /// Clears the `CORRUPT` alarm.
     Disarm {
         member: Option<NodeId>,
         done: oneshot::Sender<()>,
@@ -150,8 +158,8 @@ pub(crate) enum HashCheckMail {
 }
 
 impl Mail {
-    /// How soon this request or new watch fails if the member steps aside, so that its client tries
-    /// another member. Other mail has no client, and gets `Immediate`.
+    /// How soon this request or new watch fails if the member cannot keep up, so that its client
+    /// tries another member. Other mail has no client, and gets `Immediate`.
     pub(crate) const fn failover(&self) -> Failover {
         if let Self::Propose { failover, .. }
         | Self::Read { failover, .. }

@@ -1,7 +1,7 @@
 //! The client's end of a v2 watch: an event stream with flow control.
 //!
-//! A watch has *credit* for a number of events. The driver spends it as it sends them, and the
-//! [`Watcher`] returns it as they are read.
+//! A watch has *credit* for a number of events. The *driver*, the member's event loop, spends it as
+//! it sends them, and the [`Watcher`] returns it as they are read.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use crate::mailbox::unread::{Backlog, BacklogReader, Unread, UnreadMeter};
 use crate::mailbox::{Mail, Shared};
 
-/// An event uses one credit, plus one for each this many bytes that it carries.
+/// An event uses one credit, plus one more for every `CREDIT_BYTES` bytes that it carries.
 pub(crate) const CREDIT_BYTES: Option<NonZeroUsize> = Policy::WATCH_CREDIT_BYTES;
 
 /// An event, shared by all the watchers that receive it in one delivery.
@@ -71,7 +71,8 @@ pub enum WatchItem {
     End(WatchEnd),
 }
 
-/// An item and, if its memory is charged to the client, the guard that counts it.
+/// An item and, if its memory counts against the client's limit, a guard: it counts as unread until
+/// the guard is dropped.
 pub(crate) type QueuedItem = (WatchItem, Option<Unread>);
 
 /// How a watch ended.
@@ -134,6 +135,7 @@ impl Watcher {
 
     /// Like [`Watcher::next`], for manual `Stream` and `Body` implementations.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchItem>> {
+        // The caller is done with the previous item, so stop counting its memory.
         self.backlog.current = None;
         let (item, unread) = ready!(self.events.poll_recv(context)).unzip();
         self.backlog.current = unread.flatten();
@@ -148,7 +150,8 @@ impl Watcher {
         self.backlog.set_meter(meter);
     }
 
-    /// Cancels the watch, but counts its last item as unread until `encoded` is dropped.
+    /// Cancels the watch, and returns `encoded`, the response made from its last item. That item's
+    /// memory counts against the client until the returned bytes are dropped.
     #[must_use]
     pub fn finish(mut self, encoded: Bytes) -> Bytes {
         struct Metered<T> {

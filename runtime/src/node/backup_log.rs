@@ -67,7 +67,8 @@ impl Node {
     pub async fn backup_log(&self, after: LogPosition) -> Result<LogPage, RequestError> {
         let queue_permit = self.shared.v3.queued_scans.try_acquire();
         let _queue_permit = queue_permit.or(Err(RequestError::Busy))?;
-        // In a task, so that a caller that is no longer polled cannot keep a permit.
+        // Wait for the permit to read in a separate task: a caller that is no longer polled could
+        // be granted one, and never release it.
         let (node, mut task) = (self.clone(), JoinSet::new());
         task.spawn(async move { node.read_backup_log(after).await });
         match timeout(self.shared.request_timeout, task.join_next()).await {
@@ -80,8 +81,8 @@ impl Node {
         let slot = Arc::clone(&self.shared.v3.backup_reads)
             .acquire_owned()
             .await;
-        // By the time the driver runs this closure, it has queued all applied entries for the
-        // backup log, so the read below finds them.
+        // By the time the driver (the member's event loop) runs this closure, it has queued all
+        // applied entries for the backup log, so the read below finds them.
         let applied = self.inspect(|replica, _| LogPosition::applied(replica.store()));
         let applied = applied.await?;
         if after.index >= applied.index {
@@ -133,9 +134,9 @@ impl Node {
     }
 }
 
-/// Replaces the times of retained entries with those in the timeline, which history queries also
-/// use. A follower may have applied the entries before it learned of a new leader's clock, or of a
-/// step in that clock.
+/// Replaces the times of retained entries with those in the timeline, the record of the leaders'
+/// wall clocks that history queries also use. The retained times may be off: a follower may have
+/// applied the entries before it learned of a new leader's clock, or of a jump in that clock.
 fn correct_times(frames: Vec<u8>, timeline: &Timeline) -> Vec<u8> {
     let (mut rest, mut redated) = (&frames[..], Vec::with_capacity(frames.len()));
     loop {
@@ -157,11 +158,14 @@ fn batch_from_raft_log(replica: &Replica, now: Instant, after: LogPosition) -> O
     if store.applied().index.0.saturating_sub(after.index) > RECENT_ENTRIES_MAX {
         return None;
     }
+    // If the entry at `after` is no longer in the log, a batch is possible only if the log starts
+    // right after it. The log's start then gives its term, and the caller its stamp.
     let after = match raft.entry(Index(after.index)) {
         Some(entry) => LogPosition::of(entry),
         None => LogPosition::new(after.index, raft.log_start().term.0, after.stamp),
     };
     let mut batch = LogBatch::applied(replica, now, SystemTime::now(), after)?;
+    // While a large removal is still being recorded in history, the hash describes no log index.
     batch.hash = (!store.has_backlog()).then(|| store.redacted_hash());
     let bytes: usize = batch.entries.iter().map(|(_, entry)| entry.weight()).sum();
     (bytes <= RECENT_BYTES_MAX).then_some(batch)

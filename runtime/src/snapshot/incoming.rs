@@ -1,4 +1,7 @@
 //! Receives snapshots from peers: carries the frames of a stream to a builder thread.
+//!
+//! The builder writes and verifies the snapshot's files. If the stream breaks, the builder is kept
+//! for a while, so that the sender can resume on a new stream. [`Incoming`] makes the decisions.
 
 use std::fmt;
 use std::io;
@@ -102,6 +105,8 @@ impl Receiver {
         };
         let (reply, job) = self.handle_header(header).await?;
         let Some(job) = job else {
+            // No frames follow. The text is logged only if the reply is a refusal other than
+            // `Busy`.
             return Ok((reply, "snapshot header is invalid".to_owned()));
         };
         let result = match write_reply(write, &reply).await {
@@ -140,6 +145,7 @@ impl Receiver {
             Next::End => return Ok((reply, None)),
             Next::Build(header) => self.spawn_builder(header),
             Next::Resume(job) => {
+                // This is the `BuildJob` that `suspend` gave to `Incoming` as a `Box<dyn Any>`.
                 let job = job.and_then(|job| job.downcast().ok()).map(|job| *job);
                 job.ok_or_else(|| io::Error::other("member is stopping"))
             }
@@ -158,7 +164,8 @@ impl Receiver {
         let builder = thread::Builder::new().name("quorate-build".to_owned());
         builder.spawn(move || {
             background::lower_priority(NICE_STEPS);
-            // Two closures share the sender: one checks for a receiver, and the other uses it up.
+            // Two closures share `done`: one checks that the `BuildJob` still exists, and the other
+            // consumes `done` to send the result.
             let done = std::cell::RefCell::new(Some(done));
             let is_wanted = || done.borrow().as_ref().is_some_and(|it| !it.is_closed());
             let mut pace = Pace::start();

@@ -28,7 +28,8 @@ const FRAMES_AHEAD: usize = 4;
 /// How long to wait for the reason after the receiver has stopped reading.
 const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause after a checkpoint could not be read, in which its files are repaired or rewritten.
+/// The pause before reporting that the checkpoint could not be read. It gives the checkpoint thread
+/// time to repair or rewrite its files, before Raft requests another snapshot.
 const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 
 const ABORT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -74,7 +75,8 @@ struct Transfer<'a> {
     clock: Clock,
 }
 
-/// Sends `source`. Returns whether the receiver has verified it.
+/// Sends `source`, a checkpoint that is kept readable for this. Returns whether the receiver has
+/// verified it. `lookup` finds values in memory, which saves reading them from the disk.
 pub(crate) async fn send(
     source: Arc<SnapshotSource>,
     lookup: Arc<SharedLookup>,
@@ -122,10 +124,12 @@ pub(crate) async fn send(
             sleep(pause).await;
         } else if let SendStep::Finish { delivered, pause } = step {
             if delivered {
+                // `clock` started with this transfer.
                 let took = Duration::from_nanos(clock.now().0);
                 info!(peer, %last, ?took, "snapshot delivered");
             }
-            // Release the snapshot before the pause: its view of the tables blocks compaction.
+            // Release the snapshot before the pause: it keeps the tables' old rows from being
+            // freed.
             drop(transfer);
             sleep(pause).await;
             return delivered;
@@ -177,7 +181,7 @@ impl Transfer<'_> {
         write: &mut (impl AsyncWrite + Unpin),
     ) -> Result<SnapshotReply, StreamError> {
         let mut frames = read_ahead(Arc::clone(&self.source), Arc::clone(&self.lookup), framer);
-        // One future throughout, so that a partly read reply is not lost.
+        // Poll the same future in every iteration. A new one would lose a partly read reply.
         let mut reply = pin!(reply(read));
         loop {
             let frame = tokio::select! {
@@ -235,7 +239,7 @@ fn read_ahead(
         let (mut reader, mut pace) = (FrameReader::new(source, framer), Pace::start());
         while let Some(frame) = reader.next_frame(&*lookup) {
             let frame = frame.map(|frame| codec::encode_snapshot(&frame));
-            // The attempt has ended.
+            // Sending fails once the stream has ended and dropped the channel.
             if sender.blocking_send(frame).is_err() {
                 return;
             }

@@ -40,8 +40,8 @@ const INCOMING_BYTES_ALL: u64 = 4 << 20;
 /// The initial round-trip estimate, for a data center. With the default of 333 ms, a lost first
 /// packet would be retransmitted late.
 const INITIAL_ROUND_TRIP_MILLIS: u64 = 20;
-/// Time for a removed member to verify this member's hello, without which it would not believe
-/// the refusal that follows.
+/// How long to keep a connection open so that the peer can read this member's hello. A removed
+/// member needs that: it believes the refusal that follows only from an authenticated member.
 const HELLO_DELIVERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The only supported QUIC version: RFC 9000.
 const QUIC_VERSION: u32 = 1;
@@ -139,8 +139,9 @@ pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
 /// An unauthenticated connection within the limit.
 struct Admitted {
     incoming: Incoming,
+    /// Completes if a later connection takes this one's place.
     evicted: oneshot::Receiver<()>,
-    /// `None` until an evicted connection has released its permit.
+    /// `None` if this connection has evicted another, and must wait for that one's permit.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -198,8 +199,8 @@ async fn serve(network: Arc<Network>, admitted: Admitted) {
                 drop(promoted);
             });
         }
-        // Any host that knows a member's name can get this far, so this connection stays on the
-        // handshake thread.
+        // The peer has a member's name but not its key. Any host can get this far, so the
+        // connection is not promoted to the thread that serves the members.
         Ok(Some((link, _))) => link.run().await,
         Ok(None) => {}
         Err(failure) => {
@@ -231,8 +232,9 @@ async fn accept(
         join::respond(network, &connection, hello.founder).await?;
         return Ok(None);
     }
+    let dialed = false;
     let register =
-        |peer| network.register(connection.clone(), peer, &hello, &own, challenge, false);
+        |peer| network.register(connection.clone(), peer, &hello, &own, challenge, dialed);
     let result = network
         .check_hello(&hello, challenge, None)
         .and_then(register);
@@ -254,6 +256,7 @@ async fn handshake(
     let connection = connecting.await?;
     let mut guard = HelloTimeoutGuard(Some(connection.clone()));
     let result = hello::exchange(&connection, Role::Acceptor, own, &network.identity).await;
+    // The exchange has ended in time, so disarm the guard.
     guard.0 = None;
     let hello = result.inspect_err(|failure| close(&connection, failure))?;
     Ok((connection, hello, promotion))

@@ -28,7 +28,7 @@ const PROTOCOL_REMINDERS: u8 = 2;
 /// The first version whose members compare state hashes.
 const PROTOCOL_HASHES: u8 = 3;
 
-/// The first version whose members exchange the times of history.
+/// The first version whose members exchange the wall-clock times of log entries.
 const PROTOCOL_TIMES: u8 = 4;
 
 /// The first version whose members can decode a follower's priority to lead.
@@ -38,6 +38,7 @@ const PROTOCOL_PRIORITIES: u8 = 5;
 const HELLO_BYTES_MAX: usize = 64 << 10;
 
 const SIGNATURE_BYTES: usize = 64;
+/// Starts the signed bytes, so that the signature is valid for nothing but a hello.
 const DOMAIN: &[u8] = b"quorate/1 hello\0";
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-quorate-hello";
 const EXPORTER_BYTES: usize = 32;
@@ -54,18 +55,22 @@ pub(super) struct Hello {
     pub(super) run: u64,
     /// `--initial-cluster-token`.
     pub(super) token: String,
-    /// The hash of its bootstrap record, once it is initialized.
+    /// Identifies the sender's cluster: the hash of the record of its initial members. `None` until
+    /// the sender has bootstrapped or joined.
     pub(super) cluster: Option<u128>,
-    /// The sender's name, peer URLs, disk ID and public key.
+    /// The sender's name, peer URLs, disk ID and public key. Despite the field's name, the sender
+    /// need not be an initial member.
     pub(super) founder: MemberIdentity,
-    /// The name of the member being dialed, so that a wrong URL cannot displace a good connection.
+    /// The name of the member being dialed. If a wrong URL leads to another member, that one
+    /// refuses the connection, instead of letting it replace its working one to the sender.
     pub(super) to: Option<String>,
     /// Encoded after the other fields. Members that know only format 1 neither send nor read it.
     #[serde(skip)]
     pub(super) extension: Option<Extension>,
 }
 
-/// The part of the hello that came with membership changes. Its sender accepts a priority stream.
+/// The fields that were added to the hello to support membership changes. Their presence also shows
+/// that the sender accepts the separate stream for heartbeats and votes (see `link`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Extension {
     /// The sender's ID, once it is initialized.
@@ -138,6 +143,7 @@ impl Versions {
         }
     }
 
+    /// Fails unless the peer's range, `self`, overlaps this member's `own`.
     pub(super) fn check(self, description: &str, own: Self) -> Result<(), Failure> {
         if self.lowest <= own.highest && own.lowest <= self.highest {
             return Ok(());
@@ -243,6 +249,7 @@ async fn read(
     role: Role,
     stream: &mut RecvStream,
 ) -> Result<Hello, Failure> {
+    // The stream kind (1 byte) and the length (4 bytes).
     let mut header = [0; 5];
     stream.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;

@@ -1,4 +1,7 @@
 //! The state that a member's driver (its event loop) and storage workers share, and their messages.
+//!
+//! A *checkpoint* saves the applied state in the *tables*, and past events in history files called
+//! *slices*. A *purge* erases history from the disk, on an operator's request.
 
 use std::fmt;
 use std::sync::Arc;
@@ -88,8 +91,9 @@ pub enum Report {
 pub struct Links {
     /// Delivers a message. It must not block.
     pub send: Box<dyn Fn(Report) + Send + Sync>,
-    /// Reads values from the store in memory, from any thread. Without it, garbage collections of
-    /// the value files have no thread of their own.
+    /// Reads values from the store in memory, from any thread. A garbage collection of the value
+    /// files needs it to run on its own thread. Without it, as in the simulator, the caller steps
+    /// the collection.
     pub lookup: Option<Arc<SharedLookup>>,
     /// The member's metrics.
     pub metrics: Arc<Metrics>,
@@ -113,6 +117,7 @@ pub struct Shared {
     pub purge_error: ArcSwapOption<String>,
     /// The number of the last defragmentation that has ended, and its result.
     pub defragmented: ArcSwap<(u64, Result<(), String>)>,
+    /// The number of defragmentations requested so far.
     defragmentations: AtomicU64,
     pub(crate) links: Links,
 }

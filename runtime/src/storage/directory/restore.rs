@@ -4,8 +4,9 @@
 //!
 //! - Its cluster token includes the backup's checksum, so it forms a cluster only with members that
 //!   hold the same state.
-//! - The upper half of its disk ID is the index at which it proposes to continue. Bootstrap makes
-//!   all members agree on the disk IDs, and they continue at the highest proposal.
+//! - The upper half of its disk ID (the 128-bit ID of its data directory) is the v2 index at which
+//!   it proposes to continue. Bootstrap makes all members agree on the disk IDs, and they continue
+//!   at the highest proposal: with 1000, 1200 and 1100, all three start at 1200.
 //!
 //! Until then the file `pending-restore` takes the place of `version`, so that a release without
 //! these rules refuses the directory.
@@ -160,7 +161,7 @@ impl DataDir {
             return Ok(());
         }
         let Restored { options, .. } = self.load(RESTORED)?;
-        // The upper half of each disk ID is that member's proposal.
+        // `founders` are the initial members. The upper half of each disk ID is one's proposal.
         let proposals = bootstrap
             .founders
             .iter()
@@ -194,6 +195,7 @@ impl DataDir {
     ) -> Result<(), Box<dyn Error>> {
         self.sync_ancestors()?;
         let mut identity = Identity::generate();
+        // The proposed index goes in the upper 64 bits. The lower 64 stay random.
         identity.disk = DiskId(u128::from(options.new_index) << 64 | identity.disk.0 >> 64);
         let limits = WalLimits {
             segment_bytes: SEGMENT_BYTES,
@@ -213,11 +215,13 @@ impl DataDir {
             .ingest(rows.flatten().map(put))
             .map_err(|error| failed(error.what))?;
         outcome?;
+        // Add the rows that are known only after all records.
         let rows = builder.finish();
         let head = rows[0].clone();
         tables
             .ingest(rows.into_iter().map(put))
             .map_err(|error| failed(error.what))?;
+        // Loading the store verifies it.
         load(&tables).map_err(failed)?;
         drop(tables);
         options.checksum = checksum();

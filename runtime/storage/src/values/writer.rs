@@ -1,4 +1,7 @@
-//! Writes new value files.
+//! Writes new value files, which store each large value once for all rows and events that have it.
+//!
+//! A file is written under a temporary name: first its values, then the list of them. It is then
+//! synced, renamed, and added to the in-memory index of [`Values`].
 
 use std::collections::HashSet;
 use std::io;
@@ -75,6 +78,8 @@ impl Writer {
     /// Adds a value, unless it is stored already.
     pub(crate) fn add(&mut self, reference: ValueRef, value: &[u8]) {
         let is_open = |open: &OpenFile| open.ids.contains(&reference.id);
+        // If a finished file has the value, `retain` also keeps a garbage collection from deleting
+        // it.
         if !self.open.as_ref().is_some_and(is_open) && !self.values.retain(reference.id) {
             self.append(reference, value);
         }
@@ -151,7 +156,7 @@ impl OpenFile {
     fn create(values: &Values) -> io::Result<Self> {
         let disk = &values.disk;
         if values.lock().files.is_empty() || !disk.exists(&values.directory)? {
-            // If the tables are gone, they must not come back as an empty directory.
+            // Fail if the tables' directory is gone. `make_directory` must not recreate it empty.
             let tables = values.directory.parent().unwrap_or(&values.directory);
             disk.metadata(tables)?;
             disk.make_directory(&values.directory)?;
@@ -175,7 +180,8 @@ impl OpenFile {
 
 impl Drop for OpenFile {
     fn drop(&mut self) {
-        // A finished file has been renamed. The next start removes any other.
+        // A finished file has been renamed, so this does not affect it. If removing an unfinished
+        // one fails, the next start removes it.
         let _ = self.disk.remove_file(&self.path);
     }
 }

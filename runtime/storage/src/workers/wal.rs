@@ -184,7 +184,8 @@ impl WalWriter {
         }
     }
 
-    /// Erases the entries before `below` from the disk, for the purge of history at `index`.
+    /// The WAL's part in a purge of history, which erases the entries through `index` from the
+    /// disk. See [`Wal::purge`].
     fn purge(&mut self, index: Index, below: Index) -> Result<(), String> {
         let result = self.log.purge(index, below).map_err(|e| e.to_string())?;
         self.shared.notify(Input::LogPurged { index, result });
