@@ -1,4 +1,8 @@
 //! Chooses the membership changes that the operator requests (M1 to M7).
+//!
+//! The *operator* is the simulated client that changes the membership, and the `Roster` is the
+//! simulator's record of the true membership. A *claim* is the request with which a new machine
+//! binds its name and disk to a member ID that was added for it.
 
 use quorate_core::membership::{Identity, MembershipChange};
 use quorate_core::{DiskId, NodeId};
@@ -49,6 +53,8 @@ impl Operator {
             .find(|(_, member)| member.identity.is_none())
             .map(|&(&id, _)| id);
         let mut peer_urls = self.unique_urls();
+        // The number selects a kind of mistake. If an arm's other conditions do not hold, it falls
+        // through to a later arm with the same number, or to the last one.
         match (draw.below(12), unstarted, &info.identity) {
             // A claim with the name or the disk of another member.
             (0..4, Some(id), Some(existing)) => {
@@ -100,6 +106,7 @@ impl Operator {
                 }
             }
             _ => {
+                // Give `other` a URL of `member`, which is invalid unless they are the same.
                 peer_urls.extend(info.peer_urls.first().cloned());
                 MembershipChange::UpdateUrls {
                     id: other,
@@ -123,6 +130,7 @@ impl Operator {
             && members.len() < MEMBERS_MAX
             && draw.percent(75)
         {
+            // Some added machines stay off until the random faults end.
             roster.machines[node_index].is_held_back = draw.percent(15);
             return self.addition(roster, node_index, draw.percent(30));
         }
@@ -131,6 +139,7 @@ impl Operator {
         match draw.below(4) {
             // A wiped disk claims the ID of its predecessor.
             0 => roster.claim(node_index, DiskId(draw.next_u64().into())),
+            // Add an ID that has already joined, as a learner.
             1 => self.addition(roster, node_index, true),
             _ => MembershipChange::UpdateUrls {
                 id: roster.ids[node_index],

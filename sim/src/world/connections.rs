@@ -5,6 +5,12 @@
 //! its own. The connection of a removed member stays open, so that the replica must ignore it too.
 //!
 //! * **I1.** A peer is refused as removed only if its removal is committed.
+//!
+//! Two rosters appear here: `Connections::roster` is core's, one per process, and
+//! `Transport::roster` is the simulator's record of the true membership. A replica's *peer
+//! directory* lists the members that it knows, and the cluster secret. A peer that is not in the
+//! directory yet can be admitted by proving that it knows the secret. An *incarnation* is the
+//! number of a node's process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -134,6 +140,7 @@ impl Transport<'_> {
         self.update_roster(to);
         let incarnation = self.nodes[from].incarnation;
         let link = self.hosts[to].connections.admitted[from];
+        // Unless this process of `from` is admitted already, `admit` runs the handshake now.
         if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
             return Ok(false);
         }
@@ -180,7 +187,8 @@ impl Transport<'_> {
         let secret = self.hosts[from].connections.directory.secret;
         let incarnation = self.nodes[from].incarnation;
         let connections = &mut self.hosts[to].connections;
-        // Stands in for the MAC in a hello: the secret and the identity that it was made from.
+        // A real hello proves knowledge of the secret with a MAC over the sender's identity. Here
+        // the proof is that pair itself, and verifying it is a comparison.
         let voucher = secret.map(|secret| (secret, id));
         let is_vouched = |secret, id: &PeerId| voucher == Some((secret, *id));
         match connections.roster.admit(&hello, is_vouched).peer {

@@ -66,8 +66,9 @@ impl Context {
             .line(self.now, self.trace.steps(), node_indexes, text);
     }
 
-    /// Decides whether `fault` occurs, as the plan says or else by `draw`, and records it if so. At
-    /// full intensity, its probability is `percent`.
+    /// Decides whether `fault` occurs, and records it if so. A run that replays a saved *plan*
+    /// looks that up under `place` and `count`, the number of this opportunity there. Other runs
+    /// use `draw`, with a probability of `percent` scaled by the fault's intensity in this run.
     pub(super) fn injects(
         &mut self,
         fault: Fault,

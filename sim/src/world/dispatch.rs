@@ -1,4 +1,8 @@
 //! Routes each event to its handler.
+//!
+//! In an [`Event`], `seat` is a node index, `letter` is one attempt of a client's request, and
+//! `incarnation` is the number of the node's process. A run has a *fault phase*, with random
+//! faults, and then a *heal phase*, which checks that the cluster recovers.
 
 use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::replica::Input;
@@ -16,6 +20,7 @@ use crate::world::requests::Failure;
 impl Simulation {
     /// Handles one event. [`Event`] explains the released names of its variants and fields.
     pub(super) fn handle(&mut self, event: Event) -> Verdict {
+        // Drop the events of a process that has ended.
         if let (Some(node), Some(incarnation)) = (event.node_index(), incarnation_of(&event))
             && !self.nodes.is_current_process(node, incarnation)
         {
@@ -77,6 +82,7 @@ impl Simulation {
                 self.on_crash_in_recovery(node, incarnation);
                 Ok(())
             }
+            // A crash at a time that an earlier fault injection chose.
             Event::Burn {
                 seat: node,
                 incarnation,
@@ -86,6 +92,7 @@ impl Simulation {
                 }
                 Ok(())
             }
+            // The time allowed for a graceful shutdown is over.
             Event::Stopped {
                 seat: node,
                 incarnation,
@@ -99,6 +106,8 @@ impl Simulation {
             }
             Event::Strike { fault, count } => self.inject(fault, count),
             Event::KillLeader { count } => self.kill_leader(count),
+            // A temporarily full disk has space again. In the heal phase, the scenarios control
+            // that.
             Event::Unfull { seat: node } => {
                 if self.heal.is_none() {
                     self.nodes[node].disk.borrow_mut().set_full(false);
@@ -146,12 +155,14 @@ impl Simulation {
                 stream,
                 watch,
             } => self.request_progress(client, stream, watch),
+            // Checks on copies of the disks, which do not affect the run.
             Event::Fork { count } => {
                 power_cuts::schedule_check(&mut self.ctx, count + 1);
                 self.auditor().check_power_cut(count)?;
                 self.auditor().check_forced_recovery(count)
             }
             Event::Heal => self.end_fault_phase(),
+            // The run ends without a heal phase.
             Event::Cut => {
                 self.finished = true;
                 Ok(())
@@ -164,6 +175,8 @@ impl Simulation {
         if self.ctx.options.has_churn() && self.heal.is_none() {
             self.run_operator()?;
         }
+        // Purges need format 4, which a cluster of format 3 activates only at the operator's
+        // request.
         let format = self.roster.committed.format();
         if format == ClusterFormat::V3 && self.ctx.is_fault_phase() && self.ctx.options.purges() {
             let change = MembershipChange::RaiseFormat {
@@ -177,7 +190,8 @@ impl Simulation {
         if self.heal.is_none() && self.checks.is_enabled() {
             self.inspection().run()?;
         }
-        // Schedule the event regardless, so that checking does not change the run.
+        // Schedule the next round even if the checks are off, so that the run has the same events
+        // with and without them.
         self.ctx
             .schedule(self.ctx.timeout_max() / 4, Event::Watchdog);
         Ok(())
@@ -205,7 +219,8 @@ impl Simulation {
         self.heal = Some(Heal::begin(&mut Cluster::new(self)));
         self.ctx.schedule_now(Event::Tick);
         self.end_sessions()?;
-        // The running members get production's limits.
+        // A seed may have lowered the limits that delay or refuse requests. The heal phase's
+        // deadlines assume production's, so restore those.
         for node_index in self.nodes.running() {
             let policy = self.policy(node_index);
             self.step_replica(node_index, Input::SetPolicy(policy))?;

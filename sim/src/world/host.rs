@@ -1,5 +1,8 @@
 //! The state machines that the runtime drives beside a replica: for peer admission, snapshots, disk
 //! space and the comparison of state hashes.
+//!
+//! A *slice* is one file of history. A process's *receiver* is its state machine for incoming
+//! snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops;

@@ -1,4 +1,8 @@
 //! The nodes of a run, and the operations that do not poll their replicas.
+//!
+//! A replica takes inputs at any time, but produces outputs only when it is *polled*. A node's
+//! *incarnation* is the number of its process. `ctx.now` is true time, and `local` is what the
+//! node's own clock reads.
 
 use std::mem;
 use std::ops::{Deref, DerefMut};
@@ -106,7 +110,8 @@ impl Nodes {
             .collect()
     }
 
-    /// The staleness that a member reports.
+    /// The time since a member last heard from its leader or, as leader, from a quorum. It reports
+    /// that as its staleness.
     pub(super) fn staleness(&self, now: Time, node_index: usize) -> Option<Duration> {
         let node = &self[node_index];
         let raft = node.process()?.replica.raft();
@@ -132,8 +137,11 @@ impl Nodes {
         process.replica.handle_input_for(local, input, failover);
     }
 
-    /// A leader may append the entry that activates a new cluster format on any input. This feeds
-    /// it a `Deadline` first, so that the checkers do not attribute that entry to the next input.
+    /// Gives a leader the chance to activate a newer cluster format, if its software supports one.
+    ///
+    /// A leader may append the activating entry on any input, and the checkers would take that
+    /// entry for an effect of the input. An extra `Deadline` input beforehand makes the leader
+    /// append it separately.
     pub(super) fn allow_activation(&mut self, ctx: &Context, node_index: usize) {
         let local = self[node_index].clock.read(ctx.now);
         let supported = self.versions[node_index].running.automatic();
@@ -192,8 +200,9 @@ impl Nodes {
         latency(node.latency_model(), &mut site, &mut draw)
     }
 
-    /// With a probability of `percent`, schedules a crash (P2) within `latency`. `stream`
-    /// selects the random stream.
+    /// May schedule a crash (P2) within `latency`, that is, during the disk job that has just
+    /// begun. The probability is `percent` at the fault's full intensity. `stream` separates the
+    /// random numbers of different kinds of job.
     pub(super) fn arm_crash_within(
         &self,
         ctx: &mut Context,
@@ -212,8 +221,9 @@ impl Nodes {
         }
     }
 
-    /// A watch's *credit* limits the events that it may be sent. Simulated clients count one unit
-    /// per event, but a large event costs more, so this grants the watch the difference.
+    /// A watch's *credit* limits the events that it may be sent. Simulated clients give back one
+    /// unit per event, but a large event costs more, so this grants the watch the difference: 2
+    /// units for an event that costs 3.
     pub(super) fn refund_credit(
         &mut self,
         ctx: &Context,

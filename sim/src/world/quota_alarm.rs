@@ -41,13 +41,16 @@ impl CheckedAlarm {
             self.alarm.on_size(live_bytes, Some(quota));
             self.alarm.on_refusal();
             self.last_refusal = Some(live_bytes);
-            // An empty store has nothing to delete.
+            // A refusal must raise the alarm, except in an empty store, where no delete could clear
+            // it.
             return self.check(self.alarm.is_raised() || live_bytes == 0, live_bytes);
         }
         Ok(())
     }
 
-    /// Gives the alarm the size of the live data after a poll.
+    /// Gives the alarm the size of the live data after a poll. The alarm must be raised above the
+    /// quota, and clear if no write was refused or the data has shrunk since. Otherwise either is
+    /// right.
     pub(super) fn on_idle(&mut self, live_bytes: u64) -> Verdict {
         self.alarm.on_size(live_bytes, self.quota_bytes);
         if self.quota_bytes.is_some_and(|quota| live_bytes > quota) {

@@ -3,6 +3,9 @@
 //! A snapshot holds rows, which replace the checkpoint *tables* in an atomic *switch*, and slices.
 //! A *slice* is an immutable file that holds a part of the event history. An *evicted* slice was
 //! dropped to free disk space.
+//!
+//! This is the model for runs without the production storage code; `storage/snapshots.rs` serves
+//! the others. `number` identifies a transfer.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -57,8 +60,8 @@ impl SnapshotIo<'_> {
         if is_corrupt {
             self.ctx.faults.record(Fault::CORRUPT_SNAPSHOT, place, 0);
         }
-        // The sender omits evicted slices. Add their files anyway, since the simulated recovery
-        // does not read eviction markers and would miss them.
+        // The sender omits evicted slices. Add their files anyway: the simulated recovery does not
+        // read the markers that record evictions, so it would report these files as lost.
         let absent = header.slices.iter().filter(|file| file.bytes.is_none());
         data.add_files(sent.data.with_only(&absent.map(|file| file.id).collect()));
         self.hosts[node_index].stored_header = Some(header);
@@ -83,6 +86,8 @@ impl SnapshotIo<'_> {
         let node = &mut self.nodes[node_index];
         let incarnation = node.incarnation;
         let mut files = SimFiles::new(node.disk.clone());
+        // Writing the slices fails only on a full disk. The receiver reports that when the job
+        // ends.
         let full = received.unpack(&mut files).is_err();
         let job = node.disk.borrow_mut().take_job();
         let process = node.running_mut();
@@ -95,6 +100,7 @@ impl SnapshotIo<'_> {
             full,
         });
         let latency = self.nodes.sync_latency(self.ctx, node_index) * 4;
+        // In up to 20 percent of these writes, the node crashes before the write ends.
         self.nodes.arm_crash_within(
             self.ctx,
             node_index,
@@ -191,7 +197,7 @@ impl SnapshotIo<'_> {
 }
 
 impl Nodes {
-    /// Unlinks the slices that nothing lists.
+    /// Deletes the slice files that the node no longer needs (see `kept_slices`).
     pub(super) fn remove_unused_slices(&self, node_index: usize) {
         let node = &self[node_index];
         let removed = remove_slices(&mut SimFiles::new(node.disk.clone()), &node.kept_slices());
@@ -199,6 +205,7 @@ impl Nodes {
         node.disk.borrow_mut().complete_now();
     }
 
+    /// Removes and returns the received snapshot whose last entry is `last`.
     pub(super) fn take_received(
         &mut self,
         node_index: usize,
@@ -218,7 +225,8 @@ impl Nodes {
     }
 }
 
-/// Loads the received rows, and has core verify them and the slices on `disk`.
+/// Loads the received rows, and has core verify them and the slices on `disk`. The inner error is
+/// the reason to reject the snapshot, and the outer one is a bug in core's verification.
 fn verify(
     node_index: usize,
     header: &SnapshotHeader,

@@ -27,6 +27,8 @@ impl Nodes {
         let local = self[node_index].clock.read(ctx.now);
         let (mut from_disk, mut to_disk) = (disk_id(from), disk_id(node_index));
         let mut cluster_hash = ctx.bootstrap.hash();
+        // Falsify one of the three identities in the message: the cluster's, or that of either
+        // disk.
         match draw.below(3) {
             0 => cluster_hash ^= 1,
             1 => from_disk.0 ^= 1 << 64,
@@ -36,6 +38,8 @@ impl Nodes {
             return Ok(());
         };
         let raft = process.replica.raft();
+        // Each of the messages below would have an effect if the replica accepted it. For example,
+        // the vote requests claim a newer log than the replica's.
         let last = LogId {
             term: raft.hard_state().term.next(),
             index: Index(raft.last().index.0 + 9),
@@ -86,6 +90,7 @@ impl Nodes {
             MessageBody::ReadIndexReply { nonce, index },
         ];
         let message = Message {
+            // `birth` is the hash of the cluster's bootstrap record.
             birth: cluster_hash,
             from_disk,
             to_disk,

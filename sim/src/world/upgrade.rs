@@ -63,8 +63,9 @@ impl Versions {
         )
     }
 
-    /// P9: installs the new version at the next old node that is `in_service` or, now and then, the
-    /// old one at `node_index`. Returns the node to restart.
+    /// Takes one step of a rolling upgrade. Usually installs the new version at the next old node
+    /// that is `in_service`. Otherwise rolls `node_index` back, if no newer format is active yet.
+    /// Returns the node to restart.
     pub(super) fn change(
         &mut self,
         options: &Options,
@@ -96,7 +97,8 @@ impl Versions {
         self[node_index].running < ClusterFormat::LATEST
     }
 
-    /// P9: a healthy cluster uses the highest format that all its members support.
+    /// Checks that a healthy cluster uses the highest format that all its voters support. Formats
+    /// that only an operator can activate do not count (`automatic`).
     pub(super) fn check_format(&self, roster: &Roster) -> Verdict {
         let voters = roster.voters();
         let supported = voters
@@ -118,7 +120,8 @@ impl Versions {
     ) -> ClusterOptions {
         let stored = Membership::recovered(&recovered.birth, &recovered.store, &recovered.entries);
         let version = &mut self.0[node_index];
-        // The old version cannot open a directory in the new format.
+        // The old version cannot open a directory in a newer format, so such a node starts the
+        // newer version even if the old one is installed.
         version.running = version.installed.max(stored.format());
         version.highest = version.highest.max(version.running);
         let mut options = ClusterOptions::new(ClusterSecret([recovered.seed.to_le_bytes()[0]; 32]));

@@ -3,6 +3,11 @@
 //!
 //! A watch's *credit* is the number of bytes that the member may send before the client grants
 //! more.
+//!
+//! Two things are called a stream here. In the replica's inputs and notifications it is that gRPC
+//! stream. In `Client::streams` it is one logical watch, which survives reconnects. That state is
+//! shared with v2, so its `next` has the type `V2Index` but holds the v3 revision at which to
+//! resume.
 
 use std::time::Duration;
 
@@ -41,6 +46,7 @@ impl Simulation {
         self.ctx.log(&[node_index], || {
             format!("n{node_index} < {request} {call:?}")
         });
+        // The checkers track writes as proposals, so show them this call as one.
         if Access::of_v3(&call.request) == Access::Write {
             let input = Input::Propose {
                 request,
@@ -100,7 +106,8 @@ impl Simulation {
         self.ctx.log(&[node_index], || {
             labels::truncate(format!("n{node_index} > {request} {response:?}"))
         });
-        // A request that needs a corrupt slice may fail.
+        // Skip the check if the request failed because an injected fault has destroyed history that
+        // it needs.
         if !(is_lost && response.1.is_err()) {
             self.checks
                 .check_v3_response(node_index, call, header, &response)?;
@@ -224,6 +231,8 @@ impl Simulation {
                 self.checks
                     .cover_if(state.opened > 1, CoverageMark::WatchResumed);
                 state.next = after(batch.revision());
+                // For the first unread batch, schedule the moment at which the client has read its
+                // events and gives the credit back.
                 if state.credit == 0 {
                     let pause = if is_fault_phase {
                         state.read_time()
@@ -242,6 +251,7 @@ impl Simulation {
         }
         self.ctx
             .trace(trace::NOTIFY, node_index, state.next.unwrap_or_default().0);
+        // The watch has ended. The client opens it again shortly, unless it was refused as busy.
         if state.open.is_none() {
             let process = self.nodes[node_index].running_mut();
             process.watches.remove(&watch);

@@ -1,4 +1,5 @@
-//! A simple cluster for the drills: three members on a healthy network.
+//! A simple cluster for the drills, the short tests that run before a seed's main simulation. It
+//! has three members on a healthy network, and each disk job succeeds after a fixed time.
 //!
 //! A replica counts its work in units (`work_done`), and each step here takes time in proportion to
 //! that count.
@@ -51,7 +52,7 @@ pub(super) struct Member {
     pub(super) busy_until: Instant,
 }
 
-/// Production's policy, scaled down like the members' speed.
+/// Production's policy, with lower limits on the work of one step, to match the slow members.
 fn policy(config: &Config) -> Policy {
     let mut policy = Policy::production(config, 0);
     policy.removal_step = NonZeroUsize::new(8);
@@ -172,8 +173,9 @@ impl Cluster {
         Ok((index, for_clients))
     }
 
-    /// Runs until every member has applied the activation of v3.
+    /// Runs until every member has applied the activation of v3, which shows as a v2 index of 2.
     pub(super) fn start(&mut self) -> Verdict {
+        // `Store::revision` is the v2 index, not the v3 revision.
         let has_v3 = |it: &Member| it.replica.store().revision().0 >= 2;
         while !self.members.iter().all(has_v3) {
             self.step()?;
@@ -191,6 +193,7 @@ impl Cluster {
 }
 
 impl Member {
+    /// When the next input or timer is due, or when the current step ends if that is later.
     fn next_step(&self) -> Instant {
         let arrival = self.inbox.keys().next().map(|&(at, _)| at);
         let due = arrival.into_iter().chain(self.replica.deadline()).min();
@@ -207,6 +210,9 @@ impl Member {
         let (replica, mut outputs) = (&mut self.replica, Vec::new());
         let mut before = replica.work_done();
         let mut total = 0;
+        // Checks the work since the previous check, and adds it to `total`. A timer is checked
+        // apart from the inputs before it. The bound also allows one unit for every four open
+        // watches.
         let mut check = |replica: &Replica| {
             let work = replica.work_done() - before;
             before = replica.work_done();

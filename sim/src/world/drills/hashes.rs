@@ -2,6 +2,9 @@
 //! member gives up leadership and steps aside until its state agrees again (E7).
 //!
 //! To *step aside* is to refuse requests and end watches, so that clients move to another member.
+//!
+//! No store is really corrupted. `HashChecks::corruption` makes one member report wrong hashes for
+//! a range of log indexes.
 
 use quorate_core::hash_check::Output;
 use quorate_core::replica::{Impairment, Input};
@@ -37,6 +40,7 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
 
     let (id, since) = (drill.cluster.id(corrupt), drill.next_index());
     let impairment = |it: &Drill| it.cluster.members[corrupt].replica.impairment();
+    // The member's hashes are wrong from the next entry on, without an end.
     drill.checks.corruption = Some((id, since..Index(u64::MAX)));
     drill.run_until("all name the corrupt member, which steps aside", |it| {
         it.checks
@@ -47,6 +51,7 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
             && it.cluster.leader().is_some_and(|leader| leader != corrupt)
     })?;
 
+    // The hashes of all further entries are right again.
     drill.checks.corruption = Some((id, since..drill.next_index()));
     drill.run_until("the alarm ends once the states agree", |it| {
         it.checks.members.values().all(|it| !it.alarm.is_raised()) && impairment(it).is_none()
@@ -61,6 +66,8 @@ struct Drill {
 }
 
 impl Drill {
+    /// Runs the cluster under steady writes until `is_reached`, and passes the alarms and
+    /// leadership transfers that the hash checks decide on to the replicas.
     fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Self) -> bool) -> Verdict {
         let start = self.cluster.now;
         while !is_reached(self) {

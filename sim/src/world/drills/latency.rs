@@ -26,6 +26,7 @@ fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdi
     let mut pending = BTreeMap::new();
     for request in (1..=REQUESTS).map(RequestId) {
         let (member, is_write) = (draw.index(MEMBERS), draw.percent(60));
+        // The requests arrive within three round trips. `offset` is in percent of one.
         let offset = u32::try_from(draw.below(300)).unwrap_or_default();
         let arrival = cluster.now + round_trip * offset / 100;
         pending.insert(request, (member, arrival));

@@ -5,6 +5,10 @@
 //!
 //! The ordinary clients are never refused or cut off, and the crowd neither exceeds the budget nor
 //! reconnects in a storm (B12). Once all have left, the budget holds nothing (B11).
+//!
+//! Each connection and each request has an *account*, which holds the bytes charged for it. A
+//! charge that does not fit waits in a queue. The budget is *strained* while `Admission::poll` has
+//! work to do, such as serving that queue.
 
 use quorate_core::session::{
     AccountId, Admission, AdmissionOutput, ChargeKind, Measure, QueuePlace,
@@ -14,17 +18,18 @@ use quorate_core::{Duration, Instant};
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 
-/// The smallest budget that a member accepts, and production's charges and times.
+/// The smallest budget that a member accepts. The next three constants have production's values.
 const TOTAL: usize = 16 << 20;
 const GRACE: Duration = Duration::from_millis(250);
 const CONNECTION_BYTES: usize = 24 << 10;
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// Each client acts once per tick, and the drill lasts for `TICKS` of them.
 const TICK: Duration = Duration::from_millis(50);
 const TICKS: u32 = 240;
 const FOREVER: Duration = Duration::from_secs(3600);
 
-/// A common deadline of clients.
+/// The longest that an ordinary client may wait for memory. It is a common request timeout.
 const ORDINARY_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The rate and the burst at which a member may close idle connections with GOAWAY. Each client
@@ -100,9 +105,11 @@ struct Client {
     role: Role,
     connection: Option<AccountId>,
     request: Option<AccountId>,
+    /// The place of its charge in the queue, and since when it has waited there.
     waiting: Option<(QueuePlace, Instant)>,
     /// When it connects, or begins or ends its request.
     due: Instant,
+    /// The bytes that it has made the member allocate without a charge.
     leaked: usize,
 }
 
@@ -116,7 +123,8 @@ struct Drill {
 
 pub(super) fn run(mut draw: Draw) -> Verdict {
     let (crowd, mut clients) = (*draw.pick(&CROWDS), Vec::new());
-    // The watchers are there first, and the writers arrive at any time.
+    // The watchers are there first, and the writers arrive at any time. Each row has a role, and
+    // the range of its clients' arrival times in milliseconds.
     for (role, earliest, latest) in [(WATCHER, 0, 1), (crowd, 100, 3000), (WRITER, 0, 8000)] {
         clients.extend((0..role.count).map(|_| Client {
             role,
@@ -138,6 +146,7 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
     }
     let Drill { reconnects, .. } = drill;
     let seconds = usize::try_from((TICK * TICKS).as_secs()).expect("a short time");
+    // The steady rate, one second's burst, and one reconnect per 2 s for each client of the crowd.
     let reconnects_max = RECONNECTS_PER_SECOND * (seconds + 1) + crowd.count * seconds / 2;
     ensure(reconnects <= reconnects_max, "B12", &[], || {
         format!("{reconnects} reconnects beside {crowd:?}")
@@ -187,7 +196,9 @@ impl Drill {
             (Some(connection), Some(request)) if now < client.due => {
                 self.admission.force_input(now, request, role.growth);
                 client.leaked += role.leak;
-                // A library can allocate a hundred times the size of such input.
+                // *Stray* input can make a library allocate a hundred times its size, so report a
+                // hundredth of the leak as such input. The result says whether the budget wants a
+                // measurement of the memory now.
                 if (self.admission).set_stray_input(connection, client.leaked / 100) {
                     self.measure();
                 }
@@ -216,6 +227,8 @@ impl Drill {
         Ok(())
     }
 
+    /// Charges `bytes` to an account, or queues the charge. If neither works, the client is cut
+    /// off.
     fn charge(&mut self, client: usize, id: AccountId, kind: ChargeKind, bytes: usize) -> Verdict {
         if self.admission.take(self.now, id, kind, bytes) {
             self.on_granted(client);
@@ -227,6 +240,7 @@ impl Drill {
         Ok(())
     }
 
+    /// Continues a client whose charge for a request, or else for its connection, was granted.
     fn on_granted(&mut self, position: usize) {
         let client = &mut self.clients[position];
         client.waiting = None;
@@ -248,6 +262,8 @@ impl Drill {
             match output {
                 AdmissionOutput::Granted(client) => self.on_granted(client),
                 AdmissionOutput::Refused(client) => self.cut_off(client, "was refused later")?,
+                // A drain closes an idle connection with GOAWAY. That fails no request, so it may
+                // hit an ordinary client too.
                 AdmissionOutput::Evict(it) if it.measure == Measure::Drain => {
                     let is_idle = self.clients[it.handle].request.is_none();
                     ensure(is_idle, "B12", &[], || format!("{it:?} has a request"))?;
@@ -261,7 +277,8 @@ impl Drill {
         Ok(())
     }
 
-    /// Ends the connection of a greedy client, which comes back after its pause.
+    /// Ends the connection of a greedy client, which comes back after its pause. For an ordinary
+    /// client, this fails the drill, and `what` says what happened to it.
     fn cut_off(&mut self, position: usize, what: &str) -> Verdict {
         let client = &mut self.clients[position];
         ensure(!client.role.is_ordinary, "B12", &[], || {
@@ -284,10 +301,12 @@ impl Drill {
         client.leaked = 0;
     }
 
+    /// Reports the resident memory to the budget. `usize::MAX` sets no limit on what it should be.
     fn measure(&mut self) {
         (self.admission).on_measurement(self.now, self.resident(), usize::MAX);
     }
 
+    /// The simulated memory use: the charged bytes and the uncharged ones.
     fn resident(&self) -> usize {
         self.admission.used() + self.clients.iter().map(|it| it.leaked).sum::<usize>()
     }

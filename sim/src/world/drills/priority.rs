@@ -1,4 +1,5 @@
-//! V14: leadership moves to the healthy member with the highest priority, and stays there.
+//! Checks that leadership moves to the healthy member with the highest priority, and stays there
+//! (V14).
 //!
 //! Priorities must not delay the first election, and the transfer must not fail any write. If the
 //! preferred member fails whenever it leads, it must wait longer and longer to lead again.
@@ -98,6 +99,7 @@ fn run_with(priorities: [u16; MEMBERS], fault: LeaderFault, seed: Seed) -> Verdi
     }
     // The best healthy member must take over, in any number of terms, and then keep leading.
     drill.run_for(SETTLING_TIME)?;
+    // No limit on the term.
     drill.check_leader(u64::MAX)?;
     let (_, term) = drill.leader();
     drill.run_for(SETTLING_TIME)?;

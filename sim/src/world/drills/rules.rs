@@ -3,6 +3,10 @@
 //!
 //! A member reserves quota for each write in flight. It replaces a transaction's branch that does
 //! not fit by a *fence*, an operation that fails the request if that branch is taken.
+//!
+//! A rate limit is a token bucket that holds one second's allowance. At 10 calls per second, 10
+//! calls may start at once, and 10 * (t + 1) within the first t seconds. A request's `Demand` is
+//! what it takes from the buckets of the rules that apply to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +65,8 @@ fn put(key: &str, length: usize) -> Op {
     })
 }
 
-/// The bytes under [`OUTER`], without directories, and the keys under [`INNER`], from a listing.
+/// Counts `[bytes under OUTER, keys under INNER]` by listing the keys, independently of the store's
+/// own counters. Directories are not counted.
 fn measure(store: &Store) -> [u64; 2] {
     let snapshot = store.snapshot();
     let [outer, inner] = [OUTER, INNER].map(|it| KeyRange::of_prefix(it.as_bytes()));
@@ -70,10 +75,12 @@ fn measure(store: &Store) -> [u64; 2] {
     [sizes.sum::<usize>() as u64, list(&inner).count() as u64]
 }
 
-/// Sends concurrent writes until the quotas are full. Only a test turns `reserves` off.
+/// Sends concurrent writes until the quotas are full. Without `reserves`, writes in flight hold no
+/// quota; a test uses that to show that the check then fails.
 fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
     let mut cluster = Cluster::new(draw, 2 * LATENCY);
     cluster.start()?;
+    // The two quotas: the bytes under `OUTER`, and the keys under `INNER`.
     let [bytes, keys] = [draw.between(2000, 5000), draw.between(0, 8)];
     let auth = Arc::<Auth>::default();
     let auth = auth.edited(&[set_rule(&auth, prefix(OUTER), |it| it.bytes = Some(bytes))]);
@@ -87,6 +94,7 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
     // If all writes create new keys through one member, the quota must hold exactly. Otherwise it
     // may be exceeded by the writes in flight.
     let is_exact = draw.one_in(2);
+    // For each member, the writes in flight now, and the most that it has had.
     let (mut in_flight, mut peaks) = ([0_u64; MEMBERS], [0; MEMBERS]);
     let mut quotas = [(); MEMBERS].map(|()| Quotas::default());
     let (mut pending, mut sent) = (BTreeMap::<RequestId, Reservation>::new(), 0);
@@ -99,6 +107,8 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
             let store = cluster.members[member].replica.store();
             let reserved = quotas[member].reserve_call(store, &mut call);
             let ([used_bytes, used_keys], most) = (measure(store), IN_FLIGHT_MAX as u64);
+            // A write may be refused or fenced only if it adds data, and a quota is so nearly used
+            // up that this write and those in flight could exceed it.
             let is_near =
                 used_bytes + (most + 1) * WRITE_BYTES_MAX > bytes || used_keys + most > keys;
             let fits = reserved.as_ref().is_ok_and(|it| !it.has_fence());
@@ -118,6 +128,7 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
         }
         let (member, outputs) = cluster.step()?;
         let used = measure(cluster.members[member].replica.store());
+        // Usage may exceed the quotas by this many writes.
         let excess = if is_exact { 0 } else { peaks.iter().sum() };
         let is_within = used[0] <= bytes + excess * WRITE_BYTES_MAX && used[1] <= keys + excess;
         ensure(is_within, "B13", &[member], || {
@@ -131,6 +142,7 @@ fn fill_quotas(draw: &mut Draw, reserves: bool) -> Verdict {
                     return ensure(false, "B13", &[member], || format!("{request} fails"));
                 };
                 let error = outcome.evaluate(|_| Err(HistoryLost)).0.err();
+                // The only error allowed is that of a fence, which the reservation recognizes.
                 let is_explained = error
                     .as_ref()
                     .is_none_or(|it| reservation.refusal(it).is_some());
@@ -189,10 +201,12 @@ fn flood_rates(draw: &mut Draw) -> Verdict {
     };
     let (mut rates, mut now) = (Rates::default(), Instant::default());
     rates.configure(now, &auth);
+    // `next` is when the next request of the flood arrives, and `waiting` counts the queued ones.
     let (mut next, mut arrivals, mut waiting) = (now, 0, 0);
-    // The calls and the bytes that have been admitted.
+    // `admitted[0]` counts the admitted calls, and `admitted[1]` their bytes with the responses.
     let mut admitted = [0_u64; 2];
     let end = now + FLOOD;
+    // Advance to the limiter's next deadline or the next arrival, until neither is left.
     while let Some(due) = rates
         .deadline()
         .into_iter()
@@ -204,7 +218,9 @@ fn flood_rates(draw: &mut Draw) -> Verdict {
         for ((demand, deadline, timeout), verdict) in rates.poll(now) {
             waiting -= 1;
             // A request may be refused only at its deadline, and only if the admitted requests have
-            // used up the rates for at least as long as it has waited.
+            // used up the rates for at least as long as it has waited. For example, 20 calls at 10
+            // per second and 500 bytes at 1,000 per second are worth 2.5 s, which justifies
+            // refusing a request with a timeout of 2 s.
             let busy = admitted[0] as f64 / calls as f64 + admitted[1] as f64 / bytes as f64;
             let is_fair = now == deadline && busy >= Duration::as_secs_f64(&timeout);
             ensure(verdict.is_ok() || is_fair, "B14", &[], || {
@@ -222,6 +238,8 @@ fn flood_rates(draw: &mut Draw) -> Verdict {
                 demand(Some("user"), Request::KeepAlive(1)),
             ];
             let bystander = demand(Some("user"), Request::Kv(put("/q/pod", 0)));
+            // With every 20th arrival, the user also writes outside `INNER`, which must be admitted
+            // at once.
             let passes = arrivals % 20 > 0 || rates.take(now, &bystander);
             ensure(
                 passes && exempt.iter().all(Demand::is_free),
@@ -243,6 +261,8 @@ fn flood_rates(draw: &mut Draw) -> Verdict {
                     (memory, WAITING_BYTES_MAX),
                     handle,
                 );
+                // All waiters wait for the same rule, and one rule may use only half of the memory
+                // for waiters.
                 let has_room = (waiting + 1) * memory <= WAITING_BYTES_MAX / 2;
                 ensure(place.is_ok() == has_room, "B14", &[], || {
                     format!("with {waiting} waiters, the next one gets {place:?}")
@@ -250,8 +270,9 @@ fn flood_rates(draw: &mut Draw) -> Verdict {
                 waiting += usize::from(has_room);
             }
         }
-        // Check the rates, with a burst of one second. Requests that start together are admitted
-        // before each other's responses are charged, so those bytes do not count.
+        // Before each request starts, those admitted so far must be within the rates, with a burst
+        // of one second. Requests that start together are admitted before each other's responses
+        // are charged, so those bytes do not count. The 0.001 allows for rounding.
         let (seconds, together) = (
             now.since(Instant::default()).as_secs_f64() + 1.0,
             started.len(),

@@ -1,4 +1,7 @@
 //! Begins the heal phase: picks a healthy majority and isolates the other members.
+//!
+//! The *heal phase* follows the random faults, and checks that the cluster makes progress again. A
+//! node is *impaired* while its corrupted log needs repair, during which it cannot vote.
 
 use std::time::Duration;
 
@@ -35,7 +38,8 @@ impl Heal {
         heal
     }
 
-    /// Picks the healthy majority among voters that no longer change, and cuts the others off.
+    /// Picks the healthy members, once the voters no longer change. In half of the runs they are a
+    /// bare majority, and the others are cut off.
     pub(super) fn choose_majority(&mut self, cluster: &mut Cluster<'_>) {
         let mut draw = cluster.draw(Choice::Majority);
         let mut node_indexes = cluster.roster.voters();
@@ -43,7 +47,8 @@ impl Heal {
         // Members with a corrupt log go last.
         node_indexes.sort_by_key(|&node_index| cluster.nodes[node_index].is_impaired());
         let majority = node_indexes.len() / 2 + 1;
-        // Only the `beyond` profile corrupts a majority.
+        // If the first `majority` members include an impaired one, there is no intact quorum (the
+        // coverage mark `NoCore`). Only the `beyond` profile corrupts that many logs.
         let lacks_quorum = cluster.nodes[node_indexes[majority - 1]].is_impaired();
         cluster
             .coverage_mut()

@@ -1,6 +1,7 @@
-//! The part of the step-aside scenario in which checkpoints fail or hang, under enough writes to
-//! throttle the affected members (the *victims*). A member is *throttled*, and accepts no new data,
-//! while too much of its log is in no checkpoint. That part of the log is its *backlog*.
+//! The part of the step-aside scenario (in which a member that cannot keep up must send its clients
+//! elsewhere) that makes checkpoints fail or hang. Enough writes follow to throttle the affected
+//! members, the *victims*. A member is *throttled*, and accepts no new data, while too much of its
+//! log is in no checkpoint. That part of the log is its *backlog*.
 //!
 //! If the others are a healthy majority, they must serve (V11). If not, leadership must stay where
 //! it is (V2). In both cases the *holder*, a client that renews a lease or TTL, must keep it (T11).
@@ -38,6 +39,7 @@ pub(super) struct Backlog {
     refuses_all: bool,
     is_holders_turn: bool,
     phase: Phase,
+    /// The first leader that `check_leader_stays` has seen.
     leader: Option<Leader>,
 }
 
@@ -53,7 +55,8 @@ enum Phase {
 /// Tells the step-aside scenario how to proceed after [`Backlog::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// This step is used up, so send no probe. A seed may allow only one pending write at a time.
+    /// The step was spent on the holder or on a large write, so the caller must send no probe
+    /// request. A seed may allow only one pending write at a time.
     Taken,
     /// The victims have just become throttled, so the scenario's deadlines start now.
     Begin,
@@ -75,6 +78,8 @@ impl Backlog {
             1 | 2 => victims.truncate(1),
             _ => victims.truncate(victims.len().div_ceil(2)),
         }
+        // The holder's TTL, more often a lease than a v2 key. A tick is the longest interval
+        // between two entries of a healthy cluster that has TTLs.
         let timer = cluster.timer(0, draw.percent(60), tick(&cluster.ctx.options.config) * 12);
         Self {
             victims,
@@ -122,6 +127,8 @@ impl Backlog {
                 cluster.abandon(cluster.ctx.probe_client())?;
                 if self.refuses_all {
                     for &victim in &self.victims {
+                        // A throttled member still accepts keepalives until its backlog exceeds the
+                        // limit by `apply_backlog_max`. Remove that allowance.
                         cluster.change_policy(victim, |it| it.apply_backlog_max = Some(0));
                     }
                 }

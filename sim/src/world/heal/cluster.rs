@@ -1,4 +1,8 @@
 //! The interface through which the heal phase and its scenarios act on the simulation.
+//!
+//! The *heal phase* follows the random faults and checks progress, and a *scenario* then injects
+//! one fault of its own. The *probe client* is an extra client that tests the cluster. Methods
+//! without a comment forward to the simulation's state or its method of the same name.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -160,13 +164,15 @@ impl<'a> Cluster<'a> {
         self.0.finished = true;
     }
 
-    /// Fills the disk of `node_index`, leaving `segments` for votes. In a two-member cluster,
-    /// neither can lead without the other's vote.
+    /// Fills the disk of `node_index`, except for `segments` WAL segments in which it can persist
+    /// votes. Without those, a two-member cluster could elect no leader, since each needs the
+    /// other's vote.
     pub(super) fn fill_member_disk(&mut self, node_index: usize, segments: usize) -> Verdict {
         let capacity = self.segments_to_bytes(segments);
         let node = &mut self.0.nodes[node_index];
         node.disk.borrow_mut().fill(capacity);
         if let Some(process) = node.process_mut() {
+            // Tell the WAL thread that a checkpoint has found the disk full.
             process.backlog.push_back(LogTask::NoRoom);
         }
         self.0.start_wal_job(node_index)
@@ -196,7 +202,7 @@ impl<'a> Cluster<'a> {
         self.0.feed_input(node_index, Input::SetPolicy(policy));
     }
 
-    /// Checks that a running member is idle and, if it is `healthy`, up to date.
+    /// Checks that a running member is idle and, if it is one of the `healthy` ones, up to date.
     pub(super) fn check_idle_member(&mut self, node_index: usize, healthy: &[usize]) -> Verdict {
         let (nodes, checks) = (&self.0.nodes, &mut self.0.checks);
         let process = nodes[node_index].running();

@@ -2,6 +2,10 @@
 //!
 //! A member that has lost log entries is under *repair*: it neither votes nor counts toward a
 //! quorum until the leader has sent them again.
+//!
+//! `self.healthy` lists the members that must make progress, `timeout_max` is the longest election
+//! timeout, and `backlog_time` is the time allowed for work that was outstanding when the stage
+//! began. When this scenario ends, `begin_full_disk` starts the next one.
 
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::Verdict;
@@ -16,7 +20,8 @@ impl Heal {
         self.healthy.retain(|&other| other != node_index);
         for client in 0..cluster.ctx.options.clients {
             cluster.send_request(client, cluster.unique_write(client), node_index);
-            // Duplicates are not retried at other members.
+            // The duplicates lengthen only the isolated leader's log, because clients do not retry
+            // them at other members.
             (0..3).for_each(|_| cluster.send_duplicate(client));
         }
         self.enter_stage(cluster, Stage::LeaderIsolated(node_index));
@@ -58,7 +63,7 @@ impl Heal {
         }
         let waited = waited.saturating_sub(self.backlog_time);
         self.check_elected(cluster, leader, waited, timeout_max)?;
-        // A client may not have noticed that its member died.
+        // Allow for a client's timeout too, since it may still wait for a member that has died.
         if waited > timeout_max * 20 + cluster.ctx.options.client_timeout() {
             liveness::check_no_pending_request(unanswered)?;
             liveness::check_repaired(node_index, unrepaired)?;
@@ -108,6 +113,7 @@ fn maybe_corrupt_log_tail(cluster: &mut Cluster<'_>, node_index: usize) {
     {
         cluster.restart(node_index);
         let node = cluster.node_mut(node_index);
+        // Flip a bit in a WAL record, if there is a suitable one. The node then needs repair.
         node.impaired |= node.disk.borrow_mut().corrupt(Fault::BIT_ROT, 0, &mut draw);
     }
 }

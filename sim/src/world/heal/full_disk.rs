@@ -1,9 +1,14 @@
 //! Scenario: with full disks, leadership moves if it can and reads keep working (D12).
+//!
+//! `self.healthy` lists the members that must make progress, and `timeout_max` is the longest
+//! election timeout. A *probe* is a request of an extra client that tests the cluster.
+//! `check_full_disk_failover` fails if its boolean, "is done", is still false after six times the
+//! timeout that it is given.
 
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::{Verdict, liveness};
 
-/// Enough segments for a few elections.
+/// The space that a full disk keeps for votes, in WAL segments: enough for a few elections.
 const FEW_ELECTIONS_SEGMENTS: usize = 4;
 
 /// Enough segments for the case in which all disks are full and leadership keeps moving.
@@ -27,8 +32,9 @@ pub(super) enum Served {
 }
 
 impl Served {
-    /// Records a response, and returns whether it counts. The first one must be to a read, since an
-    /// earlier write may still be pending.
+    /// Records the response to a probe, and returns whether it counts as progress. Until a read has
+    /// been served, a response to a write does not, since that write may date from before the disk
+    /// was full.
     pub(super) const fn on_response(&mut self, is_read: bool) -> bool {
         *self = match self {
             Self::Nothing if !is_read => return false,
@@ -85,7 +91,8 @@ impl Heal {
         let timeout_max = cluster.ctx.timeout_max();
         let all = cluster.roster.voters();
         let leader = cluster.nodes.leader_of(&all).map(|(_, leader)| leader);
-        // The full member may become leader first, and one transfer message is lost.
+        // Wait two timeouts before judging who leads: the full member may first become leader by
+        // the transfer to it, and its first attempt to transfer leadership away may be dropped.
         let has_moved =
             waited > timeout_max * 2 && leader.is_some_and(|leader| leader != node_index);
         let has_moved = all.len() == 1 || has_moved;
@@ -104,6 +111,7 @@ impl Heal {
             cluster.send_write_probe(leader.unwrap_or(node_index));
             return Ok(());
         }
+        // A lone member has no successor. It must keep recording cluster time on its full disk.
         if all.len() == 1 && has_read {
             if waited < timeout_max * 4 {
                 return Ok(());
@@ -128,6 +136,8 @@ impl Heal {
         served: Served,
     ) -> Verdict {
         let waited = self.waited(cluster);
+        // The write that an earlier call has sent, below, is pending. Now take away the last free
+        // disk.
         if cluster.clients[0].pending.is_some() {
             self.enter_stage(cluster, Stage::QuorumFull(served));
             if cluster.draw(Choice::LastFreeDisk).percent(50) {

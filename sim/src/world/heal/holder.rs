@@ -27,6 +27,7 @@ pub(super) struct Timer {
 }
 
 impl Timer {
+    /// The key, or for a lease the path that stands for it in the checkers' model.
     pub(super) fn path(self) -> Path {
         if self.is_lease {
             Lease::label(self.id)
@@ -35,8 +36,8 @@ impl Timer {
         }
     }
 
-    /// The request that creates the timer, or renews it if it still exists. `serial` makes the
-    /// request unique.
+    /// The request that creates the timer if `is_grant`, and otherwise renews it if it still
+    /// exists. `serial` makes the request unique.
     pub(super) fn write(self, is_grant: bool, serial: u64) -> Invocation {
         let (id, ttl) = (self.id, self.ttl.as_secs().cast_signed());
         match (self.is_lease, is_grant) {
@@ -65,6 +66,7 @@ impl Timer {
             return store.get(&self.path(), false).is_ok();
         }
         let reply = read_now(store, self.time_to_live());
+        // As in etcd, a lease that does not exist has a TTL of -1.
         !matches!(reply, Some(Reply::TimeToLive { ttl: -1, .. }))
     }
 
@@ -123,14 +125,16 @@ impl Holder {
         let voters = cluster.roster.voters();
         self.attempts += 1;
         let next = voters[(self.client + self.attempts) % voters.len()];
-        // Retries go to the leader, since T11 assumes that a client finds a working member in time.
+        // Retries go to the leader, since the guarantee that a retrying client keeps its key (T11)
+        // assumes that it finds a working member in time.
         let leader = cluster.nodes.leader().filter(|_| self.is_failing);
         // The attempt and the client together make the request unique.
         let serial = ((self.attempts << 8) + self.client) as u64;
         let request = self.timer.write(!self.is_granted, serial);
         cluster.send_request(self.client, request, leader.unwrap_or(next));
         (self.is_failing, self.attempted) = (true, cluster.ctx.now);
-        // gRPC multiplies its delay by 1.6, so it waits 0.6 times as long as it has so far.
+        // Back off like gRPC, which multiplies its delay by 1.6 with each attempt. The next delay
+        // is then about 0.6 times the sum of the earlier ones: 6 s after an outage of 10 s.
         self.next_attempt = cluster.ctx.now + (outage * 3 / 5).min(self.pause_max);
         Ok(())
     }
@@ -147,6 +151,7 @@ impl Cluster<'_> {
             id: 0x401d_0000 + number.cast_signed(),
             is_lease,
             ttl: if is_lease {
+                // Leases have whole seconds, so round up.
                 Duration::from_secs(ttl.as_secs() + 1)
             } else {
                 ttl
@@ -159,13 +164,15 @@ pub(super) fn write(operation: Operation) -> Invocation {
     Invocation::Write(command(operation).into())
 }
 
-/// A v3 request. The checkers identify a write in the log by its user, so that needs a `serial`.
+/// A v3 request. The checkers recognize a v3 write in the log by its user name, so a write needs a
+/// unique `serial`, from which that name is made.
 pub(super) fn call(serial: Option<u64>, request: Request) -> Invocation {
     let user = serial.map(|serial| format!("holder.{serial}"));
     write(Operation::V3(Box::new(Call { user, request })))
 }
 
-/// Reads leases directly from a member's store, as the run must not depend on the checkers' model.
+/// Reads leases directly from a member's store. The checkers' model has them too, but a run must
+/// behave the same when the checkers are off.
 pub(super) fn read_now(store: &Store, request: Request) -> Option<Reply> {
     let outcome = store.read_v3(&request.into());
     outcome

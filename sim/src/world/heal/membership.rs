@@ -1,6 +1,10 @@
-//! V7: after churn, the cluster finishes its membership change and accepts new ones.
+//! Checks that after random membership changes (*churn*), the cluster finishes the change in
+//! progress and accepts new ones (V7).
 //!
 //! These stages leave only voters, with which the rest of the heal phase runs.
+//!
+//! `cluster.roster` is the simulator's record of the true membership, and the *operator* is the
+//! client that requests changes. The last machine is *reserved*: no random change adds it.
 
 use quorate_core::membership::MembershipChange;
 
@@ -18,6 +22,8 @@ impl Heal {
         let mut draw = cluster.draw(Choice::FinishChange);
         let (mut node_indexes, is_minimal) = (cluster.nodes.in_service(), draw.percent(50));
         draw.shuffle(&mut node_indexes);
+        // Try to add each node to `isolated`. If the rest could not make progress, it is healthy
+        // instead.
         let mut isolated = Vec::new();
         for node_index in node_indexes {
             cluster.start(node_index);
@@ -37,11 +43,14 @@ impl Heal {
     pub(super) fn finish_change(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let leader = cluster.nodes.leader().and_then(|it| cluster.nodes.raft(it));
         let term = leader.map(|raft| raft.hard_state().term);
-        // An isolated leader has stepped down after two election timeouts.
+        // The change is finished if the latest leader's term has an applied entry and nothing is
+        // changing. Wait two election timeouts first, after which an isolated leader has stepped
+        // down.
         let is_done = self.waited(cluster) > cluster.ctx.timeout_max() * 2
             && term == Some(cluster.roster.applied.term)
             && !cluster.roster.is_changing();
-        // A change that was approved before the isolation may need the isolated nodes.
+        // Keep waiting only while the connected nodes have a quorum. A change that was approved
+        // before the isolation may have made an isolated node necessary for it.
         let isolated = cluster
             .nodes
             .indexes_where(|node_index| !self.healthy.contains(&node_index));
@@ -49,7 +58,8 @@ impl Heal {
             return self.await_progress(cluster, "the change in progress to finish");
         }
         cluster.network_mut().heal();
-        // A delayed request must not change the members during the later stages.
+        // Drop the messages in flight, since a delayed request could change the members during the
+        // later stages.
         let now = cluster.ctx.now;
         cluster.network_mut().reset_all(now);
         // The transport redials, even between nodes that have nothing to send.
@@ -73,9 +83,11 @@ impl Heal {
         }
         let (reserve, committed) = (cluster.nodes.len() - 1, cluster.roster.committed.clone());
         let mut draw = Topic::Replacement.draw(&cluster.ctx);
+        // `dead` only keeps a node from starting again, so a dead node may still run.
         let is_alive = |node_index: usize| {
             !cluster.nodes[node_index].dead || cluster.nodes.is_running(node_index)
         };
+        // Request the next change that is still missing, and name what to wait for.
         let awaited = if !cluster.operator.pending.is_empty() || cluster.roster.is_changing() {
             "a request to complete"
         } else if !cluster.roster.is_member(reserve) {
@@ -106,7 +118,8 @@ impl Heal {
         if waited <= cluster.ctx.timeout_max() * TIMEOUTS_MAX + self.backlog_time * 2 {
             return Ok(());
         }
-        // A disk can fail between the leader's health check and the change that relies on it.
+        // The only excuse for the delay is a lost quorum. That can happen without a bug, since a
+        // disk can fail between the leader's health check and the change that relies on that check.
         let lacks_quorum = !cluster.can_progress_without(&[]);
         ensure(lacks_quorum, "V7", &node_indexes, || {
             format!(

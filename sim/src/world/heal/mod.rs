@@ -7,6 +7,9 @@
 //!
 //! A *probe* is a request that an extra client sends to test the cluster. `timeout_max` is the
 //! longest election timeout, in which most deadlines are measured.
+//!
+//! A node's *incarnation* is the number of its process. IDs in parentheses name properties and
+//! faults; see `docs/simulation.md`.
 
 mod begin;
 mod checkpoints;
@@ -59,14 +62,14 @@ pub struct Heal {
     since: Time,
     /// The time allowed for the work that was outstanding when the stage began.
     backlog_time: Duration,
-    /// Whether all members have been seen running since the rest were healed.
+    /// Whether all members have been seen running in the stage `HealRest`.
     all_running: bool,
     /// The healthy members' term and leader, once elected.
     leader: Option<Leader>,
     /// The period in which overdue keys must expire (T2).
     expiry_window: Option<HealthyPeriod>,
-    /// The members running outside the healthy majority at that election, with incarnation and
-    /// term.
+    /// The node index, incarnation and term of each member that was running outside the healthy
+    /// majority when `leader` was elected. `check_excluded_terms` compares them later.
     excluded: Vec<(usize, u64, Term)>,
     /// Whether the healthy members' stores were seen to be equal.
     has_converged: bool,
@@ -74,7 +77,8 @@ pub struct Heal {
     idle_baseline: Option<IdleBaseline>,
     /// The number of probes that got a response in the stage `Probe` or `CheckLatency`.
     probes_done: u64,
-    /// The latency of the last probe, which is meaningful only in an idle cluster.
+    /// The time between the last probe's response and `since`. That is its latency only in the
+    /// stage `CheckLatency`, which resets `since` for each probe.
     probe_latency: Duration,
     /// The member whose next WAL write is slow, though shorter than an election timeout.
     slow_writer: Option<usize>,
@@ -190,8 +194,11 @@ impl Heal {
         stopping == node_index && led_term.is_some()
     }
 
-    /// Whether to drop an arriving leadership transfer message. Transfers requested before the heal
-    /// phase (M8) must not depose the new leader, and a leader with a full disk (D12) must retry.
+    /// Whether to drop an arriving leadership transfer message.
+    ///
+    /// The early stages check that the leader stays, so they drop all: a transfer requested before
+    /// the heal phase (M8) would depose it. With a full disk (D12), one is dropped to test that the
+    /// leader tries again.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "other stages need transfers"
@@ -217,7 +224,8 @@ impl Heal {
         self.begin_shutdown(cluster, node_index, led_term)
     }
 
-    /// The extra latency (D1) of the WAL write that `node_index` starts now.
+    /// The extra latency (D1) of the WAL write that `node_index` starts now. This clears
+    /// `slow_writer`, so only one write of that member is slow.
     pub(super) fn extra_write_latency(&mut self, ctx: &Context, node_index: usize) -> Duration {
         let scenario = self.scenario.as_ref();
         if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(node_index)) {
@@ -263,7 +271,7 @@ impl Heal {
             Stage::LeaderRejoined(node_index) => self.await_repair(cluster, node_index),
             Stage::TransferBack(node_index) => self.check_leads_again(cluster, node_index),
             Stage::AwaitExpiry(leader) => self.check_expiry(cluster, leader),
-            // The leader has stepped down after two election timeouts.
+            // Keep the partition for two election timeouts, by which the leader has stepped down.
             Stage::AllIsolated(_) if waited < timeout_max * 2 => Ok(()),
             Stage::AllIsolated(leader) => {
                 self.reconnect_all(cluster, Stage::AwaitReelection(leader));
@@ -297,7 +305,8 @@ impl Heal {
     fn await_leader(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let waited = self.waited(cluster);
         let timeout_max = cluster.ctx.timeout_max();
-        // A leader that was partitioned until now may be about to step down.
+        // Accept a leader only after one timeout, since one that was partitioned until the heal
+        // phase may be about to step down.
         let settled = cluster.nodes.are_running(&self.healthy) && waited >= timeout_max;
         let leader = cluster.nodes.leader_of(&self.healthy).filter(|_| settled);
         self.check_elected(cluster, leader, waited, timeout_max)?;
@@ -319,8 +328,9 @@ impl Heal {
         HealthyPeriod {
             since: cluster.ctx.now,
             clock: cluster.checks.model.clock(),
-            // Two heartbeats, two election timeouts, the probe's first attempt and one commit, plus
-            // the time by which a late response postpones expiry.
+            // How late a key may expire. This allows for two heartbeats, two election timeouts, the
+            // probe's first attempt and one commit, for the time by which a late response postpones
+            // expiry, and for outstanding work.
             slack: cluster.ctx.timeout_max() * 3
                 + config.election_timeout * 2
                 + config.expiry_interval * 2
@@ -370,6 +380,7 @@ impl Heal {
         {
             self.idle_baseline = Some(cluster.checks.idle_baseline(cluster.ctx.now, &self.healthy));
         }
+        // Observe for 20 timeouts, and then run the checks below once.
         if waited < timeout_max * 20 + self.backlog_time {
             return Ok(());
         }
@@ -390,6 +401,7 @@ impl Heal {
                     .check_purge_finished(node_index, &process.replica)?;
             }
         }
+        // If no voter was left out of the healthy majority, there is nothing more to heal.
         if self.healthy.len() == cluster.roster.voters().len() {
             return if self.begin_bridged_partition(cluster) {
                 Ok(())
@@ -489,13 +501,16 @@ impl Heal {
         }
     }
 
-    /// Checks that the last entry is recent while any TTL exists, because a restart resumes cluster
-    /// time from its timestamp (T5).
+    /// Checks that the last committed entry (in the checkers' `ledger`) is recent while any TTL
+    /// exists. A restart resumes cluster time from that entry's timestamp, so an old one would
+    /// prolong the TTLs (T5).
     fn check_cluster_time(&self, cluster: &Cluster<'_>) -> Verdict {
         let (ledger, model) = (&cluster.checks.ledger, &cluster.checks.model);
         let last = ledger.get(ledger.last());
         match last.filter(|_| cluster.checks.is_enabled() && model.timers().next().is_some()) {
             Some(last) => {
+                // An idle leader may leave four times `seal_after` between the entries that record
+                // the time.
                 let idle_time = cluster.ctx.options.config.seal_after.saturating_mul(4);
                 let age_max = (cluster.ctx.timeout_max() * 3).saturating_add(idle_time);
                 ttl::check_time_recorded(&self.healthy, last, cluster.ctx.now, age_max)
@@ -509,7 +524,7 @@ impl Heal {
         cluster.ctx.now.since(self.since)
     }
 
-    /// Enters `stage`.
+    /// Enters `stage`, restarts the clock of `waited`, and measures the outstanding work.
     fn enter_stage(&mut self, cluster: &Cluster<'_>, stage: Stage) {
         self.stage = stage;
         self.since = cluster.ctx.now;

@@ -7,6 +7,9 @@
 //!
 //! Some runs begin with an idle period without any TTL. In some the holders die at the end, and
 //! their keys must expire although the leader keeps changing (T4).
+//!
+//! A *timer* is a v2 key with a TTL or a lease, the *victims* are the members that the outage
+//! affects, and `timeout_max` is the longest election timeout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,19 +50,22 @@ pub(super) struct Outage {
     steps: u64,
     /// The members that the outage affects.
     victims: Vec<usize>,
-    /// When the leader may be replaced next.
+    /// When the leader may be replaced next. `None` means not at all in the phase `After`, and at
+    /// once in `Abandoned`.
     next_election: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
-    /// Crashes enough members to lose the quorum.
+    /// Crashes just enough members to lose the quorum. `Restart`, `Partition` and `Pause` affect
+    /// all members.
     Crash {
         spares_leader: bool,
     },
     Restart,
     Partition,
-    /// The leader keeps its term, because followers still respond to heartbeats.
+    /// Just enough followers to block a quorum cannot write. The leader keeps its term, because
+    /// they still respond to heartbeats.
     StalledDisks,
     Pause,
 }
@@ -92,6 +98,8 @@ impl Outage {
         }
     }
 
+    /// Draws the cause, the holders and the lengths of the phases. Returns `None` if clocks drift
+    /// so much that TTLs have no guarantees.
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
         // A tick is the longest interval between two entries of a healthy cluster that has TTLs.
         let (tick, timeout) = (
@@ -113,6 +121,8 @@ impl Outage {
                 tick * *draw.pick(&[8, 10]),
             );
             let timer = cluster.timer(client as u64, is_lease, ttl);
+            // The holder's longest backoff. It must be short enough for a retry to arrive within
+            // the grace period.
             let pause_max = match cause {
                 _ if draw.one_in(4) => Duration::ZERO,
                 // A restarted member cannot know how long the outage was, so it cannot allow for a
@@ -125,7 +135,8 @@ impl Outage {
             Holder::new(client, timer, pause_max)
         });
         let holders: Vec<_> = holders.collect();
-        // Sometimes use TTLs that exceed the grace period's limit of 30 election timeouts.
+        // In one run of four, raise `ttl_max` to 36 election timeouts, beyond the grace period's
+        // limit of 30. Otherwise it is the holders' longest TTL.
         let ttl_max = timeout * *draw.pick(&[0, 0, 0, 36]);
         let ttls = holders.iter().map(|holder| holder.timer.ttl);
         let is_idle = draw.percent(50);
@@ -153,6 +164,8 @@ impl Outage {
         (!cluster.ctx.options.enables(Fault::EXCESSIVE_DRIFT)).then_some(outage)
     }
 
+    /// Checks that the holders still have their keys, enters the next phase if it is due, and lets
+    /// the clients act.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         self.steps += 1;
         let mut draw = cluster.ctx.draw(Purpose::Heal, STREAM, self.steps);
@@ -195,7 +208,8 @@ impl Outage {
         if self.phase == Phase::Idle {
             return Ok(());
         }
-        // A partition does not affect a lone member, so a refusal there is no reason to back off.
+        // The holders back off in proportion to `downtime`. A partition does not affect a lone
+        // member, so that cluster has no outage, and its holders must keep renewing promptly.
         let is_unaffected = self.cause == Cause::Partition && cluster.roster.voters().len() == 1;
         let downtime = if self.phase == Phase::During && !is_unaffected {
             cluster.ctx.now.since(self.since)
@@ -221,6 +235,7 @@ impl Outage {
     /// during the grace period.
     fn disturb(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
         let node_index = *draw.pick(&cluster.roster.voters());
+        // Whether to transfer leadership to `node_index` now.
         let is_due = match self.phase {
             Phase::Idle if draw.one_in(6) => {
                 cluster.restart(node_index);
@@ -249,11 +264,14 @@ impl Outage {
     /// The probe client reads a remaining time at any member, or starts a TTL that it never renews.
     fn observe_timers(&self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
         let request = if self.phase == Phase::Before {
-            // Every second TTL is nearly the longest, so that it ends in a long grace period.
+            // Half of the TTLs are within an eighth of the longest, so that their deadlines fall
+            // into a long grace period.
             let spread = self.ttl_max / *draw.pick(&[1, 8]);
             let ttl = self.ttl_max - draw.duration_below(spread);
             let number = self.steps + HOLDERS_MAX as u64;
             let timer = cluster.timer(number, draw.percent(50), ttl);
+            // Create the timer. The low byte of a serial number is a holder's client number, so
+            // `HOLDERS_MAX` there keeps this request distinct from theirs.
             timer.write(true, (number << 8) + HOLDERS_MAX as u64)
         } else if draw.percent(40) {
             let at_least = V2Index::ZERO;
@@ -290,7 +308,9 @@ impl Outage {
     fn begin(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) {
         let (mut victims, leader) = (cluster.roster.voters(), cluster.nodes.leader());
         draw.shuffle(&mut victims);
+        // The fewest members without which there is no quorum: 2 of 3, or 3 of 5.
         let quorum_blockers = victims.len().div_ceil(2);
+        // As a sort key, this moves the leader to the end, so that `truncate` below spares it.
         let leader_last = |&node_index: &usize| Some(node_index) == leader;
         match self.cause {
             Cause::Crash {
@@ -304,7 +324,10 @@ impl Outage {
             victims.truncate(quorum_blockers);
         }
         for (position, &node_index) in victims.iter().enumerate() {
-            // The outage ends when one of the first `quorum_blockers` members returns.
+            // Stagger the returns so that the quorum is missing for exactly `length`. The first
+            // victim returns at `length`, the other `quorum_blockers` then or later, and the rest
+            // then or earlier. With five victims, two may be back early, and the first one makes
+            // the quorum.
             let offset = match position {
                 0 => Duration::ZERO,
                 _ if position < quorum_blockers => draw.duration_below(self.ttl_max),
@@ -348,11 +371,13 @@ impl Outage {
             .nodes
             .leader_of(&voters)
             .filter(|_| voters.len() > 1);
+        // `None` is less than any time, so the first replacement is due at once.
         let Some((term, leader)) = leader.filter(|_| self.next_election <= Some(cluster.ctx.now))
         else {
             return Ok(());
         };
         self.next_election = Some(cluster.ctx.now + timeout_max / 2);
+        // Every fourth leader is restarted, and the others transfer leadership.
         if term.0.is_multiple_of(4) {
             cluster.restart(leader);
             return Ok(());

@@ -1,4 +1,9 @@
 //! Scenario: a leader is partitioned with writes in flight, all of which must get a response.
+//!
+//! There are three variants. The leader alone is isolated until it needs a snapshot
+//! (`ForceSnapshot`), or while its log diverges (`GrantBeforeIsolation`), or all members are
+//! isolated (`AllIsolated`). `self.healthy` lists the members that must make progress, and
+//! `timeout_max` is the longest election timeout.
 
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::{Verdict, liveness};
@@ -31,6 +36,7 @@ impl Heal {
             return Ok(());
         }
         for client in 0..cluster.ctx.options.clients {
+            // If all members will be isolated, every fourth client writes at a follower instead.
             let is_elsewhere = !forces_snapshot && client % 4 == 1;
             let node_index = if is_elsewhere {
                 cluster.roster.next_voter(node_index)
@@ -80,6 +86,7 @@ impl Heal {
         let raft = |node_index| cluster.nodes.raft(node_index);
         let first_needed = raft(node_index).map(|raft| raft.committed().next());
         let first_retained = raft(leader).map(|raft| raft.log_start().index.next());
+        // Both are `None` for a member that is down, and `None` is less than any index.
         if first_needed < first_retained || writes == LARGE_WRITES {
             self.reconnect_all(cluster, Stage::AwaitResponses);
             return Ok(());

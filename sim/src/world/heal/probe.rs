@@ -57,12 +57,14 @@ impl Heal {
             .iter()
             .copied()
             .filter(|&node_index| node_index != leader);
+        // The second follower for probe 2, and otherwise the first. `cycle` covers a lone follower.
         let other = others.cycle().nth(usize::from(self.probes_done == 2));
         let node_index = match self.probes_done {
             0 | 1 => leader,
             _ => other.unwrap_or(leader),
         };
-        // A member that has reached this index must serve the local read without waiting.
+        // The v2 index that the probe client remembers from its responses. A member that has
+        // reached it must serve the local read without waiting.
         let at_least = cluster.clients[cluster.ctx.probe_client()].memory.revision;
         let invocation = match self.probes_done {
             0 => cluster.unique_write(cluster.ctx.probe_client()),
@@ -100,11 +102,11 @@ impl Cluster<'_> {
         probe_write(None, &"large ".repeat(1_000), None)
     }
 
-    /// A local read that `node_index` can serve only after one more event.
+    /// A local read that `node_index` can serve only after one more change has raised its v2 index.
     pub(super) fn read_of_next_index(&self, node_index: usize) -> Invocation {
         let process = self.nodes[node_index].process();
-        let revision = process.map(|process| process.replica.store().revision());
-        let at_least = revision.unwrap_or_default().next();
+        let v2_index = process.map(|process| process.replica.store().revision());
+        let at_least = v2_index.unwrap_or_default().next();
         read(probe_key(), Consistency::Local { at_least })
     }
 

@@ -39,7 +39,8 @@ pub(super) struct Rejoin {
     writes: u64,
     /// How long the next snapshot is to take.
     duration: Option<Duration>,
-    /// Whether each snapshot since the member's return was delivered.
+    /// For each snapshot transfer that has ended since the member's return, whether it was
+    /// delivered.
     snapshots: Vec<bool>,
     /// Whether the member's partition has ended.
     has_returned: bool,
@@ -90,14 +91,15 @@ impl Rejoin {
         let is_full = cluster.nodes[leader].running().disk_full;
         // Two snapshots may be delivered. One more may fail between them, since the member refuses
         // a snapshot while it is installing the first.
-        let is_steady = [&[true, true][..], &[true, false, true]]
+        let has_few_snapshots = [&[true, true][..], &[true, false, true]]
             .iter()
             .any(|allowed| allowed.starts_with(&self.snapshots));
-        // History may fill the disk except for the headroom. In production that holds several
-        // writes. If a seed's does not, the disk may fill up, and only convergence is checked.
+        // History may fill the disk except for the *headroom*, the space that a member keeps free
+        // for new writes. In production that holds several writes. If this seed's headroom holds
+        // fewer than two, the disk may fill up without a bug, so only convergence is checked.
         let headroom =
             SpaceLimits::new(&cluster.ctx.options.config, &cluster.ctx.limits, 0).headroom_bytes;
-        let is_right = is_steady && !is_full || headroom < 2 * VALUE_BYTES;
+        let is_right = has_few_snapshots && !is_full || headroom < 2 * VALUE_BYTES;
         ensure(is_right, "V13", &[leader, member], || {
             format!(
                 "n{member} does not catch up under writes: snapshots delivered: {:?}; the disk of \
@@ -108,6 +110,7 @@ impl Rejoin {
         let is_in_time =
             cluster.ctx.now.since(self.since) < timeout_max * (100 + TRANSFER_TIMEOUTS);
         cluster.check_converged("V13", &voters, is_in_time)?;
+        // The load ends once the first transfer has ended, or the member has caught up without one.
         if self.has_returned && cluster.nodes.have_converged(&voters) || !self.snapshots.is_empty()
         {
             cluster.storages[leader].files.set_capacity(AMPLE_BYTES);
@@ -124,7 +127,9 @@ impl Rejoin {
         if self.writes == 0 {
             cluster.network_mut().block(member, Direction::Both);
         } else if self.writes == 2 * KEYS {
-            // Leave space for three more copies of the data, while six are written.
+            // Leave space for three more copies of the data. The transfer lasts for 24 * 4 writes,
+            // which are six copies of the 16 keys, so the leader must free overwritten values
+            // meanwhile.
             let spare = KEYS * VALUE_BYTES * 3 + 4 * cluster.ctx.limits.segment_bytes;
             let files = &cluster.storages[leader].files;
             files.set_capacity(files.used() + spare);

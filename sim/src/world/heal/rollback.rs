@@ -58,7 +58,7 @@ enum Phase {
 }
 
 impl DiskCopies {
-    /// Copies the disk of a member that has just stopped, at some of its crashes.
+    /// Called when a member has crashed. In one crash of four, keeps a copy of its disk.
     pub(in crate::world) fn on_crash(
         &mut self,
         ctx: &Context,
@@ -70,12 +70,14 @@ impl DiskCopies {
         let incarnation = nodes[node_index].incarnation - 1;
         let mut draw = ctx.draw(Purpose::Heal, 1 + node_index as u64, incarnation);
         let is_wanted = ctx.options.enables(Fault::DISK_ROLLBACK) && draw.one_in(4);
-        // The node index of a replaced member may hold another member's disk later.
+        // Take no copy in runs with membership changes, where this node index may belong to another
+        // member by the time that the copy is restored.
         if is_wanted && ctx.is_fault_phase() && !ctx.options.has_churn() {
             self.take(nodes, storages, node_index);
         }
     }
 
+    /// Copies a node's disk, unless its log was corrupted (`impaired`).
     pub(in crate::world) fn take(
         &mut self,
         nodes: &Nodes,
@@ -115,6 +117,8 @@ impl Rollback {
             && voters.len() > 2
             && cluster.roster.committed.format() >= ClusterFormat::V2;
         let node_index = *draw.pick(&voters);
+        // From format 5 on, a leader tells its followers how much of its log it has synced. Only
+        // then can they reveal that it was rolled back within its own term.
         let reports_syncs = cluster.roster.committed.format() >= ClusterFormat::V5;
         let leader = cluster
             .nodes
@@ -146,7 +150,8 @@ impl Rollback {
         }
         let is_ready = match self.phase {
             Phase::Copy if self.is_same_term => cluster.nodes.is_disk_idle(node_index),
-            // The followers learn with the next heartbeat that their leader has synced the write.
+            // Wait until the followers know that their leader has synced the write, which they
+            // learn with the next heartbeat. They could not reveal the rollback before.
             Phase::Restore if self.is_same_term => {
                 cluster.ctx.now.since(self.since) >= cluster.ctx.timeout_max() * 2
             }

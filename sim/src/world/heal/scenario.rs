@@ -77,6 +77,8 @@ impl Heal {
             return false;
         }
         let mut draw = cluster.draw(Choice::Scenario);
+        // In percent: 26 outages, 14 rollbacks, 28 step-asides and 32 rejoins. `plan` returns
+        // `None` if the run does not meet the scenario's preconditions.
         self.scenario = match draw.below(100) {
             0..14 | 88.. => Outage::plan(cluster, &mut draw).map(Scenario::Outage),
             14..28 => Rollback::plan(cluster, &mut draw).map(Scenario::Rollback),

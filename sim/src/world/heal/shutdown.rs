@@ -1,4 +1,8 @@
 //! Final checks, and the leadership transfer, shutdown and leader failure scenarios.
+//!
+//! These stages end the heal phase, in which random faults have stopped. Each `begin_` or `maybe_`
+//! function either starts its scenario or passes on to the next. A *probe* is a request of an extra
+//! client that tests the cluster, and `self.healthy` lists the members that must make progress.
 
 use std::time::Duration;
 
@@ -84,7 +88,8 @@ impl Heal {
             return self.begin_partition(cluster);
         }
         self.enter_stage(cluster, Stage::TransferLeadership((term, to)));
-        // Concurrent writes must not keep the target from catching up.
+        // Send a write as well, preferably at a third member, to test that the target still catches
+        // up and takes over.
         let other = all
             .into_iter()
             .find(|&node_index| node_index != leader && node_index != to);
@@ -106,6 +111,7 @@ impl Heal {
         )? {
             return self.begin_partition(cluster);
         }
+        // Another member has won the election, which is allowed. Ask it for the transfer again.
         if let Some((term, winner)) = current
             && term > old_term
         {
@@ -130,7 +136,7 @@ impl Heal {
         }
         if cluster.roster.voters().len() > 1 && draw.percent(30) {
             self.enter_stage(cluster, Stage::StopIsolated(node_index));
-            // If it can still receive, it learns of its successor.
+            // If only its outgoing messages are blocked, it still learns of a new leader.
             let direction = if draw.percent(50) {
                 Direction::Outgoing
             } else {
@@ -156,7 +162,8 @@ impl Heal {
             return Ok(());
         }
         let led_term = self.transferable_term(cluster, node_index);
-        // Its disk may be full (D12), with or without the reserve.
+        // Its disk may be full (D12). `fill` also takes away the reserve, the file that a member
+        // deletes to free space, whereas `set_full` leaves it.
         let mut disk = cluster.nodes[node_index].disk.borrow_mut();
         if is_full && draw.percent(50) {
             disk.fill(0)
@@ -225,8 +232,8 @@ impl Heal {
         cluster.step_replica(node_index, Input::Shutdown)
     }
 
-    /// Kills `node_index` or the next member, before the leader is shut down. It must not transfer
-    /// leadership to the dead member.
+    /// Kills a follower: `node_index`, or the next voter if that is the leader. The leader is shut
+    /// down later, and must not transfer leadership to the dead member.
     fn begin_with_dead_member(&mut self, cluster: &mut Cluster<'_>, node_index: usize) {
         let all = cluster.roster.voters();
         let Some((_, leader)) = cluster.nodes.leader_of(&all) else {

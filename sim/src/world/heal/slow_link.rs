@@ -1,5 +1,5 @@
-//! V10: from cluster format 2 on, writes that occupy a link for three election timeouts succeed,
-//! are sent once, and cause no election.
+//! Scenario: large writes each occupy a slow link for longer than an election timeout. From cluster
+//! format 2 on, they must succeed, be sent once, and cause no election (V10).
 
 use std::time::Duration;
 
@@ -41,11 +41,13 @@ impl Heal {
         let Some(leader) = cluster.nodes.leader_of(&self.healthy).filter(|_| wanted) else {
             return false;
         };
+        // Choose the bandwidth, in bytes per second, at which one value takes this many
+        // nanoseconds.
         let transit = nanos(cluster.ctx.timeout_max()) * 3 / 2;
         cluster
             .network_mut()
             .throttle(VALUE_BYTES as u64 * 1_000_000_000 / transit);
-        // Without jitter, each lane delivers in order, as a QUIC stream does.
+        // With a constant latency, messages of one priority arrive in order, as on a QUIC stream.
         cluster
             .network_mut()
             .set_latency(Duration::from_micros(200));

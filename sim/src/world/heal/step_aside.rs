@@ -3,6 +3,11 @@
 //!
 //! To *step aside* is to refuse requests and end watches, so that clients move to another member. A
 //! client that tries all members in turn must see no lasting failure, and no watch may stay silent.
+//!
+//! The affected member is the *victim*. A *probe* is a write of an extra client that tests a
+//! member. Each client has a `Failover` class, which says how soon a member that steps aside
+//! refuses it (*sends it away*): at once, after seconds, or after a minute. `Store::revision` is
+//! the v2 index.
 
 use std::time::Duration;
 
@@ -39,7 +44,8 @@ pub(super) struct StepAside {
     is_injected: bool,
     writes: usize,
     last: Option<Probe>,
-    /// Set if the cause is a checkpoint. The times above then count from when members throttle.
+    /// The state of the causes that obstruct checkpoints. With those, `settled` and `end` are
+    /// postponed by the time that the victims take to become throttled.
     backlog: Option<Backlog>,
 }
 
@@ -102,7 +108,7 @@ impl StepAside {
         };
         let (cause, victim) = (*draw.pick(causes), *draw.pick(&voters));
         let backlog = is_checkpoint.then(|| Backlog::plan(cluster, victim, draw));
-        // This allows for an election, and for the member to notice.
+        // Allow time for an election, and for the victim to notice that it cannot keep up.
         let settled = cluster.ctx.now + timeout_max * 8 + Duration::from_secs(4);
         let ttl = backlog
             .as_ref()
@@ -126,6 +132,8 @@ impl StepAside {
             self.inject_fault(cluster)?;
         }
         if let Some(backlog) = &mut self.backlog {
+            // `Taken`: the step was spent on another write. `Begin`: the victims have just become
+            // throttled. `End`: a victim is not throttled, so the fault ends early.
             match backlog.step(cluster)? {
                 Turn::Taken => return Ok(()),
                 Turn::Begin => {
@@ -188,7 +196,8 @@ impl StepAside {
         Ok(())
     }
 
-    /// Gives all members production's policy, opens a watch at the victim, and injects the fault.
+    /// Enables stepping aside at all members, as in production, opens a watch at the victim, and
+    /// injects the fault.
     fn inject_fault(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         for node_index in cluster.roster.voters() {
             let replica = cluster.nodes.replica(node_index);
@@ -248,6 +257,7 @@ impl Probe {
         let own = requests.rfind(|(_, it)| it.attempt().client == cluster.ctx.probe_client());
         own.is_some_and(|(&request, _)| {
             let failover = failover_of(request.0);
+            // When the probe was sent, the member refused only classes before the probe's own.
             let was_accepted = self.sent_away.is_some_and(|last| last < failover);
             let is_forwarded = cluster.checks.may_be_forwarded(self.node_index, request);
             !process.replica.sends_away(failover) || was_accepted && is_forwarded

@@ -1,4 +1,6 @@
 //! Queries across members: their common leader, convergence and remaining work.
+//!
+//! `healthy` lists the node indexes of the members that must make progress in the heal phase.
 
 use std::time::Duration;
 
@@ -113,6 +115,8 @@ impl Nodes {
         let state_of = |&node_index: &usize| {
             let replica = &self[node_index].process()?.replica;
             let raft = replica.raft();
+            // The hash describes the applied index only once history has caught up with the keys,
+            // so finish that work on a copy.
             let settled = without_backlog(replica);
             let store = settled.store();
             Some((store.applied(), store.hash(), raft.last()))

@@ -1,7 +1,8 @@
 //! Handles session events in the event loop, and passes the messages of tasks to their replicas.
 //!
-//! A *task* simulates the server's handler of one call or stream (see the parent module). The
-//! `episodes` module decides what their clients do.
+//! A *task* simulates the server's handler of one call or stream, for a *restricted client*, which
+//! logs in and is subject to permissions. These clients act in bursts, the *episodes*, which the
+//! `episodes` module plans. They run only in the *fault phase*, while random faults are injected.
 
 use std::rc::Rc;
 
@@ -57,6 +58,7 @@ impl Simulation {
             .try_for_each(|id| self.close_task(id))
     }
 
+    /// Removes a task, and closes the v2 watch or the v3 stream that it may have at its member.
     fn close_task(&mut self, id: u64) -> Verdict {
         let Some(task) = self.sessions.tasks.remove(&id) else {
             return Ok(());
@@ -84,6 +86,8 @@ impl Simulation {
         Ok(())
     }
 
+    /// Schedules an episode's actions and creates what they need: a shared lease, unless the
+    /// episode is about locks, and the users and roles, unless they exist.
     fn begin_episode(&mut self, number: u64) -> Verdict {
         let mut draw = self.sessions.draw();
         let Some((node_index, topic)) = self.tasks().plan_episode(number, &mut draw) else {
@@ -98,7 +102,8 @@ impl Simulation {
         {
             return Ok(());
         }
-        // The other clients turn authentication on and off too, so this needs no permission.
+        // Submit the setup directly, without authorizing it. The simulation's ordinary clients turn
+        // authentication on and off in the same way.
         let setup = command(Operation::Authorize(workload::setup(&mut draw)));
         let operation = self.tasks().new_link(node_index, &mut draw).1.next_id();
         self.submit_request(node_index, operation, Invocation::Write(setup.into()))
@@ -180,6 +185,7 @@ impl Simulation {
         let incarnation = self.nodes[node_index].incarnation;
         let process = self.nodes[node_index].running_mut();
         let request = RequestId(process.last_request_id().0 + 1);
+        // The member will give the request the next ID, so its timeout can be scheduled already.
         let timeout = Event::cancel(node_index, incarnation, request);
         self.ctx
             .schedule(self.ctx.options.client_timeout(), timeout);
@@ -191,8 +197,10 @@ impl Simulation {
         else {
             return self.on_request(&attempt);
         };
-        // The member first checks this call's leases with a read, so the limits of writes do not
-        // apply on arrival.
+        // This is a transaction that names leases, so the member first checks the user's
+        // permissions on them with a read. `on_request` would check the limits of writes on
+        // arrival, where they do not apply yet. So register the request and pass it to the replica
+        // here.
         process.next_request_id();
         process
             .requests

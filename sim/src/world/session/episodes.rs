@@ -3,6 +3,10 @@
 //! They act in short bursts, the *episodes*, so that changes to users and roles, requests, stream
 //! operations and lock handovers overlap although there are few of them. A [`Ticket`] is a client's
 //! key in the queue of a lock or an election.
+//!
+//! Each action starts or affects a *task*, which simulates the server's handler of one call or
+//! stream. The task's `Job` is what it serves, and an `Intent` is a request before it is
+//! authorized.
 
 use std::time::Duration;
 
@@ -25,6 +29,7 @@ const EPISODES: u64 = 10;
 const ACTIONS: u64 = 16;
 /// Beyond this number of streams and watches, a new one replaces the oldest.
 const STREAMS_MAX: usize = 5;
+/// The leases of Lock and Campaign calls are numbered from here.
 const FIRST_LOCK_LEASE: i64 = 8_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +89,7 @@ const WEIGHTS: [(Action, [u64; 3]); 17] = [
 pub(super) struct Memory {
     lock_leases: Vec<i64>,
     tickets: Vec<Ticket>,
+    /// The v2 writes with a request ID, which `Action::Retry` repeats.
     writes: Vec<(Login, Intent)>,
 }
 
@@ -100,6 +106,7 @@ impl Tasks<'_> {
         let node_index = self.session_member(draw)?;
         let (id, link) = self.new_link(node_index, draw);
         let value = Value::from(format!("s{id}").as_str());
+        // The probability that the client logs in as the administrator.
         let admin_percent = match action {
             Action::Put | Action::Grant => 100,
             Action::Edit => 85,
@@ -217,8 +224,9 @@ impl Tasks<'_> {
                     3 => memory.tickets.last().map_or(fresh, |held| held.lease),
                     _ => 0,
                 };
-                // Usually have the call expect to queue behind the previous contender. That guess
-                // may be wrong, since the contender may be gone.
+                // In two calls of three, hint that the previous contender is just ahead in the
+                // queue. The hint may be wrong, since that contender may be gone, which must only
+                // cost the call a read.
                 let earlier = memory.lock_leases.last().copied().filter(|_| fresh % 3 > 0);
                 memory.lock_leases.push(lease);
                 let (ttl, value) = (*draw.pick(&[1, 3, 8]), draw.percent(50).then_some(value));
@@ -293,10 +301,12 @@ impl Tasks<'_> {
             self.schedule_session(self.ctx.now + pause, SessionEvent::Episode(next));
         }
         let node_index = node_index?;
+        // The weights are those of the topics: permissions, streams and locks.
         let (topic, start) = (
             draw.weighted(&[4, 3, 3]),
             self.ctx.now + Duration::from_millis(30),
         );
+        // The actions are spread over this many nanoseconds.
         let window = *draw.pick(&[
             5_000_000,
             40_000_000,

@@ -2,6 +2,9 @@
 //! that the task has not read, and the task's messages to the member.
 //!
 //! A *task* simulates the server code that handles one call or stream of a client with permissions.
+//!
+//! A watch's *credit* is what the member may still send it: bytes for v3, and events for v2. The
+//! *pacer* holds watch updates back briefly, to deliver them in batches.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -34,6 +37,7 @@ pub(in crate::world) const fn task_of(id: u64) -> Option<u64> {
 pub(super) enum Outgoing {
     /// A request, and the number of its operation.
     Submit(u64, Invocation),
+    /// Opens a v3 watch, with this credit.
     Open(WatchId, Watch, u32),
     Control(WatchControl),
     OpenV2(WatchId, Filter),
@@ -42,6 +46,7 @@ pub(super) enum Outgoing {
 
 #[derive(Debug)]
 pub(super) struct Link {
+    /// The ID of the task's v3 watch stream, which is the first of the task's IDs.
     pub stream: u64,
     last_id: u64,
     pub limits: StreamLimits,

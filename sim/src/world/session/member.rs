@@ -4,6 +4,11 @@
 //! Its requests take the path of all other clients, so the checkers of responses, queues and
 //! watches see them too. They use the probe client's number, because the quota never refuses that
 //! client's requests.
+//!
+//! The *probe client* is the extra client that configures and tests the cluster. The *pacer* holds
+//! watch updates in a task's outbox, to deliver them in batches. Each update is *charged* to its
+//! watch's credit, which limits what the member may send. `link.check` verifies that limit, and the
+//! order and delay of deliveries.
 
 use std::sync::Arc;
 
@@ -44,8 +49,12 @@ impl Tasks<'_> {
         self.checks.streams.remove_stream(watch.0);
     }
 
-    /// A member checks the permissions on a transaction's leases before it proposes it, so such a
-    /// refusal may have no log entry. Passes it to its task, and returns `None` for other results.
+    /// Handles the refusal of a transaction that names leases. A member checks the permissions on
+    /// those before it proposes the transaction, so the refusal may have no log entry for the usual
+    /// checkers to compare it with.
+    ///
+    /// For such a refusal, passes it to its task and returns the verdict of checking it. For any
+    /// other result, returns `None`, and the caller handles it as usual.
     pub(in crate::world) fn refused_before_proposal(
         &mut self,
         request: RequestId,
@@ -54,6 +63,7 @@ impl Tasks<'_> {
     ) -> Option<Verdict> {
         let call = lease_checked(attempt.request())?;
         let mut verdict = Ok(());
+        // The revision and the v3 error of a denial, or `None` if users or roles changed meanwhile.
         let v3 = match result {
             Err(RequestError::Store { error, .. }) if error.reason == Refusal::AuthChanged => None,
             Ok(Reply {
@@ -86,6 +96,8 @@ impl Tasks<'_> {
         attempt: &Attempt,
         response: Submission,
     ) -> Verdict {
+        // The witness checks linearizability. It cannot judge a stored response to a different
+        // command.
         if self.checks.is_enabled() && !may_share_id(attempt) {
             let (ledger, model) = (&self.checks.ledger, &self.checks.model);
             let witness = &mut self.checks.witness;
@@ -199,6 +211,7 @@ impl Tasks<'_> {
         }
     }
 
+    /// Moves updates to the inbox of the task that owns the stream or watch `id`, and wakes it.
     fn deliver_to_task(
         &mut self,
         id: u64,

@@ -5,6 +5,10 @@
 //! [`Task`] stands for the task in a member's server that handles one call or stream. It runs a
 //! little after the event that wakes it, so the member moves on in between. Tasks exist only during
 //! the fault phase. Their progress is checked whenever their member is idle.
+//!
+//! The *fault phase* is the part of a run with random faults. The clients act in bursts, the
+//! *episodes*. The *pacer* is core's component that holds watch events back briefly, to deliver
+//! them in batches.
 
 mod driver;
 mod episodes;
@@ -49,6 +53,7 @@ pub(super) struct Sessions {
     seed: Seed,
     tasks: BTreeMap<u64, Task>,
     last_task: u64,
+    /// The number of random generators handed out, which selects the next one.
     draws: u64,
     /// Decides when queued watch events are delivered to the tasks.
     pacer: Pacer<u64>,
@@ -157,6 +162,7 @@ impl Tasks<'_> {
     /// Allocates the ID and the link of a new task, with randomly lowered stream limits.
     fn new_link(&mut self, node_index: usize, draw: &mut Draw) -> (u64, Link) {
         let mut limits = StreamLimits::default();
+        // The bytes of events that a member may send before the stream has read them.
         limits.credit_bytes = *draw.pick(&[1, 600, 600, 2_000, limits.credit_bytes]);
         if draw.one_in(6) {
             limits.unread_max = 2;
@@ -205,6 +211,7 @@ impl Tasks<'_> {
         let (mut draw, mut marks) = (self.sessions.draw(), Vec::new());
         task.is_scheduled = false;
         task.link.auth = self.nodes.auth(node_index);
+        // Now and then, pretend that the member's inbox is full, so that it refuses new watches.
         task.link.is_full = draw.one_in(40);
         let flow = task.run(
             &mut draw,
@@ -230,8 +237,10 @@ impl Tasks<'_> {
         }))
     }
 
-    /// Signals changed users and roles to the tasks, and checks those that are idle.
+    /// Wakes the tasks whose copy of the users and roles is outdated. Of the others, checks that an
+    /// idle task at an idle member is owed no response or event.
     fn inspect_tasks(&mut self) -> Verdict {
+        // Move the tasks out, so that the closure can borrow `self` while it changes them.
         let mut tasks = std::mem::take(&mut self.sessions.tasks);
         let mut outdated = Vec::new();
         let verdict = tasks.iter_mut().try_for_each(|(&id, task)| {
@@ -274,7 +283,8 @@ impl Nodes {
         Arc::clone(process.replica.store().auth())
     }
 
-    /// Whether a member has given its watches everything that it has applied.
+    /// Whether a member has given its watches everything that it has applied: no history read or
+    /// watch work is pending, history has caught up with the keys, and no entry is half applied.
     fn has_idle_watches(&self, node_index: usize) -> bool {
         self[node_index].process().is_some_and(|process| {
             let (store, watches) = (process.replica.store(), process.replica.watches());

@@ -2,6 +2,10 @@
 //!
 //! Each lock or election is a queue of keys, in which a [`Ticket`] is one client's key.
 //! `cx.true_state` is the committed state against which the results are checked.
+//!
+//! Each `step` asks the state machine what to do next, and carries that out. `on_response` gives it
+//! the result of the request that it asked for, or `None` if that was denied. `check.lost_watch`
+//! tells the checker that the call's watch has ended or may have been refused.
 
 use quorate_core::Index;
 use quorate_core::session::{
@@ -19,12 +23,14 @@ use crate::marks::CoverageMark;
 #[derive(Debug)]
 pub(super) struct Contend {
     machine: Contender,
-    /// The request with which the client first creates its lease.
+    /// The request with which the client first creates its lease, until it is sent.
     grant: Option<Request>,
+    /// Whether that request is in flight. Its response is not for `machine`.
     is_granting: bool,
     has_waited: bool,
     /// Whether the client has gone away.
     pub is_abandoned: bool,
+    /// The key with which the call has acquired the lock, until the caller takes it.
     pub acquired: Option<Ticket>,
     pub check: ContenderCheck,
 }

@@ -2,6 +2,10 @@
 //!
 //! The request identifies its client, is submitted with a [`Permit`], and is authorized again if
 //! users or roles change meanwhile. `cx.check` compares each decision with the committed state.
+//!
+//! An `Intent` is what the client asks for, and a `Need` is the permission that this requires. A
+//! permit proves that one version of the users and roles allowed it. A member's copy of those may
+//! be stale, so it may *catch up* with a linearizable read before it denies a request.
 
 use std::sync::Arc;
 
@@ -93,6 +97,8 @@ impl Request {
         }
     }
 
+    /// Gives the state machine the result of the current phase, or starts the next phase if there
+    /// is none in progress.
     pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
         let need = need(&self.intent);
         match &self.phase {
@@ -137,11 +143,13 @@ impl Request {
         Ok(Flow::Continue)
     }
 
+    /// Asks the state machine for its next step, and begins it.
     fn poll(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
         let (intent, login) = (&self.intent, cx.login);
         match self.authorization.poll(cx.link.auth.changed()) {
             Step::Identify => {
                 self.phase = Phase::Verifying(Arc::clone(&cx.link.auth));
+                // Hashing a password takes time, in which users and roles may change.
                 if cx.draw.percent(30) {
                     return Ok(Flow::Yield);
                 }
@@ -202,6 +210,7 @@ impl Request {
                 cx.submit(Invocation::Read(query.clone()));
                 return self.check_submission(cx, None);
             }
+            // This only authorizes the keys of a v3 watch. Its stream opens the watch afterwards.
             Intent::Range(_) => {
                 self.phase = Phase::Opening;
                 return self.check_submission(cx, None);
@@ -221,6 +230,7 @@ impl Request {
         self.check_submission(cx, admitted)
     }
 
+    /// Checks a submission. `admitted` is the version of the users and roles that allowed a write.
     fn check_submission(&mut self, cx: &Context<'_>, admitted: Option<Index>) -> Verdict {
         cx.check(|true_state| self.check.on_submit(true_state, &self.intent, admitted))
     }

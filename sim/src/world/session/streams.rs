@@ -2,6 +2,10 @@
 //!
 //! The first serves a v3 watch stream, and the second rechecks a v2 watch's permissions when users
 //! or roles change. `cx.check` compares what they send with the committed state.
+//!
+//! A watch's *credit* is what the member may still send it. `cx.link` is the task's connection to
+//! its member, and a step's `Flow` says whether the task continues at once, a little later
+//! (`Yield`), or when it is woken (`Wait`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -51,11 +55,14 @@ impl Stream {
         cx.check(|true_state| self.check.check_cancel_handled(true_state))?;
         // Like `select!`, take any of the sources that are ready.
         let has_request = self.machine.accepts_requests() && !self.requests.is_empty();
-        let has_signal = self.signaled != cx.link.auth_version();
-        let ready = [!cx.link.inbox.is_empty(), has_request, has_signal];
+        let has_auth_change = self.signaled != cx.link.auth_version();
+        let has_update = !cx.link.inbox.is_empty();
+        let ready = [has_update, has_request, has_auth_change];
         if ready == [false; 3] {
             return Ok(Flow::Wait);
         }
+        // The arms are positions in `ready`: the member's updates, a client's request, and changed
+        // users or roles.
         match cx.draw.weighted(&ready.map(u64::from)) {
             0 => {
                 while let Some(notification) = cx.link.read() {
@@ -76,6 +83,7 @@ impl Stream {
         Ok(Flow::Continue)
     }
 
+    /// Creates or rejects the requested watch, once the permission on its keys is decided.
     pub(super) fn on_authorized(&mut self, cx: &mut Context<'_>, verdict: Result<(), Denial>) {
         let (filter, options) = self.creating.take().expect("a watch was requested");
         if let Some(true_state) = cx.true_state {
@@ -114,6 +122,8 @@ impl Stream {
             }
             StreamRequest::Timer => {
                 let has_sent = !cx.link.outgoing.borrow().is_empty();
+                // The checker needs to know whether anything is in flight between the member and
+                // the stream.
                 let is_quiet = cx.is_member_idle && cx.link.is_drained() && !has_sent;
                 cx.true_state
                     .inspect(|&true_state| self.check.on_timer(true_state, is_quiet));
@@ -158,7 +168,7 @@ pub(super) struct V2Watch {
     /// watch.
     hidden_key: Option<Path>,
     credit: Credit,
-    /// An event that waits for a check to finish.
+    /// An event that is not sent until the permissions have been checked again.
     held: Option<Arc<Event>>,
     /// While the password is being hashed, the version of the users to check it against.
     verifying: Option<Arc<Auth>>,
@@ -186,6 +196,8 @@ impl V2Watch {
     }
 
     pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
+        // 1. Finish the check of permissions that an earlier step has begun. A denial ends the
+        // watch.
         if let Some(auth) = self.verifying.take()
             && self.guard.check(&auth, cx.login.identify(&auth)).is_err()
         {
@@ -193,6 +205,7 @@ impl V2Watch {
             cx.check(|true_state| self.check.check_denial(true_state, cx.login, None))?;
             return Ok(Flow::Done);
         }
+        // 2. Take the next event, ignoring those of a watch that this one has replaced.
         if self.held.is_none()
             && let Some((watch, event)) = cx.link.v2_inbox.pop_front()
         {
@@ -213,6 +226,8 @@ impl V2Watch {
             }
             self.held = Some(event);
         }
+        // 3. If users or roles have changed since the last check, begin another before sending
+        // anything.
         if !self.guard.is_current(cx.link.auth_version()) {
             self.verifying = Some(cx.link.auth());
             return Ok(if cx.draw.percent(50) {
@@ -221,6 +236,7 @@ impl V2Watch {
                 Flow::Continue
             });
         }
+        // 4. Send the event, which here means to check it.
         let Some(event) = self.held.take() else {
             return Ok(Flow::Wait);
         };

@@ -1,5 +1,10 @@
 //! Simulates the server task that handles one call or stream at one member, for a client that is
 //! subject to permissions.
+//!
+//! A task has a `Job`, which runs one `Request` at a time. While there is a request, the task steps
+//! that; when it has finished, the job gets its result and continues. An `Intent` is a request
+//! before it is authorized. A `TicketUse` says which election call it stands for, so that its
+//! result can be checked.
 
 use quorate_core::WatchId;
 
@@ -188,9 +193,13 @@ impl Job {
         }
     }
 
+    /// Gives the job the result of its request.
     fn on_finished(&mut self, cx: &mut Context<'_>, request: Request) -> Result<Flow, Violation> {
         let verdict = request.verdict.expect("the request is finished");
+        // The client of a denied request gets no result, even if the member has produced one.
         let answer = request.answer.filter(|_| verdict.is_ok());
+        // A request that has opened a v2 watch closes it if it was denied, and otherwise becomes
+        // its job.
         match (&mut *self, request.watch) {
             (_, Some((watch, _))) if verdict.is_err() => cx.link.post(Outgoing::CloseV2(watch)),
             (_, Some((watch, permit))) => {

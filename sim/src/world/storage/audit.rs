@@ -6,6 +6,11 @@
 //!   repairs all corruption by itself.
 //! * **B3.** An idle member keeps no *stray* file, that is, none that recovery would delete.
 //! * **A8.** Once a purge has finished, the values that it erased are in no file.
+//!
+//! A *volume* is a member's simulated file system. The *tables* hold its checkpoint, and *value
+//! files* hold large values. Each value is identified by the v2 index at which it was written,
+//! which is what `revision` means in this file. A *purge* erases old values from disk. The
+//! checkers' `ledger` is the committed log.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -39,9 +44,11 @@ const MIDWAY_STREAM: u64 = STREAM | 2 << 32;
 /// A member's state when it began to purge its tables. It determines what the purge may keep.
 #[derive(Debug)]
 pub(super) struct PurgeStart {
-    /// The volume's count of table changes. Rows overwritten or deleted until then must go.
+    /// The volume's count of table changes. The purge must erase the rows that were overwritten or
+    /// deleted until then.
     change_number: u64,
-    /// The v2 index of the checkpoint. Values written until then must go, unless they are needed.
+    /// The v2 index of the checkpoint. The purge must erase the values written until then, except
+    /// for those in `needed`.
     index: u64,
     /// The v2 indexes of the values that the checkpoint or its history refers to.
     needed: BTreeSet<u64>,
@@ -142,8 +149,10 @@ impl Storages {
             return Ok(());
         };
         let [found, expected] = [&state, &intact.state].map(|it| it.entries.last().map(|it| it.id));
-        // Recovery cannot tell a corrupt last write from a torn one, and drops it. That shows as a
-        // lower `persisted`, except if no entry is left: recovery then adds a write of its own.
+        // Losing the last write is excused, because recovery cannot tell a corrupt last write from
+        // a torn one, and drops both. The number of durable writes (`persisted`) is then lower. If
+        // no entry is left, recovery adds a write of its own and that number does not fall, so an
+        // empty log is excused too.
         let is_torn = state.persisted < intact.state.persisted || found.is_none();
         ensure(
             found == expected || state.held.is_some() || is_torn,
@@ -153,6 +162,7 @@ impl Storages {
         )
     }
 
+    /// Checks that recovery has found all slices, unless an injected fault may have destroyed some.
     pub(super) fn check_nothing_lost(&self, node_index: usize, files: &OpenFiles) -> Verdict {
         ensure(
             files.lost_slices == 0 || self.may_lose_history,
@@ -194,6 +204,8 @@ impl Storages {
         if damage.is_empty() {
             return Ok(false);
         }
+        // The store is usable unless it has lost the open slice, or is empty because its tables
+        // were dropped.
         let tried = match self.recover_from(node_index, &volume.copy(), 0) {
             Ok((state, files))
                 if state.store.lost_slice().is_none() && state.store.applied().index > Index(0) =>
@@ -230,6 +242,8 @@ impl Storages {
     ) -> Verdict {
         let (files, mut is_past_evicted) = (&copy.shared.history, false);
         for info in copy.state.store.slices() {
+            // Skip the evicted slices at the start and, if faults may have cost history, those that
+            // the member has marked as lost.
             let is_evicted = !is_past_evicted && history::is_evicted(&files.directory, info.id);
             if is_evicted || self.may_lose_history && history::is_marked(&files.directory, info.id)
             {
@@ -347,7 +361,10 @@ impl Auditor<'_> {
             self.storages.recover_copy(node_index, None)?,
             cut.state.store.applied().index.0,
         );
+        // Read from three positions: just before the checkpoint's last entry, 20 entries back, and
+        // halfway.
         for after in [last.saturating_sub(1), last.saturating_sub(20), last / 2] {
+            // The retained entries without the power cut, and with it.
             let [before, found] = [&killed, cut].map(|copy| {
                 let page = copy
                     .shared
@@ -415,6 +432,8 @@ impl Auditor<'_> {
         let copy = self.storages.recover_copy(node_index, None)?;
         self.storages
             .check_history_files(node_index, &copy, false)?;
+        // Work in progress has temporary files, and a failed operation may have left one behind. So
+        // stray files count only if there is neither.
         let is_busy = running.workers.checkpoints.has_collection_work()
             || running.building.is_some()
             || running.has_snapshot
@@ -445,6 +464,9 @@ impl Auditor<'_> {
             self.storages.recover_copy(node_index, None)?,
         );
         volume.end_process(Some(&mut draw));
+        // Look for three kinds of leftover: an old value that nothing needs, an overwritten table
+        // row from before the purge, and a stray file. Value files are judged by their contents,
+        // not as stray files.
         let values = volume.contents(FileKind::Values).into_iter();
         let mut indexes = values
             .flat_map(|(_, bytes)| values_in(&bytes))
@@ -468,6 +490,7 @@ impl Auditor<'_> {
                 )
             },
         )?;
+        // Finally, have the checkers search the logs and the live rows for the purged values.
         let logs = [FileKind::Log, FileKind::BackupLog].map(|kind| volume.contents(kind));
         let logs = logs.into_iter().flatten();
         let logs =
@@ -487,7 +510,8 @@ impl Auditor<'_> {
 /// gives without the damage.
 fn is_justified_by(damage: &[Damage], tried: &Result<Store, StartError>, intact: &Store) -> bool {
     match tried {
-        // The member may lose its history, but no live data.
+        // The member may lose its history, but no live data. So the state must be the same, and it
+        // must offer no past event.
         Ok(store) if store.lost_slice().is_some() => {
             store.hash() == intact.hash()
                 && store.oldest_available() > store.revision()
@@ -526,6 +550,8 @@ fn find_stray(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
     };
     let current = copy.shared.layout.tables(copy.files.generation);
     let kept = paths(&copy.volume);
+    // Expected are the markers of lost slices, and the files that recovery keeps among the history
+    // and the current tables.
     let is_stray = |path: &PathBuf| {
         let is_marker = path.extension().is_some_and(|it| it == "lost");
         let is_in_use_directory = path.starts_with("/history") || path.starts_with(&current);
@@ -556,6 +582,7 @@ fn written_at(row: &Row) -> Vec<u64> {
     match row {
         Row::Key(key) => vec![key.changed.modified().revision.0],
         Row::Event(event) => nodes_written_at(event),
+        // A response that is stored for retries contains events too.
         Row::Answer(response) => response
             .outcome
             .iter()

@@ -1,5 +1,8 @@
 //! Injects faults into the simulated file system: failures and hangs (D17), corruption (D18), and
 //! the return of an older copy (P8).
+//!
+//! A *volume* is a node's simulated file system. A *slice* is one file of history, and *value
+//! files* hold the large values of keys and history.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,7 +37,8 @@ pub(super) struct Damage {
 }
 
 impl Damage {
-    /// Puts the intact file back, as an operator with a copy of it would.
+    /// Puts the intact file back, as an operator with a copy of it would. Does nothing if the
+    /// member has changed the file since the corruption.
     pub(super) fn undo(&self, files: &SimFileSystem) {
         let found = files.contents(FileKind::of(&self.path));
         let found = found.into_iter().find(|(path, _)| *path == self.path);
@@ -141,6 +145,7 @@ impl Storages {
         files.retain(|(path, _)| {
             kind == FileKind::History || current.as_ref().is_ok_and(|it| path.starts_with(it))
         });
+        // Choose among the two newest files, or among all.
         let newest = files.len().min(*draw.pick(&[2, usize::MAX]));
         if newest == 0 {
             return Ok(());

@@ -2,6 +2,10 @@
 //!
 //! A *slice* is one file of history. Its *outline* is its events with a *locator* in place of each
 //! large value, and to *resolve* a locator is to read that value.
+//!
+//! A request at a past revision rebuilds the keys of that time, a *view*, which the replica caches.
+//! In runs without the production storage code, nodes have no `Storage`, and slices are read from
+//! the simulated disk instead.
 
 use std::cell::Cell;
 
@@ -80,6 +84,7 @@ impl Storages {
             // Sometimes also evaluate the request for a client that gives up after a few reads. The
             // replica then caches that partial view instead of the complete one.
             let reads_left = Cell::new(draw.below(3));
+            // Each call counts down, so this is true `reads_left` times, and false from then on.
             let is_wanted = || reads_left.replace(reads_left.get().saturating_sub(1)) > 0;
             let abandoned = (outcome.reads_disk() && draw.one_in(3)).then(|| {
                 let copy = outcome.clone();

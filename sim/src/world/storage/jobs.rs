@@ -1,6 +1,10 @@
 //! Steps the WAL writer, the checkpointer and its collections, and delivers what they report.
 //!
-//! A *collection* removes garbage from value files. *Mail* is the input of a worker thread.
+//! These are the production storage *workers*, which the event loop steps in place of their
+//! threads. *Mail* is a worker's input, and a *report* is its output. A *collection* removes
+//! garbage from the files that hold large values. A *slice* is one file of history. To *audit* is
+//! to check that a copy of the files would recover after a power cut. A node's *incarnation* is the
+//! number of its process.
 
 use std::mem;
 use std::sync::atomic::Ordering;
@@ -53,7 +57,8 @@ pub(in crate::world) fn lookup(store: &Store) -> impl Fn(Vec<Bytes>) -> Option<V
 }
 
 impl Simulation {
-    /// Gives the idle WAL thread its mail. Returns whether it has a job now.
+    /// Gives the idle WAL thread its mail, as job `number`. Returns whether it has a job now, whose
+    /// end the caller must then schedule.
     pub(in crate::world) fn begin_log_step(&mut self, node_index: usize, number: u64) -> bool {
         let purge = self.hosts[node_index].log_purge.request.take();
         let is_fault_phase = self.ctx.is_fault_phase();
@@ -75,17 +80,21 @@ impl Simulation {
             });
         }
         batch.extend(purge.map(|(index, below)| LogMail::Purge { index, below }));
+        // Without mail, there is a job only if a retry after a full disk is due.
         if batch.is_empty() && process.retry != Retry::Now {
             return false;
         }
         if !is_fault_phase {
-            // Report success early: the retry of a failed checkpoint can take 32 s, which is longer
-            // than the deadlines of the heal phase.
+            // Random faults have ended, so tell the WAL thread that checkpoints work again without
+            // waiting for one. The retry of a failed checkpoint can take 32 s, which is longer than
+            // the deadlines by which the cluster must now recover.
             batch.push(LogMail::CheckpointSucceeded);
         }
         if process.retry == Retry::Now {
             process.retry = Retry::Never;
         }
+        // Only `number`, `writes` and the count in `trims` are meaningful here. The other fields
+        // are for runs that model the disk instead of running the production storage code.
         process.writing = Some(WalJob {
             number,
             job: Vec::new(),
@@ -186,7 +195,8 @@ impl Simulation {
         };
         let stream = super::STREAM | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0);
-        // Slow collections let checkpoints and snapshots come in between.
+        // Collections (`None`) are sometimes slow, so that checkpoints and snapshots happen between
+        // their steps. A scenario can slow them down to almost nothing.
         let timeout_max = self.ctx.timeout_max();
         let mean = match wake_up {
             None if self.ctx.is_fault_phase() && draw.one_in(8) => timeout_max / 4,
@@ -203,6 +213,7 @@ impl Simulation {
             wake_up,
             ..
         } = event;
+        // Ignore the event if its process has ended, or a later wake-up has replaced it.
         if !self.nodes.is_current_process(node_index, event.incarnation)
             || wake_up.is_some_and(|it| it != self.storages[node_index].running().wake_up)
         {
@@ -243,6 +254,8 @@ impl Simulation {
             self.nodes.replica(node_index).store(),
             self.storages[node_index].running(),
         );
+        // `defragmented` holds the number of the last defragmentation that has ended, or 0, and its
+        // result.
         let has_finished_one = matches!(**running.shared.defragmented.load(), (1.., Ok(())));
         self.checks
             .cover_if(has_finished_one, CoverageMark::Defragmented);
@@ -273,6 +286,7 @@ impl Simulation {
         }
         self.checks
             .cover_if(has_repaired, CoverageMark::ValuesRepaired);
+        // The volume has copied itself in the middle of this step, if `plan_midway_audit` chose to.
         if let Some(midway) = self.storages[node_index].files.take_copy() {
             self.auditor().audit(node_index, &midway, &mut draw)?;
         }
@@ -302,6 +316,7 @@ impl Simulation {
         if running.is_collection_scheduled {
             self.schedule_storage(node_index, None, Duration::ZERO);
         }
+        // Only a step that has freed space is recorded and audited.
         if self.storages[node_index].files.used() >= used {
             return Ok(());
         }
@@ -315,6 +330,7 @@ impl Simulation {
     /// Passes on what the workers have reported, without polling the replica.
     pub(in crate::world) fn deliver_reports(&mut self, node_index: usize) -> Verdict {
         let reports = mem::take(&mut *self.storages[node_index].running().reports());
+        // The snapshots that are ready to be sent, with their receivers.
         let mut pinned = Vec::new();
         for report in reports {
             match report {
@@ -325,6 +341,7 @@ impl Simulation {
                 Report::SnapshotPinned(to, source) => pinned.push((to, source)),
                 Report::Log(mail) => self.storages[node_index].running_mut().log_mail.push(mail),
                 Report::Checkpoint(mail) => {
+                    // A received snapshot replaces the checkpoint.
                     if let CheckpointMail::Replace(installed) = &mail {
                         let slices = installed.summary.slices().iter().map(|it| it.id);
                         self.nodes[node_index].tables.slices = slices.collect();
@@ -348,7 +365,8 @@ impl Simulation {
         Ok(())
     }
 
-    /// Tells the checkers what an input from a worker means.
+    /// Updates the checkers and the simulator's record of the node, before the replica gets an
+    /// input from a worker. The number passed to `maybe_audit` is a probability in percent.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Input` is non-exhaustive")]
     fn before_storage_input(&mut self, node_index: usize, input: &Input) -> Verdict {
         let node = &mut self.nodes[node_index];
@@ -424,6 +442,7 @@ impl Simulation {
                     .retain_applied(&self.ctx, &self.nodes, node_index);
             }
         }
+        // Remember which keys the watches need from the slice, for when the read is carried out.
         if let Output::ReadHistory { slice } = output {
             let watches = self.nodes.replica(node_index).watches();
             let requested = &mut self.storages[node_index].running_mut().watched_keys;

@@ -7,6 +7,8 @@
 //!
 //! Runs without D16 do not use this module's volumes. They have the production WAL on a simulated
 //! disk of sectors, which can corrupt the log, and a model of the other files.
+//!
+//! A *volume* is one node's simulated file system, and a *slice* is one file of history.
 
 mod audit;
 mod faults;
@@ -36,9 +38,8 @@ use quorate_storage::workers::{Policies, Workers};
 
 use super::transfers::transfer_limits;
 use crate::check::{Checks, Violation};
-use crate::env::clock::Time;
 use crate::env::disk::SimFiles;
-use crate::env::file_system::{AMPLE_BYTES, FileKind, SimFileSystem};
+use crate::env::file_system::{AMPLE_BYTES, SimFileSystem};
 use crate::env::recovery::Refusal;
 use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
@@ -58,7 +59,8 @@ pub(super) use jobs::lookup;
 /// The base of this module's random streams. Each use adds its own lower bits.
 const STREAM: u64 = 1 << 54;
 
-/// The reserved space: enough for a few small segments or for most checkpoints.
+/// The size of the *reserve*, the file that a member deletes when its disk is full. It is enough
+/// for a few small WAL segments or for most checkpoints.
 const RESERVE_BYTES: u64 = 20_000;
 
 /// The storage of all nodes, and what it takes to recover one. Without D16, it has no volumes.
@@ -79,6 +81,7 @@ pub(super) struct Storage {
     limits: Limits,
     /// The injected corruption that the member may not have noticed yet.
     damage: Vec<Damage>,
+    /// The current period of failing or hanging file operations.
     fault: Option<FileFault>,
     /// A copy of the volume, for a later rollback (P8).
     older_copy: Option<(SimFileSystem, Vec<Damage>)>,
@@ -104,6 +107,7 @@ struct Running {
     /// The number of the checkpointer's latest scheduled wake-up. Earlier ones are ignored.
     wake_up: u64,
     is_collection_scheduled: bool,
+    /// How far the applied entries have been queued for a continuous backup.
     backup_cursor: Cursor,
     /// The snapshot whose frames are arriving.
     receiving: Option<Receiving>,
@@ -113,6 +117,7 @@ struct Running {
     has_snapshot: bool,
     /// Whether a received snapshot has failed verification since the last installation.
     has_refused_snapshot: bool,
+    /// The state at the start of the purge in progress, to check what it has erased.
     purge: Option<audit::PurgeStart>,
     /// For each requested history slice, the keys whose events to read. No entry means all keys.
     watched_keys: BTreeMap<SliceId, Arc<[KeyRange]>>,
@@ -240,8 +245,10 @@ impl Storages {
         storage
     }
 
-    /// Recovers a starting node, sometimes after a first attempt that crashes. The returned `Wal`
-    /// is an empty placeholder, since the storage code writes the real log.
+    /// Recovers a starting node, sometimes after a first attempt that crashes.
+    ///
+    /// The outer error is a violated property, and the inner one is the node's refusal to start.
+    /// The returned `Wal` is an empty placeholder, since the storage code writes the real log.
     pub(super) fn recover(
         &mut self,
         ctx: &mut Context,
@@ -320,7 +327,8 @@ impl Storages {
             links,
         ));
         if draw.percent(50) {
-            // On a full disk, the next start tries again.
+            // Act as if a backup had asked the member to retain its log. That can fail on a full
+            // disk, which is harmless: a later start may ask again.
             let _ = shared.backup_log.request();
         }
         let replica = nodes.replica(node_index);
@@ -363,7 +371,8 @@ impl Storages {
         self[node_index].files.die_after(draw.skewed(8));
         self.run_unfinished_job(ctx, nodes, node_index, draw);
         let storage = &mut self[node_index];
-        // The destructors of a dead process do not run.
+        // Make all further file operations fail before the workers are dropped. Their destructors
+        // must not change any file, since those of a crashed process would not run.
         storage.files.die_after(0);
         (storage.running, storage.recovered, storage.fault) = (None, None, None);
         storage.files.end_process(loses_power.then_some(draw));
@@ -439,6 +448,7 @@ impl DerefMut for Storages {
 fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
     let (usual, timeout_max) = (Limits::default(), options.election_timeout_max());
     let has_damage = options.intensities().level(FaultId::CORRUPT_FILE) > 0;
+    // `draw` differs between the nodes, whereas this gives all of them the same numbers.
     let mut shared = seed.draw(Purpose::Options, STREAM, u64::MAX);
     Limits {
         uses_threads: false,

@@ -2,6 +2,10 @@
 //!
 //! The receiver decodes frames into parts: rows, and history files (*slices*). The builder writes
 //! the parts to disk and verifies the result.
+//!
+//! A transfer starts with a header, to which the receiver replies with the slices that the sender
+//! can skip. Frames follow. This file collects their parts, and builds the snapshot in one step
+//! after a simulated disk latency, in which the node may crash.
 
 use std::sync::Arc;
 
@@ -77,7 +81,7 @@ impl Running {
 }
 
 impl Storages {
-    /// Drops an interrupted snapshot whose time is up.
+    /// Drops the parts of an interrupted snapshot, if no transfer has resumed it in time.
     pub(in crate::world) fn expire_interrupted(
         &self,
         ctx: &Context,
@@ -179,6 +183,8 @@ impl SnapshotIo<'_> {
     ) -> Verdict {
         let storage = &self.storages[node_index];
         let total: u64 = header.slices.iter().filter_map(|file| file.bytes).sum();
+        // The receiver must reuse its slices only if it has ample space, no fault may have cost it
+        // history, and no snapshot has failed verification.
         let has_space =
             (storage.files.volume("/history".as_ref())).is_some_and(|it| it.available / 2 > total);
         if !self.checks.is_enabled()
@@ -194,6 +200,8 @@ impl SnapshotIo<'_> {
             let length = files.len(&name).ok();
             let is_stored =
                 length.is_some() && self.nodes[node_index].tables.slices.contains(&file.id);
+            // `bytes` is `None` if the sender has evicted the slice. A *marked* slice is one that
+            // the receiver has recorded as lost or evicted.
             if file.bytes.is_some() && is_stored && !history::is_marked(&files, file.id) {
                 ensure(skipped.contains(&position), "H2", &[node_index], || {
                     format!("n{node_index} is sent the slice {}, which it has", file.id)
@@ -214,6 +222,7 @@ impl SnapshotIo<'_> {
             .expect("a snapshot is being received");
         let mut draw = self.ctx.draw(Purpose::Snapshot, number, 1);
         let (fault, site) = (Fault::CORRUPT_SNAPSHOT, (Place::Snapshot(number), 0));
+        // 80 is the probability in percent, at the fault's full intensity.
         if self.ctx.injects(fault, 80, site, &mut draw) {
             receiving.corrupt(&mut draw);
         }
@@ -224,6 +233,7 @@ impl SnapshotIo<'_> {
                 node_index,
                 &[FileKind::Incoming, FileKind::Tables, FileKind::Values],
             );
+        // In up to 20 percent of the builds, the node crashes before the build ends.
         self.nodes.arm_crash_within(
             self.ctx,
             node_index,

@@ -1,4 +1,7 @@
 //! The loads of a greedy client: one for each kind of work that a single client can cause in bulk.
+//!
+//! A watch's `credit` limits what its member may send it. Here it is `u32::MAX`, so that it never
+//! holds events back. A lease ID of 0 means no lease.
 
 use quorate_core::replica::Input;
 use quorate_core::session::Renewal;
@@ -116,6 +119,7 @@ impl Load {
             Self::Keepalives => {
                 script.add_calls(None, [grant]);
                 script.add_puts(LEASE);
+                // For a restricted user, each renewal needs permission on the lease's keys.
                 script.add_proposal(restrict_user());
                 let renewal = Renewal::new(vec![LEASE]);
                 script.add_calls(Some(USER), (0..SIZE / 2).map(|_| renewal.request()));
@@ -127,6 +131,7 @@ impl Load {
             }
             Self::Comparisons => {
                 script.add_puts(0);
+                // One transaction with 200 comparisons, and then 40 with 6 each.
                 let counts = [200].into_iter().chain([6; 40]);
                 script.add_calls(None, counts.map(|it| compare(all_keys(), it)));
                 script.is_excessive = true;
@@ -142,6 +147,7 @@ impl Script {
         RequestId(self.requests)
     }
 
+    /// Adds a phase of v3 requests by `user`.
     fn add_calls(&mut self, user: Option<&str>, requests: impl IntoIterator<Item = Request>) {
         let calls = requests.into_iter().map(|request| {
             let user = user.map(str::to_owned);
@@ -160,6 +166,7 @@ impl Script {
         self.add_calls(None, (0..SIZE).map(|n| put(&key(n), lease)));
     }
 
+    /// Adds a phase that opens a watch on each `key(n)`. With `from_start`, they replay history.
     fn add_watches(&mut self, api: Api, from_start: bool, key: impl Fn(u64) -> String) {
         let watches = (0..SIZE).map(|n| match api {
             Api::V2 => Input::Watch {

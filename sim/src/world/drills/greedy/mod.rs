@@ -1,4 +1,5 @@
-//! Runs a greedy client beside a well-behaved one.
+//! Runs a greedy client, which sends one of the bulk `LOADS`, beside a well-behaved one, which puts
+//! and watches a single key.
 //!
 //! No step may exceed its bound of work (B8). The load may cause no election and no long wait for
 //! the other client, and must itself be served (B9).
@@ -86,7 +87,8 @@ impl Drill {
         })
     }
 
-    /// Runs until the greedy client has its replies and the member has nothing left to do.
+    /// Runs until the greedy client has its replies, the other client has seen the event of a put
+    /// made during this phase, and the member has nothing left to do. `term` must not change.
     fn serve_phase(&mut self, term: Term) -> Verdict {
         let (start, first_put) = (self.cluster.now, self.puts + 1);
         while self.pending > 0
@@ -112,6 +114,7 @@ impl Drill {
         Ok(())
     }
 
+    /// Whether the well-behaved client lacks the response or the event of its last put.
     const fn is_waiting(&self) -> bool {
         self.acknowledged < self.puts || self.observed < self.puts
     }

@@ -19,8 +19,12 @@ pub(super) const UNCOMMITTED_MAX: usize = 60 * ROW_BYTES;
 pub(super) const UNAPPLIED_MAX: usize = 60 * ROW_BYTES;
 pub(super) const UNSAVED_MAX: usize = 160 * ROW_BYTES;
 
-/// Deletes may exceed a limit by `UNAPPLIED_MAX`, and entries that were accepted before still pass.
+/// The most bytes that may be committed but unapplied. A throttled leader still accepts deletes,
+/// until the backlog exceeds its limit by another `UNAPPLIED_MAX`. The entries that it had accepted
+/// by then are still committed, for which the second term allows.
 const UNAPPLIED_BOUND: usize = 2 * UNAPPLIED_MAX + 2 * UNCOMMITTED_MAX;
+/// The most bytes of log after the last checkpoint: the unsaved entries with the same excess for
+/// deletes, the unapplied entries, and the uncommitted ones.
 pub(super) const LOG_BOUND: usize = UNSAVED_MAX + UNAPPLIED_MAX + UNAPPLIED_BOUND + UNCOMMITTED_MAX;
 
 #[derive(Default)]
@@ -31,12 +35,14 @@ pub(super) struct Backlogs {
     keys_max: u64,
     /// The most v2 TTLs that the leader has had.
     ttls_max: usize,
-    /// Each member's v2 index when a step last left its history complete.
+    /// Each member's v2 index (`Store::revision`) at the last step after which its history had
+    /// caught up with its keys.
     complete_at: [V2Index; MEMBERS],
     /// The longest that an entry has waited at the leader.
     latency_max: Duration,
-    /// Since when the leader has been throttled, and the longest that this has delayed expiry.
+    /// Since when the leader has been throttled, if it is.
     throttled_since: Option<Instant>,
+    /// The longest that throttling may have kept the leader from expiring keys.
     pause_max: Duration,
 }
 
@@ -73,6 +79,8 @@ impl Backlogs {
         config: &Config,
     ) -> Verdict {
         let (raft, store) = (replica.raft(), replica.store());
+        // Record the weights of new entries. The leader never changes, so all members share one
+        // log.
         while let Some(entry) = raft.entry(Index(self.cumulative_weights.len() as u64 + 1)) {
             self.cumulative_weights.push(self.total() + entry.weight());
         }
@@ -84,6 +92,9 @@ impl Backlogs {
         let unapplied = weight(applied, raft.committed());
         let unwritten = weight(raft.persisted_index(), raft.committed());
         let (unsaved, log) = (weight(saved, applied), weight(saved, raft.last().index));
+        // The member must be throttled exactly while a backlog exceeds its limit (G8). At the
+        // leader, committed entries that it has not written yet count against the same limit as
+        // unapplied ones.
         let pending = unapplied.max(if raft.is_leader() { unwritten } else { 0 });
         let unsaved_max = replica.policy().checkpoint_backlog_max;
         let is_behind = pending > UNAPPLIED_MAX || unsaved_max.is_some_and(|max| unsaved > max);
@@ -91,6 +102,8 @@ impl Backlogs {
         ensure(is_throttled == is_behind, "G8", &[member], || {
             format!("throttling is {is_throttled} at {pending} and {unsaved} bytes of backlog")
         })?;
+        // The queues must stay within their limits too. `(0, 0)` grants no extra bytes for entries
+        // of earlier terms or for one oversized entry.
         let (limited, _) = queues::without_last_membership(raft, replica.queues());
         queues::check_limits(member, limited, (0, 0), MEMBERS - 1, config)?;
 
@@ -99,6 +112,7 @@ impl Backlogs {
         if !store.has_backlog() {
             self.complete_at[member] = store.revision();
         }
+        // Each row has a backlog's name, its size and its bound.
         let backlogs = [
             ("unapplied bytes", unapplied as u64, UNAPPLIED_BOUND as u64),
             ("unwritten bytes", unwritten as u64, UNAPPLIED_BOUND as u64),
@@ -121,12 +135,17 @@ impl Backlogs {
         if !raft.is_leader() {
             return Ok(());
         }
-        // An expiry waits for the responses to the writes that are due, and then in the log.
+        // The rest checks that the leader expires keys as fast as they are created. An expiry first
+        // waits for the responses to the writes that are due, and then in the log like any entry.
+        // So its bound grows with the longest time that an entry has waited since it was appended
+        // (its `stamp`).
         let clock = raft.cluster_time(now);
         let waited = raft.entry(applied.next()).map(|it| clock.since(it.stamp));
         self.latency_max = self.latency_max.max(waited.unwrap_or_default());
         self.throttled_since = is_throttled.then(|| self.throttled_since.unwrap_or(now));
         let throttled = self.leader_throttled_for(now);
+        // Expiry may pause while the backlog is so large that the leader refuses even deletes, and
+        // once the leader has been throttled for an election timeout.
         let may_refuse_all = pending > 2 * UNAPPLIED_MAX
             || unsaved_max.is_some_and(|max| unsaved > max + UNAPPLIED_MAX);
         if may_refuse_all || throttled >= config.election_timeout {
@@ -138,7 +157,8 @@ impl Backlogs {
         let overdue = store.next_deadline().map(|it| clock.since(it));
         let is_growing = store.lease_count() > self.ttls_max;
         self.ttls_max = self.ttls_max.max(store.lease_count());
-        let keeps_up = overdue <= Some(bound) || !is_growing;
+        // A late expiry is a failure only if the number of TTLs has also reached a new maximum.
+        let keeps_up = overdue.is_none_or(|late| late <= bound) || !is_growing;
         ensure(keeps_up, "B10", &[member], || {
             format!("TTLs pile up, and one is overdue by {overdue:?}; the bound is {bound:?}")
         })

@@ -5,8 +5,9 @@
 //! them, and which members have a slow CPU, log or checkpoint. Backlogs must stay bounded, and no
 //! other request may starve (B10). Afterwards, the members must release all resources (B11).
 //!
-//! [`backlogs`] defines backlogs and throttling. A *row* is one change within a write. The *light*
-//! clients send the occasional reads, keepalives and membership changes that must not starve.
+//! A *backlog* is accepted work that is not done yet, and a *throttled* member accepts no new data;
+//! [`backlogs`] has their bounds. A *row* is one change within a write. The *light* clients send
+//! the occasional reads, keepalives and membership changes that must not starve.
 
 mod backlogs;
 mod workload;
@@ -71,7 +72,7 @@ enum Part {
 struct Writer {
     member: usize,
     request: Option<RequestId>,
-    /// When it sends its next write, unless it is waiting.
+    /// When it sends its next write, or `None` while it waits for a response without a timeout.
     due: Option<Instant>,
 }
 
@@ -90,6 +91,7 @@ enum Pending {
         by: usize,
     },
     Keepalive {
+        /// The response that the keepalive must get if it is served.
         expected: Result<Reply, Error>,
         is_cancelled: bool,
     },
@@ -142,6 +144,8 @@ impl<'a> Drill<'a> {
         // Together, clients that give up offer about three times what a member can apply.
         let timeout = WORK_UNIT * UNITS_PER_ROW * 2 * u32::try_from(rows).expect("few rows");
         let timeout = draw.percent(60).then_some(timeout);
+        // There are six clients that give up, or as many waiting ones as `WAITING_CLIENTS_ROWS`
+        // allows.
         let count = timeout.map_or(WAITING_CLIENTS_ROWS / rows, |_| 6);
         let is_spread = draw.percent(50);
         let writers = (0..count).map(|n| Writer {
@@ -150,6 +154,8 @@ impl<'a> Drill<'a> {
             due: Some(Instant::default()),
         });
         let part = *draw.pick(&[Part::Cpu, Part::Log, Part::Checkpoint]);
+        // Offset 0 is the leader. So the leader, one follower, both followers or all members are
+        // slow.
         let offsets = *draw.pick::<&[usize]>(&[&[0], &[0], &[1], &[1], &[1, 2], &[0, 1, 2]]);
         let load = Load {
             write,
@@ -183,6 +189,7 @@ impl<'a> Drill<'a> {
             })
     }
 
+    /// Creates the keys, leases and user that the load needs, and then slows the members down.
     fn prepare(&mut self) -> Verdict {
         // After a purge, a lagging follower would need a snapshot, which this cluster cannot send.
         if self.load.large.iter().any(|it| matches!(it, Large::Purge)) {
@@ -197,8 +204,10 @@ impl<'a> Drill<'a> {
             self.send_until_accepted(self.leader, command);
             self.run_until("B10", PHASE_MAX, |it| it.pending.is_empty())?;
         }
-        // Deletes of missing keys grow the log but not the history, so only the checkpoint limit
-        // bounds them. With other writes, that limit would hide a history that falls behind.
+        // Set the limit on log that is in no checkpoint only for the loads that need it: slow
+        // checkpoints, and deletes of missing keys, which grow the log but not the history. With
+        // other loads, the limit would slow the writes down, and so hide a missing bound on how far
+        // history falls behind.
         let needs_throttle = matches!(self.load.write, Write::Deletes)
             || matches!(self.load.slow, Some((Part::Checkpoint, _)));
         for member in 0..MEMBERS {
@@ -220,8 +229,12 @@ impl<'a> Drill<'a> {
         Ok(())
     }
 
+    /// Sends the writes, the large operations and the light requests, until the log has grown by
+    /// `LOAD_BYTES`.
     fn overload(&mut self) -> Verdict {
         let (start, first) = (self.cluster.now, self.backlogs.total());
+        // The large operations have the same IDs as in `prepare`. `first` and `next_large` are
+        // sizes of the log in bytes, and `next_light` is a time.
         let (mut large, mut next_light) = ((10..).zip(self.load.large).peekable(), start);
         let mut next_large = first + LOAD_BYTES / 10;
         self.open_watch();
@@ -247,7 +260,8 @@ impl<'a> Drill<'a> {
         Ok(())
     }
 
-    /// B11: members catch up, hold nothing more, and serve writes again.
+    /// Checks that after the load the members catch up, release all resources, and serve writes
+    /// again (B11).
     fn become_idle(&mut self) -> Verdict {
         self.run_until("B11", PHASE_MAX, |it| {
             let last = it.leader().replica.raft().last();
@@ -255,6 +269,9 @@ impl<'a> Drill<'a> {
             it.pending.is_empty() && stores.all(|store| store.applied() == last)
         })?;
         self.run_until("B11", SETTLING_MAX, |it| {
+            // An idle member has no reservation or restriction (`Holdings`), no work and no queued
+            // request, and has trimmed its log up to the oldest checkpoint of any member. The watch
+            // has caught up.
             let replicas = || it.cluster.members.iter().map(|it| &it.replica);
             let saved = replicas().map(|it| it.checkpointed().index).min();
             replicas().all(|replica| {
@@ -273,6 +290,7 @@ impl<'a> Drill<'a> {
         self.run_until("B11", SETTLING_MAX, |it| it.pending.is_empty())
     }
 
+    /// Steps the cluster until `is_done`. Fails with the property `id` if that takes over `limit`.
     fn run_until(
         &mut self,
         id: &'static str,
@@ -292,6 +310,8 @@ impl<'a> Drill<'a> {
         Ok(())
     }
 
+    /// Runs one member's step, and checks the leadership, the backlogs, the requests that must not
+    /// starve, the responses and the watch.
     fn step(&mut self) -> Verdict {
         let (member, outputs) = self.cluster.step()?;
         let throttled = self.backlogs.leader_throttled_for(self.cluster.now);
@@ -332,6 +352,8 @@ impl<'a> Drill<'a> {
         })
     }
 
+    /// Checks that a request may get `result`, whose outer error is the member's refusal and whose
+    /// inner one is the v3 error. `was_throttled` is the member's state before the step.
     fn on_reply(
         &mut self,
         request: RequestId,
@@ -343,10 +365,11 @@ impl<'a> Drill<'a> {
             .remove(&request)
             .expect("one reply per request");
         let is_busy = matches!(result, Err(RequestError::Busy));
-        let is_withdrawn = matches!(
+        let is_cancellation_error = matches!(
             result,
             Err(RequestError::Dropped | RequestError::NotLeader { .. })
         );
+        // `id` is the property that an unexpected result violates.
         let (id, is_expected) = match &pending {
             Pending::Write { writer } => {
                 let writer = &mut self.writers[*writer];
@@ -354,7 +377,9 @@ impl<'a> Drill<'a> {
                     let pause = if is_busy { PAUSE } else { Duration::ZERO };
                     (writer.request, writer.due) = (None, Some(self.cluster.now + pause));
                 }
-                // Clients that wait are slowed down by their responses, and fill no queue.
+                // A write may be refused as busy only by a throttled member, or if a queue can fill
+                // up. That takes a slow member or clients that give up, since those that wait have
+                // few writes in flight.
                 let may_fill = self.load.timeout.is_some() || self.load.slow.is_some();
                 ("B1", !is_busy || may_fill || was_throttled)
             }
@@ -364,7 +389,8 @@ impl<'a> Drill<'a> {
                 (self.cluster).deliver(member, at, Input::Propose { request, command });
                 return Ok(());
             }
-            // A follower that cannot keep up refuses its waiting reads (it steps aside).
+            // Only a member that reports that it cannot keep up (an impairment) may refuse a read
+            // as busy, so that its clients try another member.
             Pending::Probe { .. } if is_busy => {
                 let impairment = self.cluster.members[member].replica.impairment();
                 ("B4", impairment.is_some())
@@ -376,8 +402,11 @@ impl<'a> Drill<'a> {
                 expected,
                 is_cancelled,
             } => {
-                let is_own = result.as_ref() == Ok(expected);
-                ("A1", is_own || is_busy || *is_cancelled && is_withdrawn)
+                let is_correct = result.as_ref() == Ok(expected);
+                (
+                    "A1",
+                    is_correct || is_busy || *is_cancelled && is_cancellation_error,
+                )
             }
         };
         ensure(is_expected, id, &[member], || {

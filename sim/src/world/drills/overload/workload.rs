@@ -36,6 +36,7 @@ pub(super) enum Write {
 }
 
 impl Write {
+    /// The kinds to draw from. Repeated ones are more likely.
     pub(super) const ALL: [Self; 8] = [
         Self::Puts,
         Self::Puts,
@@ -78,6 +79,7 @@ pub(super) enum Large {
 }
 
 impl Large {
+    /// The operations to draw from. Repeated ones are more likely.
     pub(super) const ALL: [Self; 11] = [
         Self::RemoveDirectory,
         Self::RemoveDirectory,
@@ -92,7 +94,7 @@ impl Large {
         Self::Purge,
     ];
 
-    /// Creates the directory and the lease `id`, with this many tens of keys.
+    /// The commands that grant the lease `id`, and put `10 * tens` keys with it under `/{id}`.
     pub(super) fn prepare(self, id: i64, tens: usize) -> impl Iterator<Item = Command> {
         let ttl = if matches!(self, Self::ExpireLease) {
             1
@@ -165,6 +167,7 @@ fn txn(success: Vec<Op>) -> Command {
     })))
 }
 
+/// One transaction that puts `directory/n` for each of the `numbers`. A `lease` of 0 is none.
 fn puts(directory: &str, numbers: std::ops::Range<usize>, lease: i64) -> Command {
     let value = Value::new(&PADDING);
     let puts = numbers.map(|n| {
