@@ -1,7 +1,7 @@
 //! Builds the HTTP client for members from TLS files and timeouts.
 //!
-//! [`Connector`] is a [`Source`], so a `Reloader` can read the files periodically, and build a new
-//! client whenever their contents have changed.
+//! [`Connector`] is a [`Source`], so a `Reloader` can `read` the files periodically, and `make` a
+//! new client whenever their contents have changed.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! The members' client URLs, their health, and the order in which to try them.
+//!
+//! Two states are tracked. An endpoint that has *failed* a request is tried last for a while. One
+//! that is *unhealthy* has failed a check of `/health`, which tells a watch to leave it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

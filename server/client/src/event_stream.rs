@@ -1,5 +1,8 @@
 //! Frames and parses the server-sent events of a v2 watch. The server's `v2::event_stream`
 //! describes the format.
+//!
+//! A stream consists of *blocks*, each ended by an empty line. A block has an `id:` line with a v2
+//! index and, for an event, a `data:` line with its *document*: the JSON of a v2 watch response.
 
 use std::io::Write as _;
 

@@ -1,4 +1,7 @@
 //! Sends a request to one member after another until one serves it.
+//!
+//! A *request ID* is a header by which the cluster recognizes a repeated write and applies it only
+//! once. A write without one is never sent again after it may have arrived.
 
 use std::io;
 use std::pin::pin;
@@ -33,8 +36,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long without a response, new requests prefer other members.
 const SUSPECT_AFTER: Duration = Duration::from_secs(2);
 
-/// In TLS 1.3, a server refuses a client certificate after the handshake. If its alert arrives
-/// before the request is written, hyper discards the alert, and only another attempt can show it.
+/// How often to try a request whose TLS connection closes before anything was sent. In TLS 1.3, a
+/// server refuses a client certificate after the handshake. If its alert arrives before the request
+/// is written, hyper discards the alert and reports only a closed connection. Another attempt may
+/// receive the alert, and so give the user the real reason.
 const UNSENT_ATTEMPTS_MAX: usize = 8;
 
 /// The default time for which a failed endpoint is tried last.
@@ -226,6 +231,7 @@ impl Failover {
         if let Some(via) = &self.via {
             addressed.headers_mut().append(header::VIA, via.clone());
         }
+        // Another member can take the request, so ask an overloaded one to refuse it at once.
         if self.endpoints().has_several() {
             let immediate = HeaderValue::from_static("immediate");
             addressed.headers_mut().insert(headers::FAILOVER, immediate);
@@ -234,7 +240,8 @@ impl Failover {
         let mut pending = pin!(self.request(addressed));
         let mut result = timeout(limit.min(SUSPECT_AFTER), &mut pending).await;
         if result.is_err() && limit > SUSPECT_AFTER {
-            // The caller may give up before the limit, so mark the endpoint as failed now.
+            // Keep waiting, but mark the endpoint as failed now. The caller may drop this future
+            // before the limit, and the next request would then try the same silent member first.
             self.endpoints().mark_failed(endpoint, Instant::now());
             result = timeout(limit - SUSPECT_AFTER, pending).await;
         }
@@ -326,6 +333,7 @@ fn has_id(request: &Outgoing) -> bool {
 fn cannot_serve(request: &Outgoing, status: StatusCode) -> bool {
     match status {
         StatusCode::INTERNAL_SERVER_ERROR | StatusCode::BAD_GATEWAY => true,
+        // A probe, such as `/health`, reports with 503 that this member is unhealthy.
         StatusCode::SERVICE_UNAVAILABLE => is_probe(request.target.path()),
         _ => false,
     }

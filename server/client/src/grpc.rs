@@ -59,8 +59,9 @@ impl Default for GrpcSettings {
     }
 }
 
-/// A v3 client. Clones share one connection, which is opened on demand. A member that cannot keep
-/// up refuses its calls at once, so that the caller can try another.
+/// A v3 client. Clones share one connection, which is opened on demand. Each call carries the
+/// header `x-quorate-failover: immediate`, which asks an overloaded member to refuse the call at
+/// once, so that the caller can try another member.
 #[derive(Clone, Debug)]
 pub struct GrpcClient {
     grpc: Grpc<Client<Dialer, tonic::body::Body>>,
@@ -95,6 +96,7 @@ impl Service<Uri> for Dialer {
     }
 }
 
+/// Defines one method for each line of the form `name(Request) -> Response = "Service/Method";`.
 macro_rules! unary_methods {
     ($($name:ident($request:ident) -> $response:ident = $path:literal;)*) => {$(
         #[doc = concat!("Calls `", $path, "`.")]
@@ -236,7 +238,11 @@ impl GrpcClient {
         response.await.map_err(explain)
     }
 
-    /// Opens a watch stream. etcd responds only after a request, so use [`Self::streaming`] there.
+    /// Opens a watch stream, and returns the sender for its requests together with its responses.
+    ///
+    /// This waits for the response headers before any request can be sent. etcd sends its headers
+    /// only after the first request, so against etcd it would hang: use [`Self::streaming`] with a
+    /// request already queued instead.
     pub async fn watch(
         &self,
     ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>), Status> {

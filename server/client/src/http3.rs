@@ -103,7 +103,7 @@ impl Http3Client {
             return Ok(open);
         }
         let host = bare_host(url.host().unwrap_or_default());
-        // A wrong address gives no error in UDP, so all are tried at once.
+        // Over UDP, a wrong address only causes a timeout, so all addresses are tried at once.
         let attempts = lookup_host(resolvable(address))
             .await?
             .map(|to| Box::pin(self.dial(to, host)));
@@ -151,8 +151,9 @@ impl Http3Client {
 }
 
 impl Drop for Http3Client {
-    /// Closes the idle connections, and blocks until the runtime's other threads have sent that.
-    /// Otherwise quoratectl could exit first, and the server would wait for it to time out.
+    /// Closes the idle connections, and blocks until the runtime's other threads have sent the
+    /// closing packets. Otherwise quoratectl could exit first, and the server would keep each
+    /// connection until its idle timeout.
     fn drop(&mut self) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let connections = mem::take(&mut *self.connections());

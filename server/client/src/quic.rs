@@ -18,6 +18,7 @@ pub fn transport_config(requests_max: u32, window_bytes: u32) -> Arc<TransportCo
     let mut config = TransportConfig::default();
     config
         .max_concurrent_bidi_streams(requests_max.into())
+        // HTTP/3 needs three unidirectional streams: one for control, and two for QPACK.
         .max_concurrent_uni_streams(8_u32.into())
         .max_idle_timeout(IDLE_TIMEOUT.try_into().ok())
         .keep_alive_interval(Some(KEEPALIVE))

@@ -35,7 +35,9 @@ impl RequestIds {
         }
     }
 
-    /// The next ID and its header, `SESSION:SEQUENCE:ACKED`.
+    /// The next ID and its header, `SESSION:SEQUENCE:ACKED`. No write up to `ACKED` will be
+    /// retried, so the cluster may forget their results. If write 7 is issued while 5 is still
+    /// open, the header ends in `:7:4`.
     pub(super) fn next(self: &Arc<Self>) -> (RequestId, HeaderValue) {
         let mut issued = self.issued();
         issued.last += 1;

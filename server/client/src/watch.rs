@@ -1,7 +1,8 @@
 //! A watch that continues on another member when its member fails.
 //!
-//! It reads server-sent events. Their heartbeats carry the index reached, so a quiet watch can
-//! resume without old history.
+//! This is a v2 watch, and *index* means the v2 index. The member sends server-sent events, and
+//! between them heartbeats with the index that it has reached. A watch on a quiet key can thus
+//! resume from a recent index, even if the history since its last event is gone.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -112,13 +113,16 @@ impl ResumingWatch {
                     return Some(WatchUpdate::Event(index, event));
                 }
                 Some(Told::Position(last)) => {
-                    // A member that is cut off from the cluster still sends heartbeats.
+                    // A member that is cut off from the cluster still sends heartbeats, so check
+                    // its health too. `read` gives up the stream of an unhealthy member.
                     stream.is_healthy = self.failover.is_healthy(&stream.endpoint);
                     self.next = self.next.max(Some(last.saturating_add(1)));
                     return self.next.map(WatchUpdate::Progress);
                 }
                 Some(Told::Cleared) => return None,
                 None => {
+                    // Reconnect at once if the stream made progress or lasted a while. Otherwise
+                    // back off, so that a member that drops every stream causes no busy loop.
                     let was_working = stream.opened_at_index != self.next
                         || stream.opened.elapsed() >= silence_max;
                     self.stream = None;

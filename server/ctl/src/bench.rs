@@ -238,6 +238,7 @@ pub(crate) async fn with_generator<T: Send + 'static>(
             finished = &mut task => break finished.map_err(Error::new)??,
             signal = signals.recv() => {
                 let stopped = Error::silent(exit_code(signal.as_raw()));
+                // The first signal ends the run and lets it clean up. A second one exits at once.
                 if interrupted.swap(true, Ordering::Relaxed) {
                     errln!("keys may remain below {prefix}");
                     return Err(stopped);
@@ -256,10 +257,12 @@ pub(crate) async fn with_generator<T: Send + 'static>(
 fn measure(generator: &Generator, plan: &Plan) -> io::Result<Report> {
     let mut setup = plan.clone();
     if matches!(plan.workload, Workload::Put | Workload::Watch) {
-        // One write reveals an unsupported API or value size.
+        // These workloads need no existing keys. Write just one, so that an unsupported API or
+        // value size fails before the measurement.
         setup.keys = 1;
     }
     generator.fill(&setup)?;
+    // Neither a rate nor `--requests` was given; `u64::MAX` is the plan's default for no limit.
     let is_open_ended = plan.rate.is_none() && plan.requests == u64::MAX;
     if plan.workload == Workload::Kubernetes && is_open_ended {
         return search(generator, plan.clone());

@@ -1,4 +1,8 @@
 //! The connection to a cluster: endpoint synchronization, and retries within a time limit.
+//!
+//! This is quoratectl's HTTP client, for the v2 API and the `/admin` routes. The *seeds* are the
+//! endpoints that the user gave, and a *sync* adds the client URLs that the members advertise.
+//! `Error::needs_v3` tells the caller to run the command through v3 instead.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,8 +35,9 @@ const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports to the members that a snapshot is stored, for `doctor`. Errors are ignored, because the
-/// file is complete, and etcd and older members lack the route.
+/// Tells the members that a snapshot has been stored, so that `doctor` can report when the last
+/// backup was made. Errors are ignored: the file is complete anyway, and etcd and older members
+/// lack the route.
 pub(crate) async fn confirm_save(options: &Options) {
     let Ok(client) = Client::new(options).await else {
         return;
@@ -50,7 +55,8 @@ pub(crate) async fn pin_cluster(options: &Options) -> Result<Options> {
         .endpoints
         .as_ref()
         .is_some_and(|it| it.contains(','));
-    // The command itself reports bad options and unreachable endpoints.
+    // Errors are ignored here, because the command itself reports bad options and unreachable
+    // endpoints.
     if has_several && let Ok(client) = Client::new(&options.anonymous()).await {
         // etcd has only the first route, and quorate without v2 only the second.
         let requests = client.seeds.iter().flat_map(|url| {
@@ -323,6 +329,7 @@ impl Client {
             errln!("cURL Command: {}", request.curl(url));
         }
         let limit = request.timeout.unwrap_or(self.options.total_timeout);
+        // Credentials that were meant for TLS must not travel without it.
         let headers = if self.is_downgrade(url) {
             HeaderMap::new()
         } else {
@@ -353,6 +360,7 @@ impl Client {
             errln!("cURL Command: {}", request.curl(&self.seeds[0]));
         }
         let total = request.timeout.unwrap_or(self.options.total_timeout);
+        // A request with a long timeout of its own gives each member a quarter of it.
         let mut per_member = self
             .options
             .timeout

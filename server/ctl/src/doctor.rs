@@ -1,4 +1,8 @@
 //! `doctor`: prints the findings of the health checks, with the fix of each problem. It only reads.
+//!
+//! A *survey* is what the members report about themselves. With `--from`, it also covers a
+//! continuous backup (the *archive*), whose *timelines* are the unbroken histories of a cluster. A
+//! *mark* identifies a restored state by its log position, revision and time.
 
 use std::io;
 
@@ -158,13 +162,16 @@ async fn compare_with_log(client: &Client, survey: &Survey, mark: Mark) -> Resul
     let request = Request::get("/admin/log").query("after", position_text(position));
     let response = client.send(request).await?;
     let header = |name| response.headers.get(name)?.to_str().ok();
+    // The log no longer has the entries that follow the restored state.
     if response.status == StatusCode::GONE {
         let applied = header(APPLIED).and_then(parse_position);
         let is_behind = applied.is_some_and(|it| it.index > position.index);
         let lag = if is_behind { Lag::BeyondLog } else { Lag::None };
         return Ok(RestoreTest::Passed(state, lag));
     }
-    // Entries are dated by the member's clock, which may differ from this machine's.
+    // The lag is the age, at the time of the survey, of the first write that the backup lacks.
+    // Entries are dated by the member's clock, which may differ from this machine's, so convert the
+    // survey's time to that clock: if the survey was 3 s ago, it is the member's time minus 3 s.
     let member_ms = header(CURRENT_AT).and_then(|it| it.parse().ok());
     let since_survey_ms = now_ms().saturating_sub(survey.now * 1000);
     let surveyed_ms = (member_ms.unwrap_or_else(now_ms)).saturating_sub(since_survey_ms);
@@ -184,7 +191,8 @@ async fn compare_with_log(client: &Client, survey: &Survey, mark: Mark) -> Resul
     Ok(RestoreTest::Passed(state, Lag::None))
 }
 
-/// `/readyz` has one status for all failures, and gives the reason only as text.
+/// Whether the member is still starting. `/readyz` has one status for all failures, so the reason
+/// must be read from its text.
 fn is_starting(readiness: &Response) -> bool {
     String::from_utf8_lossy(&readiness.body).contains("starting")
 }

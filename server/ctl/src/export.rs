@@ -122,7 +122,8 @@ impl Export {
             return Err(Error::new(format!("{root} does not exist")));
         }
         let mut writer = Writer::new(&Tree::new(), out).map_err(|error| self.failed(error))?;
-        // Keys of one lease get the same TTL, so that an import gives them one lease again.
+        // The TTL by lease ID, where lease 0 means none. Each lease is read only once, so that its
+        // keys get the same TTL and an import gives them one lease again.
         let mut ttls = BTreeMap::from([(0, None)]);
         while let Some(kv) = next {
             let ttl = match ttls.get(&kv.lease) {
@@ -165,13 +166,15 @@ async fn remaining_seconds(client: &v3::Client, id: i64) -> Result<u64> {
     let lease = client
         .call(pb::LeaseTimeToLiveRequest { id, keys: false })
         .await?;
-    // The server rounds down.
+    // The server rounds the remaining time down, so add a second, but stay within the granted TTL.
+    // An ended lease reports -1, which becomes 0.
     let seconds = lease.ttl.saturating_add(1).min(lease.granted_ttl);
     Ok(seconds.max(0).unsigned_abs())
 }
 
-/// The access rules to record in the export. They need no roles: with authentication on, v3 allows
-/// nothing to clients without credentials.
+/// The access rules to record in the export, by which `import` checks that it does not widen
+/// access. Only the rights of clients without credentials are recorded, so no role need be read:
+/// with authentication on, v3 allows such clients nothing.
 async fn v3_protection(client: &v3::Client, options: &Options) -> Result<Option<Protection>> {
     let is_enabled = match client.call(pb::AuthStatusRequest {}).await {
         Ok(status) => status.enabled,

@@ -1,4 +1,7 @@
 //! Child processes that cannot outlive quoratectl.
+//!
+//! Each command gets a *guard*: a shell process that reads a pipe from quoratectl, and kills the
+//! command when that pipe closes.
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -58,6 +61,7 @@ impl Job {
     pub(crate) fn signal(&self, signal: Signal) {
         // Some programs, such as timeout(1), move to a group of their own.
         let groups = [self.pid, Pid::from_child(&self.guard)];
+        // The command still runs, but has joined a third group, so it needs a signal of its own.
         let is_outside = self.child.id().is_some()
             && getpgid(Some(self.pid)).is_ok_and(|group| !groups.contains(&group));
         // A stopped process handles a signal only once it continues. Errors mean it has exited.

@@ -222,6 +222,8 @@ impl<'a> Cluster<'a> {
             ..self.client.send(request).await?.json()?
         };
         let mut members: Vec<_> = self.members.iter().chain([&added]).collect();
+        // IDs are hexadecimal without leading zeros, so sorting by length first gives numeric
+        // order.
         members.sort_by_key(|&member| (member.id.len(), &member.id));
         let entries = members.into_iter().flat_map(|member| {
             member
@@ -384,6 +386,7 @@ pub(crate) fn find<'a>(members: &'a [Member], name_or_id: &str) -> Result<Option
 
 pub(crate) fn peer_urls(list: &str) -> Result<Vec<String>> {
     let check = |url: &str| {
+        // The count allows only the two slashes after the scheme: no path, query or user.
         let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
             matches!(uri.scheme_str(), Some("http" | "https"))
                 && uri.port().is_some()

@@ -1,5 +1,8 @@
 //! Reads a cluster's access rules (users, roles and required client certificates), as far as the
 //! current user may see them.
+//!
+//! A *guest* is a v2 client without credentials, which has the role `guest`. Rules are built by
+//! applying `AuthEdit`s to an empty set. A `Protection` is the part of them that an export records.
 
 use std::sync::Arc;
 
@@ -93,6 +96,7 @@ impl Policy {
             write: None,
         };
         let mut edits = vec![AuthEdit::Enabled(true)];
+        // The real role's name is unknown, so a user gets the access through a role named "".
         match user_name(options) {
             Some(name) => edits.extend([
                 AuthEdit::Role(String::new(), Some(role)),

@@ -85,6 +85,8 @@ impl Purge {
         report(options, &purge, &progress)
     }
 
+    /// Polls until every member has finished the purge at log index `index`, or `--wait` has
+    /// passed.
     async fn wait_for(
         &self,
         client: &Client,
@@ -195,8 +197,9 @@ impl Progress {
     fn of(survey: &Survey, report: &Report, index: u64) -> Self {
         let member = &report.member;
         let (finished, detail) = match &report.state {
-            // A member receives data before it publishes its client URLs. It is then listed as a
-            // peer, so one that no member lists has nothing to purge.
+            // A member counts as unstarted until it publishes its client URLs, but may receive data
+            // before that. The running members then list it among their peer connections. If none
+            // does, it has nothing to purge. That conclusion needs at least one running member.
             State::Unstarted if survey.links_to(member).is_empty() => {
                 let is_known = survey.running().next().is_some();
                 (is_known, "not started".to_owned())

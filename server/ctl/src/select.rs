@@ -70,6 +70,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         (Err(_), Ok(v3)) => return invocation(None, Some(v3)),
         (Err(v2), Err(_)) if selection == Selection::V2 => (v2, false),
         // Report the error of the parser that got further, which is more useful.
+        // On a tie, the second element of each tuple lets v3 win only if it is selected.
         (Err(v2), Err(v3)) => match (progress(&v3), selection.is_v3()) > (progress(&v2), false) {
             true => (v3, true),
             false => (v2, false),
@@ -160,8 +161,10 @@ fn take_api_flag(arguments: &mut Vec<OsString>) -> Option<&'static str> {
 fn keeps_v2(v2: &Cli, selection: Selection, arguments: &[OsString]) -> bool {
     match selection {
         Selection::None | Selection::V2 => true,
-        // Backup jobs that run `quoratectl` with `ETCDCTL_API=3` must keep quorate's snapshot
-        // format. A line with `--json`, or `-` for standard output, was not written for etcdctl.
+        // Backup jobs that run `quoratectl snapshot` with `ETCDCTL_API=3` must keep getting
+        // quorate's file format, which the v2 form writes. Only a program named `etcdctl` switches
+        // to etcd's. A line with `--json`, or `-` for standard output, was not written for etcdctl,
+        // which has neither, so it stays with v2 too.
         Selection::V3ByVariable => {
             let is_snapshot = matches!(v2.command, Some(Command::Snapshot(_)));
             let replaces_etcdctl = program_name() == "etcdctl"

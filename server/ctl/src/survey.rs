@@ -1,4 +1,7 @@
 //! Queries all members at once, for `status`, `doctor` and `purge`.
+//!
+//! The result is a `Survey`, with one `Report` for each member. The *seeds* are the endpoints that
+//! the user gave, as opposed to the client URLs that members advertise.
 
 use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -34,8 +37,10 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
         }
     }
     if survey.leader().is_none() && survey.cluster_id().is_some() {
-        // A member that has restarted without a quorum lists the members of its last checkpoint.
-        // A survivor that it omits may have the most complete log.
+        // Without a leader, the member list may be out of date: a member that has restarted without
+        // a quorum lists the members of its last checkpoint. A running member that the list omits
+        // may have the most complete log, which matters for a recovery. So also query the members
+        // that any endpoint lists, and the endpoints themselves.
         let listed = lists.into_iter().flatten().flat_map(|(_, list)| list);
         let mut omitted: Vec<Member> = listed.collect();
         for url in client.seeds() {
@@ -48,6 +53,7 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
             }
         }
         let mut known = BTreeSet::from_iter(survey.reports.iter().map(|it| it.member.id.clone()));
+        // `insert` returns false for a known ID, so this keeps each new member once.
         omitted.retain(|member| known.insert(member.id.clone()));
         let more = query_members(client, omitted, Depth::Health).await?.reports;
         (survey.reports).extend(more.into_iter().filter(|it| it.status().is_some()));

@@ -1,6 +1,10 @@
 //! Reads the timelines of a continuous backup, for the health checks.
 //!
 //! A timeline is one unbroken history of a cluster. A restore or a loss of data starts a new one.
+//!
+//! A timeline has a *setback* if it does not continue an earlier one, so that the cluster lacks
+//! writes that the earlier timeline holds. A *span* is a stretch of a timeline that can be
+//! restored.
 
 use std::time::Duration;
 

@@ -167,6 +167,7 @@ impl Top {
         }
         rows.extend(merged.into_values());
         let rank = |row: &Row| match self.sort {
+            // Stalled clients come first. The sort below breaks all ties by the load itself.
             Order::Load => row.stalled_seconds as f64,
             Order::Calls => row.calls,
             Order::Latency => row.max_ms.unwrap_or(0.0),

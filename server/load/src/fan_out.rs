@@ -2,6 +2,9 @@
 //!
 //! A written value starts with `~` and the number of its request, so that watchers can identify an
 //! event without parsing JSON.
+//!
+//! The *window* is the number of writes whose events may be undelivered at once. A write is *due*
+//! at its scheduled time in a run with a fixed rate, and otherwise when it enters the window.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -35,6 +35,7 @@ const EVENTS: usize = 3;
 const LEASES: usize = 4;
 /// In a large cluster, one in this many updates changes a pod, and the others renew node leases.
 const UPDATES_PER_POD_UPDATE: u64 = 14;
+const PODS_PER_NODE: u64 = 6;
 const NODE_LEASE_BYTES: usize = 500;
 const OBJECT_BYTES_MIN: usize = 1 << 10;
 const OBJECT_BYTES_MAX: usize = 8 << 10;
@@ -78,7 +79,11 @@ impl Mix {
         pattern[usize::try_from(object % pattern.len() as u64).unwrap_or_default()]
     }
 
-    /// The object that the update with this `number` changes.
+    /// The object that the update with this `number` changes, out of `objects` in total.
+    ///
+    /// In a large cluster, node `n` owns the ten objects from `10 * n`: first its lease, then its
+    /// six pods. Updates 0 to 12 renew leases, update 13 changes a pod, and so on. For example, pod
+    /// 8 is the third pod of node 1, and so object 10 + 1 + 2 = 13.
     fn target(self, number: u64, objects: u64) -> u64 {
         let spread = |number: u64, end: u64| number.wrapping_mul(STRIDE) % end;
         let per_node = self.pattern().len() as u64;
@@ -88,19 +93,23 @@ impl Mix {
             Self::Uniform => spread(number, objects),
             Self::LargeCluster if number % UPDATES_PER_POD_UPDATE == UPDATES_PER_POD_UPDATE - 1 => {
                 // A node's six pods follow its lease in the pattern.
-                let pod = spread(pod_updates, 6 * nodes);
-                (pod / 6 * per_node + 1 + pod % 6) % objects
+                let pod = spread(pod_updates, PODS_PER_NODE * nodes);
+                let (node, pod_in_node) = (pod / PODS_PER_NODE, pod % PODS_PER_NODE);
+                (node * per_node + 1 + pod_in_node) % objects
             }
+            // `number - pod_updates` counts the lease renewals so far, and picks the node.
             Self::LargeCluster => spread(number - pod_updates, nodes) * per_node,
         }
     }
 }
 
+/// The state that the simulated API servers share during a run.
 pub(super) struct ControlPlane {
     mix: Mix,
     /// The last known revision of each object.
     revisions: RefCell<Vec<i64>>,
     lease: i64,
+    /// Incompressible bytes, from which the values are cut.
     noise: Vec<u8>,
     /// The reference time. Each value starts with the time at which its update was due, in
     /// nanoseconds since then.
@@ -108,8 +117,9 @@ pub(super) struct ControlPlane {
     /// Acknowledged updates, and the events that have arrived.
     updates: Cell<usize>,
     events: Cell<usize>,
-    /// The revision of the list in progress, which compaction must keep. It is 0 until the first
-    /// page arrives, and `i64::MAX` between lists.
+    /// The oldest revision that a list still needs, above which `compact` must not compact. While
+    /// the first page is awaited, the list's revision is unknown, so this is 0 and blocks every
+    /// compaction. Between lists it is `i64::MAX`, which blocks none.
     listing: Cell<i64>,
     report: Rc<RefCell<Report>>,
 }
@@ -230,6 +240,8 @@ impl ControlPlane {
                 .client
                 .txn(compare_and_put(put.clone(), known))
                 .await?;
+            // After a conflict, the transaction has read the object's revision. After a success,
+            // that revision is the transaction's own.
             let current = match response
                 .responses
                 .first()
@@ -356,12 +368,14 @@ fn key(session: &Session, resource: usize, object: u64) -> Bytes {
     format!("{}/{resource}/default/{object}", session.prefix).into()
 }
 
+/// The object's number, which is the last component of its key.
 fn number_in(key: &[u8]) -> Option<usize> {
     str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
 }
 
 fn range(session: &Session, resource: &str) -> (Bytes, Bytes) {
     let bound = |end| format!("{}/{resource}{end}", session.prefix).into();
+    // '0' is the byte after '/', so the range holds exactly the keys below `resource/`.
     (bound('/'), bound('0'))
 }
 
@@ -387,7 +401,9 @@ fn value(noise: &[u8], resource: usize, object: u64, due: u64) -> Bytes {
         EVENTS => OBJECT_BYTES_MIN,
         _ => OBJECT_BYTES_MIN + below(object * STRIDE, OBJECT_BYTES_MAX - OBJECT_BYTES_MIN),
     };
-    let content = &noise[below(due ^ object, noise.len() - length)..][..length - 8];
+    // The first 8 bytes hold `due`, from which a watcher computes the event's delay. The rest is a
+    // slice of `noise`, at an offset that varies with the object and the update.
+    let content = &noise[below(due ^ object, noise.len() - length)..][..length - size_of::<u64>()];
     [&due.to_le_bytes(), content].concat().into()
 }
 

@@ -36,7 +36,9 @@ struct Run {
     /// The number of the next request. Whichever client is free takes it.
     next: Cell<u64>,
     report: Rc<RefCell<Report>>,
+    /// Only in the watch workload: tracks each event until every watcher has it.
     fan_out: Option<Rc<FanOut>>,
+    /// Only in the Kubernetes workload: the simulated API servers.
     control_plane: Option<Rc<ControlPlane>>,
 }
 
@@ -84,6 +86,7 @@ pub(super) async fn run(
         fan_out,
         control_plane,
     });
+    // Keep the sessions, so that the second `sample` still sees their connections open.
     let _still_connected = tokio::select! {
         sessions = run.run_clients(sessions) => sessions?,
         Some(ended) = watchers.join_next() => {
@@ -179,6 +182,7 @@ impl Run {
         match outcome {
             Ok(()) => {
                 record(&mut report.service_time, now - sent, 1);
+                // In the watch workload, `FanOut` counts delivered events instead of writes.
                 if self.fan_out.is_none() {
                     report.succeeded += 1;
                     record(&mut report.latency, now - due, 1);
@@ -213,7 +217,8 @@ impl Run {
         let seconds = report.elapsed.min(self.plan.duration).as_secs_f64();
         let backlog = self.next.get()..self.plan.requests.min((seconds * rate) as u64);
         report.unsent = backlog.end.saturating_sub(backlog.start);
-        // A long backlog is recorded in groups.
+        // To bound the work, record about 10,000 samples at most. Each stands for `group`
+        // consecutive requests, and has the waiting time of the first.
         let group = report.unsent / 10_000 + 1;
         for number in backlog.clone().step_by(group as usize) {
             let waited = report

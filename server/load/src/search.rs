@@ -30,6 +30,7 @@ impl RateSearch {
             (None, None) => Some(FIRST_RATE),
             (Some(low), None) => Some(2.0 * low),
             (None, Some(high)) => (high / 2.0 >= RATE_MIN).then_some(high / 2.0),
+            // Bisect at the geometric mean: 1000 sustained and 2000 failed give 1414.
             (Some(low), Some(high)) => (high > low * PRECISION).then(|| (low * high).sqrt()),
         }
     }

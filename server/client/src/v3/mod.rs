@@ -5,6 +5,9 @@
 //!   Each new connection is health-checked first, so that no write goes to a member that is down.
 //! - A [`Watch`] yields each event once and in order, or ends. It never skips one.
 //! - A [`Scan`] reads all its pages at one revision.
+//!
+//! A *session* is a connection to one member, together with its login. A request's [`Kind`] says
+//! whether it may be repeated, and whether it needs a leader.
 
 mod error;
 mod keys;
@@ -167,8 +170,9 @@ impl Client {
     ) -> Result<tonic::Response<Streaming<pb::SnapshotResponse>>, CallError> {
         self.retry(Kind::Local, |grpc| async move {
             let request = futures_util::stream::iter([pb::SnapshotRequest {}]);
-            // Promise a confirmation only without a token. It is sent over HTTP, where quoratectl
-            // does not send tokens.
+            // `CONFIRMS_SAVE` promises to tell the member once the file is stored. That
+            // confirmation is an HTTP request, in which quoratectl cannot use a v3 token, so a
+            // client that has only a token makes no such promise.
             let grpc = match self.settings.token {
                 Some(_) => grpc,
                 None => grpc.with_metadata(CONFIRMS_SAVE, "true")?,
@@ -224,11 +228,14 @@ impl Client {
     {
         let deadline = Instant::now() + self.settings.total_timeout;
         let (mut pause, mut cause) = (PAUSE_MIN, "no endpoint responded".to_owned());
+        // A denied call gets one more try after a new login, because authentication may have been
+        // enabled since this session was opened.
         let mut may_log_in = self.settings.logs_in_when_denied && !self.settings.logins.is_empty();
         while let Ok(session) = timeout_at(deadline, self.session(kind)).await {
             let error = match session {
                 Ok(session) => {
                     let limit = match kind {
+                        // A write cannot move on to another member, so it gets all the time.
                         Kind::Write => deadline,
                         Kind::Repeatable | Kind::Local => {
                             deadline.min(Instant::now() + self.attempt_timeout)
@@ -364,6 +371,8 @@ impl Client {
                 () = sleep(DIAL_STAGGER), if !waiting.is_empty() => {}
             }
         }
+        // Report a TLS error, which is not retried, only if every endpoint failed with a permanent
+        // one.
         let permanent = |reason: &String| TlsFault::of(reason).filter(|it| it.is_permanent);
         let faults: Option<Vec<_>> = reasons.iter().map(permanent).collect();
         let kind = match faults.as_deref() {
@@ -373,6 +382,8 @@ impl Client {
         Err(CallError::new(kind, reasons.join("; ")))
     }
 
+    /// Connects to one endpoint and sends a health check. Any response but `Unavailable` passes,
+    /// even an error, because it shows that the member is up.
     async fn probe(&self, endpoint: usize) -> Result<(usize, GrpcClient), CallError> {
         let url = &self.urls[endpoint];
         let grpc = self.settings.connection(url)?;

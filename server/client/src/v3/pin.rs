@@ -32,22 +32,27 @@ impl ClusterPin {
         let ids = clients
             .iter()
             .map(|it| timeout(PIN_TIMEOUT, cluster_id(it)));
+        // The two `flatten` calls skip the endpoints that timed out, and those that failed.
         let mut ids = join_all(ids).await.into_iter().flatten().flatten();
         ids.try_for_each(|id| self.check(id))
     }
 
-    /// Checks a connection before its first call. The client must not reconnect by itself.
+    /// Checks a connection before its first call. The client must not reconnect by itself, because
+    /// a new connection could reach another cluster unchecked.
     pub(super) async fn check_connection(&self, client: &GrpcClient) -> Result<(), CallError> {
         match cluster_id(client).await {
-            // Every user may list the members. A client that may not is not logged in, and can
-            // neither read nor write keys there.
+            // In the next two cases the ID stays unknown, but the connection is accepted. Every
+            // logged-in user may list the members, so this client is not logged in. It can then
+            // neither read nor write keys, even if this is the wrong cluster.
             Err(error) if error.kind == ErrorKind::NoUser => Ok(()),
-            // Key requests will fail too, and their error has the right advice.
+            // The server does not offer the v3 API. The caller's own request will fail for the same
+            // reason, and that error tells the user what to do.
             Err(error) if error.kind == ErrorKind::Unimplemented => Ok(()),
             id => self.check(id?),
         }
     }
 
+    /// Remembers the first ID that it is given, and fails for any different one.
     fn check(&self, id: u64) -> Result<(), CallError> {
         let first = *self.0.get_or_init(|| id);
         if id == first {

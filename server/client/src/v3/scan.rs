@@ -48,7 +48,9 @@ impl<'a> Scan<'a> {
             let Some(range) = self.ranges.pop_front() else {
                 return Ok(None);
             };
-            // A user with access to `/app/` can read the subtree `/app`, except for its root.
+            // A subtree is read as its root key `/app`, followed by the prefix `/app/`. A user may
+            // have access to only the prefix, so a denied single key is skipped if more ranges
+            // follow.
             let is_optional = range.end.is_empty() && !self.ranges.is_empty();
             match self.read(range).await {
                 Err(error) if is_optional && error.kind == ErrorKind::PermissionDenied => {}
@@ -71,6 +73,7 @@ impl<'a> Scan<'a> {
         if let Some(last) = page.kvs.last().filter(|_| page.more) {
             let rest = KeyRange::new(&[&*last.key, b"\0"].concat(), &range.end);
             self.ranges.push_front(rest);
+            // Size the next page by this page's bytes per key, but let it grow at most fourfold.
             let fitting = PAGE_BYTES / (page.encoded_len() / page.kvs.len()).max(1);
             self.limit = fitting.clamp(1, PAGE_KEYS_MAX.min(4 * self.limit));
         }

@@ -54,6 +54,8 @@ impl Watch {
     /// with `canceled` set is the last. Cancel-safe.
     pub async fn next(&mut self) -> Result<pb::WatchResponse, CallError> {
         loop {
+            // A watch that was canceled for a temporary reason, such as a lost leader or an expired
+            // token, is opened again like one whose connection failed.
             let cause = match self.receive().await {
                 Ok(response)
                     if ErrorKind::of(Code::Unknown, &response.cancel_reason).had_no_effect() =>
@@ -109,7 +111,8 @@ impl Watch {
         let start = &mut self.request.start_revision;
         let delivered = match response.events.last().and_then(|event| event.kv.as_ref()) {
             Some(kv) => kv.mod_revision,
-            // The watch starts at a given revision, and its events have not arrived yet.
+            // The confirmation of a watch from a past revision carries the current revision, but
+            // the events up to it are still to come. Resuming from there would skip them.
             None if response.created && *start != 0 => return response,
             None => response.header.unwrap_or_default().revision,
         };

@@ -1,4 +1,9 @@
 //! `backup list` and `backup verify`.
+//!
+//! A continuous backup consists of *objects*: full backups, and pieces of the log between them. A
+//! *catalog* lists the objects of one timeline, and a *span* is a run of them without a gap, within
+//! which every point can be restored. A *mark* is the revision, v2 index and time at which an
+//! object ends.
 
 use quorate_backup::archive::{Archive, Catalog, Mark, Setback, time_text};
 use serde_json::{Value, json};

@@ -1,4 +1,8 @@
 //! The HTTP requests of `backup run` and `backup full` to a member.
+//!
+//! The backup reads each member's Raft log, and asks the member to *retain* entries for it. That
+//! request expires unless it is renewed. An *image* is a copy of the member's store, from which a
+//! full backup is made. The backup's *age* is the time since its newest restorable point.
 
 use std::time::Duration;
 
@@ -80,6 +84,7 @@ impl Members {
         let status = self.0.send_to(url, Request::get("/admin/log")).await?;
         let status: Value = status.json()?;
         let put = || Request::new(Method::PUT, "/admin/log");
+        // A missing number is `None`, which is less than any `Some`, so it causes a renewal too.
         if status["remainingSeconds"].as_u64() < Some(RENEW_BELOW.as_secs()) {
             self.0.send_to(url, put()).await?.success()?;
         }

@@ -47,8 +47,9 @@ impl Metrics {
 
     fn registry(&self) -> Registry {
         let (status, now) = (*self.status(), self.clock.now());
-        // Until this process has reached the cluster, it knows only when the archive ends. That
-        // time stands in for the moments that `status` still lacks.
+        // After a restart, `status` has no times of its own until this process has reached the
+        // cluster. So that the gauges do not drop to 0 meanwhile, they use `archived`: the time at
+        // which the existing backup ends, provided that this is before the process started.
         let archived = status.latest.map(|mark| seconds(mark.time_ms));
         let archived = archived.filter(|&time| time <= seconds(self.started.unix_ms));
         let time = |moment: Option<Moment>| {

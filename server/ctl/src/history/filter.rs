@@ -61,9 +61,12 @@ fn is_match(pattern: &[u8], key: &[u8]) -> bool {
     states_after(pattern, key)[pattern.len()]
 }
 
-/// For each position in `pattern`, whether matching can be there after `text`. Tracking them all
-/// avoids backtracking, which can take exponential time.
+/// Runs `pattern` on `text` as a nondeterministic automaton. Element `i` of the result tells
+/// whether `pattern[i..]` can be what is left to match after `text`, so the last element means a
+/// full match. For the pattern `a*b` and the text `ax`, elements 1 (`*b` is left) and 2 (`b` is
+/// left) are true. Tracking all positions avoids backtracking, which can take exponential time.
 fn states_after(pattern: &[u8], text: &[u8]) -> Vec<bool> {
+    // A star may match nothing, so the position after a reachable star is reachable too.
     let skip_stars = |states: &mut [bool]| {
         for (position, &byte) in pattern.iter().enumerate() {
             states[position + 1] |= states[position] && byte == b'*';
@@ -74,6 +77,7 @@ fn states_after(pattern: &[u8], text: &[u8]) -> Vec<bool> {
     skip_stars(&mut states);
     for &byte in text {
         for position in (0..=pattern.len()).rev() {
+            // A star consumes `byte` and stays at its position. A literal consumes it and advances.
             let stays = match pattern[position..] {
                 [b'*', b'*', ..] => true,
                 [b'*', ..] => byte != b'/',

@@ -18,12 +18,14 @@ const AFTER: &str = "  first change after:";
 pub(super) async fn print(client: &Client, keys: &KeyFilter, revision: i64) -> Result<bool> {
     let mut has_next = false;
     for (label, wanted) in [(BEFORE, revision), (AFTER, revision.saturating_add(1))] {
+        // Reads the changes at revision `wanted`, and whether the cluster has reached that
+        // revision. If it has not, the first page lowers `pages.to` to the current revision.
         let read = async |range| {
             let mut pages = Pages::new(client, range, Some(wanted));
             (pages.to, pages.has_values) = (wanted, false);
             pages.next().await.map(|next| (next, pages.to == wanted))
         };
-        // The user may not be allowed to read all keys.
+        // Try all keys first. The user may not be allowed to read them, so fall back to the prefix.
         let (next, exists) = match read(KeyRange::prefix(b"")).await {
             Ok(found) => found,
             Err(_) => read(keys.range()).await?,
@@ -32,6 +34,7 @@ pub(super) async fn print(client: &Client, keys: &KeyFilter, revision: i64) -> R
         let text = match next {
             Next::Changes(changes) => match changes.first() {
                 Some(it) => line(it.time_ms, wanted, it.action(), &it.kv.key, changes.len()),
+                // Revision 1 is the empty store, which no change has produced.
                 None if exists && wanted > 1 => format!("revision {wanted}, of other keys"),
                 None => "none".to_owned(),
             },
@@ -54,6 +57,7 @@ pub(crate) fn print_restored(restored: &Restored) {
     }
 }
 
+/// Describes one revision by its first changed `key`. `keys` is the number of keys that it changed.
 fn line(time_ms: Option<i64>, revision: i64, action: &str, key: &[u8], keys: usize) -> String {
     let (time, key) = (time_ms.and_then(format_time), printable_bytes(key));
     let time = time.as_deref().unwrap_or("unknown");

@@ -18,6 +18,7 @@ use crate::request::decode;
 /// Large enough that the server's limit in bytes usually ends a page.
 const PAGE_EVENTS: usize = 10_000;
 
+/// One entry of the history: a put or a delete of one key, or a change to a v2 TTL.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Change {
@@ -32,8 +33,10 @@ pub(crate) struct Change {
     /// The seconds that now remain of the v2 TTL that the key had after the change, and before it.
     pub(crate) ttl: Option<u64>,
     pub(crate) prev_ttl: Option<u64>,
+    /// Whether a delete was caused by an expiry.
     #[serde(default)]
     pub(crate) expired: bool,
+    /// Whether the change was made through the v2 API.
     #[serde(default)]
     pub(crate) by_v2: bool,
 }
@@ -75,10 +78,12 @@ pub(crate) struct KeyValue {
 struct Page {
     #[serde(deserialize_with = "number")]
     revision: i64,
+    /// Where the next page starts, or `None` on the last page.
     #[serde(default)]
     next: Option<String>,
     #[serde(default)]
     events: Vec<Change>,
+    /// Confirms that the page lists changes to v2 TTLs. An older member leaves it out.
     #[serde(default)]
     directories: bool,
 }
@@ -156,6 +161,7 @@ impl<'a> Pages<'a> {
     }
 }
 
+/// Sends a request to a history route, and turns the statuses 404 and 401 into advice.
 pub(super) async fn send(client: &Client, request: Request) -> Result<Response> {
     let response = client.send(request).await?;
     let problem = match response.status {

@@ -63,6 +63,8 @@ impl<'a> Resolver<'a> {
             None
         };
         let latest_ms = now_ms().max(machine_ms);
+        // The leader read its clock between `machine_ms` and `latest_ms`, so only the distance from
+        // that interval is skew. With an interval of 1000 to 1200, a leader's 1500 is 300 ms ahead.
         let skew = leader_ms.map_or(0, |it| it.saturating_sub(it.clamp(machine_ms, latest_ms)));
         if skew.saturating_abs() > SKEW_WARNING_MS {
             errln!(
@@ -80,6 +82,8 @@ impl<'a> Resolver<'a> {
         })
     }
 
+    /// The Unix time of a point in milliseconds, or `None` for a revision. A duration counts back
+    /// from the leader's clock, if that is known.
     pub(crate) fn time(&self, point: Point) -> Option<i64> {
         point.time(self.leader_ms.unwrap_or(self.machine_ms))
     }
@@ -111,7 +115,8 @@ impl<'a> Resolver<'a> {
         Ok(Ok(Resolved {
             revision,
             time_ms: Some(time_ms),
-            // If a later revision exists, the clock was set back and the time has passed.
+            // A later revision was made after `time_ms`, so that time has passed. It only looks
+            // like the future because the leader's clock has been set back since.
             is_future: time_ms > limit && !has_next,
         }))
     }

@@ -2,6 +2,10 @@
 //!
 //! Users and roles are not copied, and the target applies its own to both APIs. Its guest role or
 //! its v2 patterns can therefore reach keys that were out of their reach in etcd's v3 store.
+//!
+//! A *guest* is a v2 client without credentials, and is written as the user `None` here. A v2
+//! *pattern* is a role's path, such as `/app/*`. A *hidden* node has a name that starts with `_`,
+//! and v2 listings omit it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +27,7 @@ const FINDINGS_MAX: usize = 5;
 pub(super) struct AccessCheck {
     source: Policy,
     target: Policy,
+    /// Whether the target's rules could be read. If not, it is assumed to allow everything.
     knows_target: bool,
     /// The target's users whose access is compared, by name.
     users: Vec<String>,
@@ -136,6 +141,7 @@ impl AccessCheck {
             };
             comparisons.retain_mut(|(target, sources)| {
                 let user = target.user;
+                // The source refused a client without a certificate, whatever its roles allow.
                 let was_refused = user.is_none() && loses_certificates;
                 let gains = (was_refused || !sources.iter_mut().any(|right| right.covers(key)))
                     && target.covers(key);
@@ -202,6 +208,8 @@ impl<'a> Permission<'a> {
         let Some((path, parent)) = key.path.filter(|_| self.policy.serves_v2) else {
             return false;
         };
+        // v2 reaches a key through a request for a directory above it, or for the key itself. A
+        // recursive delete includes hidden keys, but a listing does not.
         let is_reached = self.write || !hidden(path.name());
         is_reached && self.covers_children(parent) || self.allows(path, false, |kinds| kinds.key)
     }
@@ -215,6 +223,7 @@ impl<'a> Permission<'a> {
         }
         let mut directories = std::iter::once(parent.clone()).chain(parent.ancestors());
         let result = directories.any(|directory| {
+            // The root cannot be deleted, and a listing does not descend into hidden directories.
             let is_reached = match self.write {
                 true => !directory.is_root(),
                 false => !parent.below(&directory).is_some_and(hidden),
@@ -226,7 +235,10 @@ impl<'a> Permission<'a> {
         result
     }
 
-    /// v2 matches patterns against a path as the client spells it, with or without a final slash.
+    /// Whether the client's roles allow a v2 request for `path`. A role may allow it only if the
+    /// node is a key, or only if it is a directory; `is_sufficient` selects the kind that is
+    /// needed. v2 matches patterns against a path as the client spells it, so both spellings are
+    /// tried: with and without a final slash.
     fn allows(&self, path: &Path, recursive: bool, is_sufficient: fn(NodeKinds) -> bool) -> bool {
         let with_slash = [path.strip_suffix(b"/").unwrap_or(path), b"/"].concat();
         [&**path, &with_slash].into_iter().any(|key| {

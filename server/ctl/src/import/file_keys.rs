@@ -50,7 +50,8 @@ pub(super) fn flatten(nodes: &Tree) -> impl Iterator<Item = (Vec<u8>, Entry)> {
 }
 
 impl<'a> KeyPlan<'a> {
-    /// Compares the keys with the cluster. The other keys of `pruned` will be deleted.
+    /// Compares `wanted` with the cluster. With `--prune`, `pruned` is the subtree in which the
+    /// keys that are not in `wanted` will be deleted.
     pub(super) async fn new(
         client: Client,
         wanted: &'a Keys,

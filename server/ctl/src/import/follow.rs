@@ -23,8 +23,10 @@ use crate::signals::Signals;
 use crate::v2::subtree::{contains, parse_key};
 use crate::v2::watcher::Watcher;
 
-/// Watches do not report TTL refreshes. A copy therefore gets this much extra time, and the source
-/// is listed again when half of it is used up. Expiry still arrives on time, as an event.
+/// Watches do not report TTL refreshes, so a copied key could expire while the original lives on. A
+/// copy therefore gets this much extra time, and the source is listed again when half of it is used
+/// up: a TTL of 10 s is copied as 70 s, and read again after 40 s. If the original does expire, its
+/// event deletes the copy on time.
 pub(super) const TTL_GRACE: Duration = Duration::from_secs(60);
 
 const TTL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -74,7 +76,9 @@ impl Mirror<'_> {
 
     /// Updates the target to match a new listing of the source.
     async fn reconcile(&mut self, (nodes, indexes): (Tree, Vec<u64>)) -> Result<()> {
-        // A source that has lost its data keeps its cluster ID. The copy may be all that is left.
+        // A source that has lost its data keeps its cluster ID, so only a lower v2 index reveals
+        // the loss. Stop then, instead of deleting the target's keys, which may be the only copy
+        // left.
         let (index, reached) = (indexes.iter().max(), self.indexes.iter().max());
         if index < reached {
             return Err(Error::new(
@@ -86,7 +90,8 @@ impl Mirror<'_> {
         if let Some(access) = &self.access {
             access.check(values(&nodes))?;
         }
-        let plan = Plan::new(&self.copied, &nodes, true, self.target.clock.now());
+        let prune = true;
+        let plan = Plan::new(&self.copied, &nodes, prune, self.target.clock.now());
         (self.copied, self.indexes) = (nodes, indexes);
         self.target.apply(plan).await
     }
@@ -129,6 +134,7 @@ impl Mirror<'_> {
                     if self.access.is_none() {
                         self.read_rules().await?;
                     }
+                    // A new listing is needed once any copy has less than half of its grace left.
                     let soon = self.target.clock.now() + TTL_GRACE.as_secs() / 2;
                     self.copied.values().all(|entry| entry.ttl.is_none_or(|due| due > soon))
                 }
@@ -163,7 +169,8 @@ impl Mirror<'_> {
         {
             return Ok(false);
         }
-        // etcd reports hidden nodes when it replays history, but not to a live watch.
+        // etcd reports hidden nodes (names that start with `_`) when it replays history, but not to
+        // a live watch. Skip them, because their later changes would be missed.
         if !is_visible(root, &path) {
             return Ok(true);
         }

@@ -1,4 +1,9 @@
 //! `import`: brings in keys from a JSON file, a running etcd or etcd's data directory.
+//!
+//! The *source* is where the keys come from, and the *target* is the cluster at `--endpoints`.
+//! *Nodes* are v2 keys and directories, and *index* means the v2 index. v2 names an in-order key
+//! after the index that created it, so an import raises the target's index above the source's.
+//! Otherwise new in-order keys would sort before the imported ones.
 
 mod access;
 mod data_dir;
@@ -133,9 +138,11 @@ impl Import {
         let export = tree::parse_export(&text).map_err(in_file(file))?;
         drop(text);
         let (mut nodes, mut keys) = (export.nodes, export.keys);
-        // A file without nodes was exported through v3, whose keys v2 may be unable to carry.
+        // A file with only flat keys was exported through v3. Such keys may not be valid v2 paths,
+        // so they are written through v3 too.
         let is_v3 =
             options.selection == Selection::V3ByFlag || nodes.is_empty() && !keys.is_empty();
+        // The v2 client, or `None` if everything is to be written through v3.
         let client = match is_v3 {
             true => None,
             false => match Client::connect(&options.requiring_v2()).await {
@@ -185,6 +192,7 @@ impl Import {
         // `raise` is the value to which the target's v2 index must be raised, if any.
         let (plan, raise) = match target {
             Some(target) => self.plan(target, nodes, 0, |_| true).await?,
+            // Comparing `nodes` with itself gives an empty plan.
             None => (Plan::new(nodes, nodes, false, 0), None),
         };
         let pruned = Some(subtree).filter(|_| self.prune && target.is_none());
@@ -287,7 +295,8 @@ impl Import {
     }
 
     /// Returns the writes that make the target hold `wanted`, and the value to which the target's
-    /// v2 index must be raised before them.
+    /// v2 index must be raised before them. `source_index` is 0 for a file, which has no index.
+    /// Nodes of the target that fail `is_in_scope` are neither compared nor pruned.
     async fn plan(
         &self,
         target: &Target,
@@ -309,6 +318,7 @@ impl Import {
         Ok((plan, raise))
     }
 
+    /// Fails if `names` lists keys that would be replaced, unless `--overwrite` allows that.
     fn check_conflicts(&self, names: Option<String>) -> Result<()> {
         match names.filter(|_| !self.overwrite) {
             Some(names) => Err(Error::new(format!(

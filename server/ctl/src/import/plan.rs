@@ -65,13 +65,18 @@ impl Plan {
         let mut plan = Self::default();
         let parents: BTreeSet<Path> = wanted.keys().flat_map(Path::ancestors).collect();
         for (path, old) in current {
+            // `conflict`: the change needs `--overwrite`. `delete`: the old node must be removed
+            // before the puts.
             let (conflict, delete) = match wanted.get(path) {
                 Some(new) => (
                     old.value != new.value || old.ttl.is_some() != new.ttl.is_some(),
-                    // An expired directory's children were deleted with it.
+                    // A node is deleted if it changes between key and directory, or is about to
+                    // expire. An expiring directory takes its children with it, so they must all be
+                    // written again.
                     old.value.is_some() != new.value.is_some()
                         || old.ttl.is_some_and(|due| due <= now + ROUNDING),
                 ),
+                // A wanted node needs a directory here, so a key at this path is in its way.
                 None if parents.contains(path) => (old.value.is_some(), old.value.is_some()),
                 None => (false, prune),
             };
@@ -106,6 +111,7 @@ impl Plan {
         }
     }
 
+    /// Whether the plan deletes `path` or a directory above it.
     fn removes(&self, path: &Path) -> bool {
         self.deletes.contains(path)
             || path

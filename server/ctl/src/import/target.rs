@@ -97,7 +97,9 @@ impl Target {
     pub(super) async fn verify(&self, wanted: &Tree) -> Result<()> {
         let (found, _) = self.read(wanted).await?;
         let due = self.clock.now() + 2 * ROUNDING;
-        // Slow writes and elections delay a TTL, at most by the time that the import has run.
+        // A TTL starts when its write is applied, and stands still during an election. An expiry
+        // can therefore be later than planned, but at most by the time that the import has run so
+        // far. `due` is that time plus rounding, because the clock started with the import.
         let slack = due;
         let is_due = |path: &Path| {
             wanted
@@ -123,6 +125,7 @@ impl Target {
     }
 }
 
+/// Makes one write. `now` is the time on the import's clock, which turns an expiry time into a TTL.
 async fn send(client: Client, path: Path, write: Write, now: u64) -> Result<()> {
     let put = |due: Option<u64>| {
         let request = subtree::request(Method::PUT, &path);
@@ -131,7 +134,8 @@ async fn send(client: Client, path: Path, write: Write, now: u64) -> Result<()> 
             None => request,
         }
     };
-    // A node may have expired, and a directory may already exist as a parent.
+    // `harmless` lists the v2 error codes that count as success: a node may have expired since it
+    // was read, and a directory may already have been created as the parent of another write.
     let (request, harmless): (_, &[u64]) = match write {
         Write::Delete => {
             let request = subtree::request(Method::DELETE, &path).query("recursive", true);

@@ -1,4 +1,8 @@
 //! Acquires a lock, then runs a command and stops it if the lock is lost.
+//!
+//! A lock has a *queue* of *contenders*, the clients that hold it or wait for it. A *ticket* is
+//! this process's place in a queue, and must be renewed within its TTL. One command may need two
+//! queues, v3 and then v2, to exclude the clients of both APIs.
 
 use std::ffi::{OsStr, OsString};
 use std::future::pending;
@@ -124,6 +128,8 @@ impl Holder {
     ) -> Result<Ticket<'a>> {
         loop {
             let ticket = Ticket::join(queue, value, self.limits.ttl()).await?;
+            // After `--wait` has passed, give up only if another contender is ahead or a short
+            // grace period ends. `--wait 0` can thus still take a free lock.
             let give_up = async {
                 limit.as_mut().await;
                 ticket.blocked().await;

@@ -116,7 +116,7 @@ impl Queue {
 }
 
 fn request(method: Method, contender: &Contender) -> Request {
-    // The key comes from a JSON string, so nothing is replaced.
+    // The key came from a JSON string and is valid UTF-8, so the lossy conversion loses nothing.
     Request::key(method, &String::from_utf8_lossy(&contender.key))
 }
 

@@ -1,4 +1,7 @@
 //! `snapshot restore`: creates one member's data directory from a backup.
+//!
+//! *Index* means the v2 index. A restore raises it and the v3 revision by the same *bump*, so that
+//! the new cluster reuses no number that clients may have seen after the backup was taken.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -219,6 +222,7 @@ impl Restore {
         if let (None, Some(listed)) = (advertised, cluster.members.get(&self.name)) {
             cluster.peer_urls.clone_from(listed);
         }
+        // The "founders" are the initial members of the new cluster.
         cluster.check_founders().map_err(Error::new)?;
         Ok(Some(cluster.members))
     }

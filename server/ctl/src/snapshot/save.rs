@@ -42,7 +42,8 @@ impl Save {
                 "a backup is binary; redirect standard output, or name a file",
             ));
         }
-        // Connecting may prompt for a password, which a signal must still be able to interrupt.
+        // Connect before installing the signal handlers: connecting may prompt for a password, and
+        // Ctrl-C must still be able to end that prompt.
         let download = match self.data_dir {
             Some(_) => None,
             None => Some(self.request(options).await?),
@@ -79,6 +80,8 @@ impl Save {
         let failed = |error| Error::new(format!("cannot save {path}: {error}"));
         let (mut summary, age) = saved.map_err(failed)?;
         file.map(AtomicFile::commit).transpose()?;
+        // A state has an age only if no quorum has confirmed it. Such a file is not reported to the
+        // members as a backup.
         if age.is_none() {
             crate::client::confirm_save(options).await;
         }
@@ -126,6 +129,7 @@ async fn read_directory(
 ) -> Result<(Summary, Option<Duration>)> {
     let scratch = TempDir::with_suffix_in(".part", scratch)?;
     let tables = scratch.path().to_owned();
+    // If quorate has taken over an etcd directory, its own files are in a subdirectory.
     if !is_formatted(&data_dir) && is_formatted(&data_dir.join(CONVERTED)) {
         data_dir.push(CONVERTED);
     }

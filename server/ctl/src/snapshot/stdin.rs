@@ -24,8 +24,9 @@ pub(super) fn spool(data_dir: &Path) -> Result<NamedTempFile> {
     let path = file.path().to_owned();
     let copy = || {
         io::copy(&mut io::stdin().lock(), file.as_file_mut())?;
-        // An etcd snapshot's age is taken from the file's modification time. Assuming the oldest
-        // time keeps the restored index above that of any write since the snapshot.
+        // A restore raises the index by more the older the snapshot is, and takes an etcd
+        // snapshot's age from the file's modification time. A pipe has no such time, so assume the
+        // oldest. That keeps the restored index above that of any write since the snapshot.
         file.as_file().set_modified(UNIX_EPOCH)?;
         Ok(file)
     };

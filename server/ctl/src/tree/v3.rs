@@ -79,6 +79,7 @@ async fn draw_subtree(tree: &Tree, client: &Client, subtree: &Subtree) -> Result
     sections.extend(subtree.root.is_empty().then(|| Section {
         heading: "(no leading slash)".to_owned(),
         prefix_len: 0,
+        // The keys before and after those that start with a slash; `0` is the byte after `/`.
         ranges: vec![KeyRange::new(b"\0", b"/"), KeyRange::starting_at(b"0")],
     }));
     for section in sections {

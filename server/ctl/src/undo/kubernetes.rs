@@ -74,6 +74,8 @@ pub(super) async fn check(client: &Client, writes: &[&Step]) -> Result<Controlle
     Ok(controllers)
 }
 
+/// Whether this looks like a Kubernetes object: by its key, or by the start of a value in protobuf,
+/// encrypted or JSON form.
 fn is_object(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(DEFAULT_PREFIX)
         || value.starts_with(b"k8s\0")
@@ -98,7 +100,9 @@ async fn is_running(client: &Client, object: &[u8]) -> Result<bool, CallError> {
         return Ok(false);
     };
     let spec = decode::<Lease>(&lease.value).and_then(|it| it.spec);
-    // A standby takes over only when the Lease has ended.
+    // If the leading controller manager has stopped, a standby takes over only when the Lease has
+    // ended, so wait for the Lease's remaining seconds too. A Lease of 15 s that was renewed 5 s
+    // ago gives a wait of 10 + 4 s.
     let remaining = spec.map_or(0, |spec| {
         let duration = i64::from(spec.duration_seconds).clamp(0, LEASE_SECONDS_MAX);
         let age = (now_ms() / 1000).saturating_sub(spec.renewed.map_or(0, |it| it.seconds));
@@ -120,7 +124,8 @@ async fn is_running(client: &Client, object: &[u8]) -> Result<bool, CallError> {
     Ok(false)
 }
 
-/// Looks for the Lease in each directory above an object.
+/// Looks for the Lease in each directory above an object's key, because `--etcd-prefix` is unknown.
+/// A denied read is reported only if no directory has the Lease.
 async fn find_lease(client: &Client, object: &[u8]) -> Result<Option<pb::KeyValue>, CallError> {
     let ends = (0..object.len()).filter(|&end| object[end] == b'/');
     let mut result = Ok(None);
@@ -139,6 +144,8 @@ pub(super) async fn get(client: &Client, key: &[u8]) -> Result<Option<pb::KeyVal
     Ok(found.kvs.pop())
 }
 
+/// Decodes an object in Kubernetes' protobuf format. The messages below declare only the fields
+/// that are needed here, with Kubernetes' tags.
 pub(super) fn decode<T: Message + Default>(value: &[u8]) -> Option<T> {
     let envelope = Envelope::decode(value.strip_prefix(b"k8s\0")?).ok()?;
     T::decode(envelope.raw).ok()

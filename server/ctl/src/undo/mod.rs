@@ -2,6 +2,11 @@
 //!
 //! It keeps no state of its own. Keys that already match are left out of the plan, so running it
 //! again finishes an interrupted undo.
+//!
+//! A key's *target* is its earlier state, and a *step* is what the plan does with one key: a write,
+//! or a reason to skip it. All writes go through v3. Each key records which API wrote it last, and
+//! `auth enable` uses that record to decide whether v2 clients without credentials keep their
+//! access. Keys that v2 had written are therefore marked as v2's again afterwards (`v2_origin`).
 
 mod directories;
 mod kubernetes;
@@ -81,7 +86,8 @@ pub(crate) struct Undo {
 impl Undo {
     pub(crate) async fn run(mut self, options: &Options) -> Result<()> {
         self.keys.check()?;
-        // A backup has no leader's clock, so resolve a duration with this machine's.
+        // With `--from`, convert a duration such as `10m` to a time now, by this machine's clock.
+        // Only the cluster's history uses the leader's clock for that.
         if let (Some(_), Some(time)) = (&self.from, self.to.and_then(|it| it.time(now_ms()))) {
             self.to = Some(Point::Time(time));
         }
@@ -134,6 +140,7 @@ impl Undo {
                     Ok(Some(keys)) => keys.refresh().await,
                     other => other.map(drop),
                 };
+                // Kubernetes uses only v3, so the note would be pointless for its objects.
                 if let (Err(error), Controllers::Irrelevant) = (marked_as_v2, controllers) {
                     errln!(
                         "Note: the restored keys count as v3's ({error}). If v2 clients without \

@@ -24,7 +24,8 @@ pub(super) struct State {
 pub(super) enum Origin {
     V2,
     V3,
-    /// Not known yet. The value was written at this revision, whose entry in history tells.
+    /// Not known yet. The value was written at this revision, and the history's entry for that
+    /// revision records the API.
     PutAt(i64),
 }
 
@@ -36,12 +37,14 @@ pub(super) enum Expiry {
     Ttl(Instant),
 }
 
-/// The two states of a key. `None` means that it does not exist.
+/// The two states of a key: `target` is the earlier one to restore, and `current` is what the
+/// cluster holds. `None` means that the key does not exist in that state.
 #[derive(Debug, Default)]
 pub(super) struct Difference {
     pub(super) target: Option<State>,
     pub(super) current: Option<State>,
-    /// The revision of its last change, which guards the write while the key exists.
+    /// The revision of the key's last change. If the key exists, the undo writes it only while its
+    /// `mod_revision` still equals this, so that no concurrent change is overwritten.
     pub(super) changed_at: i64,
     /// When the target would have expired with a v2 directory above it.
     pub(super) directory_end: Option<Instant>,
@@ -113,7 +116,7 @@ pub(super) fn is_restored(target: Option<&State>, current: Option<&State>) -> bo
     };
     target.value == current.value
         && match target.expiry {
-            // An undo restores a TTL as a new lease.
+            // An undo restores a v2 TTL as a new lease, so any expiry counts as a match.
             Expiry::Ttl(_) => current.expiry != Expiry::Never,
             Expiry::Never | Expiry::Lease(_) => target.expiry == current.expiry,
         }
@@ -130,6 +133,7 @@ fn is_contender(key: &[u8], state: &State) -> bool {
         let rest = key.strip_prefix(root.as_bytes());
         rest.is_some_and(|it| it.starts_with(b"/"))
     };
+    // v2 names an in-order key after its index, padded to 20 digits.
     let is_in_order = name.len() == 20 && name.iter().all(u8::is_ascii_digit);
     match state.expiry {
         // Go writes a negative ID with a sign, and Rust in two's complement.
@@ -155,6 +159,7 @@ impl Difference {
         self.directory_end = ends.min().copied();
     }
 
+    /// Whether the key is already in its target state.
     pub(super) fn is_empty(&self) -> bool {
         is_restored(self.target.as_ref(), self.current.as_ref())
     }
@@ -208,6 +213,7 @@ pub(super) fn steps(
         } else if verdict != Verdict::Expired && difference.changed_at > until {
             verdict = Verdict::Conflict;
         }
+        // Check again, because changing the target's expiry above may have removed the difference.
         if !difference.is_empty() {
             steps.push(Step {
                 key,
@@ -216,6 +222,7 @@ pub(super) fn steps(
             });
         }
     }
+    // A delete has no target, and `None` sorts before every revision.
     steps.sort_by_key(|step| {
         let created = |state: &Option<State>| state.as_ref().map(|it| it.create_revision);
         let Difference {

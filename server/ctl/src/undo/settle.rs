@@ -48,9 +48,11 @@ async fn check_key(
     // A key with a later `create_revision` was deleted and created anew, so it counts as deleted.
     let found = found.kvs.pop();
     if let Some(kv) = found.filter(|it| it.create_revision <= written.revision) {
+        // The key exists, but Kubernetes has marked the object for deletion since it was restored.
         let is_doomed = is_terminating(&kv.value) && !is_terminating(&target.value);
         return Ok(is_doomed.then_some(Outcome::Deleted));
     }
+    // The restored key is gone. If its lease is gone too (a TTL of -1), the key has expired.
     if written.lease != 0 {
         let (id, keys) = (written.lease, false);
         if client

@@ -1,4 +1,8 @@
 //! Finds the earlier and the current state of the keys, from history or from a backup.
+//!
+//! The earlier state is a key's *target*. `to` is the revision to restore, and `until` the last
+//! revision to undo. Changes to v2 TTLs have no revisions of their own, so the history lists them
+//! separately. A key also expires with any v2 directory above it, which `directory_end` records.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -82,8 +86,9 @@ fn state(kv: KeyValue, ttl: Option<u64>) -> State {
     }
 }
 
-/// Corrects the differences by each path's first change of its TTL. Returns the directories that
-/// gained one and still have it.
+/// Adds the effects of v2 TTL changes to `differences`. `changes` comes from `ttl_changes`: for
+/// each path, its first TTL change after `to`, and whether it has a TTL now. Returns the
+/// directories that gained a TTL and still have it.
 fn apply_ttl_changes(
     changes: BTreeMap<Bytes, (Change, bool)>,
     keys: &KeyFilter,
@@ -102,7 +107,7 @@ fn apply_ttl_changes(
             }
             // The TTL was set after the revisions to undo.
             (Kind::Put, None) if first.revision > until => {}
-            // A directory has gained a TTL.
+            // A directory has gained a TTL. It is no v3 key, so its `create_revision` is 0.
             (Kind::Put, None) if first.kv.create_revision == 0 => {
                 if has_ttl {
                     expiring.push(path);
@@ -151,7 +156,8 @@ async fn ttl_changes(
         let may_be_gone = std::mem::take(&mut starts_at_to_revision);
         let changes = match pages.next().await? {
             Next::Changes(changes) => changes,
-            // The history may begin right after `to`.
+            // Only the first page asks for revision `to` itself, which may be the last one that the
+            // history has dropped. The undo does not depend on it, so continue after the gap.
             Next::Gap(_) if may_be_gone => continue,
             Next::Gap(reason) => return Err(history_unavailable(&reason)),
             Next::End => break,
@@ -192,6 +198,7 @@ pub(super) fn read_backup(
         } else if let Record::Key { node, value, .. } = &record {
             (&node.path[..], value, 0, node.created.cast_signed())
         } else {
+            // This record is not a key. If it is a directory with a TTL, note when it expires.
             if let Some((node, ttl)) = record.node().and_then(|it| Some((it, it.ttl?))) {
                 let end = Instant::now().checked_add(ttl.saturating_sub(age));
                 directories.extend(end.map(|end| (Bytes::copy_from_slice(&node.path), end)));

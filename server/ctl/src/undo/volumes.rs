@@ -28,6 +28,7 @@ pub(super) async fn find_lost(client: &Client, writes: &[&Step]) -> Result<Vec<S
             .iter()
             .find(|it| it.key == key)
             .map(|it| &it.difference);
+        // The cases: the undo recreates the volume's object, updates it, or does not put it at all.
         let is_lost = match restored.and_then(|it| Some((it.target.as_ref()?, &it.current))) {
             // Restoring the volume's object does not bring its data back.
             Some((target, None)) => Volume::read(&target.value).deletes_data(),

@@ -2,6 +2,9 @@
 //!
 //! Each key has its own transaction, and so its own revision. Kubernetes uses the revision as an
 //! object's version, and a client that resumes a watch within a shared one would miss objects.
+//!
+//! A *step* is the plan for one key, and its *target* is the earlier state to restore. *Guarded*
+//! means that the write applies only if the key has not changed since the plan was made.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -86,6 +89,7 @@ pub(super) async fn apply<'a>(
     let leases: BTreeMap<_, _> = grants.buffered(REQUESTS_MAX).try_collect().await?;
 
     let attempt = |step: &'a Step| {
+        // The lease ID to write with, where 0 is no lease. `None` means that the key has expired.
         let lease = match step.difference.target.as_ref().map(|it| it.expiry) {
             Some(Expiry::Lease(id)) => Some(id),
             // The TTL may have ended while the user was reading the plan.
@@ -116,6 +120,7 @@ async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Call
             ..Default::default()
         }),
     };
+    // A key that does not exist compares as `mod_revision` 0.
     let expected = match difference.current {
         Some(_) => difference.changed_at,
         None => 0,

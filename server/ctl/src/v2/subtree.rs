@@ -106,7 +106,8 @@ pub(crate) async fn read_complete(client: &Client, roots: &[Path]) -> Result<Opt
                     value: record.value().cloned(),
                     ttl: node.ttl.map(seconds),
                 };
-                // A directory hides the key of the same name.
+                // v3 allows both a key `/a` and keys below `/a/`. v2 then shows only the directory,
+                // so the key that it replaces here becomes v3-only.
                 if let Some(hidden) = nodes.insert(node.path.clone(), entry) {
                     v3_only.insert(node.path.to_vec(), hidden);
                 }

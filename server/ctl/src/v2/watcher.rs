@@ -102,7 +102,9 @@ impl Feed {
                 WatchUpdate::Progress(next) => self.next = Some(next),
             }
         }
-        // A long poll from the same index fails with the error document that etcdctl would print.
+        // The stream has ended without saying why. If the cause is permanent, a long poll from the
+        // same index fails with the error document that etcdctl would print. Otherwise `run` starts
+        // over.
         timeout(EXPLANATION_TIMEOUT, self.long_poll())
             .await
             .unwrap_or(Ok(()))

@@ -266,7 +266,8 @@ async fn check((endpoint, client): &Target) -> Health<'_> {
     let read = client.call(KeyRange::single(b"health").request()).await;
     let took = format!("{:?}", started.elapsed());
     let error = match read {
-        // A refusal also proves that the member has reached a quorum.
+        // "Permission denied" counts as a successful read, as in etcdctl: it also proves that the
+        // member has reached a quorum.
         Err(error) if error.kind != ErrorKind::PermissionDenied => Error::from(error).to_string(),
         Ok(_) | Err(_) => match client.call(pb::AlarmRequest::default()).await {
             Ok(response) if response.alarms.is_empty() => String::new(),

@@ -113,8 +113,9 @@ async fn hold(
 
 /// The v2 queue of the same name, if its contenders must be excluded too.
 ///
-/// The same or nearly the same command line takes the v2 lock in version 0.1.0, or without
-/// `ETCDCTL_API=3`. Holding only the v3 lock would let two such holders run at once.
+/// The same `lock` or `elect` command line takes the v2 lock in quoratectl 0.1.0, or when
+/// `ETCDCTL_API=3` is not set. If this process held only the v3 lock, such a client could hold the
+/// v2 lock at the same time, and both would run their commands.
 async fn v2_queue(
     context: &Context,
     v3_client: &V3Client,

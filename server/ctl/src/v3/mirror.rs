@@ -96,7 +96,8 @@ impl MakeMirror {
 
         let range = KeyRange::prefix(source_prefix);
         let mut start = self.rev;
-        // Revision 1 is the empty store, so a copy of the keys replaces the changes since then.
+        // Without `--rev`, copy the current keys first. Do that for `--rev 1` too: revision 1 is
+        // the empty store, so the result is the same as replaying every change.
         if start <= 1 {
             let mut scan = Scan::new(&source, vec![range.clone()]);
             while let Some(kv) = scan.next().await? {

@@ -1,4 +1,7 @@
 //! The source or the target of an import: a v3 client that waits longer, and counts outages.
+//!
+//! An *outage* is any failure of a member or its connection. During one, the source could have been
+//! restored from a snapshot, so `--follow` compares all keys again whenever the count has risen.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -96,6 +99,7 @@ impl Cluster {
     /// How long calls have been waiting without any response.
     pub(super) fn silence(&self) -> Duration {
         match Rc::strong_count(&self.calls) {
+            // Only `self.calls` itself is left, so no call is in progress.
             1 => Duration::ZERO,
             _ => self.waiting_since.get().elapsed(),
         }
@@ -217,6 +221,7 @@ impl Cluster {
         self.outages.update(|count| count + 1);
     }
 
+    /// Counts a call as in progress until the result is dropped.
     fn begin_call(&self) -> Rc<()> {
         if Rc::strong_count(&self.calls) == 1 {
             self.waiting_since.set(Instant::now());
@@ -224,6 +229,8 @@ impl Cluster {
         Rc::clone(&self.calls)
     }
 
+    /// Adds the cluster's label and advice to an error, and marks it as transient if waiting may
+    /// help.
     #[expect(clippy::wildcard_enum_match_arm, reason = "others need no advice")]
     pub(super) fn explain(&self, error: &CallError) -> Error {
         let (kind, waits) = (error.kind, self.waits_for_access.get());

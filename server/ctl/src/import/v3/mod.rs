@@ -121,7 +121,8 @@ impl Migration<'_> {
         let revision = source
             .scan("Reading", self.prefix, |kv| kvs.push(kv))
             .await?;
-        // Leases have no history. Reading them before the keys could revive one without its keys.
+        // Leases cannot be read at a revision, so they are read after the keys. In the other order,
+        // a lease that ended in between would be granted again in the target, without its keys.
         let mut ids: BTreeSet<i64> = kvs.iter().map(|kv| kv.lease).collect();
         ids.remove(&0);
         if self.prefix.is_empty() {

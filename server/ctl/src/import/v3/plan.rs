@@ -45,6 +45,7 @@ impl<'a> Plan<'a> {
             ..Self::default()
         };
         let mut wanted = source.kvs.iter().peekable();
+        // Both sides are sorted by key, so they are merged: `found` is the target's next key.
         let compare = |found: pb::KeyValue| {
             while let Some(missing) = wanted.next_if(|kv| kv.key < found.key) {
                 plan.writes.push(missing);
@@ -99,7 +100,8 @@ impl<'a> Plan<'a> {
         if self.expect_done().is_ok() {
             return Ok(());
         }
-        // This comes first because it fails unless the target is quorate and the user is root.
+        // Import no keys, as a probe before any other write: the call fails unless the target runs
+        // quorate and the user is root.
         store(target, self.revision, Vec::new()).await?;
         leases::grant(target, &self.grants).await?;
         let total = self.deletes.len() + self.writes.len();
@@ -191,7 +193,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Stores keys that were read at `revision`, and compacts the target beyond it.
+/// Stores keys that were read at the source's `revision` through quorate's Import call, which also
+/// raises the target's revision and compacts the target beyond `revision`.
 pub(super) async fn store(target: &Cluster, revision: i64, kvs: Vec<pb::KeyValue>) -> Result<()> {
     // A watch that had caught up with the source resumes at the next revision. It must be told that
     // this one is compacted too, so that its client lists the keys again.

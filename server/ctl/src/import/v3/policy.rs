@@ -43,7 +43,8 @@ pub(super) async fn is_enabled(source: &Cluster) -> Result<bool> {
     }
 }
 
-/// Like [`is_enabled`], by attempting a login, which adds no entry to etcd's log.
+/// Like [`is_enabled`], but adds no entry to etcd's log. It attempts a login with an empty name:
+/// etcd either says that authentication is off, or rejects the login, which shows that it is on.
 pub(super) async fn checks_logins(source: &Cluster) -> Result<bool> {
     match source.retry(pb::AuthenticateRequest::default()).await {
         Ok(_) => Ok(true),

@@ -35,7 +35,8 @@ fn is_printable(character: char) -> bool {
     if character.is_ascii() {
         return !character.is_ascii_control();
     }
-    // Rust escapes the same characters as Go, and also a combining mark that comes first.
+    // `escape_debug` escapes the same characters as Go, and also a combining mark at the start of a
+    // string. The leading `a` avoids that case, so a count of 2 means that nothing was escaped.
     format!("a{character}").escape_debug().count() == 2
 }
 

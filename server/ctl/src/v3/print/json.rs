@@ -24,6 +24,8 @@ pub(in crate::v3) trait Response: Named {
     fn header(&self) -> Option<pb::ResponseHeader>;
 }
 
+/// Implements `Named` and `Response`. Before the semicolon come the types whose protobuf name
+/// differs from their Rust name, each with that name. The other types follow it.
 macro_rules! responses {
     ($($message:ident $name:expr),* ; $($plain:ident)*) => {
         $(responses!(@one $message $name);)*

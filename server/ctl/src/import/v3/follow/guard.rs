@@ -1,5 +1,8 @@
 //! Keeps the target from allowing a client more than the source does: by copying the users and
 //! roles, or else by comparing the rules of both sides for each key.
+//!
+//! The *rules* are a cluster's users and roles, and whether it requires client certificates. The
+//! *cutover* is the final verification, after which clients move from the source to the target.
 
 use super::users::{SyncTrigger, Users};
 use crate::client::Client;

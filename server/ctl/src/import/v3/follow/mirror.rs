@@ -2,6 +2,12 @@
 //!
 //! An *audit* reads the target, to learn what it really holds. A *resync* lists the source, and
 //! writes what differs. A *foreign* write is one that another client has made to the target.
+//!
+//! Keys are written with quorate's Import call, which keeps their revisions from the source. An
+//! audit raises the target's own revision far above the source's, by `FOLLOW_HEADROOM`. A foreign
+//! write therefore stands out by its `mod_revision`: with the source at 500 and the target at
+//! 100,000,500, copies have at most about 500, and a foreign put has more than 100,000,500. Foreign
+//! writes are saved to a file (`Undone`) and then replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -45,7 +51,8 @@ struct Copied {
     lease: i64,
     /// A hash of the value, the revisions, the version and the lease.
     hash: u64,
-    /// Whether it is known to have come from the source.
+    /// Whether this state is known to match the source's key at `mod_revision`. A resync skips a
+    /// confirmed key whose revision is unchanged, and reads the value of any other.
     is_confirmed: bool,
 }
 
@@ -54,7 +61,8 @@ struct Copied {
 enum Writers {
     /// Only this process has written, if the target has this revision.
     Alone(i64),
-    /// The revision has moved by other steps, and no changed key has been found yet.
+    /// The revision is not the one that this process's writes explain, but no key that another
+    /// client changed has been found yet.
     Unexplained,
     /// Another client has written, or a write of this process has an unknown outcome.
     Unknown,
@@ -88,7 +96,8 @@ pub(super) struct Mirror<'a> {
 }
 
 impl<'a> Mirror<'a> {
-    /// If `replaces` is set, the keys that the target already has are not reported as foreign.
+    /// `replaces` means that the user agreed to overwrite the target's contents. No key then counts
+    /// as foreign until the first audit has lowered `foreign_above`.
     pub(super) fn new(
         source: &'a Cluster,
         target: &'a Cluster,
@@ -151,6 +160,8 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
+    /// Requests an audit if the target's `revision` is not the one that this process's writes
+    /// explain.
     fn expect_revision(&mut self, revision: i64) {
         if matches!(self.writers, Writers::Alone(expected) if expected != revision) {
             (self.writers, self.needs_audit) = (Writers::Unexplained, true);
@@ -215,8 +226,9 @@ impl<'a> Mirror<'a> {
 
     /// Replaces `keys` with what the target holds.
     async fn audit(&mut self) -> Result<()> {
-        // The target stays far ahead of the source. Its revision then changes only by known steps,
-        // and clients that move to it are told that their revisions are compacted.
+        // Raise the target's revision far above the source's. Each later Import call then adds
+        // exactly `IMPORT_STEP`, so any other movement reveals another writer. Also, a client that
+        // moves to the target is told that its revision is compacted, and lists the keys again.
         let ahead = self.source.header(self.prefix).await?.revision + FOLLOW_HEADROOM.cast_signed();
         self.check_target().await?;
         let writers = std::mem::replace(&mut self.writers, Writers::Unknown);
@@ -248,6 +260,7 @@ impl<'a> Mirror<'a> {
         }
         self.uncertain.clear();
         (self.writers, self.foreign_above) = (Writers::Alone(revision), ahead);
+        // The target has a key that is new or changed, or lacks one that was copied.
         self.needs_resync |= confirmed != found.len() || confirmed != self.keys.len();
         (self.keys, self.needs_audit) = (found, false);
         Ok(())
@@ -288,7 +301,8 @@ impl<'a> Mirror<'a> {
         }
     }
 
-    /// Copies those of the listed keys that the target lacks.
+    /// Copies those of the `listed` keys that the target lacks or may hold in another state. One
+    /// request reads the values from the first such key to the last.
     async fn fetch(&mut self, listed: &[pb::KeyValue]) -> Result<()> {
         let mut stale = listed.iter().filter(|kv| {
             let copy = self.keys.get(&*kv.key);
@@ -392,7 +406,9 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    /// Whether the changes are more than the deletion of keys whose leases have ended.
+    /// Whether a client of the source must have made one of the changes: a put, or the deletion of
+    /// a key that has no lease (ID 0) or whose lease is still running. Other deletions are lease
+    /// expiries, which continue after the writers have stopped and must not delay the cutover.
     async fn are_from_clients(&self, changes: &Changes) -> Result<bool> {
         let copies = changes.keys().filter_map(|key| self.keys.get(&**key));
         let ids: BTreeSet<i64> = copies.map(|copy| copy.lease).collect();
@@ -447,6 +463,7 @@ impl<'a> Mirror<'a> {
         }
     }
 
+    /// The record for `keys` of a key that came from the source.
     fn copy_of(&self, kv: &pb::KeyValue) -> Copied {
         let fields = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);
         Copied {

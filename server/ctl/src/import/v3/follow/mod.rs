@@ -6,6 +6,9 @@
 //!
 //! - An *audit* reads the target, to learn what it really holds.
 //! - A *resync* lists the source, and writes what differs.
+//!
+//! The `Mirror` runs both, and tracks the last copied revision. The *lag* is the number of
+//! revisions by which the source is ahead of that one.
 
 mod guard;
 mod mirror;
@@ -48,6 +51,7 @@ const CUTOVER_ATTEMPTS: usize = 5;
 /// After this time, a cutover gives up on a cluster that is unavailable.
 const CUTOVER_OUTAGE_MAX: Duration = Duration::from_secs(20);
 
+/// The flags that let an import replace the target's contents, for use in messages.
 const RESUME: &str = "--overwrite --prune --prefix TEXT, where '' stands for everything";
 
 pub(super) async fn run(
@@ -62,7 +66,8 @@ pub(super) async fn run(
     let guard = Guard::new(&source, &target, users, flags.allow_wider_access).await;
     let guard = guard.map_err(note_nothing_changed)?;
     let is_used = check_contents(flags, &source, &target, &guard).await?;
-    // This comes first because it fails unless the target is quorate and the user is root.
+    // Import no keys, as a probe before any other write: the call fails unless the target runs
+    // quorate and the user is root.
     plan::store(&target, 0, Vec::new()).await?;
 
     let leases = TargetLeases::new(&source, &target, flags.prefix);
@@ -190,7 +195,8 @@ impl Follower<'_> {
                     let began = Instant::now();
                     let before = std::mem::replace(&mut seen, self.mirror.revision);
                     let outcome = self.tick(before).await;
-                    // Comparisons must leave most of the time to the events.
+                    // No events are applied during a tick. After a slow tick, pause for as long as
+                    // it took, up to five intervals, so that the events get their share of time.
                     tick = Instant::now() + TICK.max(began.elapsed().min(5 * TICK));
                     outcome
                 }
@@ -212,11 +218,13 @@ impl Follower<'_> {
         self.mirror.sync_access(SyncTrigger::Tick).await?;
         let revision = self.mirror.revision;
         let repaired = self.mirror.repair().await;
-        // A resync misses a key that was created and deleted again, so any new revision counts as a
-        // change. With a prefix it does not, because other keys raise the revision too.
+        // `changed_at` tells the cutover whether clients still write. A resync cannot see a key
+        // that was created and deleted again, so any new revision counts as a write. With a prefix
+        // it does not, because keys outside the prefix raise the revision too.
         if self.prefix.is_empty() && self.mirror.revision != revision {
             self.mirror.changed_at = Instant::now();
         }
+        // A resync has moved the copied revision, so the watch must start again from there.
         if repaired? {
             self.watch = None;
         }
@@ -287,7 +295,7 @@ impl Follower<'_> {
     async fn cut_over(&mut self) -> Result<i64> {
         // The access rules are read once, in the first attempt that reaches the source.
         let (began, mut has_rules) = (Instant::now(), false);
-        let mut last = None;
+        let mut last_error = None;
         for _ in 0..CUTOVER_ATTEMPTS {
             let attempt = async {
                 if !has_rules {
@@ -298,9 +306,9 @@ impl Follower<'_> {
             };
             match attempt.await {
                 Ok(Some(revision)) => return Ok(revision),
-                Ok(None) => last = None,
+                Ok(None) => last_error = None,
                 Err(error) if error.is_transient() && began.elapsed() < CUTOVER_OUTAGE_MAX => {
-                    (last, self.watch) = (Some(error), None);
+                    (last_error, self.watch) = (Some(error), None);
                 }
                 Err(error) => {
                     self.watch = None;
@@ -309,12 +317,14 @@ impl Follower<'_> {
             }
         }
         let busy = "the source or the cluster is still being written to; stop the writers";
-        Err(last.unwrap_or_else(|| Error::unavailable(busy)))
+        Err(last_error.unwrap_or_else(|| Error::unavailable(busy)))
     }
 
     /// Returns a revision of the source if both sides are equal at it, and the writers appear to be
     /// stopped. Leases may keep ending, since their owners are among those writers.
     async fn try_cut_over(&mut self) -> Result<Option<i64>> {
+        // Apply events until no client has written for `QUIET_PERIOD`. Stop waiting if clients
+        // still write a whole period from now; `is_quiet` below then fails this attempt.
         let deadline = Instant::now() + QUIET_PERIOD;
         while self.mirror.changed_at < deadline && self.mirror.changed_at.elapsed() < QUIET_PERIOD {
             let quiet_at = self.mirror.changed_at + QUIET_PERIOD;
@@ -353,7 +363,8 @@ impl Follower<'_> {
         let copied = self.mirror.len().try_into();
         self.mirror.needs_resync |= Ok(source.count) != copied;
         self.mirror.needs_audit |= Ok(target.count) != copied;
-        // Only the events tell whether the later revisions are writes.
+        // The source may have advanced during the count. Apply those events too, to learn whether
+        // they are writes by clients, which fail this attempt, or only expired leases.
         self.apply_until(source.header.unwrap_or_default().revision)
             .await?;
         self.mirror.check_target().await?;

@@ -27,6 +27,7 @@ pub(super) struct SourceWatch {
     responses: Streaming<pb::WatchResponse>,
     /// Whether all keys are watched, so that every revision has an event.
     is_complete: bool,
+    /// The revision up to which events have been received.
     revision: i64,
     /// Ends the watch once the events before it have been returned.
     end: Option<Update>,
@@ -70,6 +71,7 @@ impl SourceWatch {
         let (mut events, start) = (Vec::new(), self.revision);
         let mut bytes = 0;
         while self.end.is_none() && bytes < BATCH_BYTES {
+            // Wait until the revision advances. After that, take only responses that are ready.
             let response = if self.revision == start {
                 self.responses.message().await
             } else if let Some(response) = self.responses.message().now_or_never() {
@@ -90,6 +92,8 @@ impl SourceWatch {
         }
     }
 
+    /// Appends a response's events and advances the revision. The error is the update that ends the
+    /// watch.
     fn handle_response(
         &mut self,
         response: std::result::Result<Option<pb::WatchResponse>, Status>,
@@ -102,6 +106,7 @@ impl SourceWatch {
         if response.canceled {
             return Err(Update::Ended);
         }
+        // A progress notification: no watched key has changed up to its revision.
         if response.events.is_empty() && !response.created && !self.is_complete {
             self.revision = (self.revision).max(response.header.unwrap_or_default().revision);
         }

@@ -1,4 +1,6 @@
-//! Copies the source's users and roles. Only its Snapshot call reveals the password hashes.
+//! Copies the source's users and roles to the target during `import --from-v3 --follow`. etcd's
+//! Auth API does not return password hashes, so they are read from a snapshot of the source. That
+//! is expensive, and so happens only when a cheap fingerprint, the *version*, has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek as _, Write as _};
@@ -106,8 +108,9 @@ impl<'a> Users<'a> {
     /// Copies the users and roles if they have changed.
     pub(super) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
         if trigger == SyncTrigger::Write {
-            // With etcd 3.4, `version` takes a request for each user and role, which is too slow
-            // for every write. While authentication is off, only check that it still is.
+            // `detects_passwords` is false for etcd 3.4, where `version` takes a request for each
+            // user and role. That is too slow to do before every write. While authentication is
+            // off, only check that it still is.
             let is_due = if self.auth.is_enabled() {
                 self.detects_passwords
             } else {
@@ -272,7 +275,8 @@ impl<'a> Users<'a> {
             };
             call(target, request).await?;
         }
-        // Without a hash, this locks the user out.
+        // If the source has no bcrypt hash (which starts with `$`) for this user, the empty hash
+        // set here prevents any login by password.
         if exists || !has_hash {
             let request = pb::AuthUserChangePasswordRequest {
                 name: name.to_owned(),
@@ -281,6 +285,8 @@ impl<'a> Users<'a> {
             };
             call(target, request).await?;
         }
+        // Authentication can be enabled only if the user root has the root role, so always grant
+        // it.
         let implied = (name == Auth::ROOT && auth.is_enabled()).then(|| name.to_owned());
         for role in user.roles.iter().flatten().chain(&implied) {
             if role == Auth::ROOT || auth.roles().contains_key(role) {
