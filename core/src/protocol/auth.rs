@@ -1,4 +1,8 @@
 //! Users, roles and grants, and the edits to them that log entries carry.
+//!
+//! A role has two kinds of permission: *patterns*, such as `/app/*`, which are set through the v2
+//! API, and *grants*, key ranges that are set through v3. The *cluster format* is the version of
+//! what members store and send.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -114,7 +118,8 @@ impl Grant {
         !matches!(*self.range_end, [] | [0]) && self.range_end <= self.key
     }
 
-    /// The range of a v2 pattern, which never extends beyond the keys that start with `/`.
+    /// Converts a v2 pattern to a grant. v2 keys start with `/`, so `*` stands for `/*`, and any
+    /// other pattern without a leading `/` yields `None`.
     pub(crate) fn from_pattern(pattern: &str, read: bool, write: bool) -> Option<Self> {
         let pattern = if pattern == "*" { "/*" } else { pattern };
         if !pattern.starts_with('/') {
@@ -124,7 +129,8 @@ impl Grant {
             return Some(Self::new(pattern.as_bytes(), b"", read, write));
         };
         let mut end = Vec::from(prefix);
-        // This cannot overflow, because UTF-8 has no byte 0xff.
+        // The range ends at the prefix with its last byte raised by one: `/a/*` ends at `/a0`. This
+        // cannot overflow, because UTF-8 has no byte 0xff.
         *end.last_mut()? += 1;
         Some(Self::new(prefix.as_bytes(), &end, read, write))
     }

@@ -1,6 +1,12 @@
 //! The commands that log entries apply to the store.
 //!
 //! Options are explicit here. The server's v2 layer maps HTTP parameters to them by etcd's rules.
+//!
+//! Terms: a *node* is a v2 key or directory. The *v2 index* is v2's counter of changes. *Cluster
+//! time* is the replicated clock for TTLs. *History* is the record of past changes, kept in files
+//! called *slices*. The *cluster format* is the version of what members store and send. The store
+//! keeps the response to each write that has a request ID, and answers a retry with that *stored
+//! response* instead of executing it again.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -21,9 +27,9 @@ use crate::time::Duration;
 pub struct Command {
     /// The request ID, by which a retry finds the stored response.
     pub client: Option<ClientRequest>,
-    /// The [version](crate::store::Auth::changed) of the users and roles that authorized it. If the
-    /// version differs when it is applied, it is refused, unless it is a retry with a stored
-    /// response. `None` skips the check.
+    /// The [version](crate::store::Auth::changed) of the users and roles that authorized this
+    /// command. If they have changed by the time it is applied, the command is refused, unless it
+    /// is a retry with a stored response. `None` skips the check.
     pub admitted: Option<Index>,
     /// The change to make.
     pub operation: Operation,
@@ -103,8 +109,9 @@ impl Command {
     }
 }
 
-/// The encoded form of a command. Variants are only appended. The first two match, byte for byte,
-/// the encoding of commands without an `admitted` field.
+/// The encoded form of a command, where `C` is the request ID and `O` the operation. Variants are
+/// only appended. The first two match, byte for byte, the encoding from before commands had an
+/// `admitted` field.
 #[derive(Serialize, Deserialize)]
 enum EncodedCommand<C, O> {
     Plain(O),
@@ -114,12 +121,12 @@ enum EncodedCommand<C, O> {
 
 impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let written = match (self.admitted, &self.client) {
+        let encoded = match (self.admitted, &self.client) {
             (None, None) => EncodedCommand::Plain(&self.operation),
             (None, Some(client)) => EncodedCommand::Named(client, &self.operation),
             (Some(at), client) => EncodedCommand::Admitted(at, client.as_ref(), &self.operation),
         };
-        written.serialize(serializer)
+        encoded.serialize(serializer)
     }
 }
 
@@ -155,12 +162,14 @@ pub enum ClientRequest {
         /// below `sequence`.
         acked: u64,
     },
-    /// An opaque ID on a forwarded write, which members may resend. The write is refused if it
-    /// might already have been executed and its response evicted.
+    /// An opaque ID on a write that a follower forwards to the leader, and may send several times.
+    /// If the store may have executed an earlier copy and evicted its response, it refuses the
+    /// write rather than risk executing it twice.
     Passed {
         /// The client's opaque ID.
         id: Value,
-        /// This attempt began after this log index, so no copy of it is at or before the index.
+        /// The write was first sent after this log index, so every copy of it has a higher index.
+        /// Only responses evicted from later entries can therefore be its own.
         since: Index,
     },
 }
@@ -210,7 +219,8 @@ impl Operation {
                 write: GuardedWrite::Delete(_),
                 ..
             } => true,
-            // Expiry continues on full disks, so refreshes must too, unless they create the key.
+            // Keys keep expiring on a full disk, so clients must be able to refresh TTLs. A refresh
+            // that would create the key adds data, and is refused.
             Self::Put(put)
             | Self::Guarded {
                 write: GuardedWrite::Put(put),
@@ -357,8 +367,8 @@ impl Settings {
     /// Maximum responses of each kind that one entry evicts, so that a large eviction does not
     /// stall it. A limit can therefore be exceeded until enough entries have followed.
     pub const FORGOTTEN_PER_ENTRY_MAX: usize = 256;
-    /// Maximum tombstones that one entry deletes. This spreads the work for a dropped history slice
-    /// over many entries.
+    /// Maximum tombstones (records of deleted keys) that one entry deletes. They become obsolete
+    /// when a history slice is dropped, and this spreads their removal over many entries.
     pub const TOMBSTONES_RETIRED_MAX: usize = 256;
     /// Maximum sessions of numbered requests. The least recently used one is evicted, after which
     /// its sequence numbers would count as new.

@@ -1,4 +1,8 @@
 //! Log entries and their payloads.
+//!
+//! *Cluster time* is the replicated clock for TTLs, and an entry's *stamp* is its cluster time. The
+//! *cluster format* is the version of what members store and send. A *configuration* lists only who
+//! votes, while a *membership* also describes each member.
 
 use alloc::sync::Arc;
 
@@ -40,10 +44,11 @@ pub enum Payload {
     },
     /// The new set of voters, which takes effect on append (Raft §6).
     Configuration(Arc<Configuration>),
-    /// Replaces [`Empty`](Self::Empty) as a leader's first entry if earlier terms left TTL writes
-    /// that may be uncommitted. TTLs granted at or after `since` restart from this entry, so that
-    /// they do not expire early as counted from the client's response. If an earlier leader had
-    /// already committed and acknowledged them, the extension is harmless.
+    /// Replaces [`Empty`](Self::Empty) as a leader's first entry if its log has TTL writes of
+    /// earlier terms that may be uncommitted. Their clients may get a response only now, and count
+    /// the TTL from it, while the deadline was computed from the older stamp. TTLs granted at or
+    /// after `since` therefore restart from this entry. If an earlier leader had already
+    /// acknowledged them, they merely expire later, which is harmless.
     Renew {
         /// The stamp of the first such TTL write.
         since: ClusterTime,
@@ -62,8 +67,8 @@ impl Payload {
         matches!(self, Self::Command(_))
     }
 
-    /// Whether a full disk refuses this entry. Deletes pass because they free space, and so does
-    /// the announcement that a member makes at startup.
+    /// Whether a member with a full disk refuses this entry. It accepts commands that add no data,
+    /// such as deletes, and the `Publish` with which a starting member announces its URLs.
     #[must_use]
     pub fn is_refused_when_full(&self) -> bool {
         let Self::Command(command) = self else {

@@ -1,4 +1,7 @@
 //! Why a request fails, a watch ends or a peer message is rejected.
+//!
+//! The *v2 index* is the v2 API's counter of changes; fields named `revision` hold it here, not the
+//! v3 revision. A *node* is a v2 key or directory.
 
 use core::fmt;
 
@@ -8,7 +11,8 @@ use super::{Header, Path, Value};
 use crate::ids::{NodeId, Term, V2Index};
 use crate::membership::MembershipError;
 
-/// A request that the store refused. An error also reveals state, so it carries the v2 index.
+/// A request that the store refused. A refusal such as "key not found" is also a read of the store,
+/// so it carries the v2 index at which it was true.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreError {
     /// Why the request was refused.

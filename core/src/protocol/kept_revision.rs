@@ -1,15 +1,18 @@
-//! Lets the entry that creates the token secret leave [`Auth::revision`] unchanged. That is etcd's
-//! auth revision, and raising it outdates every token issued so far.
+//! Lets the log entry that creates the token secret (the key that signs login tokens) leave
+//! [`Auth::revision`] unchanged. That is etcd's auth revision, and raising it outdates every token
+//! issued so far.
 //!
-//! The revision normally equals [`Auth::changed`], which every auth entry sets to its own index.
-//! That cannot change, because released versions must compute the same state. The earlier revision
-//! is therefore appended to the secret, which they store as opaque bytes. The leader also writes
-//! the entry's index there when it appends the entry.
+//! The revision normally equals [`Auth::changed`], which every auth entry sets to its own log
+//! index. This entry must set it too, because members of earlier releases do, and all members must
+//! compute the same state. The earlier revision is therefore appended to the secret, which those
+//! releases store as opaque bytes. The leader adds the entry's index when it appends the entry, so
+//! a secret is `random bytes, "revision", kept revision, entry index`.
 //!
 //! A token that a change has outdated must stay outdated. The kept revision therefore counts only
-//! while [`Auth::changed`] equals the index in the secret, so any later change ends it for good,
-//! whichever version proposes it. A leader of an older version leaves that index at zero, and the
-//! revision rises as usual.
+//! while [`Auth::changed`] equals the index in the secret. For example, a secret created at index
+//! 90 keeps revision 40, and a role change at index 95 raises the revision to 95, whichever release
+//! proposes it. A leader of an older release leaves the index in the secret at zero, which never
+//! matches, so the revision rises as usual.
 //!
 //! [`Auth::revision`]: crate::store::Auth::revision
 //! [`Auth::changed`]: crate::store::Auth::changed

@@ -1,4 +1,9 @@
 //! Peer messages: one variant for each request and response.
+//!
+//! "Raft §" cites the Raft paper, and "thesis §" Ongaro's dissertation. The *bootstrap record* is
+//! the list of initial members, and identifies the cluster. A *disk ID* is a random number that
+//! identifies a data directory. A *round* numbers the leader's requests to confirm that it still
+//! leads, on which linearizable reads wait.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -15,7 +20,7 @@ use crate::protocol::{Command, Entries, Entry, Payload};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Message {
-    /// The hash of the sender's bootstrap record.
+    /// The hash of the sender's bootstrap record ("birth" means bootstrap).
     pub birth: u128,
     /// The sender's disk.
     pub from_disk: DiskId,
@@ -93,8 +98,9 @@ pub enum MessageBody {
     ReadIndex {
         /// Identifies the request. The sender never reuses it, even across restarts.
         nonce: u64,
-        /// Whether this request counts toward the quorum that confirms the leader. That requires
-        /// the sender to remember all its votes, so that it cannot have voted in a later term.
+        /// Whether the leader may count this request as the sender's confirmation that it still
+        /// leads. That is false if the sender may have lost the record of a vote, because it may
+        /// then have voted in a later term.
         counts: bool,
     },
     /// The reply to [`ReadIndex`](Self::ReadIndex), sent once leadership is confirmed for the
@@ -151,7 +157,7 @@ pub struct Forwarded {
 }
 
 impl Forwarded {
-    /// The ticket of a write whose result no request waits for.
+    /// The ticket of a forwarded write for which no client is waiting.
     pub const UNAWAITED: u64 = u64::MAX;
 }
 
@@ -296,6 +302,7 @@ fn check_entries(previous: LogId, entries: &[Entry]) -> Result<(), &'static str>
         if entry.id.term < last.term {
             return Err("entry terms decrease");
         }
+        // `stamp` is the previous entry's. For the first entry it is `None`, which compares lower.
         if stamp > Some(entry.stamp) {
             return Err("entry timestamps decrease");
         }

@@ -50,7 +50,8 @@ impl Path {
         is_clean(&key).then_some(Self(key))
     }
 
-    /// Wraps any key for a history row. Unless the key is a valid path, v2 must never see that row.
+    /// Wraps a v3 key without validating it, because the events stored in history hold their key as
+    /// a `Path`. If the key is not a valid path, the caller must hide that event from v2.
     pub(crate) const fn unchecked(key: Value) -> Self {
         Self(key)
     }
@@ -69,6 +70,7 @@ impl Path {
         }
         bytes.push(b'/');
         bytes.extend_from_slice(name);
+        // The parent differs if `name` is empty or contains a slash.
         Self::new(&bytes).filter(|child| child.parent().as_ref() == Some(self))
     }
 
@@ -96,6 +98,7 @@ impl Path {
 
     /// Iterates over the ancestors, from the parent up to the root.
     pub fn ancestors(&self) -> impl Iterator<Item = Self> + '_ {
+        // Each slash ends an ancestor. The root's own slash does not, because it has no parent.
         let slashes = self.0.iter().enumerate().rev().filter(|&(_, &b)| b == b'/');
         slashes.filter(|_| !self.is_root()).map(|(at, _)| {
             if at == 0 {
@@ -129,6 +132,7 @@ impl Path {
     }
 }
 
+/// Whether `bytes` is a normalized path within the three limits.
 fn is_clean(bytes: &[u8]) -> bool {
     let Some(names) = bytes.strip_prefix(b"/") else {
         return false;

@@ -20,8 +20,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Clone)]
 pub struct Value(Storage);
 
-/// From this size on, the reference counts have an allocation of their own. Allocators round sizes
-/// up by as much as a quarter, which the counts would cause for a value of exactly 4 KiB.
+/// From this size on, the `Arc`'s reference counts are allocated separately from the bytes.
+/// Allocators round a size up by as much as a quarter, so a value of exactly 4 KiB plus 16 bytes of
+/// counts would otherwise take 5 KiB.
 const LARGE_BYTES: usize = 2048;
 
 #[derive(Clone)]
@@ -125,7 +126,8 @@ impl fmt::Debug for Value {
 
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // Only the simulator's JSON plans are human-readable; other formats skip the validation.
+        // Write readable text to JSON, which only the simulator uses. Binary formats take the
+        // bytes, and so avoid the cost of the UTF-8 check.
         if serializer.is_human_readable()
             && let Ok(text) = str::from_utf8(self)
         {

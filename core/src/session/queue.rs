@@ -1,6 +1,9 @@
 //! The queue of keys behind locks and elections, compatible with clientv3's concurrency package.
 //!
 //! Each contender writes the key `NAME/LEASE`, and the oldest key wins.
+//!
+//! A *contender* is a client that wants the lock or the leadership. An *observer* only follows who
+//! leads.
 
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -46,7 +49,8 @@ pub struct QueueReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueError {
-    /// A request failed. The first such request's error is the reason.
+    /// A request to the store failed. The caller ran it, and reports the error of the first request
+    /// that failed.
     Call,
     /// The contender's key was deleted, or its lease has ended.
     Expired,
@@ -62,6 +66,7 @@ impl Queue {
     /// The queue called `name`.
     #[must_use]
     pub fn new(name: &[u8]) -> Self {
+        // All keys below `NAME/`: `0` is the byte after `/`.
         let (key, end) = ([name, b"/"].concat(), [name, b"0"].concat());
         Self(KeyRange::new(&key, &end))
     }
@@ -75,6 +80,7 @@ impl Queue {
         }))
     }
 
+    /// A read of the key with the lowest creation revision.
     pub(super) fn oldest(&self) -> Range {
         Range {
             sort_by: SortBy::Create,
@@ -85,6 +91,7 @@ impl Queue {
 
     /// The ticket of a contender whose key does not exist yet.
     pub(super) fn ticket(&self, lease: i64) -> Ticket {
+        // The lease ID in hexadecimal, as Go's `%x` prints a signed number.
         let sign = if lease < 0 { "-" } else { "" };
         let suffix = format!("{sign}{:x}", lease.unsigned_abs());
         Ticket::new([&self.0.key, suffix.as_bytes()].concat().into(), 0, lease)
@@ -198,6 +205,7 @@ impl Changes {
         self.0.clear(link);
     }
 
+    /// Interprets a notification. `None` if it needs no reaction, as with a progress report.
     pub(super) fn receive(
         &mut self,
         link: &impl WatchLink,

@@ -4,6 +4,11 @@
 //! [`Command::admitted`](super::Command::admitted). A command is refused if the version has changed
 //! when it is applied, so a lagging member cannot use outdated permissions. Changes to users and
 //! roles have the same guard, and are logged as their resulting state.
+//!
+//! A role has *patterns*, such as `/app/*`, which are set through v2, and *grants*, key ranges that
+//! are set through v3. A *guest* is a v2 client without credentials. On disk, each user and role is
+//! one *row* of a table, and `AuthHead` is one more. The `ChangeTracker` is told of each changed
+//! row, to update the state hash and to save the row at the next checkpoint.
 
 mod permissions;
 mod ranges;
@@ -63,7 +68,8 @@ pub struct Auth {
     v3: V3State,
     /// The key ranges that each role may access, derived from its patterns and grants.
     coverage: BTreeMap<String, Arc<Coverage>>,
-    /// The quotas and rates, decoded from the grants in which `rules` stores them.
+    /// The operator's quotas and rate limits. They are stored as the grants of a hidden role (see
+    /// the module `rules`), and decoded here.
     rules: Arc<[Rule]>,
 }
 
@@ -96,8 +102,9 @@ impl Auth {
         self.head.changed
     }
 
-    /// etcd's auth revision, below which tokens are outdated. It is [`Auth::changed`] and at least
-    /// one, unless the last change was [`AuthEdit::token_secret_keeping`].
+    /// etcd's auth revision, below which tokens are outdated. It is at least one, and normally
+    /// [`Auth::changed`]. If the last change was [`AuthEdit::token_secret_keeping`], it is instead
+    /// the earlier revision that this edit recorded, so that existing tokens stay valid.
     #[must_use]
     pub fn revision(&self) -> u64 {
         let kept = self.token_secret().and_then(KeptRevision::parse);
@@ -180,6 +187,7 @@ impl Auth {
                 AuthEdit::GuestAccess(_) | AuthEdit::TokenSecret(_) => {}
             }
         }
+        // A default head means that this is the first change, so there is no old row.
         let old = (old != AuthHead::default()).then_some(Row::Auth(old));
         record(tracker, RowKey::Auth, old, Some(Row::Auth(auth.head)));
     }
@@ -206,6 +214,7 @@ impl Auth {
                 self.index_role(&name);
                 is_new
             }
+            // The v3 state is stored under reserved names in the table of keys.
             (RowKey::Key(name), Row::Key(row)) => {
                 let edit = self.v3.restore(name, &row);
                 if let Some(AuthEdit::Grants(role, _)) = edit.as_deref() {
@@ -229,6 +238,7 @@ impl Auth {
     }
 }
 
+/// Sets or, with `None`, removes the entry `name`. Returns its old value.
 fn replace<T>(rows: &mut BTreeMap<String, T>, name: &str, new: Option<T>) -> Option<T> {
     match new {
         Some(new) => rows.insert(name.into(), new),

@@ -3,6 +3,11 @@
 //! A clone shares all nodes and costs O(1); a write copies only the shared nodes on its path.
 //! Ranges are given as ranks (positions in key order), so counting, measuring and detaching a
 //! range each cost O(log n).
+//!
+//! Each node has *hints*, a compact copy of the start of its keys that narrows a search (see the
+//! module `hints`), so every change to a node's items must update them. A node's *width* is its
+//! number of entries or children. The parameter `displaced` is the counter behind
+//! `BTree::displaced_bytes`.
 
 mod hints;
 
@@ -201,6 +206,7 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
     pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let (old, split) = self.root.insert(key, value, &mut self.displaced);
         if let Some(right) = split {
+            // The root has split. A first child's separator is unused, so any key will do.
             let left = (right.0.clone(), self.root.clone());
             self.root = Subtree::new(Node::branch(alloc::vec![left, right]));
         }
@@ -238,6 +244,7 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         detached
     }
 
+    /// Removes root branches that have at most one child.
     fn shrink_root(&mut self) {
         while let Node::Branch(children, _) = &*self.root.node {
             self.root = match &children[..] {
@@ -345,6 +352,8 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
         match self.unshare(displaced) {
             Node::Leaf(entries, hints) => {
                 hints.remove(ranks.start, ranks.len());
+                // `out` yields its entries before its subtrees. Once it has a subtree, further
+                // entries must be queued as a leaf to stay in key order.
                 if out.subtrees.is_empty() {
                     out.entries.extend(entries.drain(ranks));
                 } else {
@@ -377,7 +386,9 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
         (self.len, self.bytes) = self.node.totals();
     }
 
-    /// Ends a removal that began at the child `edge`, in a branch that had `old_width` children.
+    /// Repairs a branch after a removal that began in the child at position `edge`. Merges small
+    /// neighbors around that position, from right to left so that the positions stay valid. Then
+    /// rebuilds the hints if the branch has fewer children than `old_width`, its earlier number.
     fn merge_around(
         children: &mut Vec<Child<K, V>>,
         hints: &mut Hints,
@@ -411,6 +422,7 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
                 *hints = Hints::new(left);
             }
             (Node::Branch(left, hints), Node::Branch(right, _)) => {
+                // This child is no longer the first, so it needs a valid separator.
                 right[0].0 = separator;
                 left.append(right);
                 *hints = Hints::new(&left[1..]);
@@ -456,6 +468,7 @@ impl<K: ByteSize, V: ByteSize> Node<K, V> {
     }
 }
 
+/// Like `binary_search`: the position of `key`, or else the position at which to insert it.
 fn search<K: Borrow<Q>, Q: SortKey + ?Sized, T>(
     items: &[(K, T)],
     hints: &Hints,
@@ -475,8 +488,8 @@ fn route<K: Borrow<Q>, Q: SortKey + ?Sized, T>(
     search(&children[1..], hints, key).map_or_else(|at| at, |at| at + 1)
 }
 
-/// Inserts an item, and splits off the upper part of a node that overflows. The hints begin at
-/// `items[first_hinted]`.
+/// Inserts `item` at position `at`. If the node overflows, splits off its upper part and returns
+/// it. `first_hinted` is the first position that the hints cover: 0 in a leaf, 1 in a branch.
 fn insert_at<K: SortKey, T>(
     items: &mut Vec<(K, T)>,
     hints: &mut Hints,
@@ -485,7 +498,7 @@ fn insert_at<K: SortKey, T>(
     item: (K, T),
 ) -> Option<Vec<(K, T)>> {
     if items.len() == items.capacity() {
-        // Doubling would waste up to half of the store's memory.
+        // Grow in small steps. `Vec`'s doubling would waste up to half of the store's memory.
         items.reserve_exact(FANOUT / 4);
     }
     items.insert(at, item);
@@ -493,7 +506,8 @@ fn insert_at<K: SortKey, T>(
         hints.insert(&items[first_hinted..], at - first_hinted);
         return None;
     }
-    // Ascending inserts never return to the left node, so leave it nearly full.
+    // An insert at the very end suggests ascending keys. Those never return to the left node, so
+    // leave it nearly full.
     let kept = if at == FANOUT {
         FANOUT * 7 / 8
     } else {

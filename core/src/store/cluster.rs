@@ -1,6 +1,10 @@
 //! The store's record of the cluster format and the membership.
 //!
-//! It occupies one system row of the key table, which is absent in cluster format 1.
+//! The *cluster format* is the version of what members store and send. Format 1 records only the
+//! *configuration*, which lists the voters. Later formats also record the *membership*, which
+//! describes every member. The format and the membership occupy one *system row*: an entry of the
+//! key table under a reserved name. It is absent in format 1. The `tracker` is told of each changed
+//! row, for the state hash and the next checkpoint.
 
 use alloc::sync::Arc;
 use core::mem;
@@ -42,6 +46,7 @@ impl ClusterRow {
         SystemTable::Cluster.key(&[])
     }
 
+    /// The row to store, or `None` in format 1.
     pub(super) fn row(&self) -> Option<Row> {
         (*self != Self::default()).then(|| reserved::row(self))
     }
@@ -131,11 +136,14 @@ impl Membership {
         Arc::unwrap_or_clone(latest)
     }
 
-    /// The membership as of the last entry that `store` has applied.
+    /// The membership as of the last entry that `store` has applied. Before any membership entry,
+    /// it consists of the initial members in `bootstrap`.
     pub(crate) fn applied(bootstrap: &BootstrapRecord, store: &Store) -> Arc<Self> {
         let mut membership = store.membership().cloned().unwrap_or_else(|| {
             Arc::new(Self::initial(bootstrap).in_format(store.cluster_format()))
         });
+        // A configuration entry changes the voters without a membership entry, so the stored
+        // configuration takes precedence. It is empty if none was recorded.
         let stored = &**store.configuration();
         if !stored.voters.is_empty() && stored != membership.configuration() {
             Arc::make_mut(&mut membership).reconfigure(stored.clone());

@@ -1,4 +1,8 @@
 //! Change events, shared between history, watches and write responses.
+//!
+//! A *node* is a v2 key or directory. *History* stores each event on disk as a *row*. Both APIs
+//! share these rows, so some are invisible to v2, as their `Audience` says. "Index" means the v2
+//! index, v2's counter of changes. *Cluster time* is the replicated clock for TTLs.
 
 use alloc::sync::Arc;
 use core::fmt;
@@ -48,6 +52,8 @@ impl TryFrom<RawEvent> for Event {
     type Error = &'static str;
 
     fn try_from(row: RawEvent) -> Result<Self, Self::Error> {
+        // A v3 key need not be a valid v2 path. Skip the check only for a row that has v3 data and
+        // that v2 does not deliver.
         let is_v3_only = matches!(
             (row.audience, row.audience.v2()),
             (Audience::Versioned(_), Audience::Nobody)
@@ -102,7 +108,8 @@ impl Event {
         self.path.len() + bytes(&self.node) + self.previous.as_ref().map_or(0, bytes)
     }
 
-    /// The watch credits that it uses: one, plus one per `credit_bytes` of payload.
+    /// The flow-control cost of delivering this event. A client grants its watch *credits* as it
+    /// reads, and an event uses one, plus one per `credit_bytes` of payload.
     #[must_use]
     pub fn credits(&self, credit_bytes: Option<NonZeroUsize>) -> u32 {
         let extra = credit_bytes.map_or(0, |unit| self.payload_bytes() / unit);
@@ -156,7 +163,9 @@ pub enum Audience {
     /// The record of a node that was removed with its directory. It is not a v2 event and takes no
     /// index, but determines which watches inside the directory see the removal.
     Records,
-    /// A history row from cluster format 3 on. Responses and watch events never have this audience.
+    /// A history row that also has v3 data, which exists from cluster format 3 on. The tag holds
+    /// that data, and which of the other three audiences applies in v2. Responses and watch events
+    /// never have this audience.
     Versioned(RevisionTag),
 }
 

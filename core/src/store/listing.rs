@@ -1,8 +1,9 @@
 //! Walks a directory of a snapshot, one node at a time and in memory proportional to its depth.
 //!
-//! Tables are ordered by the bytes of paths. `0` is the byte after `/`, so everything below `/a/b`
-//! lies in the range from `/a/b/` to `/a/b0`. The sibling `/a/b!` sorts between `/a/b` and that
-//! range, which is why a plain range scan is not a pre-order walk.
+//! A *node* is a key or a directory. The two kinds are in separate tables, ordered by the bytes of
+//! their paths, and a *rank* is a position in one table. `0` is the byte after `/`, so everything
+//! below `/a/b` lies in the range from `/a/b/` to `/a/b0`. The sibling `/a/b!` sorts between `/a/b`
+//! and that range, which is why a plain range scan is not a pre-order walk.
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -118,6 +119,7 @@ impl Level {
             let key = self.keys.clone().next().and_then(|rank| keys.nth(rank));
             let directory = self.directories.clone().next();
             let directory = directory.and_then(|rank| directories.nth(rank));
+            // Merge the two tables: take whichever comes first, and the directory on a tie.
             let (path, found) = match key.filter(|key| directory.is_none_or(|it| key.0 < it.0)) {
                 Some((path, row)) => {
                     self.keys.start += 1;
@@ -126,7 +128,7 @@ impl Level {
                 None => {
                     let (path, row) = directory?;
                     self.directories.start += 1;
-                    // Skip the key that the directory shadows.
+                    // v3 can write a key with the path of a directory. v2 does not see it.
                     self.keys.start += usize::from(key.is_some_and(|key| key.0 == *path));
                     (path, NodeRef::Directory(row))
                 }
@@ -141,7 +143,8 @@ impl Level {
             let Some(last) = skip.map(|at| self.name_offset + at) else {
                 return Some(snapshot.node(path, found));
             };
-            // Continue after all paths that share this prefix.
+            // Skip all paths that match up to that byte, by seeking to its successor. In a listing
+            // of `/a`, the path `/a/b/c` leads to `/a/b0`.
             let mut end = path[..=last].to_vec();
             end[last] += 1;
             self.keys.start = keys.rank(&*end);

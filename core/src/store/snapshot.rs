@@ -1,4 +1,8 @@
 //! An immutable view of the live data, for reading on other threads.
+//!
+//! A *node* is a v2 key or directory, and a *row* is the form in which it is saved. The *v2 index*
+//! is v2's counter of changes, which `Snapshot::revision` returns despite its name. *Cluster time*
+//! is the replicated clock for TTLs.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -129,6 +133,8 @@ impl Snapshot {
         let mut keys = self.keyspace.keys().iter().peekable();
         let mut directories = self.keyspace.directories().iter().peekable();
         core::iter::from_fn(move || {
+            // Merge the two sorted tables. If v3 has written a key with the path of a directory,
+            // the directory shadows it, and the key is skipped.
             match keys.next_if(|key| directories.peek().is_none_or(|it| key.0 < it.0)) {
                 Some((path, row)) => Some(self.node(path, NodeRef::Key(row))),
                 None => {
@@ -143,6 +149,7 @@ impl Snapshot {
     /// The v2 rows of all keys, directories and TTLs, in the order of their row keys.
     pub fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         let leases = self.leases.iter();
+        // Leave out the leases of removed nodes, which the table may still hold.
         let leases = leases.filter(|(id, row)| self.keyspace.has_lease(&row.path, *id));
         let leases = leases.map(|(id, row)| (RowKey::Lease(*id), Row::Lease(row.clone())));
         let keys = self

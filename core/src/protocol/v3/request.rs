@@ -48,7 +48,7 @@ pub enum Request {
     Grant {
         /// Its ID. The receiving member replaces 0 with a random positive ID.
         id: i64,
-        /// Seconds. The receiving member raises it to 1.5 election timeouts.
+        /// Its TTL in seconds. The receiving member raises it to at least 1.5 election timeouts.
         ttl: i64,
     },
     /// Deletes a lease and its keys.
@@ -125,6 +125,8 @@ impl KeyRange {
     /// The keys that start with `prefix`.
     #[must_use]
     pub fn of_prefix(prefix: &[u8]) -> Self {
+        // The end raises the last byte that can be raised: `ab` ends at `ac`, and `a\xff` at `b`. A
+        // key cannot be empty, so the empty prefix starts at `\0`.
         let end = match prefix.iter().rposition(|&byte| byte < 0xff) {
             Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
             None => alloc::vec![0],

@@ -53,7 +53,9 @@ impl Request {
             || matches!(self, Self::Kv(op) if op.any(|op| matches!(op, Op::Put(_))))
     }
 
-    /// Whether a read may skip ReadIndex. A transaction of comparisons alone may not.
+    /// Whether a read may be served from this member's state without confirming it with the leader
+    /// (ReadIndex). That needs at least one range, and all ranges to be serializable. A transaction
+    /// with only comparisons is therefore linearizable.
     pub(crate) fn is_local(&self) -> bool {
         let Self::Kv(op) = self else {
             return matches!(self, Self::HashKv(_));
@@ -107,7 +109,8 @@ impl Request {
         oldest
     }
 
-    /// A lower bound on the lease TTLs that the request starts or restarts, if there are any.
+    /// A lower bound on the lease TTLs that the request starts or restarts, if there are any. A
+    /// keepalive does not carry its lease's TTL, so its bound is zero.
     pub(crate) const fn granted(&self) -> Option<Duration> {
         if let Self::Grant {
             ttl: ttl @ 0..=TTL_MAX,
@@ -130,6 +133,7 @@ impl Call {
         let mut bytes = self.user.as_ref().map_or(0, |user| user.len());
         match &self.request {
             Request::Kv(op) => op.visit(&mut |op| bytes += OP_BYTES + op.own_bytes()),
+            // A lease ID is encoded as a varint of at most 10 bytes.
             Request::Renew(ids) => bytes += 10 * ids.len(),
             Request::Import { kvs, .. } => {
                 bytes += kvs
@@ -230,9 +234,12 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    /// Collects the writes of `ops`, and fails if a key is written twice. Like etcd, it accepts a
-    /// put inside a delete without an upper bound, and a nested put that a later nested transaction
-    /// deletes.
+    /// Collects the writes of `ops`, and fails if a key is written twice. The two branches of a
+    /// nested transaction may write the same key, because only one of them runs.
+    ///
+    /// The steps are in etcd's order: direct deletes, nested transactions, direct puts. Like etcd,
+    /// this therefore misses a nested put that a later nested transaction deletes. It also follows
+    /// etcd in ignoring deletes without an upper bound (the end `\0`).
     fn of(ops: &'a [Op]) -> Result<Self, Error> {
         let mut writes = Self::default();
         let mut own_puts = BTreeSet::new();

@@ -1,4 +1,7 @@
 //! Decides which keys a user may access through either API, given v2 patterns and v3 grants.
+//!
+//! A *pattern*, such as `/app/*`, is a permission that was set through v2. A *grant* is a key range
+//! that was set through v3. Both count in both APIs. A *guest* is a v2 client without credentials.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -45,6 +48,8 @@ impl<'a> Permissions<'a> {
         roles.filter_map(|role| role.write.end_of(key)).max()
     }
 
+    /// Whether the user's roles together cover the range. `set` selects which of each role's range
+    /// sets counts.
     fn covers(self, set: fn(&Coverage) -> &RangeSet, key: &[u8], range_end: &[u8]) -> bool {
         self.roles.is_none_or(|roles| {
             let roles = roles.iter().filter_map(|role| self.auth.coverage.get(role));
@@ -129,6 +134,7 @@ impl Role {
     /// Converts the role's v2 patterns to the equivalent v3 grants.
     #[must_use]
     pub fn to_grants(&self) -> Vec<Grant> {
+        // For each pattern: whether it allows reading, and whether it allows writing.
         let mut patterns = BTreeMap::<&str, (bool, bool)>::new();
         for pattern in self.read.iter().flatten() {
             patterns.entry(pattern).or_default().0 = true;
@@ -162,8 +168,10 @@ impl Auth {
         roles.unwrap_or_default()
     }
 
-    /// The kinds of node that patterns and grants let `user`, or a guest, access through v2. The
-    /// key must be a clean path, apart from one trailing slash.
+    /// The kinds of node that `user`, or a guest, may access through v2. A matching pattern allows
+    /// both kinds. Otherwise the grants decide: for the path `/a`, a key needs a grant on `/a`, and
+    /// a directory one on all of `/a/` to `/a0`. The path must be normalized, apart from one
+    /// trailing slash.
     #[must_use]
     pub fn allowed_kinds(&self, user: Option<&str>, access: Access<'_>) -> NodeKinds {
         if self.allows(user, access) {
@@ -173,7 +181,7 @@ impl Auth {
         let permissions = self.v2_permissions(user, guest.as_slice());
         let is_granted = |key: &[u8], end: &[u8]| {
             if access.write {
-                // A v2 write returns the previous value.
+                // A v2 write returns the previous value, so it needs read permission too.
                 permissions.covers(|role| &role.granted_write, key, end)
                     && permissions.can_read(key, end)
             } else {
@@ -205,10 +213,12 @@ impl Auth {
         kinds
     }
 
+    /// The only role of a guest, or `None` if guests are not admitted.
     fn guest_roles(&self) -> Option<String> {
         self.admits_guests().then(|| Self::GUEST.into())
     }
 
+    /// The permissions of the roles of `user`, or of the roles in `guest` if there is no user.
     fn v2_permissions<'a>(&'a self, user: Option<&str>, guest: &'a [String]) -> Permissions<'a> {
         Permissions {
             auth: self,

@@ -65,7 +65,9 @@ pub(super) fn covers<'a>(
     key: &'a [u8],
     range_end: &[u8],
 ) -> bool {
-    // Jump from range to range, until one reaches the end or a key is in none.
+    // `next` is the first key not yet known to be covered. Advance it to the farthest end of the
+    // ranges that contain it. For `[a, f)` with the sets `[a, c)` and `[b, g)`, it moves from `a`
+    // to `c`, and the second set then reaches past `f`.
     let mut next = key;
     loop {
         match sets.clone().filter_map(|set| set.end_of(next)).max() {

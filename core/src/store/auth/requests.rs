@@ -1,5 +1,9 @@
 //! The permission checks that follow from a request alone. Those that depend on stored keys
 //! run when the request is applied.
+//!
+//! A v2 path holds one of two *kinds of node*, a key or a directory, and a user may be allowed to
+//! write only one (`NodeKinds`). Which one is there is known only when the write is applied, so
+//! such a write is wrapped in `Operation::Guarded`, which the store refuses for the other kind.
 
 use super::{NodeKinds, Permissions};
 use crate::store::v3::{Delete, KeyRange, Op, Request};
@@ -44,7 +48,8 @@ impl Permissions<'_> {
 }
 
 impl Operation {
-    /// Whether the operation gives a TTL to a directory, or would if one were at its path.
+    /// Whether the operation gives a TTL to a directory, or would if one were at its path. Its
+    /// expiry would delete every key below it, so this needs permission to write them all.
     pub(super) fn may_expire_directory(&self) -> bool {
         match self {
             Self::Put(put) => put.may_expire_directory(),
@@ -104,7 +109,8 @@ impl NodeKinds {
         })
     }
 
-    /// Whether a write to `path` was refused because a forbidden kind of node is there.
+    /// Whether a write to `path` was refused because a forbidden kind of node is there. A guarded
+    /// write then fails with `NotAKey` or `NotADirectory`, which stands for a lack of permission.
     #[must_use]
     pub fn is_denial(self, refusal: &Refusal, path: &Path) -> bool {
         !self.directory && matches!(refusal, Refusal::NotAKey(_))

@@ -1,9 +1,10 @@
 //! Rules: the quotas and rates that an operator sets for a prefix or a user.
 //!
-//! They are stored as the grants of the role with the empty name, which no API can create. A
-//! member of 0.2.0 therefore replicates, backs up and restores them, and shows them to no client.
-//! The grants allow nothing. Rules are enforced before a request enters the log, so members that
-//! ignore them still compute the same state.
+//! Rules are stored as the grants (v3 key permissions) of the role with the empty name, which no
+//! API can create. Each grant has an encoded rule as its key, and allows neither reading nor
+//! writing. Release 0.2.0 has no rules but knows grants, so its members replicate, back up and
+//! restore them, and show them to no client. Rules are enforced before a request enters the log, so
+//! members that ignore them still compute the same state.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -106,7 +107,7 @@ impl Rule {
         }
     }
 
-    /// Ignores the fields that a later version may append.
+    /// Decodes the rule in a grant's key, ignoring any fields that a later version has appended.
     fn decode(grant: &Grant) -> Option<Self> {
         Some(encoding::take_prefix(&grant.key).ok()?.0)
     }
@@ -176,6 +177,7 @@ impl Auth {
         Some(AuthEdit::Grants(HOLDER.into(), grants))
     }
 
+    /// Decodes the rules again, after the grants that hold them have changed.
     pub(super) fn index_rules(&mut self) {
         let grants = self.grants(HOLDER).iter();
         self.rules = grants.filter_map(Rule::decode).collect();
@@ -200,6 +202,7 @@ impl Auth {
     }
 }
 
+/// Whether `grant` holds the rule for `subject`.
 fn is_for(grant: &Grant, subject: &Subject) -> bool {
     Rule::decode(grant).is_some_and(|rule| rule.subject == *subject)
 }

@@ -1,5 +1,8 @@
-//! The authentication state that cluster format 3 adds. Each item is stored in a system row of the
-//! key table, as the edit that sets it. An item with its default value has no row.
+//! The authentication state that came with the v3 API (cluster format 3): each role's grants,
+//! whether guests are admitted, and the token secret.
+//!
+//! Each such item is stored as the `AuthEdit` that sets it, in a *system row*: an entry of the key
+//! table under a reserved name that starts with `\0`. An item with its default value has no row.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -37,6 +40,7 @@ impl V3State {
     /// Loads a saved row. `None` if it is malformed or repeated.
     pub(super) fn restore(&mut self, name: Value, row: &KeyRow) -> Option<Arc<AuthEdit>> {
         let edit = Arc::new(encoding::take(&row.value).ok()?);
+        // The edit must be one that creates exactly this row.
         let is_valid = target(&edit)? == (name.clone(), true);
         (is_valid && self.0.insert(name, edit.clone()).is_none()).then_some(edit)
     }

@@ -40,6 +40,7 @@ impl Hints {
     pub(super) fn new<K: SortKey, T>(items: &[(K, T)]) -> Self {
         let mut keys = items.iter().map_while(|item| item.0.sort_bytes());
         let first = keys.next().unwrap_or_default();
+        // The keys are sorted, so a prefix of both the first and the last is common to all.
         let last = keys.clone().last().unwrap_or(first);
         let common = first.iter().zip(last).take_while(|(a, b)| a == b);
         let mut hints = Self {
@@ -54,7 +55,8 @@ impl Hints {
         hints
     }
 
-    /// Of `len` items, those before the result are less than `key`, and those after it are greater.
+    /// The positions at which `key` may be, in a node with `len` items. Items before this range are
+    /// less than `key`, and those after it are greater. The caller compares the others in full.
     #[inline]
     pub(super) fn candidates(&self, key: &(impl SortKey + ?Sized), len: usize) -> Range<usize> {
         let Some(key) = key.sort_bytes() else {

@@ -2,6 +2,9 @@
 //!
 //! Ranges form an interval tree: an AVL tree ordered by range, in which each node knows the highest
 //! end below it. Balancing by height keeps clients from choosing ranges that make it deep.
+//!
+//! A node's children are indexed by *side*: 0 has the lower ranges and 1 the higher, so `1 - side`
+//! is the opposite side.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -68,7 +71,8 @@ impl Intervals {
 
 fn find(tree: Option<&Node>, key: &[u8], limit: usize, found: &mut Vec<WatchId>) {
     let Some(node) = tree else { return };
-    // Skip a subtree whose ranges all end at or before `key`.
+    // Skip a subtree whose ranges all end at or before `key`. `(false, key)` is `key` as a finite
+    // bound, which is below every unbounded end.
     if found.len() >= limit || bound(&node.highest_end) <= (false, key) {
         return;
     }
@@ -115,6 +119,7 @@ fn remove(mut node: Box<Node>, range: &KeyRange, watch: WatchId) -> Tree {
             *child = child.take().and_then(|it| remove(it, range, watch));
         }
     }
+    // The range has lost its last watch. Replace its node with the next higher one.
     if node.watches.is_empty() {
         let [lower, higher] = node.children;
         let Some(higher) = higher else { return lower };
@@ -140,6 +145,8 @@ fn split_first(mut node: Box<Node>) -> (Box<Node>, Tree) {
 fn balance(mut node: Box<Node>) -> Box<Node> {
     for side in [0, 1] {
         if node.height_of(side) > node.height_of(1 - side) + 1 {
+            // This side is too tall. If its inner grandchild is the taller one, AVL needs a double
+            // rotation, so rotate the child first.
             node.children[side] = node.children[side].take().map(|child| {
                 match child.height_of(1 - side) > child.height_of(side) {
                     true => rotate(child, 1 - side),
@@ -168,6 +175,7 @@ impl Node {
         self.children[side].as_ref().map_or(0, |it| it.height)
     }
 
+    /// Recomputes `height` and `highest_end` from the children.
     fn summarize(&mut self) {
         self.height = 1 + self.height_of(0).max(self.height_of(1));
         let ends = self.children.iter().flatten().map(|it| &it.highest_end);
