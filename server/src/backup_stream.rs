@@ -1,4 +1,8 @@
 //! Encodes a backup while it is sent, for `/admin/backup` and the v3 Snapshot call.
+//!
+//! The backup is a `Snapshot`, which shares memory with the store. Whatever the store overwrites
+//! during the download stays in memory for the snapshot alone, and is reported to the streamer as
+//! *stale* bytes. `account` is the request's share of the memory budget for clients.
 
 use std::iter;
 use std::sync::Arc;
@@ -32,6 +36,7 @@ const SORTED_KEY_BYTES: usize = 32;
 
 /// Brings this member up to date, and returns whether a quorum has confirmed that.
 pub(crate) async fn reaches_quorum(node: &Node) -> bool {
+    // Give up if no leader is known at any time after the wait.
     let leaderless = async {
         sleep(ELECTION_WAIT).await;
         let _ = node.leader_changes().wait_for(Option::is_none).await;
@@ -88,7 +93,8 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
     encode: impl FnOnce(Header, Snapshot) -> I,
 ) -> Option<Reply> {
     let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
-    // A client with this header reports by itself when it has saved the file.
+    // Count the download as a backup once its last chunk is sent, unless the client has announced
+    // that it will confirm when it has saved the file.
     let is_counted = !head.headers.contains_key(CONFIRMS_SAVE);
     let taken = is_counted.then(|| (Instant::now(), age.unwrap_or_default()));
     let source = Source {

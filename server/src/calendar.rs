@@ -82,7 +82,9 @@ pub fn write_rfc3339(out: &mut Vec<u8>, unix_nanos: u128) {
 
 /// Converts days since the Unix epoch to a Gregorian year, month and day.
 const fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    // Count from 0000-03-01, 719,468 days before the epoch, so that leap days end a year.
+    // Count from 0000-03-01, 719,468 days before the epoch, so that leap days end a year. An era is
+    // 400 years, or 146,097 days. The divisions by 1460, 36,524 and 146,096 remove the leap days of
+    // the 4-, 100- and 400-year rules. From March on, five months have 153 days.
     let days = days + 719_468;
     let (era, day_of_era) = (days / 146_097, days % 146_097);
     let year_of_era =

@@ -33,7 +33,9 @@ impl DefaultQuota {
         let path = options.data_dir.join(FILE);
         // An error is ignored here, because starting the member reports it.
         let state = DirectoryState::read(&options.data_dir).unwrap_or_default();
-        // The 0.1 releases had a fixed default, `QUOTA_MAX`, and never reached cluster format 5.
+        // A directory without the file may come from a 0.1 release, whose default was always
+        // `QUOTA_MAX`. Those releases never reached cluster format 5 (the version of the stored
+        // data), so an initialized directory below that format is treated as theirs.
         let is_from_0_1 = state.is_initialized && !state.has_format_5;
         let mut quota = Self {
             bytes: if is_from_0_1 {

@@ -2,6 +2,10 @@
 //!
 //! The limit is replicated, and the members' disks may differ. It is therefore chosen only once,
 //! before any member has published its attributes. Restarts, elections and new members keep it.
+//!
+//! *History* is the record of past changes, which serves watches and reads at old revisions. Each
+//! member publishes its attributes (name and client URLs) when it first starts, so `view.members`
+//! is empty only in a new cluster.
 
 use quorate_core::RequestError;
 use quorate_core::store::Settings;

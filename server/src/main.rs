@@ -86,10 +86,12 @@ fn serve(mut options: Options, log_level: LogLevel) -> Result<(), ServeError> {
     for warning in &options.warnings {
         warn!("{warning}");
     }
+    // Raise the open file limit, and allow no more connections than fit in it.
     options.connections_max = server::room_for_connections(&options)?;
     options.worker_threads = worker_threads(&options);
-    // Also for one thread: a `current_thread` runtime makes a system call for each task that
-    // another thread wakes, and the driver wakes one for every response.
+    // Use the multi-threaded runtime even for one worker. A `current_thread` runtime makes a system
+    // call for each task that another thread wakes, and the thread that drives the member wakes one
+    // for every response.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(options.worker_threads)
         .enable_all()
@@ -125,7 +127,8 @@ fn worker_threads(options: &Options) -> usize {
 
 fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
     let (_, _flush_guard) = logging::start(&options.log_level, options.log_format);
-    // Each relayed connection needs two descriptors: one for the client, one for the member.
+    // Raise the open file limit, and set 64 descriptors aside for other uses. Each relayed
+    // connection needs two: one for the client, one for the member.
     let connections = server::raise_files().saturating_sub(64) / 2;
     info!(connections, "starting gateway");
     let runtime = tokio::runtime::Runtime::new()?;

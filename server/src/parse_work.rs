@@ -56,7 +56,9 @@ mod testing {
             }
         }
 
-        /// The worst case is usually one fragment repeated, so the first seeds try each of those.
+        /// Builds the input for `seed`. The worst case is usually one fragment repeated, so seed N
+        /// repeats fragment N to the full length. Higher seeds mix fragments to a random length,
+        /// and every third of them also flips one bit.
         fn generate(&self, seed: u64, random: &mut Random) -> Vec<u8> {
             let only = self.fragments.get(usize::try_from(seed).expect("small"));
             let length = INPUT_BYTES_MAX - only.map_or(random.below(INPUT_BYTES_MAX), |_| 0);

@@ -1,7 +1,8 @@
 //! Tells a member without a leader which of its peers are not running.
 //!
-//! QUIC cannot tell a dead process from a partition, but a refused TCP connection can. If too many
-//! peers are down for a majority, the member does not send its clients elsewhere.
+//! A member without a leader normally sends its clients to other members. That is pointless if so
+//! many peers are down that no majority can exist elsewhere. Peers talk over QUIC, where a dead
+//! process looks like a partition, but a refused TCP connection proves that it is down.
 
 use std::io::ErrorKind;
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! Starts a member or proxy with its listeners, and shuts it down gracefully.
+//!
+//! A data directory is *initialized* once its member has bootstrapped or joined a cluster. The
+//! `Node` is the handle through which requests reach the member, and `Running` is the handle that
+//! stops it. To *announce* is to propose this member's name, client URLs and history limits.
 
 use std::future::Future;
 use std::io;
@@ -188,6 +192,8 @@ impl Server {
         let versions = &options.extended().tls_versions;
         let load =
             |tls| Tls::load_for(Audience::Clients, tls, versions, &options.data_dir).map(Arc::new);
+        // `pair` has the paths of a given certificate and key. Without it, `--auto-tls` generates
+        // them, which has to wait until the member has started.
         let configured_tls = client_tls.filter(|tls| tls.pair.is_some());
         let configured_tls = configured_tls.map(load).transpose()?;
         let pod = Pod::new(options, runtime_options(options))?;
@@ -473,6 +479,7 @@ fn bind_peer_listeners(
 ) -> Result<(Listeners, Arc<Router>, DeferredTls), ServeError> {
     let cluster = &options.cluster;
     let tls = ClientTls::for_peers(&cluster.tls);
+    // Peer URLs with `https` are not served over TCP unless certificate files are given.
     let is_served = !options.proxy.is_wanted && (tls.is_some() || cluster.scheme() == "http");
     let urls = if is_served { &*cluster.listen } else { &[] };
     let deferred = DeferredTls::default();
@@ -546,7 +553,7 @@ fn spawn_startup_tasks(node: &Node, options: &Options) -> impl Future<Output = (
     let hash_check = options.extended().hash_check;
     tokio::spawn(check_hashes(node.clone(), announcing, hash_check, checked));
     async move {
-        // An error means that `announce` has returned.
+        // `announce` ends this wait by sending, or by returning, which drops the sender.
         let _ = announced.await;
         if hash_check.at_startup {
             let _ = first_check.await;
@@ -568,6 +575,8 @@ async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) 
     };
     let mut pause = ANNOUNCE_PAUSE;
     while let Ok(view) = node.view().await {
+        // Each round proposes at most one operation: a new cluster's history size first, and then
+        // whatever still differs from the flags.
         let leader = view.status.leader;
         let files_max = raise_files();
         let operation = match history_size::settings(&node, &view, &options, files_max).await {
@@ -625,8 +634,9 @@ async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) 
     }
 }
 
-/// Starts comparing state hashes after `announcing`, and signals `done` after the first check.
-/// Until then, the password hashes of a cluster that was converted from etcd may differ.
+/// Starts comparing the members' state hashes once `announcing` has completed, and signals `done`
+/// after the first check. An earlier check could raise a false alarm: in a cluster converted from
+/// etcd, the members' password hashes may differ until `announce` has shared them.
 async fn check_hashes(
     node: Node,
     announcing: impl Future<Output = ()>,
@@ -667,7 +677,8 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
         checkpoint_bytes: options.checkpoint_bytes,
         log_bytes_max: options.log_bytes_max,
         checkpoint_interval: options.checkpoint_interval,
-        // The memory budget limits watches, and unlike a count it keeps a reserve for root.
+        // Set no limit on the number of watches. The memory budget for clients limits them instead,
+        // and unlike a count it keeps a reserve for the root user.
         watches_max: usize::MAX,
         ..Config::default()
     };
@@ -680,7 +691,7 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
         peer_listen: listen.flat_map(|one| one.addresses.clone()).collect(),
         peer_tls: options.cluster.tls.clone(),
         format: options.cluster.may_format,
-        // As long as etcd waits.
+        // etcd's request timeout.
         request_timeout: Duration::from_secs(5) + 2 * options.election_timeout,
         core,
         wal: WalLimits {
@@ -694,6 +705,7 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
 
 fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     let mut extended = quorate_runtime::ExtendedOptions::default();
+    // A member that may not create a new cluster must join an existing one.
     extended.join = !options.cluster.may_format;
     extended.force_new_cluster = options.extended().force_new_cluster;
     extended.bump_revision = options.extended().bump_revision;
@@ -701,6 +713,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     extended.peer_tls = options.extended().peer_tls.clone();
     extended.auto_compaction = options.extended().v3.auto_compaction;
     extended.reserve_first_indexes = true;
+    // A member that cannot keep up refuses requests, so that its clients try another.
     extended.steps_aside = true;
     extended.scales_checkpoints = options.extended().scales_checkpoints;
     extended.wal_dir.clone_from(&options.extended().wal_dir);

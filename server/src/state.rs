@@ -94,7 +94,8 @@ impl App {
         }
     }
 
-    /// The member, as the v2 client that sent these headers uses it.
+    /// The member's handle for the v2 client that sent these headers. They identify its library,
+    /// which determines how soon a member that cannot keep up may send it to another member.
     pub(crate) fn node_for(&self, headers: &HeaderMap) -> Node {
         self.node.with_failover(v2_failover(headers))
     }
@@ -116,7 +117,8 @@ impl App {
         self.authorizer(head).admit(Need::Root).await
     }
 
-    /// Authorizes a completed read again if users or roles changed after `permit` was granted.
+    /// Authorizes a completed read again if users or roles changed after `permit` was granted, so
+    /// that the response reveals nothing that the user may no longer read.
     ///
     /// # Errors
     /// See [`Denied`].

@@ -1,4 +1,7 @@
 //! The etcd version reported to clients, in `/version` and as metrics.
+//!
+//! It depends on the *cluster format*, the version of what members store and send. Format 3 adds
+//! the v3 API. `reported` is the etcd version that this member is configured to report.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -32,8 +35,9 @@ impl Versions {
         Self::in_format(format, reported)
     }
 
-    /// Without v3, a member reports the same versions as the older members of its cluster. Below
-    /// format 5, the cluster may have members that report 3.5.
+    /// The versions for a cluster in `format`. Before v3 is active, a member reports the same fixed
+    /// versions as the older releases that may be in its cluster. Below format 5, the cluster may
+    /// have members that report 3.5, so that is the cluster's version.
     pub(crate) fn in_format(format: ClusterFormat, reported: EtcdVersion) -> Self {
         let (server, cluster) = if format < ClusterFormat::V3 {
             ("3.4.23", "3.4.0")

@@ -2,6 +2,10 @@
 //!
 //! The operator stores the cluster size N there. Each member registers its name and peer URLs and
 //! waits. The first N to register become the initial members.
+//!
+//! A *token* names that prefix: a URL in v2, a key prefix in v3. Each registration is stored under
+//! the member's *disk ID*, the random ID of its data directory, so a restarted member finds its
+//! own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -82,10 +86,13 @@ struct Registrations {
     index: u64,
 }
 
+/// One member's registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     id: String,
+    /// The index or revision that created it, which orders the registrations.
     created: u64,
+    /// The registered peer URLs by member name. Normally there is one name.
     members: BTreeMap<String, Vec<String>>,
 }
 
@@ -180,7 +187,8 @@ impl Discovery {
         })
     }
 
-    /// Fails if the cluster is already full without this member, which has no data directory.
+    /// For a member that has no data directory yet: fails if all places in the cluster are taken,
+    /// unless this member may resume its own earlier registration.
     pub(super) async fn check_not_full(&mut self, cluster: &Cluster) -> Result<(), BootstrapError> {
         let registrations = self.read().await?;
         let initial_members = registrations.initial_members();
@@ -191,6 +199,8 @@ impl Discovery {
             let mut urls = entry.members.get(&cluster.name).into_iter().flatten();
             urls.any(|url| cluster.peer_urls.contains(url))
         };
+        // An initial member has this name and URL, so this member has probably lost its data.
+        // `or_exit` means that it must not fall back to running as a proxy.
         if initial_members.iter().any(is_own) {
             let (flag, url, name) = (flag_of(&self.url), &self.url, &cluster.name);
             let message = format!(
@@ -228,6 +238,7 @@ impl Discovery {
     ) -> Result<BTreeMap<String, Vec<String>>, BootstrapError> {
         let mut registrations = self.read().await?;
         let own = Entry::parse(&self.url, &candidate.id, &candidate.value(), 0)?.members;
+        // If this name and these URLs are registered under another disk ID, adopt that ID.
         let mut candidate = candidate.clone();
         if self.can_resume(&registrations)
             && registrations.members_of(&candidate.id).is_none()
@@ -308,8 +319,9 @@ impl Discovery {
     }
 
     /// Whether a member with a new data directory may use its earlier registration, as in etcd's v3
-    /// discovery. If the cluster has started meanwhile, the other members refuse the directory
-    /// during bootstrap. A lone member has none to do so, and would start again without its data.
+    /// discovery. That is safe only if there are other members: should the cluster have started
+    /// meanwhile, they refuse the new directory during bootstrap. In a cluster of one, nothing
+    /// would stop the member from starting again without its data.
     fn can_resume(&self, registrations: &Registrations) -> bool {
         is_v3(&self.url) && registrations.size > 1
     }
@@ -339,7 +351,8 @@ impl Discovery {
         }
     }
 
-    /// The error for a registration that `other` has overwritten. Its key is the disk ID.
+    /// The error for a registration that `other` has overwritten. Registrations are keyed by disk
+    /// ID, so the other member must have a copy of this data directory.
     fn taken_over_error(&self, other: &BTreeMap<String, Vec<String>>) -> UsageError {
         let (flag, url) = (flag_of(&self.url), &self.url);
         UsageError::new(format!(

@@ -83,6 +83,7 @@ pub(super) async fn initial_members(
     }
 }
 
+/// The cluster of the members in `found`, each named by its `host:port`.
 fn cluster_of(cluster: &Cluster, domain: &str, found: DnsMembers) -> Result<Cluster, UsageError> {
     let scheme = cluster.scheme();
     let member = |address: String| (address.clone(), vec![format!("{scheme}://{address}")]);
@@ -100,6 +101,8 @@ async fn look_up_members(
     let targets = match targets(dns, scheme, domain, name).await {
         Ok(targets) => targets,
         Err(error) => {
+            // Records that exist only for the other scheme show a configuration error. Without any
+            // records, they may just not be published yet.
             let other = if scheme == "http" { "https" } else { "http" };
             return Err(match targets(dns, other, domain, name).await {
                 Ok(_) => SrvError::Permanent(UsageError::new(format!(

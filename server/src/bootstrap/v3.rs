@@ -1,4 +1,7 @@
 //! The requests to a v3 discovery service.
+//!
+//! The service is another etcd or quorate cluster. A *token* names a key prefix in it, below which
+//! `_config/size` has the cluster size, and `members/ID` each member's registration.
 
 use std::time::Duration;
 

@@ -155,6 +155,7 @@ impl Gateway {
         self.run_boxed(connections_max).await;
     }
 
+    /// A plain function, for the same reason as `start_boxed`.
     fn run_boxed(self, connections_max: usize) -> BoxFuture<'static, ()> {
         Box::pin(self.relay_connections(connections_max))
     }
@@ -275,6 +276,8 @@ impl Relay {
         let mut client = activity::track(&mut client, &client_activity);
         let mut server = activity::track(&mut server, &server_activity);
         let mut copying = pin!(copy_bidirectional(&mut client, &mut server));
+        // Copy, and check after each `RESPONSE_TIMEOUT` whether the endpoint has ignored the
+        // client. The checks end once it has responded or has been marked as down.
         let ended = loop {
             if let Ok(ended) = timeout(RESPONSE_TIMEOUT, &mut copying).await {
                 break ended;

@@ -45,9 +45,9 @@ impl Pool {
             }
         };
         let entries: Vec<Entry> = endpoints.into_iter().map(to_entry).collect();
-        let is_new = !entries.iter().map(|p| &p.endpoint).eq(self.endpoints());
+        let has_changed = !entries.iter().map(|p| &p.endpoint).eq(self.endpoints());
         self.entries = entries;
-        is_new
+        has_changed
     }
 
     /// All endpoints, in their original order.
@@ -55,8 +55,9 @@ impl Pool {
         self.entries.iter().map(|entry| &entry.endpoint)
     }
 
-    /// The order in which to try the endpoints. `random_below(n)` returns a random number below
-    /// `n`.
+    /// The order in which to try the endpoints: working ones before failed ones, and then by SRV
+    /// priority. Among equals, the current endpoint comes first, and the others are drawn by
+    /// weight. `random_below(n)` returns a random number below `n`.
     pub(super) fn order(&self, mut random_below: impl FnMut(u64) -> u64) -> Vec<Endpoint> {
         let mut rest: Vec<&Entry> = self.entries.iter().collect();
         let mut order = Vec::new();
@@ -139,6 +140,8 @@ fn choose(entries: &[&Entry], random_below: &mut impl FnMut(u64) -> u64) -> usiz
         let one = random_below(entries.len() as u64);
         return usize::try_from(one).expect("the position fits usize");
     }
+    // With the weights 0, 1 and 3, a roll of 0 picks the first entry, 1 the second, and 2 to 4 the
+    // third. Without an entry of weight 0, a roll of 0 counts as 1.
     let mut roll = random_below(sum + 1);
     let zero_weight = entries.iter().position(|entry| weight(entry) == 0);
     if let (0, Some(zero_weight)) = (roll, zero_weight) {

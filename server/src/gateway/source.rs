@@ -81,7 +81,9 @@ pub(super) async fn initial_endpoints(options: &Options) -> Result<Endpoints, So
         .map_err(SourceError::from)
 }
 
-/// Keeps the endpoints of `relay` current, starting from `known`.
+/// Keeps the endpoints of `relay` current. `known` has those from the flags or DNS, and is
+/// refreshed when its DNS records expire. With `--follow-members`, the cluster's member list comes
+/// first, and `known` is only a fallback. Returns if nothing can ever change.
 pub(super) async fn follow(options: &Options, relay: &Relay, mut known: Endpoints) {
     loop {
         let next_fetch = options
@@ -193,6 +195,7 @@ async fn lookup_srv(
     Err(last_error.expect("at least one request was sent"))
 }
 
+/// Whether a lookup failed without showing that there are no records, as after a timeout.
 const fn is_inconclusive(error: &Option<DnsError>) -> bool {
     matches!(error, Some(DnsError::Unknown { .. }))
 }

@@ -21,6 +21,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// An HTTP client that follows changes to its TLS files.
 pub(crate) struct JsonClient {
     connector: Connector,
+    /// The contents of the TLS files when they were last read, and the client built from them.
     current: Mutex<Option<(<Connector as Source>::Read, HttpClient)>>,
 }
 
@@ -38,6 +39,7 @@ impl JsonClient {
         }
     }
 
+    /// Reads the TLS files, and returns the cached client unless they have changed.
     fn client(&self) -> Result<HttpClient, String> {
         let files = self.connector.read()?;
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);

@@ -16,8 +16,9 @@ use tracing::debug;
 
 use super::standby::{self, Primary, Standby};
 
-/// The kernel would otherwise queue megabytes of a large response, and the small responses of the
-/// same HTTP/2 connection would wait behind them. This does not limit the data in flight.
+/// The limit on unsent bytes in a socket's buffer (`TCP_NOTSENT_LOWAT`). The kernel would otherwise
+/// queue megabytes of a large response, and the small responses of the same HTTP/2 connection would
+/// wait behind them. This does not limit the data in flight.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
@@ -25,7 +26,8 @@ const UNSENT_BYTES_MAX: u32 = 128 << 10;
 #[derive(Debug)]
 pub(crate) enum Acceptor {
     Tcp(TcpListener),
-    /// Also takes the connections that another thread has accepted.
+    /// A TCP listener on which a second thread, the standby, accepts while this listener's own
+    /// threads are stalled. It also yields the connections that the standby has accepted.
     WithStandby(Primary),
     Unix(UnixListener, PathBuf),
 }
@@ -130,8 +132,9 @@ impl Stream {
         self.observer = Some(observer);
     }
 
-    /// Waits for more of the first `bytes_max` bytes, and returns all so far. Reads yield them
-    /// again. Peeking instead would hide the end of the input behind them.
+    /// Lets the caller inspect the first `bytes_max` bytes of a connection. Each call reads at
+    /// least one more byte, and returns all bytes so far. Later reads yield them again. A socket's
+    /// `peek` would keep returning the same bytes, and never show that the client has closed.
     pub(crate) async fn read_ahead(&mut self, bytes_max: usize) -> io::Result<&[u8]> {
         let mut more = vec![0; bytes_max - self.ahead.len()];
         let length = match &mut self.socket {

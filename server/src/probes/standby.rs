@@ -3,6 +3,11 @@
 //! The probe thread then accepts them instead. If a connection's first request is a liveness probe
 //! in plain HTTP/1, the probe thread serves it. It then hands the connection to the client threads.
 //! Inspecting every connection in this way would cost each of them a thread switch.
+//!
+//! The *client threads* are the runtime that serves all client requests. The *probe thread* is a
+//! separate one, so that an overloaded member is not restarted for failing a liveness probe. A
+//! `Standby` is the probe thread's handle to a client listener. A *slot* is a permit to hold one
+//! connection until the client threads take it.
 
 use std::convert::Infallible;
 use std::io;
@@ -73,6 +78,8 @@ async fn accept(
     let listener = AsyncFd::new(standby.listener().as_fd())?;
     loop {
         let mut ready = listener.readable().await?;
+        // A connection is waiting. Note how many the client threads have accepted, and give them
+        // `STALL` to accept another.
         let accepted = standby.accepted();
         sleep(STALL).await;
         // Take over for as long as the client threads have accepted nothing since the pause began.
@@ -136,6 +143,7 @@ async fn respond(router: Arc<Router>, request: &[u8]) -> io::Result<Vec<u8>> {
 /// A complete request for liveness.
 #[derive(Debug, PartialEq, Eq)]
 struct Probe {
+    /// The size of the request in bytes.
     length: usize,
     /// Whether the client expects the connection to close after the response.
     is_last: bool,
@@ -163,6 +171,7 @@ impl Probe {
                 .split(|&b| b == b',');
             options.any(|it| it.trim_ascii().eq_ignore_ascii_case(option))
         };
+        // Version 0 is HTTP/1.0, which closes by default.
         let is_last = has_option(b"close") || request.version? == 0 && !has_option(b"keep-alive");
         let is_read = matches!(request.method?, "GET" | "HEAD");
         (is_read && is_simple && health::is_liveness(request.path?))

@@ -52,6 +52,7 @@ enum MemberSources {
 struct ListedMembers {
     urls: MemberUrls,
     version: Option<String>,
+    /// Whether the member runs quorate rather than etcd. This is not about a quorum.
     is_quorate: bool,
     /// Every member has a client URL.
     is_complete: bool,
@@ -121,7 +122,8 @@ impl Finder {
                     continue;
                 }
                 () = sleep(pause) => {}
-                // Pause first, because many requests may exhaust the endpoints at once.
+                // A request has failed on every endpoint, so refresh early. Still pause briefly,
+                // because many requests may report that at once.
                 () = proxy.failover.exhausted.notified() => sleep(PAUSE.min(pause)).await,
             }
             found = self.refresh(proxy).await;
@@ -177,6 +179,7 @@ impl Finder {
             MemberSources::Configured,
         ];
         if self.prefers_configured {
+            // Move `Configured` to the front.
             member_sources.rotate_right(1);
         }
         let mut reasons = Vec::new();

@@ -1,5 +1,8 @@
 //! Translates between a client's request and the failover client: hop-by-hop headers, etcd's
 //! proxy errors, and the relayed body.
+//!
+//! The *failover client* (`self.failover`) sends a request to one member after another until one
+//! responds.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -91,6 +94,7 @@ impl Proxy {
                 self.counts.dropped(&request.method);
                 no_response(available)
             }
+            // One member may have executed the request, so no other was tried.
             Err(error @ SendError::Indeterminate(_)) => {
                 let mut reply = no_response(1);
                 if let Ok(reason) = HeaderValue::try_from(error.to_string()) {

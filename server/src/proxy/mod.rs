@@ -78,11 +78,14 @@ pub struct Proxy {
     enable_gateway: bool,
     enable_ui: bool,
     read_timeout: Option<Duration>,
+    /// Enforces `--cors` and `--host-whitelist`.
     pub(crate) gatekeeper: AccessPolicy,
     body_reader: BodyReader,
+    /// The client that sends a request to one member after another until one responds.
     failover: Arc<Failover>,
     /// Limits the requests in flight to members, each of which needs a connection.
     in_flight: Arc<Semaphore>,
+    /// Connects to the members' peer URLs, to fetch the member list.
     for_peers: Reloader<Connector>,
     own: OwnAddresses,
     /// This proxy's `Via` header, by which it detects forwarding loops.
@@ -169,7 +172,8 @@ impl Proxy {
         self.respond_to(&head, body).await
     }
 
-    /// Charges the events of shared watches to the budget for clients.
+    /// Makes the buffered events of shared watches count against `budget`, the limit on the memory
+    /// held for all clients.
     pub(crate) fn charge_events_to(&self, budget: &Arc<Budget>) {
         self.watches.buffered.charge_to(budget);
     }
@@ -223,6 +227,7 @@ impl Proxy {
         if let Some(refusal) = v3_path.and_then(refusal) {
             return reply::signed(refusal);
         }
+        // Creating a discovery token is a write, even though it uses GET.
         let is_write = match v3_path {
             Some(path) => !V3_READS.contains(&path),
             None => head.method != Method::GET || is_discovery(path),
@@ -256,12 +261,15 @@ impl Proxy {
         };
         let request = self.outgoing(head, body);
         let watch_request = watches::parse_shareable(head);
+        // Sharing a watch needs extensions that only quorate members have. `is_quorate` says that
+        // the members run quorate rather than etcd; it is not about a quorum.
         let reply = match watch_request {
             Some(watch_request) if self.failover.is_quorate() => {
                 self.watch(&request, watch_request).await
             }
             Some(_) | None => self.forward(&request).await,
         };
+        // A browser's `EventSource` gives up after an error status, so tell it to retry instead.
         if reply.status().is_server_error()
             && watch_request.is_some_and(|watch_request| watch_request.form == Form::Events)
         {
@@ -296,7 +304,8 @@ impl Proxy {
         (client(&self.failover.connector), client(&self.for_peers))
     }
 
-    /// Replaces the endpoints with `urls`, except those that point back at this proxy.
+    /// Replaces the endpoints with `urls`, except those that point back at this proxy. `is_quorate`
+    /// is whether the members run quorate rather than etcd.
     fn set_endpoints(&self, urls: &[String], is_quorate: bool) {
         let (own, others): (Vec<_>, Vec<_>) = urls
             .iter()

@@ -2,6 +2,10 @@
 //!
 //! Subscribers read a shared buffer of recent events at their own pace. One that falls behind the
 //! buffer continues on a dedicated upstream watch.
+//!
+//! These are v2 watches, and an *index* is v2's counter of changes. *Upstream* means from the proxy
+//! to a member. A subscriber's `Form` is how it receives events: `Poll` is a long poll for one
+//! event, `Documents` a stream of JSON objects, and `Events` a server-sent event stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -90,6 +94,7 @@ pub(super) struct Channel {
 struct State {
     /// Every event from this index on is in `recent` or has yet to arrive.
     covered_from: u64,
+    /// The buffered events with their indexes, oldest first.
     recent: VecDeque<(u64, Bytes)>,
     bytes: usize,
     /// The subscribers, by ID.
@@ -105,8 +110,8 @@ struct State {
 struct Subscriber {
     /// Set while the subscriber has read everything and is waiting.
     waker: Option<Waker>,
-    /// The subscriber has received all its events below this index, which advances even while there
-    /// are none.
+    /// The subscriber has received every matching event below this index. Progress notifications
+    /// raise it even while the watched keys do not change.
     caught_up_to: u64,
 }
 
@@ -193,6 +198,8 @@ impl Channel {
         state.bytes += event.len();
         self.buffered.change(|buffered| buffered + event.len());
         state.recent.push_back((index, event));
+        // Enforce this channel's limits on events and bytes, and the limit for all channels. Only
+        // the last of these may drop the new event too.
         while state.recent.len() > EVENTS_MAX
             || state.bytes > BYTES_MAX && state.recent.len() > 1
             || self.buffered.is_excessive() && !state.recent.is_empty()
@@ -208,6 +215,7 @@ impl Channel {
         let mut state = self.state();
         let mut all_caught_up = true;
         for client in state.clients.values_mut() {
+            // A subscriber has a waker only while it has read the whole buffer.
             if client.waker.is_some() {
                 client.caught_up_to = next;
             } else {
@@ -219,8 +227,10 @@ impl Channel {
         }
     }
 
-    /// The index at which `client` resumes after reading everything below `next`. It skips idle
-    /// periods, because history may no longer reach back to `next`.
+    /// The index at which `client` resumes after reading everything below `next`. It skips the
+    /// indexes that are known to have no matching event, because the members' history may no longer
+    /// reach back to `next`. For example, a client whose last event was 10, and that was waiting
+    /// during a progress notification for 5000, resumes at 5000 instead of 11.
     fn resume_index(&self, client: u64, next: u64) -> u64 {
         let state = self.state();
         let client = state.clients.get(&client);
@@ -276,7 +286,8 @@ impl Channel {
         state.clients.remove(&client);
         if state.clients.is_empty() {
             if state.is_over {
-                // Subscribers that moved to dedicated watches keep the channel alive.
+                // Free the buffer now rather than on drop, because subscribers that have moved to
+                // dedicated watches still hold a reference to the channel.
                 self.clear_buffer(&mut state);
             }
             state.idle_since = Some(Instant::now());

@@ -2,6 +2,10 @@
 //!
 //! A member authorizes each client and supplies its starting index. Events then come from the
 //! proxy's own watch, which resumes on another member after a failure.
+//!
+//! These are v2 watches, and an *index* is v2's counter of changes. A `Channel` is one upstream
+//! watch with a buffer of its recent events. `Form::Events` is a server-sent event stream, as
+//! browsers use.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -104,7 +108,8 @@ impl Proxy {
         initial_request.headers.insert(headers::EVENTS, none);
         let mut reply = self.forward(&initial_request).await;
         let Some(index) = index(&reply) else {
-            // Repeat the original request, so that the member formats the error as an event stream.
+            // The member refused the watch. For a browser, send the original request too, so that
+            // the member formats the error as an event stream.
             return if is_browser && reply.status().is_client_error() {
                 self.forward(request).await
             } else {

@@ -1,4 +1,7 @@
 //! Describes the requests of the v2 API and the `/admin` routes for the security log.
+//!
+//! A request gets a `PendingRecord` before it runs. `admit` refuses it if the audit log is stalled,
+//! `finish` notes the response, and dropping the record writes it.
 
 use std::net::SocketAddr;
 
@@ -85,7 +88,8 @@ impl<'a> PendingRecord<'a> {
         };
     }
 
-    /// Any name can be sent while authentication is off, so only a certificate counts then.
+    /// The user to record. While authentication is off, nothing verifies the name in a password or
+    /// token, so only a certificate's name is recorded, unless the request was refused with 401.
     fn user(&self) -> Option<String> {
         if self.checks_credentials || self.status == Some(StatusCode::UNAUTHORIZED) {
             return claimed_by_any_credential(self.head);
@@ -100,7 +104,8 @@ impl Drop for PendingRecord<'_> {
             _ if !self.is_admitted => Outcome::Failed,
             Some(status) if status.is_success() => Outcome::Ok,
             Some(StatusCode::UNAUTHORIZED) => Outcome::Denied,
-            // A write that timed out gets this status.
+            // The request may have taken effect: a write that timed out gets one of these statuses,
+            // and there is no status if the client left first.
             Some(StatusCode::INTERNAL_SERVER_ERROR | StatusCode::SERVICE_UNAVAILABLE) | None => {
                 Outcome::Unknown
             }
@@ -111,6 +116,8 @@ impl Drop for PendingRecord<'_> {
             kind: self.kind,
             outcome,
             client: self.client,
+            // Whether the client had valid credentials, or needed none. Success proves that, and a
+            // denial refutes it. After any other outcome they are verified here, except for reads.
             is_identified: match outcome {
                 Outcome::Ok => true,
                 Outcome::Denied => false,
@@ -141,7 +148,8 @@ impl Drop for PendingRecord<'_> {
     }
 }
 
-/// Decodes the path as the route table does, so that escaping it does not evade the log.
+/// Classifies a request for the log. It decodes the path as the route table does, so that a client
+/// cannot evade the log by percent-encoding it.
 fn kind(head: &Parts) -> Kind {
     let path = path::decode(head.uri.path().as_bytes()).unwrap_or_default();
     let is_below = |prefixes: &[&str]| prefixes.iter().any(|it| path.starts_with(it.as_bytes()));

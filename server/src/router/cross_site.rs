@@ -1,5 +1,8 @@
 //! Applies the rules for cross-site requests before routing, so that no API or protocol can miss
 //! them.
+//!
+//! A *cross-site* request is one that a browser sends on behalf of another origin's web page. The
+//! rules are in `AccessPolicy::refuse_cross_site`, and depend on the kind of `Route`.
 
 use http::request::Parts;
 use http::{Method, header};
@@ -26,12 +29,14 @@ impl Router {
             Some(policy) => reply::signed(policy.refuse_cross_site(head, self.route(head))?),
             None => still_starting(),
         };
+        // Read and discard the body, unless the client waits for `100 Continue` before sending it.
         if !head.headers.contains_key(header::EXPECT) {
             pass_over(body).await;
         }
         Some(refusal)
     }
 
+    /// The policy of the member or proxy, or `None` if it does not start in time.
     async fn access_policy(&self) -> Option<&AccessPolicy> {
         if let Some(starting) = &self.starting {
             return Some(&starting.access);
@@ -48,7 +53,7 @@ impl Router {
             _ if self.audience != Audience::Clients => Route::Probe,
             "/ui" | "/ui/" if is_read => Route::Page,
             "/version" => Route::Probe,
-            // Dots and escapes could lead elsewhere.
+            // A path with `..` or percent escapes could resolve to a route that is not a probe.
             path if health::is_probe(path) && !path.contains(['.', '%']) => Route::Probe,
             path if is_discovery(path) => Route::WritesOnGet,
             _ => Route::Other,

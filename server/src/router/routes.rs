@@ -47,6 +47,7 @@ impl App {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
+        // The gatekeeper enforces `--host-whitelist`, and adds the headers of `--cors`.
         let reply = match self.gatekeeper.refuse(head) {
             Some(refusal) => refusal,
             None => {
@@ -106,7 +107,8 @@ impl App {
         if let Some(key) = below(&path, b"/v2/keys") {
             return keys::serve(self, head, key, body, timer).await;
         }
-        // Boxed, because the future of a keys request would otherwise be as large as the largest.
+        // Box the other routes. This function's future would otherwise be as large as that of the
+        // largest handler, and every key request would pay for it.
         Box::pin(self.route_other(head, &path, body, enabled, timer)).await
     }
 
@@ -122,7 +124,8 @@ impl App {
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         if let Some(rest) = below(path, b"/v2/members").or(below(path, b"/admin/members")) {
-            // The v2 API lists the members to anyone. Without it, v3's rule applies.
+            // The v2 API lists the members to anyone. If it is disabled, the list needs a logged-in
+            // user, as it does in v3.
             if !enabled.v2
                 && head.method == Method::GET
                 && let Err(denied) = self.authorizer(head).admit_identified().await

@@ -5,6 +5,10 @@
 //! no credentials when authentication is on, and adds no route that changes anything.
 //!
 //! A pod with an initialized data directory starts without contacting Kubernetes or other pods.
+//!
+//! A pod is identified by its *ordinal*, the number at the end of its name, and the *scale* is the
+//! StatefulSet's number of replicas. A *surplus* pod has an ordinal at or above the scale. The
+//! decisions are in the module `plan`; this one gathers their inputs and carries them out.
 
 mod plan;
 mod requests;
@@ -48,6 +52,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The largest cluster that core accepts.
 const REPLICAS_MAX: u32 = 64;
 
+/// The response to `GET /pod`.
 #[derive(Serialize, Deserialize)]
 struct Report {
     /// The sender's peer URL. A stale DNS record can lead to a different pod.
@@ -128,6 +133,7 @@ impl Pod {
                 }
             }
         };
+        // Only a pod that bootstraps may create a new cluster.
         cluster.may_format = self.initial.get().is_some();
         let entry = |pod| (self.set.pod_name(pod), vec![self.set.peer_url(pod)]);
         cluster.members = pods.into_iter().map(entry).collect();
@@ -195,6 +201,7 @@ impl Pod {
             if let Err(error) = pod.volume.delete_retired().await {
                 warn!("{error}");
             }
+            // The channel of membership changes closes when shutdown begins.
             let shutdown = async { while changes.changed().await.is_ok() {} };
             let reconciling = async {
                 while leader.wait_for(|it| *it == Some(node.id())).await.is_ok() {
@@ -220,6 +227,7 @@ impl Pod {
     /// member by itself.
     pub(crate) async fn delay_stop(&self) {
         let started = Instant::now();
+        // The limit rises to `LEAVE_TIMEOUT` once the scale shows that this pod is surplus.
         let mut limit = SCALE_TIMEOUT;
         while started.elapsed() < limit {
             match self.kubernetes.scale(&self.set.name).await {
@@ -249,6 +257,7 @@ impl Pod {
         Ok(())
     }
 
+    /// The running member's view of the cluster or, before it starts, the state of the volume.
     fn state(&self) -> Option<State> {
         if let Some(node) = self.node.get() {
             return Some(State::Member(self.members(&node.membership()).0));
@@ -257,12 +266,15 @@ impl Pod {
         state.clone()
     }
 
+    /// Reads the state of the volume, and keeps it for the reports.
     async fn inspect(&self) -> io::Result<State> {
         let state = self.volume.inspect().await?;
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state.clone());
         Ok(state)
     }
 
+    /// Queries Kubernetes and the other pods, and decides how this pod starts. An error becomes a
+    /// reason to wait.
     async fn next_step(&self) -> Step {
         let step = async {
             let own = self.state().ok_or("the volume has not been inspected")?;

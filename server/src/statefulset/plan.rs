@@ -2,6 +2,9 @@
 //!
 //! These choices affect availability only. Core still decides whether a bootstrap completes and
 //! whether a change keeps the quorum.
+//!
+//! A pod is identified by its *ordinal*, and `replicas` is the StatefulSet's scale. A `disk` is the
+//! random ID of a data directory. A *view* is the member list as one pod reports it.
 
 use std::collections::BTreeMap;
 
@@ -64,6 +67,8 @@ pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> S
         State::Empty(_) | State::Removed(_) | State::Restored => None,
     });
     if let Some(disk) = own.joining_disk() {
+        // The pods in the first view that lists this pod with the data directory `entry`. `None`
+        // looks for a member that was added and has not joined yet.
         let members_if_listed_as = |entry: Option<&String>| {
             let mut views = views.clone();
             let view = views.find(|view| view.get(&me).map(Option::as_ref) == Some(entry));
@@ -76,6 +81,7 @@ pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> S
             return step;
         }
     }
+    // No cluster lists this pod. It may bootstrap one only if all other pods are empty.
     let has_cluster = views.count() > 0;
     let obstacle = |ordinal| match others.get(&ordinal) {
         Some(State::Empty(_)) => None,
@@ -93,7 +99,7 @@ pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> S
         _ if has_cluster => "the cluster has not added this pod yet, which needs a quorum",
         (_, Some(obstacle)) => return Step::Wait(obstacle),
         (State::Empty(_), None) => return Step::Bootstrap((0..replicas).collect()),
-        // The other pods then join, and receive the data.
+        // A restored pod bootstraps alone. The other pods then join, and receive its data.
         (State::Restored, None) => return Step::Bootstrap(vec![me]),
         (State::Removed(_) | State::Member(_), None) => {
             "this pod holds the data of a former member"
@@ -131,6 +137,7 @@ pub(super) fn changes(leader: u32, replicas: u32, members: &Members, pods: &Pods
     }
     let joining = |ordinal: u32| pods.get(&ordinal).and_then(State::joining_disk);
     let mut changes = Vec::new();
+    // Remove each member whose pod now has another, empty data directory.
     for (&ordinal, disk) in members.range(..replicas) {
         if disk.is_some() && joining(ordinal).is_some_and(|found| Some(found) != disk.as_ref()) {
             changes.push(Change::Remove(ordinal, "its pod has lost the data"));
@@ -138,7 +145,8 @@ pub(super) fn changes(leader: u32, replicas: u32, members: &Members, pods: &Pods
     }
     let new = (0..replicas).find(|it| joining(*it).is_some() && !members.contains_key(it));
     let unstarted = members.iter().find(|(_, disk)| disk.is_none());
-    // Core accepts one unstarted member at a time.
+    // Add a new pod. The cluster accepts only one member at a time that has not joined yet, so if
+    // such a member's pod does not respond, remove it to make way.
     match (new, unstarted) {
         (Some(new), None) => changes.push(Change::Add(new)),
         (Some(_), Some((&ordinal, _))) if ordinal < replicas && !pods.contains_key(&ordinal) => {
@@ -147,7 +155,7 @@ pub(super) fn changes(leader: u32, replicas: u32, members: &Members, pods: &Pods
         _ => {}
     }
     let mut surplus: Vec<_> = members.range(replicas..).map(|(&it, _)| it).collect();
-    // The leader goes last, which saves elections.
+    // Remove the members beyond the scale. The leader goes last, which saves elections.
     surplus.sort_by_key(|&ordinal| ordinal == leader);
     let remove = |ordinal| Change::Remove(ordinal, "the StatefulSet was scaled down");
     changes.extend(surplus.into_iter().map(remove));

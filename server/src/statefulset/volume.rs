@@ -13,12 +13,15 @@ use super::plan::{Members, State};
 #[derive(Clone, Debug)]
 pub(super) struct Volume {
     options: quorate_runtime::Options,
+    /// `DATA_DIR.removed`, where the data of a removed member is set aside.
     removed: PathBuf,
 }
 
 impl Volume {
     pub(super) fn new(mut options: quorate_runtime::Options) -> Self {
+        // Allow `inspect` to format a missing data directory, which gives it a disk ID.
         options.format = true;
+        // Collecting the components drops a trailing slash.
         let removed = options.data_dir.components().collect::<PathBuf>();
         let mut removed = removed.into_os_string();
         removed.push(".removed");
@@ -61,7 +64,8 @@ impl Volume {
     /// Deletes a data directory that was never initialized.
     pub(super) async fn discard(&self) -> io::Result<()> {
         self.on_thread(|volume| {
-            // A crash must not leave half a directory, which would count as corrupt.
+            // Rename before deleting: a crash must not leave half a data directory, which would
+            // count as corrupt.
             let discarded = volume.removed.with_extension("discarded");
             remove(&discarded)?;
             rename(&volume.options.data_dir, &discarded)?;
@@ -89,6 +93,7 @@ fn has_other_data(data_dir: &Path) -> io::Result<bool> {
         match DirectoryState::read(&entry?.path()) {
             Ok(state) if !state.is_initialized && !state.is_restored => {}
             Err(error @ StartError::Io { .. }) => return Err(io::Error::other(error)),
+            // The directory holds a member or a backup, or data that cannot be used.
             Ok(_) | Err(_) => return Ok(true),
         }
     }

@@ -40,6 +40,8 @@ impl LogFile {
         Ok(this)
     }
 
+    /// Renames the file after the current time, or a later one if that name is taken, and opens a
+    /// new file.
     fn rotate(&mut self) -> io::Result<()> {
         let mut time = OffsetDateTime::now_utc();
         let backup = loop {
@@ -55,6 +57,7 @@ impl LogFile {
         Ok(())
     }
 
+    /// Starts removing and compressing rotated files on a thread, after the previous run has ended.
     fn clean_up(&mut self) {
         let Some(rotation) = self.rotation else {
             return;
@@ -79,6 +82,7 @@ impl Write for LogFile {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         let identity = |file: &fs::Metadata| (file.dev(), file.ino());
         let mut metadata = self.file.metadata()?;
+        // Reopen the path if it no longer leads to the open file.
         if !fs::metadata(&self.path).is_ok_and(|it| identity(&it) == identity(&metadata)) {
             self.file = open(&self.path)?;
             metadata = self.file.metadata()?;

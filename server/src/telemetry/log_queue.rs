@@ -82,6 +82,7 @@ impl Counts {
     }
 }
 
+/// The body of the output's thread: writes the queued lines in batches until all senders are gone.
 fn drain(name: &str, mut output: impl Write, jobs: &mpsc::Receiver<Job>, counts: &Counts) {
     let mut has_failed = false;
     while let Ok(first) = jobs.recv() {
@@ -107,6 +108,7 @@ fn drain(name: &str, mut output: impl Write, jobs: &mpsc::Receiver<Job>, counts:
             let result = output.write_all(&batch).and_then(|()| output.flush());
             let queued = counts.queued_bytes.fetch_sub(bytes, Ordering::Relaxed) - bytes;
             match &result {
+                // Report drops only once the queue has space, or the report could be dropped too.
                 Ok(()) if queued < QUEUE_BYTES_MAX / 2 => {
                     let lines = counts.unreported.swap(0, Ordering::Relaxed);
                     if lines > 0 {

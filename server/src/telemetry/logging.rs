@@ -145,6 +145,7 @@ fn start_outputs(
             LogFormat::Json => false,
             LogFormat::Auto => terminal,
         };
+        // Rust's own panic message suits only readable text on stderr.
         logs_panics |= !human || *output != LogOutput::Stderr;
         let layer = lines::layer().with_writer(move || queue.clone());
         let layer = layer.with_ansi(terminal);

@@ -14,13 +14,15 @@ use tokio::time::Instant;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scraper(Arc<Mutex<Option<(Instant, Bytes)>>>);
 
-// The released `ProcessMetrics` is unwind safe. A panic leaves the last result as it was.
+// `ProcessMetrics` contains a `Scraper`, and its public API promises these two traits. They hold,
+// because a panic leaves the last result as it was.
 impl RefUnwindSafe for Scraper {}
 impl UnwindSafe for Scraper {}
 
 impl Scraper {
-    /// Awaits `refresh`, and then runs `encode` on a blocking thread. The requests that have waited
-    /// meanwhile share the next result, which is newer than all of them.
+    /// Awaits `refresh`, and then runs `encode` on a blocking thread. A request reuses the last
+    /// result only if that encoding began after the request arrived. All requests that queue during
+    /// one encoding therefore share the next, and none gets stale values.
     pub(crate) async fn scrape(
         &self,
         refresh: impl Future<Output = ()>,
@@ -33,7 +35,8 @@ impl Scraper {
             _ => {
                 let began = Instant::now();
                 refresh.await;
-                // The thread keeps the lock, because it goes on if the client leaves.
+                // Move the lock into the thread. Encoding goes on if the client leaves, and no
+                // second one may start meanwhile.
                 spawn_blocking(move || {
                     let text: Bytes = encode().into_boxed_str().into_boxed_bytes().into();
                     *last = Some((began, text.clone()));

@@ -98,6 +98,7 @@ impl Files {
         let mut config = builder.with_cert_resolver(read.cert.with_key(&read.key)?);
         config.alpn_protocols = vec![H2.to_vec(), b"http/1.1".to_vec()];
         if verifies_clients {
+            // A resumed session would skip the checks for an expired or revoked certificate.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
@@ -155,6 +156,7 @@ impl Source for Files {
         Ok(Read {
             cert: PemFile::read(&self.cert)?,
             key: PemFile::read(&self.key)?,
+            // `asks` is whether clients must present a certificate.
             trusted_ca: self.tls.asks().then(trusted_ca).transpose()?,
             revoked: revoked.map(PemFile::read).transpose()?,
         })

@@ -180,10 +180,13 @@ impl Tls {
         let server_name = server_name.unwrap_or_else(|| local_ip.to_string());
         let permit = SIGNING_PERMITS.with(Arc::clone).acquire_owned().await;
         yield_now().await;
-        // The signature is made before the task next yields, so the permit can go now. A slow
-        // client therefore never holds one.
+        // Yielding with the permit put this task at the back of the run queue, so other clients'
+        // work has had its turn. The signature is made before the task next yields, so the permit
+        // can go now. A slow client therefore never holds one.
         drop(permit);
         let serving = self.files.current();
+        // The name is hidden from rustls if it is invalid, which needs a special configuration. See
+        // the module `server_name`.
         let config = if hello.is_name_hidden {
             &serving.config_for_hidden_name
         } else {

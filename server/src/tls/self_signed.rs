@@ -33,6 +33,7 @@ pub(super) fn pair(
         .mode(0o700)
         .create(&directory);
     created.map_err(error_at(&directory))?;
+    // Sync `fixtures` and the data directory, so that the new directories survive a crash.
     for parent in directory.ancestors().skip(1).take(2) {
         let synced = File::open(parent).and_then(|it| it.sync_all());
         synced.map_err(error_at(parent))?;

@@ -27,7 +27,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::net::socket::{ReadFilter, Stream};
 
-/// The extension type that `server_name`, which is 0, trades places with.
+/// An extension type that TLS does not use. The *swap* exchanges it with 0, the type of
+/// `server_name`.
 const UNASSIGNED_TYPE: u8 = 0xfe;
 
 const RECORD_HEAD_BYTES: usize = 5;
@@ -82,7 +83,8 @@ impl Hello {
                 )) if !is_name_hidden => {
                     let mut swap = RecordSwap::default();
                     swap.edit(&mut received);
-                    // A client sends a second ClientHello if its key share does not fit.
+                    // Swap later input too, because a client sends a second ClientHello if the
+                    // server does not support its key share. Then parse the swapped bytes anew.
                     stream.filter(Box::new(swap));
                     (acceptor, parsed, is_name_hidden) = (Acceptor::default(), 0, true);
                 }
@@ -107,7 +109,7 @@ struct Framing<const HEAD_BYTES: usize> {
 }
 
 impl<const HEAD_BYTES: usize> Framing<HEAD_BYTES> {
-    /// The rest of the current head or content.
+    /// The number of bytes that remain of the current head or content.
     fn wanted(self) -> usize {
         if self.head_seen == HEAD_BYTES && self.content_left > 0 {
             self.content_left.into()
@@ -116,7 +118,8 @@ impl<const HEAD_BYTES: usize> Framing<HEAD_BYTES> {
         }
     }
 
-    /// Returns the type if `byte` is content.
+    /// Consumes one byte. Returns the type of its record or message if it is content, and `None` if
+    /// it is part of a head.
     fn advance(&mut self, byte: u8) -> Option<u8> {
         if self.head_seen == HEAD_BYTES && self.content_left > 0 {
             self.content_left -= 1;
@@ -126,6 +129,7 @@ impl<const HEAD_BYTES: usize> Framing<HEAD_BYTES> {
         if self.head_seen == 1 {
             self.kind = byte;
         }
+        // Shift every byte of the head in. The last two remain, and they are the length.
         self.content_left = (self.content_left << 8) | u16::from(byte);
         None
     }
@@ -162,9 +166,11 @@ struct MessageSwap {
     next: Field,
     /// The distance to the last byte of `next`.
     skip: usize,
+    /// The preceding byte, which is the high byte of a two-byte field.
     previous: u8,
 }
 
+/// The fields of a ClientHello that are needed to find the extensions' types, in wire order.
 #[derive(Clone, Copy, Debug, Default)]
 enum Field {
     #[default]
@@ -176,6 +182,8 @@ enum Field {
 }
 
 impl MessageSwap {
+    /// Consumes one byte of the handshake, and returns it unchanged unless it is the low byte of
+    /// one of the two swapped extension types. Outside a ClientHello, the parser is reset.
     fn swap(&mut self, byte: u8) -> u8 {
         let pair = usize::from(u16::from_be_bytes([self.previous, byte]));
         self.previous = byte;
@@ -192,7 +200,7 @@ impl MessageSwap {
         (self.next, self.skip) = match field {
             Field::SessionIdLength => (Field::SuitesLength, usize::from(byte) + 1),
             Field::SuitesLength => (Field::CompressionLength, pair),
-            // Also skips the length of all extensions.
+            // The 3 is the two-byte length of all extensions, and the first type's high byte.
             Field::CompressionLength => (Field::ExtensionType, usize::from(byte) + 3),
             Field::ExtensionType => (Field::ExtensionLength, 1),
             Field::ExtensionLength => (Field::ExtensionType, pair + 1),
@@ -258,6 +266,7 @@ impl Hash for RestoringHash {
     }
 }
 
+/// A running transcript hash, and the swap that restores its input to what the client sent.
 struct Transcript(Box<dyn Context>, MessageSwap);
 
 impl Context for Transcript {

@@ -14,6 +14,7 @@ pub(crate) fn escape(name: &[u8]) -> String {
         }
     };
     for chunk in name.utf8_chunks() {
+        // `escape_debug` leaves exactly the printable characters alone, apart from quotes.
         for character in chunk.valid().chars() {
             if character == '\\' {
                 text.push_str(r"\\");

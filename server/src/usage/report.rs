@@ -1,4 +1,8 @@
 //! The response of `/admin/top`: a period's counts as rates, limited to what its user may see.
+//!
+//! A `Frame` holds the counts of a period, in one row per `Key`. A key's `Grouping` says whether it
+//! stands for a client, a prefix, a method, a request or a limit. The frame's *vitals* are
+//! measurements of the member itself, such as CPU time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -105,7 +109,9 @@ impl Activity {
         Summary::of(&self.sum(Duration::ZERO, length, false))
     }
 
-    /// A restricted `reader` sees only its own clients, and the keys and prefixes that it may read.
+    /// The report for a period of `length` that ended `ago`. `reader` is the name and permissions
+    /// of a restricted user, who sees only their own clients, and the keys and prefixes that they
+    /// may read. `None` sees everything.
     pub(crate) fn report(
         &self,
         ago: Duration,
@@ -138,6 +144,8 @@ impl Activity {
 
 fn is_visible(key: &Key, (user, permissions): (&str, Permissions<'_>)) -> bool {
     let is_own = (key.client.as_ref()).is_none_or(|it| it.user.as_deref() == Some(user));
+    // A prefix, or a key that may have been truncated, stands for all keys that start with it. The
+    // user must then be allowed to read them all.
     let is_readable = key.name.is_none_or(|name| {
         let all = KeyRange::of_prefix(name.bytes());
         let is_one_key = key.grouping == Grouping::Request && !name.may_be_cut();

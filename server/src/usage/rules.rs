@@ -52,6 +52,8 @@ pub struct RuleUse {
 }
 
 impl RuleUse {
+    /// `usage` is what is stored under the rule's prefix. The last argument has the rule's totals,
+    /// and its recent rates of calls and bytes per second.
     pub(crate) fn new(
         rule: &Rule,
         usage: Option<Usage>,

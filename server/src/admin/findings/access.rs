@@ -1,4 +1,7 @@
 //! Checks who may read and write without credentials.
+//!
+//! A *guest* is a v2 client without credentials. While authentication is on, it has the permissions
+//! of the role `guest`. The `Survey` holds the status that each member reported.
 
 use super::finding::{Advice, Finding};
 use super::survey::Survey;
@@ -6,9 +9,11 @@ use super::text::{counted, quoted};
 use crate::admin::status::MemberStatus;
 
 pub(super) fn check(survey: &Survey) -> Option<Finding> {
-    // Without a leader, the applied users may be those of an old checkpoint.
+    // Report nothing without a leader: a restarted member may then still have the outdated users
+    // and roles of its last checkpoint.
     survey.leader()?;
-    // Guests can use any member that serves v2.
+    // Guests can use any member that serves v2, so prefer the status of such a member, and among
+    // those the most up-to-date one.
     let statuses = survey.running().map(|(_, status)| status);
     let status = statuses.max_by_key(|status| (!status.v2_disabled, status.applied))?;
     Some(if status.auth_enabled {
@@ -18,15 +23,17 @@ pub(super) fn check(survey: &Survey) -> Option<Finding> {
     })
 }
 
-/// Without authentication, only client certificates keep others out. Enabling it on top of them
-/// would lock out every client whose common name is not a user.
+/// Checks a cluster with authentication off, where only client certificates keep others out. If
+/// they are required everywhere, this does not advise enabling authentication, which would lock out
+/// every client whose common name is not a user.
 fn certificates(survey: &Survey) -> Finding {
     let members = |required: Option<bool>| {
         let running = survey.running();
         let found = running.filter(|(_, status)| status.client_certificates_required == required);
         found.map(|(member, _)| member).collect::<Vec<_>>()
     };
-    // An older version does not report it, but cannot require a certificate without TLS.
+    // An older version does not report whether it requires certificates. If it has a URL without
+    // TLS, it is certainly `open`. Otherwise it stays in `older`, as unknown.
     let (older, open): (Vec<_>, Vec<_>) = members(None).into_iter().partition(|member| {
         member
             .client_urls
@@ -60,6 +67,7 @@ fn certificates(survey: &Survey) -> Finding {
     }
 }
 
+/// Checks a cluster with authentication on, and warns of each permission that guests have.
 fn guests(status: &MemberStatus) -> Finding {
     let (mut grants, mut commands) = (Vec::new(), Vec::new());
     for (access, paths) in [("read", &status.guest_read), ("write", &status.guest_write)] {

@@ -1,4 +1,8 @@
 //! Checks whether the cluster has a recent backup, according to its members.
+//!
+//! There are two kinds. A *continuous* backup is a separate process, `quoratectl backup run`, that
+//! tells the members how recent a state it can restore. A *snapshot* is a file that a client has
+//! downloaded. Members report the age of each in the metric `quorate_backup_age_seconds`.
 
 use super::finding::{Advice, Finding, Severity};
 use super::resources::samples;
@@ -23,7 +27,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     if survey.reports.iter().all(|it| it.metrics().is_none()) {
         return Vec::new();
     }
-    // A snapshot must not hide a continuous backup that is broken.
+    // Check the continuous backup first, so that a recent snapshot cannot hide that it is broken.
     if let Some(finding) = continuous(survey).or_else(|| snapshot(survey)) {
         return vec![finding];
     }
@@ -50,9 +54,12 @@ pub(super) fn age(survey: &Survey, kind: &str) -> Option<u64> {
     ages.filter(|(it, _)| *it == kind).map(|(_, age)| age).min()
 }
 
+/// The finding about the continuous backup, or `None` if no member knows of or expects one.
 fn continuous(survey: &Survey) -> Option<Finding> {
     let fix = Advice::RepairBackup.with(REPAIR);
     let Some(age) = age(survey, "continuous") else {
+        // A backup ran recently, but no member has an age for it. That is a problem only once a
+        // member has been up for long enough to have received a report.
         let expecting = survey.running().filter(|(_, it)| it.backup_expected);
         let uptime = expecting.map(|(_, status)| status.uptime_seconds).max()?;
         let severity = if uptime > FIRST_REPORT_SECONDS_MAX {
@@ -93,6 +100,7 @@ fn snapshot(survey: &Survey) -> Option<Finding> {
 /// cluster, and without a backup that cannot be told from a first start.
 fn emptiness(survey: &Survey) -> Option<Finding> {
     let is_unused = |report: &Report| {
+        // The v3 revision is 1 until the first write.
         let revision = |text| samples(text, "quorate_v3_revision").next();
         let revision = report.metrics().and_then(revision);
         revision.is_none_or(|(_, it)| it <= 1)

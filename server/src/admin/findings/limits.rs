@@ -1,4 +1,6 @@
 //! Checks the quotas of prefixes. A full one affects only its prefix, so no member is unhealthy.
+//!
+//! A *rule* is the quota and rate limit that `quoratectl limit` sets for a prefix or a user.
 
 use super::finding::{Advice, Finding};
 use super::survey::Survey;
@@ -13,7 +15,8 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::from_iter(rules.clone().filter_map(nearly_full));
     let has_rules = rules.clone().next().is_some();
     for (member, status) in survey.running() {
-        // A release that does not support rules reports no load either.
+        // Detect a release that is too old to enforce rules: it reports neither rules nor load.
+        // Missing rules alone could just mean that the member lags.
         if has_rules && status.load.is_none() && status.limits.is_empty() {
             let cause = format!("{} enforces no quota or rate", member.label());
             let fix = Advice::Upgrade.with("upgrade it to this version of quorate");

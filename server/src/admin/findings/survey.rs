@@ -135,7 +135,8 @@ impl Survey {
     /// Whether a majority of the voters is running and may vote. A leader proves that, even if the
     /// others do not respond to this client.
     pub(super) fn has_majority(&self) -> bool {
-        // After a crash, the member list is that of the last checkpoint, so the log decides.
+        // After a crash, a member lists the members of its last checkpoint, which may be outdated.
+        // Take the voters from the most up-to-date log instead, if a member reports them.
         let statuses = self.running().map(|(_, status)| status);
         let newest = statuses.max_by_key(|status| (status.last_term, status.last_index));
         let voters: Vec<&String> = match newest.map(|status| &status.last_voters[..]) {
@@ -149,6 +150,7 @@ impl Survey {
             Some(voters) => voters.iter().collect(),
         };
         let reports = self.reports.iter();
+        // A repairing member has lost synced entries, and does not count toward a quorum.
         let may_vote = reports.filter(|report| match &report.state {
             State::Running { status, .. } => !status.repairing,
             State::Unsupported | State::NotQueried => true,
@@ -190,7 +192,8 @@ impl Report {
         metrics.as_deref().ok()
     }
 
-    /// Whether the check `read` of `/readyz` is not among those that failed.
+    /// Whether the member runs and has passed the linearizable read of `/readyz`: neither the check
+    /// `read` nor the check `member` is listed as failed.
     fn has_read(&self) -> bool {
         matches!(&self.state, State::Running { not_ready, .. }
         if not_ready.as_ref().is_none_or(|checks| {

@@ -79,7 +79,9 @@ impl Rollout {
         }
     }
 
+    /// Reads the StatefulSet and its pods, and deletes at most one outdated pod.
     async fn step(&mut self) -> Result<Progress, String> {
+        // Clear the start of the outage. It is put back below only if this step sees it continue.
         let outage_since = self.outage_since.take();
         let set = self.request_set(Method::GET, None).await?;
         let (metadata, spec, status) = (&set["metadata"], &set["spec"], &set["status"]);
@@ -133,15 +135,17 @@ impl Rollout {
         }))
     }
 
-    /// Helm cannot make this change to a StatefulSet with the default strategy: server-side apply
-    /// keeps the defaults in `rollingUpdate`, which `OnDelete` forbids.
+    /// Sets the update strategy to `OnDelete`. Helm cannot do that to a StatefulSet with the
+    /// default strategy: server-side apply keeps the defaults in `rollingUpdate`, which `OnDelete`
+    /// forbids.
     async fn switch_strategy(&self, metadata: &Value) -> Result<(), String> {
         let patch = json!({
             "metadata": {"resourceVersion": metadata["resourceVersion"]},
             "spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}},
         });
         self.request_set(Method::PATCH, Some(patch)).await?;
-        // Return the field to Helm, so that a rollback can change it again.
+        // The patch made this process the field's owner in `managedFields`. Restore the earlier
+        // owners, so that a Helm rollback can change the strategy again.
         let owners = json!({"metadata": {"managedFields": metadata["managedFields"]}});
         self.request_set(Method::PATCH, Some(owners)).await?;
         Ok(())

@@ -46,14 +46,15 @@ pub(super) enum Step {
     Wait(Option<usize>),
 }
 
+/// Replaces the outdated pod with the highest ordinal that can safely be stopped, if there is one.
 pub(super) fn next_step(view: &View) -> Step {
     let pods = &view.pods;
     let count = |health| pods.iter().filter(|pod| pod.health == health).count();
     let updated = || pods.iter().filter(|pod| pod.is_updated);
     let may_replace = |pod: &Pod| match pod.health {
         Health::Absent | Health::Unconfirmed => false,
-        // A stopped pod may recover by itself, so do not give it a template with which other pods
-        // fail to start.
+        // A stopped pod may recover by itself. If an updated pod is stopped too, the new template
+        // may be the cause, so do not give it to another pod.
         Health::Stopped => updated().all(|it| it.health != Health::Stopped),
         // An unready pod may still vote. Replace it only if the quorum does not need it, or if
         // there is no quorum to lose.
