@@ -1,5 +1,6 @@
 //! Repository rules that the compiler does not check.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -126,6 +127,8 @@ fn unsafe_code_is_forbidden_in_every_crate() {
 #[test]
 fn every_source_file_is_in_the_module_tree() {
     let all: Vec<_> = sources().collect();
+    let lines = all.iter().flat_map(|(_, text)| text.lines());
+    let declared: BTreeSet<_> = lines.filter_map(declared_module).collect();
     for (path, _) in &all {
         let name = path
             .file_stem()
@@ -138,16 +141,19 @@ fn every_source_file_is_in_the_module_tree() {
         {
             continue;
         }
-        let declared = all.iter().any(|(_, text)| {
-            text.lines().any(|line| {
-                let line = line.trim_start();
-                let line = line.strip_prefix("pub(crate) ").unwrap_or(line);
-                let line = line.strip_prefix("pub(super) ").unwrap_or(line);
-                line.strip_prefix("pub ").unwrap_or(line) == format!("mod {name};")
-            })
-        });
-        assert!(declared, "{} belongs to no module", path.display());
+        assert!(
+            declared.contains(name),
+            "{} belongs to no module",
+            path.display()
+        );
     }
+}
+
+/// The name in a line such as `pub mod name;`.
+fn declared_module(line: &str) -> Option<&str> {
+    let (visibility, rest) = line.trim_start().split_once("mod ")?;
+    let is_declaration = matches!(visibility, "" | "pub " | "pub(crate) " | "pub(super) ");
+    is_declaration.then_some(rest)?.strip_suffix(';')
 }
 
 /// The manifests set `test = false` for these, so a test there would never run.
