@@ -74,6 +74,25 @@ fn check_backup_round_trip(header: Header, records: &[Record]) {
     assert_eq!(read.expect("the written file is valid"), records);
     if let Ok(store) = load(header.index, records.iter().cloned()) {
         assert_eq!(store.hash(), store.recompute_hash());
-        assert_eq!(store.snapshot().into_backup().collect::<Vec<_>>(), records);
+        let exported: Vec<_> = store.snapshot().into_backup().collect();
+        if records.iter().any(|it| matches!(it, Record::Revision(_))) {
+            check_same_contents(records, &exported);
+            load(header.index, exported).expect("an exported store is valid");
+        } else {
+            assert_eq!(exported, records);
+        }
+    }
+}
+
+/// Compares a backup that has v3 state with the export of its store. The loader accepts more than
+/// an export writes: the revision, leases and auth rows in any position, and keys in their v2 form.
+fn check_same_contents(records: &[Record], exported: &[Record]) {
+    assert_eq!(exported.len(), records.len());
+    for record in records {
+        let is_v2_key = matches!(record, Record::Key { .. });
+        let is_same = |it: &Record| {
+            it == record || is_v2_key && it.node() == record.node() && it.value() == record.value()
+        };
+        assert!(exported.iter().any(is_same), "{record:?} is not exported");
     }
 }
