@@ -255,7 +255,12 @@ impl Cluster {
             }
             _ => "",
         };
-        let message = output::printable(&error.message);
+        // A connection error starts with its URL. If that is the only one, the label has it too.
+        let without_url = match self.client.urls() {
+            [url] => error.message.strip_prefix(&format!("{url}: ")),
+            _ => None,
+        };
+        let message = output::printable(without_url.unwrap_or(&error.message));
         let message = format!("{}: {message}{advice}", self.label);
         if is_worth_waiting(kind) || waits && kind.is_denial() {
             Error::unavailable(message)
