@@ -81,7 +81,7 @@ impl Path {
     #[must_use]
     pub fn child(&self, name: &[u8]) -> Self {
         self.try_child(name)
-            .expect("a name, and not path is too long")
+            .expect("a valid name, and a path within the length limit")
     }
 
     /// Whether this is `/`.

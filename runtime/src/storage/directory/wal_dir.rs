@@ -8,9 +8,10 @@
 //! A move survives a crash at any step, because `wal` always names a complete log, if it exists:
 //!
 //! 1. The link `wal.new` is created, pointing at the subdirectory. This *claims* it: a later start
-//! knows that a log there is an unfinished copy, and may overwrite it. 2. The log is copied there.
-//! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move. 4. `wal.new` becomes
-//! `wal`, and the old log is deleted.
+//!    knows that a log there is an unfinished copy, and may overwrite it.
+//! 2. The log is copied there.
+//! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move.
+//! 4. `wal.new` becomes `wal`, and the old log is deleted.
 //!
 //! For a move back into the data directory, `wal.new` is the copy itself.
 

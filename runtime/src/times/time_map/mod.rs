@@ -14,6 +14,7 @@
 //!   an outage.
 //! - If the clock never showed the time, it resolves to the state during which the clock stepped
 //!   over it.
+//!
 //! A member builds the map from the clock offsets that leaders recorded (see `timeline`), and a
 //! restore from the entries of a backup, which each carry a wall-clock time.
 //!
