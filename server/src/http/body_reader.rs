@@ -1,6 +1,6 @@
 //! Reads request bodies under limits on size, total memory and time.
 //!
-//! A request with an [`Account`] *charges* its body to the memory budget that all clients share: it
+//! A request with an `Account` *charges* its body to the memory budget that all clients share: it
 //! waits until the bytes are reserved there (see `crate::admission`). Any other request takes a
 //! `Share` of the reader's own limit, and fails at once if that is used up.
 
