@@ -113,7 +113,7 @@ pub enum InitialClusterError {
 /// Invariants:
 /// - `current` is on disk or about to be written, and never changes once bootstrap is complete.
 /// - A record is only sent or confirmed once it is durable.
-/// - Every disk in `confirmed` has confirmed `current`.
+/// - Until bootstrap is complete, every disk in `confirmed` has confirmed `current`.
 #[derive(Clone, Debug, Hash)]
 pub struct Bootstrap {
     token: String,

@@ -2,7 +2,9 @@
 //!
 //! A follower responds when it applies that entry, which a stalled disk can delay for long. The
 //! client may send its next keepalive only after the response, so the follower keeps renewing the
-//! lease through the leader until then.
+//! lease through the leader until then. It looks for such *overdue* keepalives only if its policy
+//! lets it *step aside*, which means to send clients to other members while it cannot keep up.
+//! `refusal` gives the error for that, or `None` while this client may still wait.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -224,7 +226,7 @@ impl Replica {
             }
         }
         // The delay is this member's if it lags behind the leader's commit index, or if it cannot
-        // forward writes in the usual way.
+        // forward writes in the usual way, because the leader's term is not yet on its disk.
         let is_behind = self.raft.leader_committed() > Some(self.raft.committed());
         if is_behind || self.raft.leader_to_ask().is_none() {
             let was_sent = self.renew_again(by_caller);
@@ -241,7 +243,7 @@ impl Replica {
         }
     }
 
-    /// How often to look for overdue keepalives: a third of the shortest lease TTL, which is one
+    /// How often to look for overdue keepalives: a third of the shortest lease TTL. That TTL is one
     /// and a half election timeouts.
     fn keepalive_check_interval(&self) -> Duration {
         self.config.election_timeout / 2

@@ -28,8 +28,8 @@ use crate::wal::WalLimits;
 pub struct SpaceLimits {
     /// The size of the reserve file, which is released when the disk is full.
     pub reserve_bytes: u64,
-    /// Kept free so that the WAL can grow until the next checkpoint has finished. At most a
-    /// quarter of the volume is.
+    /// Kept free so that the WAL can grow until the next checkpoint has finished. A quarter of the
+    /// volume is kept instead, if that is less.
     pub headroom_bytes: u64,
     /// Space is also kept free for a copy of the tables, but no more than this.
     pub compaction_bytes_max: u64,

@@ -14,7 +14,7 @@ impl Store {
     /// Reads a node, with its direct children or everything below it.
     ///
     /// # Errors
-    /// The node does not exist at this revision.
+    /// The node does not exist.
     pub fn get(&self, path: &Path, recursive: bool) -> Result<Tree, StoreError> {
         let (mut tree, listing) = self.list(path, recursive)?;
         tree.children = listing.map(Listing::into_children).unwrap_or_default();
@@ -24,7 +24,7 @@ impl Store {
     /// Reads a node without its children in O(log n). For a directory, the listing yields them.
     ///
     /// # Errors
-    /// The node does not exist at this revision.
+    /// The node does not exist.
     pub fn list(
         &self,
         path: &Path,

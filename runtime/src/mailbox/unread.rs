@@ -23,8 +23,8 @@ use tokio::time::sleep;
 /// The time between reports while any event is unread.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The pause after a report is this many times as long as the report took, so that reporting takes
-/// about 5% of a thread's time at most.
+/// The pause after a report is this many times as long as the report took, up to a maximum. Below
+/// that, reporting takes about 5% of a thread's time.
 const REPORT_DUTY_DIVISOR: u32 = 20;
 
 /// The most bytes that a delivery counts for during its first [`FRESH_FOR`]. A revision is never

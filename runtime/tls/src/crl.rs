@@ -74,10 +74,13 @@ impl Crls {
         for list in &self.0 {
             let is_listed = list.serials.contains(&cert.serial);
             let names_issuer = list.issuer == name;
+            // `signer` is the trusted CA that signed the list. Without one, only the issuer's own
+            // signature makes the list valid.
             let is_valid = match &list.signer {
                 Some(signer) => names_issuer || signer == key,
                 None => (is_listed || names_issuer) && is_signed_by(&list.der, key),
             };
+            // Even a list with a bad signature revokes, if it names the issuer.
             if is_listed && (is_valid || names_issuer) {
                 return Err(CertificateError::Revoked.into());
             }
@@ -95,7 +98,8 @@ impl Crls {
     }
 
     /// Whether a certificate in the trusted file is revoked. Its issuer may be unknown. A
-    /// self-signed certificate has no CA to revoke it, so any list can.
+    /// self-signed certificate has no CA that could publish a list for it, so it is revoked if any
+    /// list has its serial number.
     pub(super) fn is_trusted_cert_revoked(&self, cert: &X509Certificate<'_>) -> bool {
         let lists = self.0.iter();
         let mut lists = lists.filter(|list| list.serials.contains(&cert.serial));

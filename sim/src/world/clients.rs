@@ -92,7 +92,7 @@ pub(crate) struct Observations {
 impl Observations {
     pub(super) fn new(options: &Options, checks_enabled: bool) -> Self {
         Self {
-            // The black-box checker knows only v2.
+            // This history is for the black-box checker of v2, which knows no v3 writes.
             history: History::new(checks_enabled && !options.run.has_v3(), &options.settings),
             tally: PartitionCounts::default(),
         }
