@@ -578,6 +578,7 @@ async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) 
         // Each round proposes at most one operation: a new cluster's history size first, and then
         // whatever still differs from the flags.
         let leader = view.status.leader;
+        // Raising the open file limit again changes nothing, but returns the limit.
         let files_max = raise_files();
         let operation = match history_size::settings(&node, &view, &options, files_max).await {
             Ok(Some(settings)) => Some(Operation::Configure(settings)),
@@ -690,6 +691,7 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
         cluster: options.cluster.members.clone(),
         peer_listen: listen.flat_map(|one| one.addresses.clone()).collect(),
         peer_tls: options.cluster.tls.clone(),
+        // As a disk is formatted: whether an empty data directory may be initialized.
         format: options.cluster.may_format,
         // etcd's request timeout.
         request_timeout: Duration::from_secs(5) + 2 * options.election_timeout,

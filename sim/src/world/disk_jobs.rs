@@ -73,7 +73,7 @@ impl Simulation {
                 number: job,
                 job: disk.borrow_mut().take_job(),
                 writes: Vec::new(),
-                // No trim requests, and so no lack of space for them.
+                // The job carries no trim requests, so none of them lacks space.
                 trims: (0, true),
                 full: false,
                 replaces: false,

@@ -37,6 +37,8 @@ fn an_export_imports_to_the_same_subtree() {
         ctl.run(&on(&source, &format!("export {key}/ --to-file={key}.json")));
         for flag in [" --dry-run", ""] {
             let (_, notes) = ctl.run(&on(&target, &format!("import {key}.json{flag}")));
+            // Only `app` has an in-order key. Its import raises the v2 index above that key's
+            // number, which clears the history.
             assert_eq!(notes.contains("clears its history"), key == "app");
         }
     }
@@ -220,6 +222,8 @@ fn follow_copies_changes_until_it_is_interrupted() {
     importer.cut_over();
 
     assert_eq!(copied, [true; 3]);
+    // Three were deleted. Listings omit the hidden key `/_unnamed`, and `--hidden` does not name
+    // it.
     for key in ["/gone", "/a/_h/old", "/a/_h/live", "/_unnamed"] {
         assert_eq!(keys(target.address, "GET", key).status, 404, "{key}");
     }

@@ -63,6 +63,7 @@ pub(super) async fn run(
     let copies_users = flags.prefix.is_empty() && !flags.skip_users;
     let can_log_in = copies_users && target.inherit_credentials(&source);
     let users = copies_users.then(|| Users::new(&source, &target, can_log_in));
+    // The guard keeps the target from allowing clients more than the source does.
     let guard = Guard::new(&source, &target, users, flags.allow_wider_access).await;
     let guard = guard.map_err(note_nothing_changed)?;
     let is_used = check_contents(flags, &source, &target, &guard).await?;
@@ -145,6 +146,7 @@ impl Follower<'_> {
         {
             sleep(RETRY_PAUSE).await;
         }
+        // The credentials have worked, so a later denial may be a passing change of the users.
         self.source.wait_for_access();
         let clusters = [self.source, self.target];
         tokio::select! {
