@@ -1,4 +1,4 @@
-//! What the benchmarks share: arguments, commands, stores, replicas, loads and server processes.
+//! Shared benchmark code: arguments, commands, stores, replicas, loads and server processes.
 #![forbid(unsafe_code)]
 
 pub mod arguments;

@@ -83,7 +83,7 @@ pub(crate) struct Driver {
     snapshots: Snapshots,
     traffic: Traffic,
     membership: MembershipState,
-    /// What has been logged about this member's ability to keep up with requests.
+    /// The last logged state of this member's ability to keep up with requests.
     fitness: fitness::Logged,
     /// The hash of the store at recently applied log indexes.
     recent_hashes: VecDeque<(Index, u128)>,

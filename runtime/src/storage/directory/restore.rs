@@ -161,7 +161,7 @@ impl DataDir {
             return Ok(());
         }
         let Restored { options, .. } = self.load(RESTORED)?;
-        // `founders` are the initial members. The upper half of each disk ID is one's proposal.
+        // `founders` are the initial members. Each one's proposal is its disk ID's upper half.
         let proposals = bootstrap
             .founders
             .iter()
