@@ -88,11 +88,23 @@ fn check_backup_round_trip(header: Header, records: &[Record]) {
 /// an export writes: the revision, leases and auth rows in any position, and keys in their v2 form.
 fn check_same_contents(records: &[Record], exported: &[Record]) {
     assert_eq!(exported.len(), records.len());
+    assert!(matches!(exported.first(), Some(Record::Revision(_))));
+    let mut in_order = exported.iter().filter(|it| !is_system(it));
     for record in records {
-        let is_v2_key = matches!(record, Record::Key { .. });
-        let is_same = |it: &Record| {
-            it == record || is_v2_key && it.node() == record.node() && it.value() == record.value()
-        };
-        assert!(exported.iter().any(is_same), "{record:?} is not exported");
+        if is_system(record) {
+            assert!(exported.contains(record), "{record:?} is not exported");
+        } else if matches!(record, Record::Key { .. }) {
+            let found = in_order.next().map(|it| (it.node(), it.value()));
+            assert_eq!(found, Some((record.node(), record.value())));
+        } else {
+            assert_eq!(in_order.next(), Some(record));
+        }
     }
+}
+
+const fn is_system(record: &Record) -> bool {
+    matches!(
+        record,
+        Record::Revision(_) | Record::Lease { .. } | Record::AuthRow(..)
+    )
 }
