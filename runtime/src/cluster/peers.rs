@@ -152,7 +152,7 @@ impl Peers {
         record: &BootstrapRecord,
         arrival: Arrival,
     ) {
-        // After a restart, recreate the protocol's state as completed (`born`) with our record.
+        // After a restart or a join, create the protocol's state as already completed (`born`).
         let mut bootstrap = self.responder.take().unwrap_or_else(|| {
             let (token, me) = (record.token.clone(), self.options.me.clone());
             let names = [me.name.clone()].into();

@@ -63,7 +63,7 @@ impl Driver {
                 Output::Alarm(alarm) => self.publish_alarm(now, alarm),
                 Output::TransferLeadership(to) => {
                     if self.replica.raft().is_leader() {
-                        // No client waits for this request, so its reply is discarded.
+                        // No client waits for the reply.
                         let reply = Reply::Plain(oneshot::channel().0);
                         let request = self.pending.add(now, reply, false);
                         let input = Input::TransferLeadership { request, to };

@@ -83,7 +83,7 @@ pub(crate) struct Driver {
     snapshots: Snapshots,
     traffic: Traffic,
     membership: MembershipState,
-    /// The last logged state of this member's ability to keep up with requests.
+    /// What has been logged about a rollback of this member's disk, and about its repair.
     fitness: fitness::Logged,
     /// The hash of the store at recently applied log indexes.
     recent_hashes: VecDeque<(Index, u128)>,
@@ -181,7 +181,7 @@ impl Driver {
         self.report_rollback();
         self.report_slow_checkpoint(now);
         self.publish_store_stats();
-        // `round_max` is half the heartbeat interval. Only a leader sends heartbeats.
+        // `round_max` is half the heartbeat interval.
         let heartbeat_interval = self
             .replica
             .raft()

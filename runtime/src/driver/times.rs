@@ -162,7 +162,6 @@ impl Driver {
         }
     }
 
-    /// Merges a peer's timeline into this member's.
     pub(super) fn on_times(&mut self, from: NodeId, received: &Timeline) {
         let (mut timeline, store) = (self.shared.times.lock(), self.replica.store());
         if timeline.merge(received) {

@@ -143,14 +143,14 @@ pub(crate) enum Mail {
 
 /// A message to the driver's [`HashCheck`](quorate_core::hash_check::HashCheck).
 pub(crate) enum HashCheckMail {
-    /// Begins a comparison at the applied index.
+    /// Starts responding to the peers' comparisons, for the indexes from the applied one on.
     Start,
-    /// Sets the interval between comparisons. `done` is signaled once the current one has finished.
+    /// Compares now, and then at each `interval`. `done` is signaled after the first comparison.
     Schedule {
         interval: Option<Duration>,
         done: oneshot::Sender<()>,
     },
-    /// Clears the `CORRUPT` alarm.
+    /// Clears the `CORRUPT` alarm for `member` or, without one, the alarm that names no member.
     Disarm {
         member: Option<NodeId>,
         done: oneshot::Sender<()>,

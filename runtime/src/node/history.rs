@@ -213,8 +213,7 @@ impl History {
         let begun = spans.partition_point(|(span, _)| span.start <= stamp);
         // History may no longer have the change, but its span has the revision at its start.
         let at_span_start = spans[..begun].last().map(|(span, _)| span.revision);
-        // Take the higher of the two, if known. A new cluster starts at revision 1 without a
-        // change.
+        // A new cluster starts at revision 1 without a change.
         Ok(found.max(at_span_start).unwrap_or(0).max(1))
     }
 

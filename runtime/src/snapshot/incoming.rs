@@ -105,8 +105,7 @@ impl Receiver {
         };
         let (reply, job) = self.handle_header(header).await?;
         let Some(job) = job else {
-            // No frames follow. The text is logged only if the reply is a refusal other than
-            // `Busy`.
+            // No frames follow. The text is logged only for a refusal other than `Busy`.
             return Ok((reply, "snapshot header is invalid".to_owned()));
         };
         let result = match write_reply(write, &reply).await {

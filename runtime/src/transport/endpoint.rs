@@ -158,7 +158,7 @@ fn admit(network: &Network, incoming: Incoming) -> Option<Admitted> {
     let address = incoming.remote_address().ip();
     let permit = Arc::clone(permits).try_acquire_owned().ok();
     if permit.is_none() {
-        // At the limit, take the place of a connection from a host that has more of them.
+        // At the limit, evict a connection of a host that has at least two more than this one.
         network.count_drop("handshake", "full");
         if !network.unauthenticated.evict_for(address) {
             incoming.refuse();
@@ -199,8 +199,8 @@ async fn serve(network: Arc<Network>, admitted: Admitted) {
                 drop(promoted);
             });
         }
-        // The peer has a member's name but not its key. Any host can get this far, so the
-        // connection is not promoted to the thread that serves the members.
+        // The peer has a member's name, but not its disk ID and key. Any host can get this far, so
+        // the connection is not promoted to the thread that serves the members.
         Ok(Some((link, _))) => link.run().await,
         Ok(None) => {}
         Err(failure) => {

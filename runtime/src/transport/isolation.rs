@@ -116,7 +116,7 @@ impl Isolation {
         ACCEPTING.set(None);
         drop(routing);
         lock(&self.paused).drain(..).for_each(Waker::wake);
-        // Delay the next accept by as long as this one took, so routing gets half of the time.
+        // Delay the next accept by as long as this one took, to leave routing half of the time.
         *next_accept = Instant::now() + began.elapsed();
         Ok((connecting?, promotion))
     }

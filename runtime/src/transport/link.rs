@@ -256,7 +256,6 @@ impl Link {
         self.send_by(lane(&message), message);
     }
 
-    /// Queues a message for the stream that `lane` names, or drops and counts it.
     pub(super) fn send_by(&self, lane: Lane, message: PeerMessage) {
         let bytes = weight(&message);
         let (is_queued, queue) = match lane {

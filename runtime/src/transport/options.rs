@@ -97,7 +97,7 @@ pub(crate) struct Limits {
     /// stops, which applies backpressure to its sender.
     pub(crate) receive_budget_bytes: usize,
     /// Unauthenticated connections. Above half of this, new ones must validate their address first.
-    /// At the limit, a new one evicts that of a host with more of them, or is refused.
+    /// At the limit, a new one evicts that of a host with at least two more, or is refused.
     pub(crate) handshakes: usize,
     /// The time from a connection's first packet until it must be authenticated.
     pub(crate) hello_timeout: Duration,

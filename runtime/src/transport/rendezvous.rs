@@ -196,7 +196,6 @@ impl RendezvousDialer {
         chunks: impl Iterator<Item = Vec<u8>> + Send + 'static,
     ) -> io::Result<()> {
         let dialed = self.0.dial(url).await;
-        // The peer's phase is not needed here.
         let (connection, _) = dialed.map_err(|error| io::Error::other(error.message))?;
         let (mut stream, runtime) = (connection.open_uni().await?, Handle::current());
         let sending = spawn_blocking(move || {
@@ -240,8 +239,6 @@ impl Shared {
         Hello {
             protocol: Versions::PROTOCOL,
             formats: Versions::FORMATS,
-            // Only the token matters here. `run` would identify the process, and `founder` is the
-            // sender's identity.
             run: 0,
             token: format!("{STATUS_PREFIX}{status}"),
             cluster: None,

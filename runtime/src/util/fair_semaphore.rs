@@ -50,7 +50,6 @@ struct State {
     spare: usize,
     /// The permits that are held.
     used: usize,
-    /// The number of waiting requests.
     waiting: usize,
     /// A counter that orders requests and grants.
     sequence: u64,

@@ -60,7 +60,7 @@ pub struct Protection {
 }
 
 /// The top level of a file. An export has `nodes`, and a listing has `action` and `node`. etcdctl
-/// adds `prevNode`. Fields that start with `_` are accepted and ignored.
+/// adds `prevNode`. The values of `action` and `prevNode` are ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a \"nodes\" list")]
 struct Document {
@@ -345,8 +345,8 @@ pub fn parse_path(key: &[u8]) -> Result<Path, String> {
 }
 
 /// The v2 index in the name of an in-order key, which a v2 `POST` names after its index, padded to
-/// 20 digits. An import must raise the cluster's index above it, so that later such keys sort after
-/// it. `None` for any other key.
+/// 20 digits. An import must raise the cluster's index to at least that, so that later such keys
+/// sort after this one. `None` for any other key.
 #[must_use]
 pub fn in_order_index(path: &Path) -> Option<u64> {
     let name = str::from_utf8(path.name())

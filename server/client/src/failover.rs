@@ -36,10 +36,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long without a response, new requests prefer other members.
 const SUSPECT_AFTER: Duration = Duration::from_secs(2);
 
-/// How often to try a request whose TLS connection closes before anything was sent. In TLS 1.3, a
-/// server refuses a client certificate after the handshake. If its alert arrives before the request
-/// is written, hyper discards the alert and reports only a closed connection. Another attempt may
-/// receive the alert, and so give the user the real reason.
+/// The most attempts for a request whose TLS connection closes before anything was sent. In TLS
+/// 1.3, a server refuses a client certificate after the handshake. If its alert arrives before the
+/// request is written, hyper discards the alert and reports only a closed connection. Another
+/// attempt may receive the alert, and so give the user the real reason.
 const UNSENT_ATTEMPTS_MAX: usize = 8;
 
 /// The default time for which a failed endpoint is tried last.

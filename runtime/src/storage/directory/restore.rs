@@ -114,7 +114,6 @@ pub fn restore_with(
     data_dir
         .populate(options, records, checksum)
         .inspect_err(|_| {
-            // Remove the files written so far, and the directories that this call has created.
             for name in list_names(path)
                 .iter()
                 .flatten()

@@ -52,7 +52,6 @@ impl Catalog {
             // limit, so that a jump ahead and its correction cancel out.
             pauses_ms += (later_ms - time_ms).clamp(-limit_ms, limit_ms);
             later_ms = time_ms;
-            // A negative sum counts as zero.
             let by_dates = Duration::from_millis(pauses_ms.try_into().unwrap_or(0));
             // Stamps never advance faster than real time, so their difference is a safe age too. It
             // is the larger one after an outage of the writer during which the cluster took writes.

@@ -66,7 +66,6 @@ pub(super) struct Retention {
 /// The result of deleting old objects.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pruned {
-    /// How many objects were deleted.
     pub(super) objects: usize,
     /// How long to wait before trying again. Set if a full backup has expired by its date, but its
     /// cautiously estimated age (see `ages`) is still below the retention.

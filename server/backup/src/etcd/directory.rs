@@ -219,9 +219,9 @@ fn replay_files(
             .map_err(|error| with_path(path, error + "; import another member's directory"))?;
         progress(segment.len() as u64);
     }
-    // A database that is behind the snapshot is empty here, since `load_v3` refuses any other. That
-    // is normal for an old cluster that never used v3. Otherwise the database was lost, and the
-    // replay cannot rebuild it, because it starts only at the snapshot.
+    // `load_v3` accepts a `db` that is behind the snapshot only if it is empty. That is normal for
+    // an old cluster that never used v3. Otherwise the database was lost, and the replay cannot
+    // rebuild it, because it starts only at the snapshot.
     if reads_v3
         && v3.applied < snapshot.last.index
         && (requires_database(&snapshot.store) || replay::has_v3_write(&log))

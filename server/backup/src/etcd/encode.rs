@@ -170,7 +170,6 @@ pub fn limitations(snapshot: &Snapshot) -> Vec<String> {
     let named = |text, names: Vec<String>| {
         (!names.is_empty()).then(|| format!("{text}: {}", names.join(", ")))
     };
-    // Name at most ten paths.
     let more = expiring.len().saturating_sub(10);
     expiring.truncate(10);
     expiring.extend(counted(more, "more"));

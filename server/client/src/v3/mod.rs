@@ -228,8 +228,7 @@ impl Client {
     {
         let deadline = Instant::now() + self.settings.total_timeout;
         let (mut pause, mut cause) = (PAUSE_MIN, "no endpoint responded".to_owned());
-        // A denied call gets one more try after a new login, because authentication may have been
-        // enabled since this session was opened.
+        // A denied call may get one more try: authentication may have been enabled since the login.
         let mut may_log_in = self.settings.logs_in_when_denied && !self.settings.logins.is_empty();
         while let Ok(session) = timeout_at(deadline, self.session(kind)).await {
             let error = match session {
@@ -371,8 +370,7 @@ impl Client {
                 () = sleep(DIAL_STAGGER), if !waiting.is_empty() => {}
             }
         }
-        // Report a TLS error, which is not retried, only if every endpoint failed with a permanent
-        // one.
+        // A TLS error is not retried, so report one only if every endpoint had a permanent one.
         let permanent = |reason: &String| TlsFault::of(reason).filter(|it| it.is_permanent);
         let faults: Option<Vec<_>> = reasons.iter().map(permanent).collect();
         let kind = match faults.as_deref() {

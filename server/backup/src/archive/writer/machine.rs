@@ -55,13 +55,11 @@ pub(super) struct Machine {
     probe_at: Duration,
     /// When a failed listing of the timelines may be retried.
     list_timelines_at: Duration,
-    /// Whether to send the members an [`Action::Announce`].
     is_announcement_due: bool,
     /// Whether the members were asked to retain their log, which must precede a full backup.
     is_announced: bool,
     /// When the stop was requested. Zero for `backup full`, which exits as soon as it can.
     stop_at: Option<Duration>,
-    /// The result with which the process is to exit, once that is decided.
     exit: Option<Result<(), String>>,
 }
 
@@ -144,7 +142,6 @@ impl Machine {
                 self.select_cluster(now);
                 self.after_probe(now);
             }
-            // The outcome belongs to an earlier session.
             _ if epoch != self.epoch => {}
             Outcome::Announced => self.is_announced = true,
             Outcome::TimelinesListed(Ok(timelines)) => {

@@ -29,9 +29,8 @@ const AGE_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 pub(super) struct Checker {
-    /// Counts the events that can make the archive unusable behind a writer's back, such as a
-    /// corrupt object. The writer learns of one only from its next listing, so its claims are not
-    /// verified until then.
+    /// Counts the events that can make the archive unusable, such as a corrupt object. A writer
+    /// learns of one only from its next listing, so its claims are not verified until then.
     pub(super) damage: u64,
     /// When the last fault began or ended.
     pub(super) fault_at: Duration,

@@ -63,7 +63,7 @@ impl World {
             &mut self.rng,
             &[Damage::Vanish, Damage::Truncate, Damage::Alter],
         );
-        // A fault that is listed twice is twice as likely.
+        // A fault is listed twice to make it twice as likely.
         let faults = [
             Fault::MemberDown(at),
             Fault::MemberDown(at),

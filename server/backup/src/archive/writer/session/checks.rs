@@ -30,7 +30,7 @@ const LIST_INTERVALS: u32 = 5;
 /// limit the cost.
 const LIST_PAUSE_FACTOR: u32 = 20;
 
-/// The longest pause between two listings, or between two attempts to delete.
+/// The longest pause between two listings, and before a failed deletion is retried.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The longest pause after a listing or a read has failed.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -173,7 +173,7 @@ impl Session {
         if let Some(listing_start) = &mut self.checks.listing_start {
             // A listing can miss an object that is being written, so a gap near its end proves
             // nothing. But up to the end that two consecutive listings have shown, all writes are
-            // over, and the chain must be complete. The first listing is taken at its word.
+            // over, and the chain must be complete. For the first listing, its own end counts.
             let earlier = self
                 .checks
                 .catalog

@@ -93,8 +93,8 @@ impl Full {
 
 impl Session {
     /// Whether a full backup is needed: it was demanded, a loss must be recorded, a periodic one is
-    /// due, the check failed, or the timeline is empty. It is also needed if no member has the next
-    /// entries, and a listing since then has found no later state to continue from.
+    /// due, the latest state cannot be restored, or the timeline is empty. It is also needed if no
+    /// member has the next entries, and a later listing has found no state to continue from.
     pub(super) fn wants_full(&self, context: &Context<'_>) -> bool {
         let is_due = context.now.elapsed >= self.full.due_at && context.stop_at.is_none();
         let blocked_since = self.changes.blocked_since();
