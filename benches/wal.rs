@@ -50,7 +50,8 @@ fn append<F: Files>(group: &mut BenchmarkGroup<'_, WallTime>, files: F, batch: u
                     log.trimmed = log.last.index.0;
                     wal.trim(log.last.index).expect("the disk has space");
                 }
-                // A member's log thread also calls this between appends, so it is not timed.
+                // Not timed, because a member's log thread calls this after it has reported an
+                // append.
                 wal.prepare().expect("the disk has space");
             }
             spent

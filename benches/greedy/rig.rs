@@ -252,8 +252,8 @@ impl Rig {
         })
     }
 
-    /// Starts a bystander that puts the key `/bystander/0` (v2) or `polite/0` (v3) at each member
-    /// every 10 ms.
+    /// Starts a bystander that puts the key `/bystander/0` (v2) or `polite/0` (v3), with one client
+    /// for each member. The clients share a rate of 100 puts a second for each member.
     pub(crate) fn light_bystander(&self, api: Api) -> Load {
         let urls = self.ports.iter().map(|port| port.url("")).collect();
         let prefix = if api == Api::V2 {

@@ -123,7 +123,6 @@ impl Backup {
         }
     }
 
-    /// Waits until the backup's metric `name` is at least `least`.
     fn wait_for(&self, name: &str, least: f64) -> io::Result<()> {
         let is_reached = || self.metric(name).ok().filter(|&value| value >= least);
         let wait = Wait::up_to(Duration::from_secs(60)).every(SCRAPE_INTERVAL);

@@ -130,7 +130,6 @@ impl Contender {
         }))
     }
 
-    /// Prints `sample`, and returns it.
     pub(crate) fn logged(&self, sample: Sample) -> Sample {
         let figures = [
             Metric::Rate,

@@ -16,7 +16,7 @@ use quorate_core_testing::{Disk, bootstrap_record};
 /// Keys in one directory.
 pub const DIRECTORY_KEYS: usize = 1000;
 
-/// How much watch history a store keeps in memory after a checkpoint.
+/// How much history that is already on disk these stores keep in memory after a checkpoint.
 pub const HOT_HISTORY_BYTES: usize = 1 << 20;
 
 /// The path of key number `key`: `/bench/<directory>/<key>`.

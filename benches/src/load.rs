@@ -56,7 +56,6 @@ pub struct Load {
     is_stopped: SetOnDrop,
 }
 
-/// Sets a shared flag when it is dropped.
 #[derive(Debug, Default)]
 struct SetOnDrop(Arc<AtomicBool>);
 

@@ -47,8 +47,8 @@ pub(crate) async fn confirm_save(options: &Options) {
     join_all(urls.iter().map(|url| client.send_to(url, request.clone()))).await;
 }
 
-/// Returns options whose clients refuse responses from any cluster but the first that responds.
-/// Fails if the given endpoints already serve two clusters.
+/// Returns options that pin their clients to the first cluster that responds. `send_to`, `begin_at`
+/// and `stream` skip that check. Fails if the given endpoints already serve two clusters.
 pub(crate) async fn pin_cluster(options: &Options) -> Result<Options> {
     let pin = ClusterPin::default();
     let has_several = options

@@ -116,7 +116,6 @@ pub(crate) fn print(finding: &Finding) {
     }
 }
 
-/// Describes the timelines (unbroken histories of a cluster) in a continuous backup.
 async fn list(location: &Location, wanted: Option<String>) -> Result<Vec<Timeline>> {
     let archive = archive::Archive::open(location)?;
     let describe = move |archive: &archive::Archive| {

@@ -39,8 +39,8 @@ pub(crate) enum Selection {
     #[default]
     None,
     V2,
-    /// `ETCDCTL_API=3`. quoratectl 0.1.0 ignored this variable for most commands. To keep scripts
-    /// for that version working, some commands stay with v2 under it, unlike under `--api v3`.
+    /// `ETCDCTL_API=3`, or the default of a drop-in for etcd's tools. quoratectl 0.1.0 ignored the
+    /// variable for most commands, so for its scripts some stay with v2, unlike under `--api v3`.
     V3ByVariable,
     V3ByFlag,
 }

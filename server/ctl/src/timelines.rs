@@ -2,9 +2,8 @@
 //!
 //! A timeline is one unbroken history of a cluster. A restore or a loss of data starts a new one.
 //!
-//! A timeline has a *setback* if it does not continue an earlier one, so that the cluster lacks
-//! writes that the earlier timeline holds. A *span* is a stretch of a timeline that can be
-//! restored.
+//! A timeline has a *setback* if it lacks writes of an earlier one, because the cluster restarted
+//! empty or from older disks. A *span* is a stretch of a timeline that can be restored.
 
 use std::time::Duration;
 
@@ -88,7 +87,7 @@ async fn report_loss(
 struct Comparison {
     /// The current timeline and all timelines, when they were last compared.
     inputs: Option<(archive::Timeline, Vec<archive::Timeline>)>,
-    /// The name of an earlier timeline that the current one does not continue.
+    /// The name of an earlier timeline with writes that the current one lacks.
     lost: Option<String>,
 }
 

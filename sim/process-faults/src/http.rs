@@ -13,7 +13,8 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a cluster without faults may take to reach an expected state.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A response, or whether the request may have taken effect without one.
+/// A response, or its absence: a request that was `NotSent` had no effect, but one that was `Cut`
+/// may still take effect.
 pub(crate) type Outcome<T> = Result<T, NoResponse>;
 
 /// Sends `request` ("METHOD TARGET"). The response is the status and the JSON body, which is null

@@ -82,7 +82,6 @@ impl Workload {
         })
     }
 
-    /// Waits for `PROGRESS_WRITES` more successful writes.
     pub(crate) fn wait_for_progress(&self) -> Result<()> {
         let writes = || {
             let history = self.history();

@@ -17,7 +17,7 @@ use crate::output::{self, outln};
 struct Report {
     catalog: Catalog,
     problems: Vec<String>,
-    /// Set if this timeline does not continue an earlier one, as after a rollback or a data loss.
+    /// Set if this timeline lacks writes of an earlier one, as after a rollback or a data loss.
     setback: Option<Setback>,
     /// Whether `verify` could decrypt everything.
     is_replayed: bool,

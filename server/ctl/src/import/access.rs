@@ -121,8 +121,8 @@ impl AccessCheck {
         keys: impl IntoIterator<Item = &'a [u8]>,
     ) -> BTreeMap<Option<&str>, String> {
         let loses_certificates = self.source.needs_certificate && !self.target.needs_certificate;
-        // For each client and for reading and writing: its access in the target, and in the source
-        // both as that user and as a guest. A comparison is dropped once it has found an example.
+        // One comparison for each client's reads, and one for its writes: its access in the target,
+        // and in the source as that user and as a guest. A comparison ends at its first example.
         let mut comparisons = Vec::new();
         for user in self.users.iter().map(|name| Some(&**name)).chain([None]) {
             for write in [false, true] {

@@ -192,7 +192,7 @@ impl Import {
         // `raise` is the value to which the target's v2 index must be raised, if any.
         let (plan, raise) = match target {
             Some(target) => self.plan(target, nodes, 0, |_| true).await?,
-            // Comparing `nodes` with itself gives an empty plan.
+            // Without a target, `nodes` is empty, and so is this plan.
             None => (Plan::new(nodes, nodes, false, 0), None),
         };
         let pruned = Some(subtree).filter(|_| self.prune && target.is_none());

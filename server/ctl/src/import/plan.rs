@@ -111,7 +111,6 @@ impl Plan {
         }
     }
 
-    /// Whether the plan deletes `path` or a directory above it.
     fn removes(&self, path: &Path) -> bool {
         self.deletes.contains(path)
             || path

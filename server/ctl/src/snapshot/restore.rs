@@ -109,7 +109,6 @@ impl Restore {
         // open.
         drop(spooled);
         let header = contents.header;
-        // The new cluster starts above every index that clients may have seen since the backup.
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),
             None => {
@@ -222,7 +221,7 @@ impl Restore {
         if let (None, Some(listed)) = (advertised, cluster.members.get(&self.name)) {
             cluster.peer_urls.clone_from(listed);
         }
-        // The "founders" are the initial members of the new cluster.
+        // Check the initial members ("founders") as the server would.
         cluster.check_founders().map_err(Error::new)?;
         Ok(Some(cluster.members))
     }

@@ -4,9 +4,8 @@
 //! again finishes an interrupted undo.
 //!
 //! A key's *target* is its earlier state, and a *step* is what the plan does with one key: a write,
-//! or a reason to skip it. All writes go through v3. Each key records which API wrote it last, and
-//! `auth enable` uses that record to decide whether v2 clients without credentials keep their
-//! access. Keys that v2 had written are therefore marked as v2's again afterwards (`v2_origin`).
+//! or a reason to skip it. All writes go through v3. If v2 had written every restored value, the
+//! keys are then marked as v2's again; `v2_origin` explains why `auth enable` needs that.
 
 mod directories;
 mod kubernetes;
@@ -128,7 +127,7 @@ impl Undo {
         for problem in &problems {
             errln!("Warning: {problem}");
         }
-        // Write, and then record which of the restored keys belong to v2.
+        // Write, and then mark the restored keys as v2's if that API had written them all.
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
             self.confirm()?;

@@ -64,7 +64,6 @@ pub(super) enum Expired {
     Permanent,
 }
 
-/// What an undo does with one key.
 #[derive(Debug)]
 pub(super) struct Step {
     pub(super) key: Bytes,

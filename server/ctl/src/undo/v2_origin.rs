@@ -1,4 +1,4 @@
-//! Marks restored keys as written by v2 again, if that API had written them.
+//! Marks restored keys as written by v2 again, if that API had written them all.
 //!
 //! An undo writes through v3, and each key records which API wrote it last. If `auth enable` finds
 //! keys that v3 wrote, it protects them by refusing *guests*, the v2 clients without credentials.

@@ -22,7 +22,6 @@ pub(crate) struct WatchStream<'a> {
     responses: Streaming<pb::WatchResponse>,
 }
 
-/// The result of one read from a watch stream.
 pub(crate) enum Update {
     /// The events, and the revision of the last one.
     Events(Vec<Event>, i64),

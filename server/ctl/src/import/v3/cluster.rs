@@ -1,7 +1,7 @@
 //! The source or the target of an import: a v3 client that waits longer, and counts outages.
 //!
-//! An *outage* is any failure of a member or its connection. During one, the source could have been
-//! restored from a snapshot, so `--follow` compares all keys again whenever the count has risen.
+//! An *outage* is a failure of a member or its connection. During one, the source could have been
+//! restored from a snapshot, so `--follow` compares all keys again when the source's count rises.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -407,7 +407,7 @@ impl<'a> Mirror<'a> {
     }
 
     /// Whether a client of the source must have made one of the changes: a put, or the deletion of
-    /// a key that has no lease (ID 0) or whose lease is still running. Other deletions are lease
+    /// a key that has no lease (ID 0) or whose lease is still running. Other deletions may be lease
     /// expiries, which continue after the writers have stopped and must not delay the cutover.
     async fn are_from_clients(&self, changes: &Changes) -> Result<bool> {
         let copies = changes.keys().filter_map(|key| self.keys.get(&**key));
@@ -463,7 +463,7 @@ impl<'a> Mirror<'a> {
         }
     }
 
-    /// The record for `keys` of a key that came from the source.
+    /// The record for `keys`. It starts as confirmed, which `audit` corrects for the target's keys.
     fn copy_of(&self, kv: &pb::KeyValue) -> Copied {
         let fields = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);
         Copied {

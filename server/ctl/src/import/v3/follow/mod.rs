@@ -366,7 +366,7 @@ impl Follower<'_> {
         self.mirror.needs_resync |= Ok(source.count) != copied;
         self.mirror.needs_audit |= Ok(target.count) != copied;
         // The source may have advanced during the count. Apply those events too, to learn whether
-        // they are writes by clients, which fail this attempt, or only expired leases.
+        // they are writes by clients, which fail this attempt, or only ended leases.
         self.apply_until(source.header.unwrap_or_default().revision)
             .await?;
         self.mirror.check_target().await?;

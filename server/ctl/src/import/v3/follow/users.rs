@@ -285,8 +285,7 @@ impl<'a> Users<'a> {
             };
             call(target, request).await?;
         }
-        // Authentication can be enabled only if the user root has the root role, so always grant
-        // it.
+        // Enabling authentication needs the user root to have the root role, so grant it then.
         let implied = (name == Auth::ROOT && auth.is_enabled()).then(|| name.to_owned());
         for role in user.roles.iter().flatten().chain(&implied) {
             if role == Auth::ROOT || auth.roles().contains_key(role) {
