@@ -171,8 +171,8 @@ impl Parameters {
         &mut self.dials
     }
 
-    /// Checks as often as possible that the members' disks would survive a power cut. Normally,
-    /// that check runs only at random intervals.
+    /// Checks as often as possible that the members' disks would survive a power cut, and that
+    /// their whole stores match the model. Normally, those checks run only at intervals.
     pub(crate) const fn check_power_cuts_constantly(&mut self) {
         self.fork_every = 0;
     }

@@ -2,8 +2,8 @@
 //! restrictions of each fault that is over (property B11 in `docs/simulation.md`).
 //!
 //! `Replica::holdings` reports the resources that a member holds. A member is *throttled* while it
-//! refuses new data because its checkpoint is too far behind, and *under pressure* while its next
-//! writes may not fit on its disk. The *quorum is full* if no quorum has disk space for a write.
+//! refuses new data because too many entries are unapplied or await a checkpoint, and *under
+//! pressure* while its next writes may not fit on its disk.
 
 use quorate_core::Replica;
 

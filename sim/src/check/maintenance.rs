@@ -215,8 +215,8 @@ impl Maintenance {
         let (limit, interval) = (2 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
         let is_late = match self.failed_at {
             Some(failed_at) => {
-                // The retry is due within 2 s, doubled for each further failure up to 64 s, but the
-                // checker always allows `RETRY_DELAY_MAX`.
+                // Allow 2 s for the retry, doubled for each further failure up to 64 s, and at
+                // least `RETRY_DELAY_MAX`.
                 let doublings = (self.failures - 1).min(DOUBLINGS_MAX);
                 has_exceeded(
                     failed_at,

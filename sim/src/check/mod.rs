@@ -546,7 +546,7 @@ impl Checks {
             _ => {}
         }
         record.decisions.on_input(input);
-        // Any other input may end a write, and so free its quota before the response is seen.
+        // Any input but `SetPolicy` may end a write, and so free its quota before the response.
         record.quota.is_exact &= matches!(input, Input::SetPolicy(_));
     }
 

@@ -120,7 +120,6 @@ impl Checks {
     fn track_log_indexes(&mut self, step: &Step<'_>) -> Verdict {
         let (replica, record) = (step.replica, &mut self.records[step.node_index]);
         let (raft, applied) = (replica.raft(), replica.store().applied().index);
-        // Nothing needs checking unless one of the indexes has moved.
         let log = (raft.log_start().index, raft.committed(), raft.last().index);
         if log == (record.log_start, record.committed, record.last_index)
             && applied == record.applied
@@ -181,8 +180,8 @@ impl Checks {
 }
 
 /// The replica as it will be once it has worked off its *backlog*: the removals that it has
-/// applied, but not yet recorded in its watch history. Each `Input::Deadline` makes a copy of the
-/// replica do part of that work. It is given local time zero, so that no timer fires.
+/// applied, but not yet recorded in its watch history. A copy of the replica does that work, one
+/// part per `Input::Deadline`, at local time zero so that no timer fires.
 pub(crate) fn without_backlog(replica: &Replica) -> Cow<'_, Replica> {
     let mut replica = Cow::Borrowed(replica);
     while replica.store().has_backlog() && !replica.store().is_mid_entry() {

@@ -123,10 +123,9 @@ pub fn check_forward_queue(
     })
 }
 
-/// Whether a member with these `queues` may refuse a write of size `bytes` as busy.
-#[must_use]
 /// Whether a member with these `queues` may refuse a write of size `bytes` as busy. A write that is
 /// alone in a queue is never too large for it.
+#[must_use]
 pub fn may_refuse(queues: &Queues, bytes: usize, config: &Config) -> bool {
     let is_over = |others: usize| others > 0 && others + bytes > config.uncommitted_bytes_max;
     // A member may set aside a quarter of its queue, so it may refuse at three quarters.

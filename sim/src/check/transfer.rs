@@ -19,7 +19,6 @@ pub(crate) fn check_verification(
     store: &Store,
     sum_of: impl Fn(SliceId) -> Option<SliceSum>,
 ) -> Verdict {
-    // Copies of the header with a wrong hash, term or index.
     let mut altered = vec![header.clone(); 3];
     altered[0].hash ^= 1;
     altered[1].last.term.0 += 1;

@@ -35,7 +35,7 @@ pub const fn coarsest_resolution(intensities: &Intensities) -> Duration {
 }
 
 /// The monotonic clock of one node. It has a new origin after each restart, since core must not
-/// depend on the origin. Core never sees a wall clock, so none is simulated.
+/// depend on the origin. Core never sees a wall clock.
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// The true time at which the current rate takes effect. The clock is frozen until then.

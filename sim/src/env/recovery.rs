@@ -49,7 +49,9 @@ pub struct Log {
 
 /// Recovers a disk as a starting member does, repairing what it can. `is_corrupted` says whether an
 /// injected fault has corrupted its log; if not, any corruption is a bug, and fails the recovery.
-/// `seed` is passed on to the recovered member.
+///
+/// # Errors
+/// Fails if the disk is full or unrecoverable.
 pub fn recover(
     bootstrap: &BootstrapRecord,
     node: NodeId,

@@ -78,7 +78,7 @@ pub struct Mix {
 
 impl Mix {
     /// The mix of one run: a random half of the kinds is off. `timeout_max` is the longest election
-    /// timeout, which is the unit for TTLs.
+    /// timeout, to which the longest TTL is proportional.
     #[must_use]
     pub fn new(profile: Profile, timeout_max: Duration, draw: &mut Draw) -> Self {
         let mut weights = Kind::ALL.map(|(_, weight)| {

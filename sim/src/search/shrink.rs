@@ -46,7 +46,7 @@ pub struct Shrink {
     end: Instant,
 }
 
-/// The `parts` with which `remove_ranges` goes on to pieces of one item.
+/// As the `parts` of `remove_ranges`, makes it halve its pieces down to one item.
 const DOWN_TO_SINGLE_ITEMS: usize = usize::MAX;
 
 /// Smaller plans that may be tried.
@@ -149,7 +149,6 @@ impl Shrink {
     fn find_shorter_run(&mut self) {
         let options = self.plan.options();
         let length = self.plan.operations.len();
-        // Try 1/32 of the operations first, then 1/8, then half.
         for part in [32, 8, 2] {
             let candidates = (1..=SHORTER_RUNS_PER_LENGTH).map(|n| {
                 let mut shorter = options.clone();
@@ -314,7 +313,6 @@ impl Shrink {
                 // The high 32 bits identify the counter, and the low 32 bits are its value.
                 let counter_kind = planned.fault.count >> 32 << 32;
                 let count = planned.fault.count - counter_kind;
-                // Try 0/16 to 15/16 of the value, and the value minus one.
                 let parts = (0..16).map(|part| count * part / 16);
                 let earlier: BTreeSet<u64> = parts.chain(count.checked_sub(1)).collect();
                 earlier

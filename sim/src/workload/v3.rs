@@ -96,7 +96,7 @@ pub(super) struct Generator<'a> {
     pub tag: String,
     /// The extra bytes of the first value, for a large request (K8).
     pub padding: usize,
-    /// Whether the run's history limits are so high that only a compaction drops old revisions.
+    /// Whether the run's history limits are so high that they never drop old revisions.
     pub keeps_history: bool,
     /// Whether the run has purge requests, which erase old values from disk.
     pub purges: bool,

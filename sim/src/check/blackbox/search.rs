@@ -231,7 +231,6 @@ impl<'a> Search<'a> {
             dead_end: DeadEnd::default(),
             ops,
         };
-        // Link the required operations into the list, in order of invocation.
         for op in (0..count).filter(|&op| search.ops[op].is_required) {
             let previous = search.previous[count];
             search.next[previous] = op;

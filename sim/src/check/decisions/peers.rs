@@ -36,10 +36,9 @@ pub(super) struct Arrival {
     pub true_time: Time,
 }
 
-/// A series of prompt acknowledgements of the leader's whole log.
-#[derive(Clone, Copy, Debug)]
 /// The first and last arrival in a series of acknowledgements of the leader's whole log, each
 /// within half an election timeout of the one before.
+#[derive(Clone, Copy, Debug)]
 struct CaughtUp {
     first: Instant,
     last: Instant,

@@ -1,5 +1,6 @@
-//! The reference model: a simple, slow store that shares no code with the real one. It applies
-//! every committed entry, and the checkers compare members with it.
+//! The reference model: a simple, slow store that is independent of the real one, apart from the
+//! row encoding that sizes cached responses. It applies every committed entry, and the checkers
+//! compare members with it.
 //!
 //! It keeps every version of every path, so a response can be checked at any past index.
 //!
@@ -189,7 +190,6 @@ impl Model {
                 None
             }
             Payload::Renew { since } => {
-                // Restart the v2 TTLs, then the v3 leases, that were granted at or after `since`.
                 self.renew(*since);
                 self.restart_leases(*since);
                 None

@@ -14,8 +14,7 @@ use serde::Serialize;
 
 use super::{Change, CommandResult, Node, V3Response, returns_keys};
 
-/// The size of the row that caches `result` to `request`. `at` and `stamp` are the index and
-/// the timestamp of the log entry,
+/// The size of the row that caches `result` to `request`. `at` and `stamp` identify the log entry,
 /// `v2_index` is the v2 index after it, and `change` is the response's event, if any.
 #[must_use]
 pub(super) fn row_size(

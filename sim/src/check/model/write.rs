@@ -62,7 +62,6 @@ impl Model {
                     GuardedWrite::Delete(delete) => self.delete(delete),
                 }),
         };
-        // Note whether a v2 write has made a v3 revision.
         if matches!(result, Ok(CommandResult::Changed(_)))
             && self.v3.revision > self.v3.revision_at(self.applied())
         {
@@ -71,7 +70,6 @@ impl Model {
         self.stats_mut().add(&command.operation, result.is_err());
         let result =
             result.unwrap_or_else(|refusal| CommandResult::Refused(refusal, self.revision()));
-        // Cache the response for retries.
         if let Some(request) = &command.client {
             let change = match result {
                 CommandResult::Changed(index) => self.changes.get(to_usize(index - 1)),

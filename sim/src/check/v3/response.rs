@@ -68,7 +68,6 @@ impl Checks {
             response_revision == revision && (reply == expected || is_allowed_error)
         });
 
-        // Record test coverage.
         let marks = &mut self.model.marks;
         marks.add_if(revision == 0, CoverageMark::NotCapable);
         marks.add_if(is_retry && reply.is_ok(), CoverageMark::Replayed);

@@ -4,8 +4,7 @@
 //! A *seal* is a small record in a separate file, with which an idle WAL notes where it ends.
 //! Without a seal, a corrupt last record looks like a write that a crash interrupted.
 //!
-//! The faults are limited to those that a member can detect and recover from. Writes are numbered
-//! in order across all files of a disk, so a seal covers a record if its write number is higher.
+//! Writes are numbered across all files, so a seal covers the records with lower write numbers.
 
 use std::collections::BTreeSet;
 

@@ -49,8 +49,7 @@ pub(super) struct Member {
 #[derive(Clone, Debug, Default)]
 struct Disk {
     hard_state: HardState,
-    /// The installed snapshot, if any. It is the only stored state, since a search has no
-    /// checkpoints.
+    /// The installed snapshot, if any. A search has no checkpoints, so no other store is on disk.
     tables: Option<Rc<Store>>,
     entries: Vec<Entry>,
     /// The sequence number of the last durable write.

@@ -297,8 +297,9 @@ impl Search {
     }
 
     /// The inbox that remains after `event`. `member` is the member's new state. A delivered
-    /// message normally stays, so that it can arrive again. Proposals and requests that start a
-    /// read round are consumed, because each copy would create new states.
+    /// message normally stays, so that it can arrive again. A proposal is consumed, because each
+    /// copy would create new states. So is a request that starts a read round, if the search begins
+    /// with a leader.
     fn inbox_after(&mut self, state: &State, node_index: usize, event: Event, member: u32) -> u32 {
         let consumed = match event.kind {
             EventKind::Deliver(message) => Some(message).filter(|&message| {
