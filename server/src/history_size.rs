@@ -5,7 +5,7 @@
 //!
 //! *History* is the record of past changes, which serves watches and reads at old revisions. Each
 //! member publishes its attributes (name and client URLs) when it first starts, so `view.members`
-//! is empty only in a new cluster.
+//! is empty in a new cluster.
 
 use quorate_core::RequestError;
 use quorate_core::store::Settings;

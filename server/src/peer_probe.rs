@@ -2,7 +2,8 @@
 //!
 //! A member without a leader normally sends its clients to other members. That is pointless if so
 //! many peers are down that no majority can exist elsewhere. Peers talk over QUIC, where a dead
-//! process looks like a partition, but a refused TCP connection proves that it is down.
+//! process looks like a partition, so a peer counts as down if all its URLs refuse a TCP
+//! connection.
 
 use std::io::ErrorKind;
 use std::time::Duration;

@@ -229,7 +229,6 @@ impl Server {
             }
         }
 
-        // Start the member, and then write the files that belong in its data directory.
         let mut extended = extended_options(&options);
         if extended.force_new_cluster
             && let Some(pod) = &pod
@@ -258,7 +257,6 @@ impl Server {
         }
         router.set_starting_member(node.clone());
 
-        // Wait until the member is ready or the wait times out, and then serve all requests.
         let ready = spawn_startup_tasks(&node, &options);
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.

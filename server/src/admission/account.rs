@@ -3,9 +3,8 @@
 //!
 //! The *budget* is the memory that all clients together may hold, and a [`Charge`] reserves bytes
 //! in it for one account. *Core* is the state machine in `quorate_core` that grants, queues or
-//! refuses charges, and picks the clients to evict. A *guest* is a connection without a login, and
-//! is evicted first. *Rates* and *quotas* are the operator's rules. The parent module has the
-//! overview.
+//! refuses charges, and picks the clients to evict. A *guest* is a connection without a login.
+//! *Rates* and *quotas* are the operator's rules. The parent module has the overview.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -101,7 +100,7 @@ pub(crate) struct Waiter {
 
 /// Why a wait has ended without its charge.
 enum NoCharge {
-    /// The charge can never fit, or waiting would itself exceed the budget.
+    /// The charge is unlikely to be granted, or waiting would itself exceed the budget.
     NotQueued,
     /// Core has removed the charge from its queue.
     Revoked,
@@ -309,7 +308,7 @@ impl Account {
     pub(crate) async fn wait_for(&self, bytes: usize) -> Charge {
         let kind = ChargeKind::Brief;
         // Add a quarter for the pieces in which the message is sent. Cap the result at 1/32 of the
-        // budget, because core grants that much even while memory is scarce.
+        // budget, because core lets such a charge use more of the budget than a larger one.
         let bytes = (bytes / 4 * 5).min(self.0.budget.total() / 32);
         loop {
             if let Some(charge) = self.try_reserve(kind, bytes) {
@@ -522,8 +521,8 @@ impl Charge {
         }
     }
 
-    /// Like [`Self::resize`], for a buffer that the client fills. If the growth takes guests beyond
-    /// their share of the budget, a large guest connection is closed at once.
+    /// Like [`Self::resize`], for a buffer that the client fills. If this connection is a large
+    /// guest, and guests exceed their share of the budget, growth closes it at once.
     pub(crate) fn resize_input(&mut self, bytes: usize) {
         let Some(more @ 1..) = bytes.checked_sub(self.bytes) else {
             return self.resize(bytes);

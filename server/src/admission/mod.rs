@@ -23,9 +23,10 @@
 //! | 7 | `Pending` | The member's own queues, in core | The request is refused |
 //! | | `Backstop` | The measured memory of the process | Suspects are closed |
 //!
-//! - A request waits in a fair order until its deadline. It is refused sooner only if waiting would
-//!   exceed the budget.
-//! - Clients are evicted only while memory is scarce, and first those that make no progress.
+//! - A request waits in a fair order until its deadline. It is refused sooner if waiting would
+//!   exceed the budget, or if its charge is unlikely to be granted.
+//! - Clients are evicted only while memory or connections are scarce. Guests and clients that make
+//!   no progress go before the others.
 //! - A stream is ended rather than its connection, and an idle connection gets GOAWAY.
 //! - Each refusal and eviction is counted and logged with its limit and client, and the client gets
 //!   the limit's name in `LIMIT_HEADER`.

@@ -25,7 +25,8 @@ use super::report::Limit;
 use crate::usage::RuleUse;
 
 /// The requests that wait for a rate hold at most an eighth of the client memory budget. That is
-/// half of the quarter that uploads share, and far below the use at which clients are evicted.
+/// half of what uploads may hold before they take turns, and far below the use at which clients are
+/// evicted.
 const WAITING_DIVISOR: usize = 8;
 
 /// The memory of a waiting request, without its keys and values.

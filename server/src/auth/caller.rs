@@ -53,8 +53,8 @@ pub(crate) enum AuthError {
 impl Caller {
     /// Reads the credentials of a new request, which counts as a use of its token.
     ///
-    /// The token's expiry is checked only here and in [`Self::renew`]. Permission checks disregard
-    /// it, so that an open watch outlives its token.
+    /// The token's expiry is checked here, in [`Self::finish`] and in [`Self::renew`]. Permission
+    /// checks disregard it, so that an open watch outlives its token.
     pub(crate) fn new(
         head: &Parts,
         address: Option<IpAddr>,

@@ -238,7 +238,7 @@ impl Discovery {
     ) -> Result<BTreeMap<String, Vec<String>>, BootstrapError> {
         let mut registrations = self.read().await?;
         let own = Entry::parse(&self.url, &candidate.id, &candidate.value(), 0)?.members;
-        // If this name and these URLs are registered under another disk ID, adopt that ID.
+        // Where that is safe, take over the ID of an earlier registration of this name and URLs.
         let mut candidate = candidate.clone();
         if self.can_resume(&registrations)
             && registrations.members_of(&candidate.id).is_none()

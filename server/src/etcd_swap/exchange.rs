@@ -212,7 +212,6 @@ impl Exchange<'_> {
             return Ok(());
         };
         let origin = self.describe(copy.origin);
-        // Ignore a transfer from a member that holds another copy than the wanted one.
         let transfer = transfer.filter(|transfer| {
             let status = serde_json::from_str::<Status>(transfer.status());
             status.is_ok_and(|status| status.holds.copy == copy)

@@ -36,7 +36,8 @@ const DRAIN_MAX: usize = 64 << 20;
 const DISCARD_BYTES_MAX: usize = 256 << 10;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A larger body is charged as an upload. Uploads share a quarter of the client memory budget.
+/// A larger body is charged as an upload. Once uploads hold a quarter of the client memory budget,
+/// further ones take turns.
 const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
 
 /// Beyond this size, a body of unknown length is charged in steps of `STEP_BYTES`. With small

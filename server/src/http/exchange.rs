@@ -9,7 +9,7 @@
 //! The *account* is the request's entry in the budget, and a *charge* reserves bytes for it. `core`
 //! in the closures is the budget's state machine. It is told when the server starts to wait for the
 //! client (`await_client`) and when the client reads or sends (`record_progress`), because it
-//! evicts stalled clients first. *Multiplexed* means HTTP/2 or HTTP/3.
+//! prefers to evict stalled clients. *Multiplexed* means HTTP/2 or HTTP/3.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -37,9 +37,9 @@ const COVERED_BYTES_MAX: usize = 4 << 10;
 /// The memory overhead of a chunk that is queued in its connection.
 const CHUNK_OVERHEAD_BYTES: usize = 512;
 
-/// A larger chunk of a multiplexed response is copied out in pieces of `PIECE_BYTES`. The transport
-/// asks for each piece, which shows that the client still reads. It also holds only copies, so an
-/// eviction frees the chunk.
+/// A larger chunk of a multiplexed response is sent in pieces of `PIECE_BYTES`. The transport asks
+/// for each piece, which shows that the client still reads. Unless v2 watches share the chunk, the
+/// pieces are copies, so that an eviction frees it.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 const PIECE_BYTES: usize = 32 << 10;
 

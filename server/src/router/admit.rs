@@ -2,8 +2,8 @@
 //! it if that takes too long. This covers all requests of a proxy, and all of a member except v3
 //! calls, which `v3::dispatch` admits.
 //!
-//! A connection is a *guest*, and is evicted first when memory is scarce, until one of its requests
-//! has an *owner*: a user or client that it counts against. `Account::trust` records that.
+//! A connection is a *guest*, which gets less memory and is evicted sooner, until one of its
+//! requests has an *owner*: a user or client that it counts against. `Account::trust` records that.
 
 use http::Method;
 use http::request::Parts;

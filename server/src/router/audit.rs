@@ -1,7 +1,7 @@
 //! Describes the requests of the v2 API and the `/admin` routes for the security log.
 //!
-//! A request gets a `PendingRecord` before it runs. `admit` refuses it if the audit log is stalled,
-//! `finish` notes the response, and dropping the record writes it.
+//! A request gets a `PendingRecord` before it runs. `admit` refuses it if it needs a record and the
+//! audit log is stalled, `finish` notes the response, and dropping the record writes it.
 
 use std::net::SocketAddr;
 

@@ -64,7 +64,7 @@ pub struct Router {
     /// The metrics ports have their own budget, so that other clients cannot make a probe fail.
     metrics_budget: Arc<Budget>,
     /// Encodes `/metrics` for the metrics ports. It is separate from that of the client ports, so
-    /// that a scrape there cannot block the thread that also serves probes.
+    /// that a scrape here does not wait for one there.
     scraper: Scraper,
 }
 

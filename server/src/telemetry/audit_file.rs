@@ -4,9 +4,9 @@
 //! failed write is retried. Backpressure bounds the queue instead: while the queue is full or the
 //! file cannot be written, no new request that needs a record starts.
 //!
-//! *Optional* records, those of requests without an effect, are dropped when the queue is half
-//! full. A queued record is *charged*: it counts against its client's part of the client memory
-//! budget (see `crate::admission`).
+//! *Optional* records, such as those of logins and refused requests, are dropped when the queue is
+//! half full. A queued record is *charged*: it counts against its client's part of the client
+//! memory budget (see `crate::admission`).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};

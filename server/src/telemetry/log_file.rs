@@ -82,7 +82,6 @@ impl Write for LogFile {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         let identity = |file: &fs::Metadata| (file.dev(), file.ino());
         let mut metadata = self.file.metadata()?;
-        // Reopen the path if it no longer leads to the open file.
         if !fs::metadata(&self.path).is_ok_and(|it| identity(&it) == identity(&metadata)) {
             self.file = open(&self.path)?;
             metadata = self.file.metadata()?;

@@ -14,7 +14,7 @@ pub(crate) fn escape(name: &[u8]) -> String {
         }
     };
     for chunk in name.utf8_chunks() {
-        // `escape_debug` leaves exactly the printable characters alone, apart from quotes.
+        // `escape_debug` changes unprintable and combining characters, and also quotes.
         for character in chunk.valid().chars() {
             if character == '\\' {
                 text.push_str(r"\\");

@@ -1,10 +1,10 @@
-//! A [`Trace`] collects the client, keys and timings of one request, for `top` and the log of slow
-//! requests. Its counts move to the member's [`Activity`] when the request ends, and periodically
-//! while a stream is open.
+//! A [`Trace`] collects the client, keys and timings of one request, for `quoratectl top` and the
+//! log of slow requests. Its counts move to the member's [`Activity`] when the request ends, and
+//! periodically while a stream is open.
 //!
-//! `top` is `quoratectl top`. [`Activity`] keeps its *tables*, which have a *row* of counts for
-//! each of the busiest clients, prefixes and methods. A *limit* is one of those in
-//! `crate::admission`, such as the client memory budget or a rate.
+//! [`Activity`] keeps its *tables*, which have a *row* of counts for each of the busiest clients,
+//! prefixes and methods. A *limit* is one of those in `crate::admission`, such as the client memory
+//! budget or a rate.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -340,7 +340,6 @@ impl EventSource for WatchStream {
                 if let Some(account) = &self.account {
                     account.trace(|trace| trace.counts.events += 1);
                 }
-                // A long poll ends with its first event.
                 let finished = if self.form == Form::Poll {
                     self.watching.take()
                 } else {

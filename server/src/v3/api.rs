@@ -49,7 +49,6 @@ pub(crate) struct Api {
     pub(super) availability: watch::Sender<Availability>,
     /// Limits the threads of [`Self::offload`], and shares them fairly between clients.
     workers: FairSemaphore,
-    /// One permit for each of [`SNAPSHOTS_MAX`].
     pub(super) snapshots: Arc<Semaphore>,
 }
 

@@ -5,7 +5,7 @@
 //!
 //! Each call has an *account* in the memory budget that all clients share (see `crate::admission`).
 //! Its *owner* is the user or address that it counts against. A connection without a known owner is
-//! a *guest*, and is evicted first when memory is scarce.
+//! a *guest*, which gets less memory and is evicted sooner.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

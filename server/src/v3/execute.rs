@@ -1,6 +1,6 @@
 //! Validates and authorizes a request, and submits it to the member.
 //!
-//! On its way, a request may wait at these limits of `crate::admission`:
+//! On its way, a request passes these limits of `crate::admission`:
 //! - The operator's *rules*: *rates* of calls and bytes, and *quotas* of bytes and keys under a
 //!   prefix.
 //! - The *write window*, which bounds the puts and deletes in flight from transactions with several

@@ -5,8 +5,8 @@
 //! clientv3 sends each call to the next endpoint in turn. It retries reads and streams on code 14
 //! (`Unavailable`). It retries a write only if the error text is one with which gRPC reports that
 //! it never sent the call. Go clients therefore get such a text (`NOT_SENT`) for every call that
-//! had no effect here. Other clients stay with one connection. They get GOAWAY, and when they
-//! reconnect, [`HANDSHAKE_DELAY`] makes another member accept them first.
+//! had no effect here. Clients that stay with one connection are moved by GOAWAY: when they
+//! reconnect, [`HANDSHAKE_DELAY`] lets another member accept them first.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Checks who may read and write without credentials.
 //!
 //! A *guest* is a v2 client without credentials. While authentication is on, it has the permissions
-//! of the role `guest`. The `Survey` holds the status that each member reported.
+//! of the role `guest`.
 
 use super::finding::{Advice, Finding};
 use super::survey::Survey;

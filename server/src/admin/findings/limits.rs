@@ -9,7 +9,6 @@ use crate::usage::RuleUse;
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let statuses = survey.running().map(|(_, status)| status);
-    // The rules come from the most up-to-date member that reports any.
     let newest = statuses.max_by_key(|it| (!it.limits.is_empty(), it.applied));
     let rules = newest.iter().flat_map(|status| &status.limits);
     let mut findings = Vec::from_iter(rules.clone().filter_map(nearly_full));

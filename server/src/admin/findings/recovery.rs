@@ -183,8 +183,8 @@ fn lost_data(
 }
 
 /// Finds writes that are in the backup of the old cluster, but that a forced recovery did not keep.
-/// Clients cannot notice the loss, because the recovery makes the revision jump ahead. It is only a
-/// warning, because the operator may have accepted the loss.
+/// The recovery makes the revision jump ahead, which hides the loss. It is only a warning, because
+/// the operator may have accepted the loss.
 fn abandoned_writes(survey: &Survey, timelines: &[Timeline]) -> Option<Finding> {
     let (cluster_id, kept) = survey
         .running()

@@ -150,7 +150,7 @@ impl Survey {
             Some(voters) => voters.iter().collect(),
         };
         let reports = self.reports.iter();
-        // A repairing member has lost synced entries, and does not count toward a quorum.
+        // A repairing member may have lost synced entries, and does not count toward a quorum.
         let may_vote = reports.filter(|report| match &report.state {
             State::Running { status, .. } => !status.repairing,
             State::Unsupported | State::NotQueried => true,
@@ -192,8 +192,8 @@ impl Report {
         metrics.as_deref().ok()
     }
 
-    /// Whether the member runs and has passed the linearizable read of `/readyz`: neither the check
-    /// `read` nor the check `member` is listed as failed.
+    /// Whether the member runs, and neither the check `read` (a linearizable read) nor the check
+    /// `member` of `/readyz` is listed as failed.
     fn has_read(&self) -> bool {
         matches!(&self.state, State::Running { not_ready, .. }
         if not_ready.as_ref().is_none_or(|checks| {

@@ -1,7 +1,7 @@
 //! The KV service.
 //!
-//! Larger results first wait for a *charge*, which reserves their memory in the budget that all
-//! clients share (see `crate::admission`). A result is encoded according to its size:
+//! A *charge* reserves the memory of a result in the budget that all clients share (see
+//! `crate::admission`). A result is encoded according to its size:
 //! - Up to `UNCHECKED_BYTES_MAX`: at once, without a charge.
 //! - Up to `INLINE_BYTES_MAX`: on this thread, once it has its charge.
 //! - Larger: by `respond_large`.
@@ -43,7 +43,6 @@ pub(crate) async fn run(call: &Call, request: pb::request_op::Request) -> Result
         is_write,
         charge,
     } = evaluate(call, request).await?;
-    // A result of up to `INLINE_BYTES_MAX` is encoded on this thread.
     if let Some(left) = subtract_size(INLINE_BYTES_MAX, &result) {
         let (format, length) = (call.format, INLINE_BYTES_MAX - left);
         if length <= UNCHECKED_BYTES_MAX {

@@ -4,10 +4,10 @@
 //! *client memory budget*, which all clients share (see `crate::admission`):
 //! - A *charge* is a number of bytes reserved in that budget, through the call's *account*.
 //! - A watch's *credit* is the bytes of events that the member may queue for it before the client
-//!   has read them. The stream's charge includes that credit.
+//!   has read them.
 //! - *Extra credit* is credit beyond the initial amount, which speeds up a busy watch. It is
-//!   granted only while much of the budget is free (`is_plentiful`), and a timer takes back what is
-//!   unused.
+//!   granted only while much of the budget is free (`is_plentiful`), counts toward the stream's
+//!   charge, and is taken back by a timer if it stays unused.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -65,7 +65,7 @@ struct Session {
     ticks: Ticks,
     /// Whether [`Self::poll_input`] last polled the requests, rather than the notifications.
     is_requests_turn: bool,
-    /// Reserves the memory of the watches and of their credit.
+    /// Reserves the memory of the watches, their extra credit and their queued responses.
     charge: Charge,
     /// The encoded messages of one response that are yet to be sent. There are several if it is
     /// fragmented.

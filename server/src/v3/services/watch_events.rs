@@ -46,7 +46,7 @@ pub(crate) fn encode(
         true => call.app().value_bytes_max,
         false => usize::MAX,
     };
-    // Measure the response with the flag set, so that every fragment stays within the limit.
+    // Measure the response with the flag set, because it counts toward the size of a fragment.
     response.fragment = true;
     let overhead = response.encoded_len();
     let mut rest = &events[..];
