@@ -238,7 +238,6 @@ impl Auth {
     }
 }
 
-/// Sets or, with `None`, removes the entry `name`. Returns its old value.
 fn replace<T>(rows: &mut BTreeMap<String, T>, name: &str, new: Option<T>) -> Option<T> {
     match new {
         Some(new) => rows.insert(name.into(), new),

@@ -29,8 +29,7 @@ use crate::protocol::Settings;
 use crate::time::ClusterTime;
 use crate::work;
 
-/// The store's budget per step (see `work`) counts units: one per row, plus one per this many bytes
-/// hashed.
+/// The backlog's budget per step counts units: one per row, plus one per this many bytes hashed.
 pub(super) const BYTES_PER_UNIT: usize = 2048;
 
 /// For each unit of work that an entry adds to a backlog, this many units must be done. A factor of
@@ -291,7 +290,7 @@ fn units(event: &Event) -> usize {
     1 + event.payload_bytes() / BYTES_PER_UNIT
 }
 
-/// The same cost in the finer units of `work`, which meter the whole step.
+/// The cost of recording `event` in the finer units of `work`, which meter the whole step.
 fn row_work(event: &Event) -> u64 {
     work::ROW + work::of_bytes(event.path.len() + event.payload_bytes())
 }

@@ -1,10 +1,10 @@
 //! The store's record of the cluster format and the membership.
 //!
 //! The *cluster format* is the version of what members store and send. Format 1 records only the
-//! *configuration*, which lists the voters. Later formats also record the *membership*, which
-//! describes every member. The format and the membership occupy one *system row*: an entry of the
-//! key table under a reserved name. It is absent in format 1. The `tracker` is told of each changed
-//! row, for the state hash and the next checkpoint.
+//! *configuration*, which lists voters and learners. Later formats also record the *membership*,
+//! which describes every member. The format and the membership occupy one *system row*: an entry of
+//! the key table under a reserved name. It is absent in format 1. The `tracker` is told of each
+//! changed row, for the state hash and the next checkpoint.
 
 use alloc::sync::Arc;
 use core::mem;

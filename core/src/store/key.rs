@@ -258,7 +258,6 @@ impl Keys {
             let count = count.min(ranks.len());
             tree.iter_from(ranks.end - count).take(count).peekable()
         });
-        // Merge the keys of the two trees.
         core::iter::from_fn(move || {
             let path = paths.next_if(|path| others.peek().is_none_or(|other| path.0 < other.0));
             path.or_else(|| others.next())

@@ -424,7 +424,6 @@ impl LoadedRows {
         }
         let broken = |description| inconsistent("history", description);
         store.history.check(v2_index).map_err(broken)?;
-        // The store must have v3 state exactly if its cluster format supports v3.
         let format_has_v3 = store.cluster_format() >= ClusterFormat::V3;
         if format_has_v3 != store.has_v3()
             || !store

@@ -222,7 +222,7 @@ impl Store {
     /// to get the space back, and the delete's events hold the deleted values.
     ///
     /// `quoratectl undo` can still use hidden history. So nothing is evicted if that history is
-    /// small, or if the compaction is a routine one by Kubernetes.
+    /// small, or if Kubernetes uses the store, because it compacts routinely.
     #[must_use]
     pub fn compacted_index(&self) -> V2Index {
         let last = self.history.last_index_through(self.v3_compacted());

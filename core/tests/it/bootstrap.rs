@@ -531,7 +531,7 @@ fn a_member_that_is_wiped_too_late_gets_an_error_and_the_others_initialize() {
     }
 }
 
-/// n1 must ignore the delayed message from n0's old disk, because it may already have confirmed a
+/// n1 must ignore the delayed message from n0's old disk, because n1 may already have confirmed a
 /// new record to the two wiped members.
 #[test]
 fn a_final_record_is_not_adopted_from_a_disk_that_has_been_replaced() {

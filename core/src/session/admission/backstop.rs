@@ -21,8 +21,8 @@ use crate::time::{Duration, Instant};
 /// Less stray input does not make a suspect.
 const STRAY_BYTES_MIN: usize = 1 << 10;
 
-/// Growth is attributed to the store, and raises [`Backstop::mark`], once no suspect has been
-/// closed for this long. Until then it may be closed suspects' memory that the allocator keeps.
+/// Growth is attributed to the store, and raises [`Backstop::mark`], once no connection has been
+/// closed for stray input for this long. The allocator keeps their memory for a while.
 const CALM_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]

@@ -9,9 +9,9 @@
 //!   that holds no more than that is *modest*.
 //! - A new connection has a *grace period*, during which it does not count as idle.
 //!
-//! Nothing is evicted unless a client waits, or the use has passed 13 sixteenths. A *search* lists
-//! all candidates, and takes them in the order of their [`Tier`]. A client that has a login and
-//! makes progress loses memory only in an *overdraft*, when the use exceeds the whole budget.
+//! Nothing is evicted for memory unless a client waits, guests hold over 11 sixteenths, or the use
+//! has passed 13. A *search* lists all candidates, and takes them in the order of their [`Tier`].
+//! It takes a trusted client that makes progress only in an *overdraft*: a use above the budget.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

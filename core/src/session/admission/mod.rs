@@ -4,8 +4,9 @@
 //! Each connection and each request has an *account*, and a *charge* adds bytes to one. Clients
 //! have no fixed shares. Instead, a charge may raise the total use only to the *level* of its kind,
 //! in sixteenths of the budget. A connection "holds little" (is *modest*) if it has at most 1/32 of
-//! the budget. A charge is *tiny* up to 96 KiB. An *upload* is a large request body, and a *probe*
-//! is a health check. The *driver* is the code that does the I/O and calls this module.
+//! the budget. A charge is *tiny* up to 96 KiB. An *upload* is a request body of more than a few
+//! KiB, and a *probe* is a health check. The *driver* is the code that does the I/O and calls this
+//! module.
 //!
 //! | Sixteenths | Charge |
 //! |---|---|
@@ -23,8 +24,8 @@
 //! Short-lived charges have the higher levels, so watches cannot starve the writes that feed them.
 //! For a long-lived stream, only the memory of *established* connections counts toward the level:
 //! those that have been granted a stream. The others can be evicted, so there is always memory for
-//! a probe or a login. *Guests*, the connections without a login, together hold at most eleven
-//! sixteenths.
+//! a probe or a login. *Guests* together hold at most eleven sixteenths. They are the connections
+//! without a login or, if authentication is off, without a request for data so far.
 //!
 //! A charge that does not fit waits, while [`eviction`] takes memory from clients that make no
 //! progress. Memory that is already allocated cannot wait, so the budget can be overdrawn.
@@ -574,7 +575,7 @@ impl<H: Clone, W> Admission<H, W> {
         true
     }
 
-    /// Whether the charge starts an upload, and so is subject to [`UPLOAD_TURN`].
+    /// Whether the charge starts an upload that is subject to [`UPLOAD_TURN`]. A guest's is not.
     fn needs_turn(&self, id: AccountId, kind: ChargeKind) -> bool {
         let is_new = self.accounts[id.0].upload_bytes == 0;
         kind == ChargeKind::Upload && is_new && !self.connection(id).is_guest
@@ -677,7 +678,6 @@ impl<H: Clone, W> Admission<H, W> {
         self.total / 32
     }
 
-    /// The first waiting charge of each lane.
     fn lane_heads(&self) -> impl Iterator<Item = QueuePlace> {
         core::iter::successors(self.queue.keys().next().copied(), |head| {
             // The last possible place in this lane. The entry after it is the next lane's head.

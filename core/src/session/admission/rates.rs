@@ -144,7 +144,7 @@ impl Demand {
         if is_root || put.is_some_and(|put| put.content == Content::Kept) {
             return Self::default();
         }
-        // A read or delete of the directory `/a` also counts for the prefix `/a/`.
+        // Any request but a put on the directory `/a` also counts for the prefix `/a/`.
         let is_directory_of = |prefix: &[u8]| prefix.strip_suffix(b"/") == Some(&**path);
         let bytes = command.map_or(path.len(), Command::weight);
         Self::new(auth, user, bytes, |prefix| {
@@ -271,7 +271,6 @@ impl<W> Rates<W> {
         // If no rule delays the request any more, `advance` admits it below.
         let first = self.slowest(now, &demand).unwrap_or(NO_RULE);
         if let Some(meter) = self.meters.get_mut(&first) {
-            // The memory of this rule's waiters and of all waiters, each with the new one.
             let (rule_memory, all_memory) = (meter.memory + memory, self.memory + memory);
             if meter.memory > 0 && rule_memory + all_memory > memory_max {
                 meter.counts.refused += 1;

@@ -202,7 +202,6 @@ impl Auth {
     }
 }
 
-/// Whether `grant` holds the rule for `subject`.
 fn is_for(grant: &Grant, subject: &Subject) -> bool {
     Rule::decode(grant).is_some_and(|rule| rule.subject == *subject)
 }

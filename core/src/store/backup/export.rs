@@ -84,7 +84,7 @@ impl Snapshot {
 
     fn key_record(&self, name: &Value, key: &Key) -> Record {
         let node = || self.backup_node(name, NodeRef::Key(key));
-        // The revision is 0 before cluster format 3, whose backups have no v3 fields.
+        // Before cluster format 3, the revision is 0 and a backup has no v3 fields.
         match self.v3_revision() {
             0 => Record::Key {
                 node: node(),

@@ -15,9 +15,9 @@ use crate::store::key::{Key, Keys};
 use crate::store::{Store, Value};
 use crate::time::Instant;
 
-/// Views may keep the store's size divided by this alive, if that exceeds the fixed limit. Listing
-/// a large store takes longer, so more writes happen meanwhile, and a list that loses its view has
-/// to undo every write since its first page.
+/// The views' memory limit rises to the store's size divided by this, if that is more. Listing a
+/// large store takes longer, so more writes happen meanwhile, and a list that loses its view has to
+/// undo every write since its first page.
 const STORE_SHARE_DIVISOR: u64 = 8;
 
 /// The keys of one range at one revision.

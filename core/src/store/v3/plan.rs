@@ -86,8 +86,7 @@ impl Planner {
         Some(())
     }
 
-    /// The result of the next comparison, which is evaluated unless an earlier call has finished
-    /// it.
+    /// The result of the next comparison, which an earlier call may have evaluated already.
     fn verdict(&mut self, compare: &Compare, keys: &Keys, budget: &mut usize) -> Option<bool> {
         if self.used == self.verdicts.len() {
             let verdict = self.evaluate(compare, keys, budget)?;

@@ -1,13 +1,10 @@
-//! Evaluates v3 ranges on a snapshot of the keys. For a past revision, it first undoes later
-//! events.
+//! Evaluates v3 ranges on a [`View`], which is a copy-on-write snapshot of the keys. For a past
+//! revision, it first undoes later events (*rows*) from history.
 //!
-//! Those events come in [`Segment`]s. A segment is either a closed history slice or a part of the
-//! open slice, and is *hot* if its events are in memory and *cold* if they are only on disk.
+//! Those events come in [`Segment`]s. History is divided into *slices*, and a segment is a closed
+//! slice or a part of the newest (*open*) one. It is *hot* in memory, or *cold* if only on disk.
 //! Loading one gives an [`Outline`]: its events, with a *locator* in place of each large value that
 //! is still on disk. A read fetches only the values that it returns or sorts by.
-//!
-//! History is divided into *slices* of consecutive events (*rows*), of which the newest is open. A
-//! [`View`] is a copy-on-write tree of the keys at one revision.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -251,7 +248,7 @@ pub(super) fn is_unchanged(keys: &Keys, range: &KeyRange, revision: V3Revision) 
             .is_some_and(|key| key.meta().mod_revision <= revision)
 }
 
-/// Checks that `revision` is in `floor..=current`, or is 0 or less and so selects the current one.
+/// Accepts `floor..=current`, and always the current revision, which 0 or less also selects.
 pub(super) fn check_revision(
     revision: V3Revision,
     floor: V3Revision,
@@ -279,8 +276,8 @@ impl Range {
         // One key beyond the limit shows whether there are `more`.
         let wanted = self.max_keys().saturating_add(1);
         let count = keys.count(&self.keys);
-        // Only the last `tail` keys of the range are visited: none for a count, the last `wanted`
-        // for a descending read that can stop at its limit, and otherwise all of them.
+        // Only the last `tail` keys of the range can be returned: none for a count, the last
+        // `wanted` for a descending read that can stop at its limit, and otherwise all of them.
         let tail = if self.count_only {
             0
         } else if self.descending && self.stops_early() {

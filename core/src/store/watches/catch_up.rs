@@ -133,7 +133,7 @@ impl Watches {
         }
         let index = self.indexes.of(slice.rows[0].id);
         if !index.is_worthwhile(slice.rows, store.thresholds.scans_per_index) {
-            // Count the rows that this scan visits without an index. Enough of them justify one.
+            // Count the rows that this scan may visit without an index. Enough of them justify one.
             index.wasted += rows
                 .len()
                 .min(self.scan_max)

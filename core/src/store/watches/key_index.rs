@@ -71,8 +71,7 @@ impl KeyIndex {
     }
 
     /// Selects the `rows` whose key is `first` or a later one that `is_within` accepts, in order.
-    /// Returns `None` if there are more than `limit`, in which case a plain scan finds enough
-    /// matches.
+    /// `None` if the index has more than `limit` matches, which can include rows before `rows`.
     pub(super) fn select(
         &self,
         rows: &[Arc<Event>],

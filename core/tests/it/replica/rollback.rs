@@ -7,8 +7,8 @@ use crate::harness::{Cluster, Completion};
 
 #[test]
 fn a_restored_leader_does_not_help_to_lose_a_write_that_a_connected_member_has() {
-    // The restored member notices its rollback only in cluster format 5, and only if it had time
-    // (`wait`) to report the write as synced.
+    // The restored member notices its rollback only from cluster format 5 on, and only if it had
+    // time (`wait`) to report the write as synced.
     for (format, wait, is_noticed) in [
         (ClusterFormat::V5, millis(200), true),
         (ClusterFormat::V5, millis(0), false),
