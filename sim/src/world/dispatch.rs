@@ -106,8 +106,7 @@ impl Simulation {
             }
             Event::Strike { fault, count } => self.inject(fault, count),
             Event::KillLeader { count } => self.kill_leader(count),
-            // A temporarily full disk has space again. In the heal phase, the scenarios control
-            // that.
+            // A full disk has space again, unless the heal phase has taken control of the disks.
             Event::Unfull { seat: node } => {
                 if self.heal.is_none() {
                     self.nodes[node].disk.borrow_mut().set_full(false);

@@ -4,9 +4,9 @@
 //! the reading of a node's own clock.
 //!
 //! To *poll* a replica is to take its outputs. A node's *incarnation* numbers its processes. The
-//! *roster* tracks the cluster's membership, and `heal` is set in the fault-free phase that ends a
-//! run. A message's `kind` is the network's code for its type. If `storages.are_used()`, members
-//! run the production storage code instead of a model of it. IDs such as M8 name faults in
+//! *roster* tracks the cluster's membership, and `heal` is set once the random faults have ended. A
+//! message's `kind` is the network's code for its type. If `storages.are_used()`, members run the
+//! production storage code instead of a model of it. IDs such as M8 name faults in
 //! `faults::catalog`.
 
 use std::time::Duration;

@@ -216,8 +216,8 @@ impl Simulation {
         }
     }
 
-    /// Crashes the node (P3) if it is still recovering from its disk or, before the final
-    /// fault-free (heal) phase, still under repair.
+    /// Crashes the node (P3) if it is still recovering from its disk or, while random faults are
+    /// injected, still under repair.
     pub(super) fn on_crash_in_recovery(&mut self, node_index: usize, incarnation: u64) {
         if self.nodes[node_index].incarnation != incarnation {
             return;

@@ -149,7 +149,7 @@ pub(crate) struct Simulation {
     /// Set once the fault phase has ended, except while the heal phase itself takes a step.
     heal: Option<Heal>,
 
-    // The observers, which cannot change the run.
+    // The observers. A run must be the same whether they are on or off.
     pub(crate) checks: Checks,
     pub(crate) observations: Observations,
     watchdog: Watchdog,

@@ -1,8 +1,8 @@
 //! Stores and verifies received snapshots.
 //!
-//! A snapshot holds rows, which replace the checkpoint *tables* in an atomic *switch*, and slices.
-//! A *slice* is an immutable file that holds a part of the event history. An *evicted* slice was
-//! dropped to free disk space.
+//! A snapshot holds rows, which replace the checkpoint *tables* atomically, and slices. A *slice*
+//! is an immutable file that holds a part of the event history. An *evicted* slice was dropped to
+//! free disk space.
 //!
 //! This is the model for runs without the production storage code; `storage/snapshots.rs` serves
 //! the others. `number` identifies a transfer.
@@ -86,8 +86,7 @@ impl SnapshotIo<'_> {
         let node = &mut self.nodes[node_index];
         let incarnation = node.incarnation;
         let mut files = SimFiles::new(node.disk.clone());
-        // Writing the slices fails only on a full disk. The receiver reports that when the job
-        // ends.
+        // This fails only on a full disk, which the receiver reports when the job ends.
         let full = received.unpack(&mut files).is_err();
         let job = node.disk.borrow_mut().take_job();
         let process = node.running_mut();

@@ -1,13 +1,11 @@
-//! Drives core's disk-space policy, with limits and a volume size drawn from the seed.
+//! Drives core's disk-space policy, with limits and a volume size drawn from the seed. They are
+//! often small, so that a short run reaches them.
 //!
 //! When space is short, the policy's *reclaimer* evicts the oldest slices, the immutable files of
 //! event history. It also decides when to compact the tables that hold the checkpoint.
 //!
 //! Here the volume and the size of the tables are only numbers. An evicted slice is marked and no
 //! longer counts, but its file stays. The marks are in `hosts.markers`, and outlive the process.
-//!
-//! Each random choice of a limit below mixes small values, which a short run can reach, with
-//! production's. A *checkpoint* writes the store's changes to the tables.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -14,8 +14,8 @@
 //! | `fate` | Why a message was not delivered; empty if it was |
 //! | `indexes` | The log entries concerned, as `(after, through)`: `(4, 6)` is entries 5 and 6 |
 //!
-//! A *step* is the handling of one simulator event, and the *heal phase* is the fault-free end of a
-//! run. A `Cut` is a fault that blocks network links. A message's `kind` is an index into
+//! A *step* is the handling of one simulator event, and the *heal phase* follows the random faults.
+//! A `Cut` is a fault that blocks network links. A message's `kind` is an index into
 //! [`MESSAGE_KINDS`].
 
 use std::time::Duration;

@@ -294,8 +294,8 @@ impl SnapshotIo<'_> {
         let to = self.transfers.active[&number].to;
         let mut limits = transfer_limits(self.ctx);
         limits.frame_bytes = limits.frame_bytes.max(bytes / FRAMES);
-        // From 25 to 25,600 frames per second, unless a scenario of the final, fault-free (heal)
-        // phase prescribes how long the whole transfer takes.
+        // From 25 to 25,600 frames per second, unless the rejoin scenario of the heal phase
+        // prescribes how long the whole transfer takes.
         limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
         if let Some(duration) = self
             .heal

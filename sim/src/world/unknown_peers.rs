@@ -27,8 +27,7 @@ impl Nodes {
         let local = self[node_index].clock.read(ctx.now);
         let (mut from_disk, mut to_disk) = (disk_id(from), disk_id(node_index));
         let mut cluster_hash = ctx.bootstrap.hash();
-        // Falsify one of the three identities in the message: the cluster's, or that of either
-        // disk.
+        // Falsify the identity of the cluster, or that of either disk.
         match draw.below(3) {
             0 => cluster_hash ^= 1,
             1 => from_disk.0 ^= 1 << 64,

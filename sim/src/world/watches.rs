@@ -3,8 +3,8 @@
 //! A client's *stream* is one sequence of events, which it resumes with a new watch after each
 //! disconnect. A watch's *credit* limits what the member may send before the client grants more.
 //!
-//! A *slice* is an immutable file that holds a part of the event history. The *fault phase* is the
-//! first part of a run, and IDs such as K4 name the faults in `faults::catalog`.
+//! The *fault phase* is the part of a run with random faults, and IDs such as K4 name the faults in
+//! `faults::catalog`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -18,7 +18,8 @@ use quorate_core::{Duration, Instant};
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 
-/// The smallest budget that a member accepts. The next three constants have production's values.
+/// The smallest budget that a member accepts. The next three constants have production's values,
+/// for HTTP/2 connections without TLS.
 const TOTAL: usize = 16 << 20;
 const GRACE: Duration = Duration::from_millis(250);
 const CONNECTION_BYTES: usize = 24 << 10;
@@ -301,7 +302,7 @@ impl Drill {
         client.leaked = 0;
     }
 
-    /// Reports the resident memory to the budget. `usize::MAX` sets no limit on what it should be.
+    /// Reports the resident memory to the budget. `usize::MAX` is the most that it should need.
     fn measure(&mut self) {
         (self.admission).on_measurement(self.now, self.resident(), usize::MAX);
     }

@@ -142,7 +142,7 @@ impl Backlog {
                 }
                 Ok(Turn::Taken)
             }
-            // A victim's checkpoint changes only if it installs a snapshot, which ends its backlog.
+            // A victim that installs a snapshot has a new checkpoint, and no backlog any more.
             Phase::Throttled(before) if *before == checkpoints => Ok(Turn::Continue),
             Phase::Over => Ok(Turn::Continue),
             Phase::Fill(_) | Phase::Throttled(_) => Ok(Turn::End),

@@ -1,8 +1,7 @@
 //! The interface through which the heal phase and its scenarios act on the simulation.
 //!
 //! The *heal phase* follows the random faults and checks progress, and a *scenario* then injects
-//! one fault of its own. The *probe client* is an extra client that tests the cluster. Methods
-//! without a comment forward to the simulation's state or its method of the same name.
+//! faults of its own. The *probe client* is an extra client that tests the cluster.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

@@ -196,9 +196,9 @@ impl Heal {
 
     /// Whether to drop an arriving leadership transfer message.
     ///
-    /// The early stages check that the leader stays, so they drop all: a transfer requested before
-    /// the heal phase (M8) would depose it. With a full disk (D12), one is dropped to test that the
-    /// leader tries again.
+    /// The early stages drop all, since the new leader must stay (V2) and a transfer requested
+    /// before the heal phase (M8) would depose it. With a full disk (D12), one is dropped to test
+    /// that the leader tries again.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "other stages need transfers"

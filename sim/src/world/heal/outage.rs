@@ -324,10 +324,10 @@ impl Outage {
             victims.truncate(quorum_blockers);
         }
         for (position, &node_index) in victims.iter().enumerate() {
-            // Stagger the returns so that the quorum is missing for exactly `length`. The first
-            // victim returns at `length`, the other `quorum_blockers` then or later, and the rest
-            // then or earlier. With five victims, two may be back early, and the first one makes
-            // the quorum.
+            // Stagger the returns from a crash or a pause so that the quorum is back at `length`.
+            // The first victim returns then, the others of the first `quorum_blockers` then or
+            // later, and the rest then or earlier. With five victims, two may be back early, and
+            // the first one makes the quorum.
             let offset = match position {
                 0 => Duration::ZERO,
                 _ if position < quorum_blockers => draw.duration_below(self.ttl_max),

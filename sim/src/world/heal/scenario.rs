@@ -1,6 +1,6 @@
 //! Selects and runs the scenarios that keep their own state and end the run.
 //!
-//! Each injects one fault into a cluster that has fully healed. A run has at most one.
+//! Each starts in a cluster that has fully healed. A run has at most one.
 
 use std::time::Duration;
 

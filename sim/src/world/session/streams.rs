@@ -196,8 +196,7 @@ impl V2Watch {
     }
 
     pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
-        // 1. Finish the check of permissions that an earlier step has begun. A denial ends the
-        // watch.
+        // 1. Finish the permission check that an earlier step has begun. A denial ends the watch.
         if let Some(auth) = self.verifying.take()
             && self.guard.check(&auth, cx.login.identify(&auth)).is_err()
         {
