@@ -48,7 +48,7 @@ pub struct SnapshotHeader {
 pub struct SliceFile {
     /// The slice's ID.
     pub id: SliceId,
-    /// The file size, or `None` if the sender no longer has the file of this slice.
+    /// The file size, or `None` if the sender has deleted this slice or marked it as lost.
     pub bytes: Option<u64>,
 }
 

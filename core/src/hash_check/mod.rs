@@ -334,7 +334,6 @@ impl HashCheck {
 
     fn record(&mut self, now: Instant, id: NodeId, index: Index, own_hash: u128, peer_hash: u128) {
         let peer = self.peers.entry(id).or_default();
-        // Ignore a result that is older than the latest one.
         if peer.compared > Some(index) {
             return;
         }

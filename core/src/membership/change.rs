@@ -93,7 +93,6 @@ impl Membership {
         let mut next = self.clone();
         match change {
             MembershipChange::Remove { id } => next.remove(*id)?,
-            // Format 1 supports only removals.
             _ if self.format < ClusterFormat::V2 => return Err(MembershipError::UpgradeRequired),
             MembershipChange::Add {
                 id,
@@ -140,8 +139,8 @@ impl Membership {
     /// Whether the request with `token`, first sent at membership version `since`, has taken
     /// effect.
     pub(crate) fn includes(&self, token: u64, since: u64, change: &MembershipChange) -> bool {
-        // A removal in cluster format 1 records no token, but is recognizable by its result.
-        // `since` is 0 only for a request from that format.
+        // A removal in cluster format 1 records no token, but is recognizable by its result. Such a
+        // request has `since` 0, because the version stays 0 in that format.
         let is_removed = matches!(change, MembershipChange::Remove { id } if self.is_removed(*id));
         self.requests.contains(&token) || since == 0 && is_removed
     }

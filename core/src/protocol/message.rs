@@ -20,7 +20,7 @@ use crate::protocol::{Command, Entries, Entry, Payload};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Message {
-    /// The hash of the sender's bootstrap record ("birth" means bootstrap).
+    /// The hash of the sender's bootstrap record.
     pub birth: u128,
     /// The sender's disk.
     pub from_disk: DiskId,

@@ -503,7 +503,6 @@ impl Raft {
         };
         let entries = self.log.slice(persisted, through, self.batch_limits());
         let has_changed = !entries.is_empty() || !self.durability.has_synced(self.hard_state);
-        // Seal an idle log after `seal_after`, or at once during shutdown.
         if !has_changed && !self.durability.is_sealed() {
             if self.closed {
                 self.seal_due = true;

@@ -147,7 +147,6 @@ impl Raft {
             outputs: VecDeque::new(),
         };
         raft.learn_disks();
-        // Replay the membership changes in the log after `base`.
         for index in base_index.next().0..=last.index.0 {
             let entry = raft.log.get(Index(index)).expect("in the log");
             if raft.configurations.append_entry(entry) {

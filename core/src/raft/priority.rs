@@ -16,7 +16,8 @@ const DOUBLINGS_MAX: u32 = 5;
 /// The wait is back to normal after this many election timeouts without a transfer, which is four
 /// times the longest wait.
 const RESET_TIMEOUTS: u32 = 4 * (READY_TIMEOUTS << DOUBLINGS_MAX);
-/// An announcement is valid for this many election timeouts, in which the follower sends two more.
+/// An announcement is valid for this many election timeouts. The follower repeats it about twice
+/// per timeout.
 const VALID_TIMEOUTS: u32 = 2;
 
 /// An unbroken series of announcements from a follower that is ready to lead.

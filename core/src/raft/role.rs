@@ -88,7 +88,7 @@ pub(super) struct Leadership {
     pub(super) progress: BTreeMap<NodeId, Progress>,
     /// The reads that wait for a read round.
     pub(super) reads: Reads,
-    /// The last announced index. A follower that has synced it may commit it without the leader.
+    /// The last announced index. A follower that has synced it too may commit it by itself.
     pub(super) announced: Index,
     /// The transfer under way (thesis §3.10).
     pub(super) transfer: Option<Transfer>,

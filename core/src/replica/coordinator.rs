@@ -19,7 +19,6 @@ use crate::membership::{
 use crate::raft::MessageBody;
 use crate::time::Instant;
 
-/// The number of refused requests that a leader remembers.
 const REFUSALS_MAX: usize = 256;
 /// A queued request is dropped if its sender stops retrying for this many election timeouts.
 const ABANDONED_TIMEOUTS: u32 = 3;

@@ -3,8 +3,8 @@
 //! A follower responds when it applies that entry, which a stalled disk can delay for long. The
 //! client may send its next keepalive only after the response, so the follower keeps renewing the
 //! lease through the leader until then. It looks for such *overdue* keepalives only if its policy
-//! lets it *step aside*, which means to send clients to other members while it cannot keep up.
-//! `refusal` gives the error for that, or `None` while this client may still wait.
+//! has `steps_aside`, under which a member that cannot keep up sends clients to other members.
+//! `refusal` gives the error for that, or `None` while a client may still wait.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

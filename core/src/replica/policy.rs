@@ -188,7 +188,6 @@ impl Replica {
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
         let unsaved = excess(self.schedule.backlog(), self.policy.checkpoint_backlog_max);
         let unapplied = excess(self.raft.unapplied_bytes(), self.policy.apply_backlog_max);
-        // Any excess stops new data. One beyond a further `apply_backlog_max` stops all writes.
         let throttle = match unsaved.max(unapplied) {
             0 if !self.schedule.awaits_space() => Throttle::Off,
             bytes if excess(bytes, self.policy.apply_backlog_max) == 0 => Throttle::NewData,

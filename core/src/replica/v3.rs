@@ -135,7 +135,6 @@ impl Replica {
         let Operation::V3(call) = &command.operation else {
             return false;
         };
-        // A purge needs format 4, and every other v3 request format 3.
         let is_supported = match matches!(call.request, Request::Purge(_)) {
             true => self.membership().format() >= ClusterFormat::V4,
             false => is_active,

@@ -10,10 +10,10 @@
 use super::Usage;
 use crate::config::Config;
 
-/// Merges are deferred only while the live data is within these bounds, in multiples of the size
-/// of a checkpoint. With checkpoints of 16 MiB, that is 64 MiB to 2.5 GiB. Continuous compaction of
-/// a smaller store is as cheap. During one merge of a larger store, too many checkpoints would
-/// accumulate.
+/// Merges are deferred only while the live data is within these bounds, in multiples of the size of
+/// a checkpoint. With checkpoints of 16 MiB, that is 64 MiB to 2.5 GiB, or to 10 GiB if they grow
+/// with the store. Continuous compaction of a smaller store is as cheap. During one merge of a
+/// larger store, too many checkpoints would accumulate.
 const LIVE_MIN: u64 = 4;
 const LIVE_MAX: u64 = 160;
 

@@ -184,8 +184,8 @@ fn check_header(name: &str, id: ChangeId, header: &[u8]) -> Result<u64, WalError
 }
 
 /// A number for the slice that goes into each frame's checksum, so that the frames of one slice
-/// fail verification in another. The v2 index takes the low bits and `sub` the high ones. They do
-/// not overlap in practice; if they do, the header still distinguishes the slices.
+/// fail verification in another. The v2 index and the rotated `sub` share no bits in practice; if
+/// they do, the header still distinguishes the slices.
 fn owner(id: ChangeId) -> u64 {
     id.revision.0 ^ u64::from(id.sub).rotate_right(16)
 }

@@ -100,8 +100,8 @@ impl Cursor {
             after: applied,
             ..LogBatch::default()
         });
-        // The removal of a large v2 directory is recorded in history gradually (the backlog). Until
-        // that is done, the hash describes no applied index.
+        // While the store is partway through a large entry, or through recording one in history,
+        // the hash describes no applied index.
         if now >= self.next_hash && !store.has_backlog() {
             self.next_hash = now + HASH_INTERVAL;
             batch.hash = Some(store.redacted_hash());

@@ -117,7 +117,6 @@ pub struct Shared {
     pub purge_error: ArcSwapOption<String>,
     /// The number of the last defragmentation that has ended, and its result.
     pub defragmented: ArcSwap<(u64, Result<(), String>)>,
-    /// The number of defragmentations requested so far.
     defragmentations: AtomicU64,
     pub(crate) links: Links,
 }

@@ -143,7 +143,6 @@ impl Tables {
         self.rows.start_merge(kind)
     }
 
-    /// Takes the result of the merge, once it has ended.
     pub(crate) fn take_merged(&mut self) -> Option<Result<(), TablesError>> {
         self.rows.take_merged()
     }

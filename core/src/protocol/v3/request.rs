@@ -125,8 +125,8 @@ impl KeyRange {
     /// The keys that start with `prefix`.
     #[must_use]
     pub fn of_prefix(prefix: &[u8]) -> Self {
-        // The end raises the last byte that can be raised: `ab` ends at `ac`, and `a\xff` at `b`. A
-        // key cannot be empty, so the empty prefix starts at `\0`.
+        // The end increments the last byte below 0xff: `ab` ends at `ac`, and `a\xff` at `b`. A key
+        // cannot be empty, so the empty prefix starts at `\0`.
         let end = match prefix.iter().rposition(|&byte| byte < 0xff) {
             Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
             None => alloc::vec![0],

@@ -1,8 +1,6 @@
-//! The mark phase of a garbage collection: finds the values that a checkpoint's rows, its history
-//! slices and the outgoing snapshots still refer to.
-//! Large values are stored in *value files*. The rows of the last checkpoint, and the events in the
-//! history files (*slices*), hold references to them. A reference includes the v2 index of the
-//! write that created the value. A *mark* records that a value is still referred to.
+//! The mark phase of a garbage collection: *marks* the large values in the *value files* that a
+//! checkpoint's rows, its history files (*slices*) and the outgoing snapshots still refer to. A
+//! reference includes the v2 index of the write that created the value.
 //!
 //! A value file is *young* if history still has the writes of all its values. Those events refer to
 //! every value, so the file has no garbage: it is kept whole and its values need no marks. That
@@ -254,8 +252,8 @@ impl Marker {
     /// Queues the marking of each outgoing snapshot.
     ///
     /// A routine collection marks the whole snapshot, because a broken stream resumes a little
-    /// before the point that was sent. Other kinds of collection must free as much as they can, so
-    /// they mark only the unsent part, at the risk that the transfer has to start over.
+    /// before the point that was sent. Other kinds of collection free more by marking only the
+    /// unsent part, at the risk that the transfer has to start over.
     fn list_snapshots(&mut self) {
         let is_routine = matches!(self.plan.collection, Collection::Routine { .. });
         for source in self.plan.pins.sources() {

@@ -156,7 +156,6 @@ impl Drop for Collector {
     }
 }
 
-/// The state of one collection.
 struct Job {
     values: Arc<Values>,
     collection: Collection,

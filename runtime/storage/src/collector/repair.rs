@@ -24,8 +24,8 @@ pub(super) struct Repair {
     files: BTreeSet<u32>,
     writer: Writer,
     copied: BTreeSet<ValueRef>,
-    /// Values of rows that are neither on disk nor in memory. The store has changed those rows
-    /// since the last checkpoint, so the next checkpoint no longer needs the values.
+    /// Values of rows that were found neither on disk nor in memory. If the store has changed such
+    /// a row since the last checkpoint, the next one no longer needs the value.
     unavailable: BTreeSet<ValueRef>,
     lost_slices: u64,
 }

@@ -41,7 +41,6 @@ pub fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
 /// Reads a slice for the watches of `keys`: see
 /// [`Input::HistoryReadFor`](quorate_core::replica::Input::HistoryReadFor).
 pub fn read_for(files: &SliceFiles, id: SliceId, keys: &[KeyRange]) -> Result<SliceEvents, String> {
-    // Skip the file if the cached summary of its keys rules out all the watched ranges.
     if !keys.iter().any(|keys| files.cache.may_change(id, keys)) {
         return Ok([].into());
     }

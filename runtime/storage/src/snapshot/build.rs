@@ -161,9 +161,9 @@ impl<'a> Builder<'a> {
     ) -> Result<VerifiedSnapshot, BuildError> {
         let mut store = load(&tables).map_err(corruption_error)?;
         let (mut sums, mut writer) = (BTreeMap::new(), Writer::new(tables.values()));
-        // Each slice was left out by the sender (`bytes` is `None`), was received, or is reused
-        // from this member's history. Go from newest to oldest: if a slice to reuse is gone, it and
-        // all older ones count as left out.
+        // Each slice is left out (`bytes` is `None`: the sender lacks it, or this member declined
+        // it), was received, or is reused from this member's history. Go from newest to oldest: if
+        // a slice to reuse is gone, it and all older ones count as left out.
         let mut is_evicted = false;
         for file in header.slices.iter_mut().rev() {
             if is_evicted {

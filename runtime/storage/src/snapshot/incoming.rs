@@ -280,7 +280,6 @@ impl Incoming {
         })
     }
 
-    /// Moves the slices into place, and then makes the generation `to` the current one.
     fn switch(&self, builder: &Builder<'_>, slices: &[String], to: u64) -> Result<(), StartError> {
         let (incoming, history) = (builder.incoming.path(), self.local.directory.path());
         let moved = self.move_slices(incoming, slices);

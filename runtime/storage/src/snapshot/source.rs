@@ -75,7 +75,7 @@ impl From<&Changes> for Summary {
 #[derive(Debug)]
 pub struct SnapshotSource {
     header: SnapshotHeader,
-    /// The file of each slice in `header`; `None` if this member no longer has it.
+    /// The file of each slice in `header`; `None` if it is missing or marked as lost.
     pub(crate) files: Vec<Option<OpenSlice>>,
     pub(crate) view: View,
     sent: Mutex<Sent>,
@@ -179,7 +179,6 @@ struct Position {
     rows: Option<RowIterator>,
     /// The next rows: the key, the row as stored, and the values that the store has for it now.
     batch: VecDeque<(Bytes, Bytes, Vec<Value>)>,
-    /// A buffer for unpacking a row.
     row: Vec<u8>,
     unpacking: Option<Unpacking>,
 }

@@ -1,12 +1,13 @@
 //! Value files, which hold each large value once, however many rows and history events contain it.
 //!
-//! From cluster format 5 on, such rows and events are stored *packed*: they refer to the
-//! value by its `ValueId`. An index maps IDs to files, so a garbage *collection* (see `collector`)
-//! moves a value without rewriting anything that refers to it. Files are added to the index on
-//! demand, so that startup reads only those that it needs.
+//! From cluster format 5 on, such rows and events are stored *packed*: they refer to the value by
+//! its `ValueId`. An index maps IDs to files, so a garbage *collection* (see `collector`) moves a
+//! value without rewriting anything that refers to it.
+//!
 //! Each file ends with a *list* of its values. To *index* a file is to read that list into the
-//! in-memory index. That is unrelated to a value's *v2 index*, the number of the write that created
-//! it. History is kept in files called *slices*.
+//! index, which happens on demand, so that startup reads only the lists that it needs. That is
+//! unrelated to a value's *v2 index*, the number of the write that created it. History is kept in
+//! files called *slices*.
 //!
 //! Invariants:
 //! - A file is immutable, and enters the index only once it is durable.
@@ -246,7 +247,6 @@ impl Values {
         }
     }
 
-    /// Finds a value in the files that are already indexed.
     fn locate_indexed(&self, id: ValueId) -> io::Result<Option<Location>> {
         loop {
             // The index has an entry for the value itself (`other`), or for a `run` of adjacent
@@ -448,7 +448,6 @@ impl Values {
         is_stored
     }
 
-    /// Allocates the number of a new file.
     fn next_file(&self) -> u32 {
         let mut state = self.lock();
         let mut number = state.next_file;

@@ -75,7 +75,6 @@ impl Kind {
             }
             Self::Event => prefix(row)?,
         };
-        // An event ends with the key's state after the change, and its state before, if any.
         let (.., current, previous) = event;
         let nodes = [Some(current), previous];
         Some(nodes.map(|node| node.and_then(|(value, _, modified, _)| Some((modified, value?)))))

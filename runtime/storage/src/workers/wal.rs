@@ -1,7 +1,7 @@
 //! Writes the WAL. Writes that arrive during one sync form the next batch.
 //!
 //! The *reserve* is a file that sets disk space aside. When the disk is full, this worker releases
-//! it, so that the writes in flight can finish, and the member refuses new ones. It accepts them
+//! it, so that the writes in flight can finish, and the member refuses new data. It accepts that
 //! again once the next WAL segment and the reserve can both be allocated.
 
 use std::sync::Arc;

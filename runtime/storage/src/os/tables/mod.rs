@@ -177,8 +177,7 @@ impl Rows for Fjall {
     }
 
     fn is_poisoned(&self) -> bool {
-        // The journal is empty, so this writes nothing.
-        // `persist` serves as a probe: it fails if the database is poisoned.
+        // `persist` fails if the database is poisoned. The journal is empty, so it writes nothing.
         self.database.persist(PersistMode::Buffer).is_err()
     }
 

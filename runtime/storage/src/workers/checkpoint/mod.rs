@@ -60,7 +60,6 @@ pub struct Checkpointer {
     is_out_of_space: bool,
     /// Decides when to evict, merge and collect.
     reclaimer: SpaceManager,
-    /// Whether the tables were opened with background compaction, or with it paused.
     compaction: Compaction,
     /// The number of merges so far.
     merges: usize,
@@ -76,7 +75,6 @@ pub struct Checkpointer {
 /// Why a checkpoint failed.
 #[derive(Debug)]
 struct Failure {
-    /// Whether the cause is a full disk.
     full: bool,
     what: String,
 }

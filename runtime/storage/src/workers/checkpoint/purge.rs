@@ -6,8 +6,8 @@
 //! *Value files* store the large values, and a *collection* rewrites them without their garbage.
 //!
 //! A purge takes the steps `Draining`, `Merging`, `Collecting` and `Cleaning`. A defragmentation
-//! only has to free space, so it begins with `Waiting`, which aborts no snapshot, tolerates some
-//! garbage, and ends after `Collecting`.
+//! only has to free space, so it tolerates some garbage and ends after `Collecting`. It begins with
+//! `Waiting`, which aborts no snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -200,12 +200,12 @@ impl Checkpointer {
             },
             // The tables were reopened or replaced meanwhile.
             Step::Collecting if !self.maintenance.is_collecting() => restart,
-            // An ended collection yields the number of files that it could not delete.
             Step::Collecting => match (self.take_collected()?, goal) {
                 (None, _) => step,
                 (Some(_), Goal::Shrink(_)) => return Ok(None),
                 (Some(0), Goal::Erase(index)) => Step::Cleaning(index),
-                // The collection had to keep some files, which may still hold purged values.
+                // The count is of the files that the collection had to keep, which may still hold
+                // purged values.
                 (Some(_), Goal::Erase(_)) => restart,
             },
             Step::Cleaning(index) => return Ok((!self.clean(now, index)?).then_some(step)),
