@@ -270,7 +270,7 @@ async fn https_on_localhost_listens_on_every_loopback_address() {
 async fn an_unfinished_handshake_times_out() {
     let files = TlsFiles::new();
     let server = files.serve(&[BOTH]).await;
-    // Ever longer beginnings of a TLS handshake record, whose type is 22.
+    // Of a TLS handshake record (type 22): one byte, the header, and an incomplete ClientHello.
     for sent in [
         &[22][..],
         &[22, 3, 1, 2, 0],

@@ -1,6 +1,6 @@
 //! Black-box tests of the server, over real connections and on real data directories.
 //!
-//! An ignored test names the CI job ("gate") that runs it; `.ci/gates.sh` defines those.
+//! The ignored tests run in CI jobs ("gates"), which the scripts in `.ci` define.
 
 mod auth;
 mod backup;

@@ -39,7 +39,7 @@ impl Importer {
 
     pub(super) fn wait_for_log(&mut self, text: &str) {
         let mut output = Vec::new();
-        // The import prints a line every few seconds, so this ends.
+        // A v3 import prints a line every few seconds, so this ends. A v2 import may stay silent.
         for line in self.stderr.by_ref().map_while(Result::ok).take(100) {
             if line.contains(text) {
                 return;

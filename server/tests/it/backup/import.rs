@@ -222,8 +222,7 @@ fn follow_copies_changes_until_it_is_interrupted() {
     importer.cut_over();
 
     assert_eq!(copied, [true; 3]);
-    // Three were deleted. Listings omit the hidden key `/_unnamed`, and `--hidden` does not name
-    // it.
+    // The first three were deleted. Listings omit `/_unnamed`, and `--hidden` does not name it.
     for key in ["/gone", "/a/_h/old", "/a/_h/live", "/_unnamed"] {
         assert_eq!(keys(target.address, "GET", key).status, 404, "{key}");
     }

@@ -1,4 +1,4 @@
-//! Tests of quoratectl against real clusters. `tests/etcdctl` compares it with etcdctl.
+//! Tests of quoratectl against real clusters. `tests/interop/etcdctl` compares it with etcdctl.
 
 mod bench;
 mod clocks;

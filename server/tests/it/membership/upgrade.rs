@@ -32,8 +32,8 @@ fn old_binary() -> PathBuf {
     path.expect("QUORATE_OLD_BINARY is set").into()
 }
 
-/// The cluster format that the old binary activates by itself, as docs/releases.md lists it. The
-/// first release (db3e498) has format 1, and no `--cluster-format` flag.
+/// The cluster format that the old binary activates by itself. In 0.1.1, format 4 needs a purge.
+/// The first release (db3e498) has format 1, and no `--cluster-format` flag.
 fn old_format() -> u8 {
     let output = |flag| {
         let output = Command::new(old_binary()).arg(flag).output();

@@ -38,7 +38,8 @@ impl Node {
     }
 }
 
-/// Checks that `members` have the same keys and state hash, and that the writes explain the keys.
+/// Writes [`END`], and checks that `members` have the same keys and state hash, and that `writes`
+/// explain the keys.
 pub(crate) async fn check_state(cluster: &Cluster, members: &[usize], writes: &[Write]) {
     let request = async |member, method, target: &str| {
         let attempt =

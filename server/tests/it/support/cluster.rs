@@ -182,8 +182,7 @@ impl Cluster {
     }
 
     /// Initializes a member's data directory as if from a backup that holds only this key. The
-    /// backup's checksum does not depend on the value, so members with different values still form
-    /// a cluster.
+    /// backup's checksum is left empty, so members with different values still form a cluster.
     pub(crate) fn restore_key(&self, index: usize, key: &str, value: &str) {
         let node = Node {
             path: store::Path::new(key.as_bytes()).expect("a path"),

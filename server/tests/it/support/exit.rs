@@ -1,7 +1,7 @@
-//! quoratectl's exit codes, as docs/quoratectl.md lists them. Scripts depend on the numbers, so the
-//! tests do not share the program's own constants.
+//! quoratectl's exit codes (see docs/quoratectl.md). Scripts depend on the numbers, so the tests do
+//! not share the program's own constants.
 
-/// Invalid arguments or a local error. In a v3 command, also a failed request.
+/// Invalid arguments, a local error, or a refused member or auth change. In v3, a failed request.
 pub(crate) const FAILURE: i32 = 1;
 pub(crate) const NO_CONNECTION: i32 = 2;
 pub(crate) const UNKNOWN_COMMAND: i32 = 3;
@@ -19,7 +19,7 @@ pub(crate) const INTERRUPTED: i32 = 130;
 pub(crate) const BROKEN_PIPE: i32 = 141;
 pub(crate) const TERMINATED: i32 = 143;
 
-/// The codes that only etcdctl's v3 commands use.
+/// The codes of v3 commands, where their meanings differ from those above.
 pub(crate) mod v3 {
     pub(crate) const INVALID_INPUT: i32 = 3;
     pub(crate) const UNSUPPORTED: i32 = 4;

@@ -113,8 +113,7 @@ impl Workload {
         self.writers.drain(..).flat_map(join).collect()
     }
 
-    /// Stops after some more writes, and checks that none has failed and that `members` hold
-    /// exactly these writes.
+    /// Stops after some more writes, checks that none has failed, and runs [`check_state`].
     pub(crate) async fn verify(self, cluster: &Cluster, members: &[usize]) -> Vec<Write> {
         self.wait_for_progress(cluster).await;
         let writes = self.stop();

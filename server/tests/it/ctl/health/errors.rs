@@ -176,7 +176,7 @@ async fn the_advice_of_a_member_that_cannot_start_works() {
     let wal_dir = format!("--wal-dir={}", lab.path("disk"));
     let add = format!("member add m2 {}", lab.cluster.peer_url(2));
     lab.expect("healthy").await;
-    // The directory that is lost (data directory, `--wal-dir` or default WAL), and the advice.
+    // What is lost (the data directory, the `--wal-dir` or the link to it), and the advice.
     for (lost, advice) in [
         (
             "m2",
