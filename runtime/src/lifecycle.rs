@@ -191,10 +191,15 @@ fn member_main(
     runtime: &Handle,
     started: oneshot::Sender<Result<Node, StartError>>,
 ) -> Result<(), Fatal> {
+    // The port refuses peers until the directory is open, because silence would look like a
+    // firewall. Any access to the disk can block, so this comes before the first.
+    let port = StartingPort::open(&options.peer_listen);
     let clock = Clock::start();
     let metrics = Arc::new(Metrics::new());
     let last_write_before_start = last_write(&options.data_dir);
-    let prepared = prepare(options, extended, disk, inbox, &metrics, runtime, clock);
+    let prepared = prepare(
+        options, extended, disk, port, inbox, &metrics, runtime, clock,
+    );
     let (data_dir, recovered, peers) = match prepared {
         Ok(Some(prepared)) => prepared,
         Ok(None) => {
@@ -257,6 +262,7 @@ fn prepare(
     options: &Options,
     extended: &ExtendedOptions,
     disk: Disk,
+    port: Option<StartingPort>,
     inbox: &Arc<Inbox<Mail>>,
     metrics: &Metrics,
     runtime: &Handle,
@@ -265,8 +271,6 @@ fn prepare(
     let mut options = options.clone();
     // A member that joins a cluster may format a new data directory.
     options.format |= extended.join && cluster::can_join(&options);
-    // Refuse peers explicitly while the directory opens. Silence would look like a firewall.
-    let port = StartingPort::open(&options.peer_listen);
     let mut data_dir = DataDir::open(&options, disk)?;
     let (identity, state) = data_dir.identity()?;
     data_dir.place_log(extended.wal_dir.as_deref(), identity.disk)?;
