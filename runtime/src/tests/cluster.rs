@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration as StdDuration, Instant as StdInstant};
 
 use quorate_core::NodeId;
+use quorate_harness::free_address;
 
 use super::*;
 use quorate_storage::testing::Scratch;
@@ -29,7 +29,7 @@ impl ThreeMembers {
     fn new() -> Self {
         Self {
             names: ["a", "b", "c"],
-            listen: [free_port(), free_port(), free_port()],
+            listen: [(); 3].map(|()| free_address().expect("a port")),
             scratch: Scratch::new(),
         }
     }
@@ -84,19 +84,6 @@ impl ThreeMembers {
             .await
             .expect("bootstrap completes");
         [a, b, c].map(|member| member.expect("the member bootstraps"))
-    }
-}
-
-/// An unused UDP port on 127.0.0.1 that no other test in this process has received.
-pub(super) fn free_port() -> SocketAddr {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    loop {
-        let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
-        let address = socket.local_addr().expect("an address");
-        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
-        if given.insert(address.port()) {
-            return address;
-        }
     }
 }
 

@@ -5,9 +5,9 @@ use std::fs;
 use quorate_core::NodeId;
 use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::wal::metadata_file;
+use quorate_harness::free_address;
 use tokio::time::{sleep, timeout};
 
-use super::cluster::free_port;
 use super::*;
 use crate::{ExtendedOptions, PeerErrorKind};
 use quorate_storage::files::Directory;
@@ -40,7 +40,7 @@ impl Host {
     }
 
     fn change_port(&mut self) {
-        self.options.peer_listen = vec![free_port()];
+        self.options.peer_listen = vec![free_address().expect("a port")];
         self.options.cluster = [(self.options.name.clone(), self.urls())].into();
     }
 
