@@ -76,6 +76,8 @@ pub struct Reclaimer {
     shortage_bytes: u64,
     /// The space that the checkpoint of the last `make_room` needs.
     pending_bytes: u64,
+    /// The headroom that the last `make_room` kept.
+    headroom_bytes: u64,
     /// Space has been short since a rewrite was last considered.
     was_short: bool,
     /// The tables were rewritten since the last checkpoint, so they hold no dead rows.
@@ -94,6 +96,7 @@ impl Reclaimer {
             is_short: false,
             shortage_bytes: 0,
             pending_bytes: 0,
+            headroom_bytes: 0,
             was_short: false,
             is_rewritten: false,
         }
@@ -172,6 +175,7 @@ impl Reclaimer {
         self.is_short = usage.is_full || usage.available_bytes < wanted;
         self.shortage_bytes = wanted.saturating_sub(usage.available_bytes);
         self.pending_bytes = pending;
+        self.headroom_bytes = headroom;
         self.was_short |= usage.available_bytes < wanted;
         self.can_compact = free >= wanted;
         self.is_under_pressure = usage.is_full || free < needed;
@@ -210,9 +214,17 @@ impl Reclaimer {
     /// Whether the checkpoint given to the last `make_room` must wait for space that is being
     /// freed. Evicted history and garbage count as free, but their values leave the disk only with
     /// a collection.
+    ///
+    /// While one runs, the headroom may therefore consist of garbage alone. The checkpoint must
+    /// then leave half of the headroom really free, which the WAL may fill before the next one.
     #[must_use]
-    pub const fn delays_checkpoint(&self, available_bytes: u64) -> bool {
-        available_bytes < self.pending_bytes
+    pub const fn delays_checkpoint(&self, available_bytes: u64, is_collecting: bool) -> bool {
+        let log_bytes = if is_collecting {
+            self.headroom_bytes / 2
+        } else {
+            0
+        };
+        available_bytes.saturating_sub(log_bytes) < self.pending_bytes
     }
 
     /// Whether space is short even without history. The driver reports changes as `DiskPressure`.

@@ -1,11 +1,14 @@
-//! Tests when a disk counts as full, the quota alarm, and the default limits for disk space.
+//! Tests when a disk counts as full, the quota alarm, and the space that is kept for the log.
 //!
 //! The *reserve* is a file that a member releases when its disk is full, so that deletes still
 //! work.
 
-use quorate_core::Config;
-use quorate_core::space::{FullDisk, QuotaAlarm, SpaceLimits};
+use quorate_core::space::{FullDisk, QuotaAlarm, Reclaimer, SpaceLimits, Usage};
+use quorate_core::store::Store;
 use quorate_core::wal::WalLimits;
+use quorate_core::{ClusterTime, Config};
+
+use crate::fixtures::{id, set};
 
 #[test]
 fn a_disk_counts_as_full_until_nothing_waits_and_the_reserve_fits() {
@@ -62,4 +65,31 @@ fn the_default_limits_leave_space_for_the_log_and_the_reserve() {
     let growth = 2 * (wal.segment_bytes + config.checkpoint_bytes as u64);
     assert!(limits.headroom_bytes >= growth, "{limits:?}");
     assert_eq!(limits.reserve_bytes, 1 << 20);
+}
+
+#[test]
+fn a_checkpoint_leaves_space_for_the_log_while_a_collection_runs() {
+    const MIB: u64 = 1 << 20;
+    let mut store = Store::new();
+    store.apply(id(1, 1), ClusterTime(1), &set("/k")).unwrap();
+    let checkpoint = store.take_changes();
+    let mut limits = SpaceLimits::new(&Config::default(), &WalLimits::default(), 0);
+    limits.headroom_bytes = 100 * MIB;
+    // The volume's size, its free space, whether a collection runs, and whether to wait.
+    for (total, available, is_collecting, waits) in [
+        (1000, 0, false, true),
+        (1000, 1, false, false),
+        (1000, 50, true, true),
+        (1000, 51, true, false),
+        // The headroom is at most a quarter of the volume.
+        (80, 10, true, true),
+        (80, 11, true, false),
+    ] {
+        let mut usage = Usage::default();
+        (usage.total_bytes, usage.available_bytes) = (total * MIB, available * MIB);
+        let mut reclaimer = Reclaimer::new(limits);
+        reclaimer.make_room(usage, &[], Some(&checkpoint));
+        let is_delayed = reclaimer.delays_checkpoint(usage.available_bytes, is_collecting);
+        assert_eq!(is_delayed, waits, "{available} of {total} MiB");
+    }
 }

@@ -35,8 +35,6 @@ pub(super) struct SpaceManager {
     pub(super) collections: CollectionPolicy,
     /// Whether the garbage in the value files can be expected to be collected soon.
     pub(super) can_collect: bool,
-    /// How much the WAL grows between two checkpoints, which is half of the headroom.
-    pub(super) log_growth_bytes: u64,
     /// The size of the tables when they were last open.
     pub(super) table_bytes: u64,
     /// The time of the current step.
@@ -62,7 +60,6 @@ impl SpaceManager {
             merges: policies.merges,
             collections: CollectionPolicy::default(),
             can_collect: true,
-            log_growth_bytes: policies.space.headroom_bytes / 2,
             table_bytes: 0,
             now: Instant::default(),
             saved_at: Instant::default(),

@@ -86,14 +86,9 @@ impl Checkpointer {
         }
     }
 
-    /// Garbage counts as free space while it is being collected, so the headroom may consist of
-    /// garbage alone. The checkpoint must then leave real space for the WAL's next writes.
     fn lacks_space(&self) -> bool {
-        let mut available = self.available_bytes();
-        if self.has_collection_work() {
-            available = available.saturating_sub(self.reclaimer.log_growth_bytes);
-        }
-        self.reclaimer.policy.delays_checkpoint(available)
+        let policy = &self.reclaimer.policy;
+        policy.delays_checkpoint(self.available_bytes(), self.has_collection_work())
     }
 
     /// Waits for the collection while space is lacking, and for aborted snapshots to end.
