@@ -401,6 +401,9 @@ impl Checks {
         applied: LogId,
         repair_through: Option<Index>,
     ) -> Verdict {
+        // The heal phase asks whether checkpoints fail, and must run alike with checks off (X5).
+        let maintenance = &mut self.records[node_index].maintenance;
+        *maintenance = maintenance.after_restart(hard_state);
         if !self.enabled {
             return Ok(());
         }
@@ -416,9 +419,7 @@ impl Checks {
             .check_recovery(node_index, recovered.clone(), submitted_image)?;
         self.election
             .on_restart(node_index, recovered.hard_state().term)?;
-        let maintenance = self.records[node_index]
-            .maintenance
-            .after_restart(hard_state);
+        let maintenance = self.records[node_index].maintenance.clone();
         self.records[node_index] = NodeRecord {
             just_loaded: true,
             submitted_image: recovered,
