@@ -93,9 +93,13 @@ fn check_same_contents(records: &[Record], exported: &[Record]) {
     for record in records {
         if is_system(record) {
             assert!(exported.contains(record), "{record:?} is not exported");
-        } else if matches!(record, Record::Key { .. }) {
-            let found = in_order.next().map(|it| (it.node(), it.value()));
-            assert_eq!(found, Some((record.node(), record.value())));
+        } else if let Record::Key { version, .. } = record {
+            let Some(found @ Record::Kv { kv, .. }) = in_order.next() else {
+                panic!("{record:?} is not exported as a v3 key");
+            };
+            assert_eq!(found.node(), record.node());
+            assert_eq!(found.value(), record.value());
+            assert_eq!(kv.version.cast_unsigned(), *version);
         } else {
             assert_eq!(in_order.next(), Some(record));
         }

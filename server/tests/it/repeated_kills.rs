@@ -9,7 +9,8 @@ use quorate_core::rng::Rng;
 
 use crate::support::checker::{check_history, check_state};
 use crate::support::cluster::Cluster;
-use crate::support::workload::{Kind, PAUSE, Workload};
+use crate::support::wait::unless_unavailable;
+use crate::support::workload::{DIRECTORY, Kind, PAUSE, Workload};
 
 /// The cluster's `--election-timeout`, from which the longest allowed pause is derived.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
@@ -43,11 +44,18 @@ async fn acknowledged_writes_survive_sigkill() {
     }
     let writes = load.stop();
     cluster.crash(0).await;
+    let listing = format!("{DIRECTORY}?recursive=true&sorted=true");
+    let list = || async { unless_unavailable(cluster.ask(0, "GET", &listing, "").await) };
+    let first_read = cluster.until("a listing", list).await;
 
     let acknowledged = writes.iter().filter(|it| it.acknowledgement().is_some());
     let keys = BTreeSet::from_iter(acknowledged.map(|write| &write.target)).len();
     assert!(keys >= 100, "{keys} keys: too little load");
     check_state(&cluster, &[0], &writes).await;
+    assert!(
+        first_read.body == cluster.until("a listing", list).await.body,
+        "the member served a read before it had replayed its log"
+    );
 }
 
 /// Eight writers use all members. Every two seconds one member is killed, and every third time all

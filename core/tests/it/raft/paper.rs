@@ -393,11 +393,12 @@ fn s5_3_a_late_write_does_not_cover_replaced_entries() {
 fn s5_3_a_leader_repeats_the_appends_that_a_broken_connection_has_lost() {
     let mut cluster = RaftCluster::new(2, 0);
     cluster.elect(1);
-    cluster.propose(1).expect("n1 is the leader");
+    let lost = cluster.propose(1).expect("n1 is the leader");
     cluster.poll_all();
     cluster.network.clear();
     cluster.raft_mut(1).unreachable(NodeId(2));
     cluster.run_for(cluster.config.heartbeat_interval);
+    assert_eq!(cluster.disk(2).last(), lost, "without another proposal");
     let next = cluster.propose(1).expect("n1 is the leader");
     cluster.settle();
     assert_eq!(cluster.raft(2).committed(), next.index);
