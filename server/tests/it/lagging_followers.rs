@@ -14,7 +14,12 @@ const SHORT_LOG: &[&str] = &[
 
 /// A cluster of three, and one of its followers, which is down and needs a snapshot.
 async fn with_lagging_follower() -> (Cluster, usize) {
-    make_follower_lag(SHORT_LOG, "old", &"x".repeat(16 << 10)).await
+    make_follower_lag(SHORT_LOG, "old", &filler()).await
+}
+
+/// A value that fills half of the retained log.
+fn filler() -> String {
+    "x".repeat(16 << 10)
 }
 
 /// Like `with_lagging_follower`, with these `flags`. The follower has the value `old`, and `filler`
@@ -27,6 +32,10 @@ async fn make_follower_lag(flags: &[&str], old: &str, filler: &str) -> (Cluster,
     let reached = raft_index(&cluster, lagging_follower, "last").await;
     cluster.kill(lagging_follower);
     write_until_log_is_trimmed(&cluster, lagging_follower, reached, filler).await;
+    assert!(
+        !all_logs(&cluster).contains("sending snapshot"),
+        "a snapshot was sent to a member that is down"
+    );
     (cluster, lagging_follower)
 }
 
@@ -45,10 +54,6 @@ async fn write_until_log_is_trimmed(
         (raft_index(cluster, leader, "first").await > reached + 1).then_some(())
     };
     cluster.until("a log that was trimmed", write).await;
-    assert!(
-        !all_logs(cluster).contains("sending snapshot"),
-        "a snapshot was sent to a member that is down"
-    );
 }
 
 async fn raft_index(cluster: &Cluster, member: usize, name: &str) -> u64 {
@@ -127,6 +132,9 @@ async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
             .wait_for_log_since(lagging_follower, since, expected_text)
             .await;
         cluster.kill(lagging_follower);
+        // If the snapshot was installed before the kill, the next start must need another one.
+        let reached = raft_index(&cluster, cluster.leader().await, "last").await;
+        write_until_log_is_trimmed(&cluster, lagging_follower, reached, &filler()).await;
     }
     cluster.run(lagging_follower);
     write(&cluster, "new").await;

@@ -159,8 +159,8 @@ async fn a_leader_that_keeps_its_term_through_a_pause_waits_for_holders_to_retur
     grant(&cluster, 0, 1).await;
     cluster.pause(0).await;
     sleep(OUTAGE).await;
-    cluster.resume(0);
     let resumed = Instant::now();
+    cluster.resume(0);
     let expired = || async { exist(&cluster, 0, 1).await.filter(|it| *it != (true, true)) };
     cluster.until("expiry", expired).await;
     assert!(resumed.elapsed() >= TTL, "{:?}", resumed.elapsed());

@@ -71,8 +71,9 @@ async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads()
         }
         let (second, passed) = (age().await, before.elapsed());
         assert!(second > first + 1000, "{first} ms, then {second} ms");
+        // Each age is rounded down, so their difference can be up to a millisecond too large.
         assert!(
-            u128::from(second - first) <= passed.as_millis(),
+            u128::from(second - first) <= passed.as_millis() + 1,
             "the age grew faster than the clock"
         );
         cluster.resume(one);
