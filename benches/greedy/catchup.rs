@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate::load::Api;
 use quorate_benches::load::{self, summary};
+use tokio::time::sleep;
 
 use super::Result;
 use super::rig::{Measured, Rig};
@@ -13,6 +14,9 @@ const CLIENTS: usize = 64;
 
 /// How long the load is measured before and after the snapshot.
 const PHASE_SECONDS: f64 = 10.0;
+
+/// The load during the catch-up runs at least this long, so that its p99 has enough samples.
+const MEASUREMENT_MIN: Duration = Duration::from_secs(2);
 
 /// The factor by which the p99 latency of puts may grow while the follower catches up.
 const GROWTH_MAX: f64 = 2.0;
@@ -52,7 +56,9 @@ pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
     rig.follower().revive()?;
     let case = async {
         rig.await_catch_up(LAG_MAX, TIMEOUT)?;
-        Ok((format!("caught up after {:.1?}", began.elapsed()), ()))
+        let took = began.elapsed();
+        sleep(MEASUREMENT_MIN.saturating_sub(took)).await;
+        Ok((format!("caught up after {took:.1?}"), ()))
     };
     let mut during = rig
         .measure_beside(rig.heavy_bystander(Api::V2, endless), case)

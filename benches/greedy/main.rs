@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum, value_parser};
 use futures_util::future::LocalBoxFuture;
+use quorate_benches::arguments::is_bench;
 use quorate_benches::server::quorate_binary;
 use rig::{Measured, Rig, Setup};
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -272,8 +273,8 @@ impl Suite {
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<ExitCode> {
-    // `cargo test --benches` passes no argument, and wants no load.
-    if std::env::args().len() == 1 {
+    // `cargo test --benches` wants no load. A run without cargo needs no `--bench`.
+    if std::env::var_os("CARGO").is_some() && !is_bench() {
         return Ok(ExitCode::SUCCESS);
     }
     let mut arguments = Arguments::parse();
