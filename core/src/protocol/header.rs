@@ -12,7 +12,7 @@ pub struct Header {
     pub term: Term,
     /// The last applied entry. For a write, this is the write's own entry.
     pub applied: LogId,
-    /// The v2 index. For a write, this is the index after it.
+    /// The v2 index. For a write, this is the index once the write is applied.
     pub revision: V2Index,
     /// This member's estimate of the current cluster time, from which remaining TTLs are computed.
     pub now: ClusterTime,

@@ -107,7 +107,7 @@ impl Store {
         }
     }
 
-    /// Records a removal in cluster format 3. It takes one v3 revision if it removes any key.
+    /// Records a removal from cluster format 3 on. It takes one v3 revision if it removes any key.
     fn publish_versioned_removal(&mut self, top: Removed, action: Action) -> Arc<Event> {
         let (id, at) = (self.next_change(), self.clock);
         let has_keys = top.meta.is_some() || top.descendants.iter().any(|it| it.has_keys());

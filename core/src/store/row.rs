@@ -1,7 +1,7 @@
 //! Table rows, in the form used by the state hash, checkpoints and loading.
 //!
-//! A [`RowKey`] is encoded as a table's prefix byte followed by a big-endian key, so encoded keys
-//! sort in table order. The prefixes are stored in every data directory and never change their
+//! A [`RowKey`] is encoded as a prefix byte for its kind, followed by a big-endian key, so encoded
+//! keys sort like `RowKey`s. The prefixes are stored in every data directory and never change their
 //! meaning.
 //!
 //! The *state hash* is the wrapping sum of the hashes of all rows, which members compare to detect

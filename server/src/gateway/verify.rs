@@ -1,4 +1,4 @@
-//! Verifies that endpoints found in DNS present a certificate for the discovery domain.
+//! Verifies that endpoints found in DNS have a certificate for their host or the discovery domain.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Released functions of `trace::log`, which take core's released inputs and outputs.
+//! Formats core's older `Input` and `Output` types as trace lines, for programs written against an
+//! earlier release. New code calls `input_line` and `output_line` in `trace::log`.
 #![allow(missing_docs, reason = "hidden aliases of documented items")]
 
 use quorate_core::{Input, Output};
@@ -9,6 +10,7 @@ use crate::trace::log::{input_line, output_line};
 pub fn describe_input(node_index: usize, input: &Input) -> String {
     match input.clone().try_into() {
         Ok(input) => input_line(node_index, &input),
+        // A leadership transfer without a request ID has no counterpart in today's `Input`.
         Err(_) => format!("n{node_index} < {input:?}"),
     }
 }

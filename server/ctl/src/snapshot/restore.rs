@@ -70,7 +70,7 @@ pub(crate) struct Restore {
     /// Accepted for compatibility; a restored cluster never has older history
     #[arg(long)]
     mark_compacted: bool,
-    /// Accepted for compatibility; the WAL is always in the data directory
+    /// Accepted for compatibility; the restored WAL is in the data directory
     #[arg(long, value_name = "DIR", value_parser = path_or_empty())]
     wal_dir: Option<PathBuf>,
     #[arg(long = "initial-memory-map-size", hide = true)]
