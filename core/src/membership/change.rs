@@ -93,6 +93,7 @@ impl Membership {
         let mut next = self.clone();
         match change {
             MembershipChange::Remove { id } => next.remove(*id)?,
+            // Format 1 supports only removals.
             _ if self.format < ClusterFormat::V2 => return Err(MembershipError::UpgradeRequired),
             MembershipChange::Add {
                 id,

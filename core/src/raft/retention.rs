@@ -111,6 +111,7 @@ impl Raft {
         self.trimming.is_under_way = true;
         for _ in 0..self.thresholds.trim_step.saturating_add(2 * appended) {
             let first = self.log.first();
+            // For a connected peer, the log may exceed `bytes_max`, up to half of the store's size.
             let is_within_limit = self.log.bytes() <= bytes_max
                 || first >= connected && self.log.bytes() <= self.trimming.store_bytes / 2;
             if first >= own || first >= wanted && is_within_limit {

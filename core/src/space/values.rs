@@ -14,6 +14,7 @@ use alloc::vec::Vec;
 const GARBAGE_BYTES_MIN: u64 = 64 << 20;
 /// An idle member's checkpoints write smaller files than this, which collections combine.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
+/// More small files than this start a collection.
 const SMALL_FILES_MAX: usize = 256;
 /// An idle member scans at most this many bytes of rows for each byte of garbage.
 const ROWS_PER_GARBAGE_MAX: u64 = 16;

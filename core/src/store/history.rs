@@ -481,6 +481,7 @@ impl History {
     /// The oldest v2 index that is retained and either in memory or on this member's disk.
     pub(super) fn oldest_available(&self) -> V2Index {
         let evicted = self.last_evicted().map(|it| it.info.last_index.next());
+        // `None` is less than any index, so this is the later of those that exist.
         let missing = evicted.max(self.lost.map(|lost| lost.oldest));
         missing.map_or(self.oldest, |index| self.oldest.max(index))
     }

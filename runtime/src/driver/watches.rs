@@ -114,6 +114,7 @@ impl WatchStreams {
         let Some(Stream::Requested { credit, started }) = self.open.remove(&watch) else {
             return;
         };
+        // One slot for each credit, one for a progress report, and one for the end.
         let capacity =
             usize::try_from(credit).map_or(usize::MAX, |credit| credit.saturating_add(2));
         let (sender, receiver) = mpsc::channel(capacity.min(CHANNEL_CAPACITY_MAX));

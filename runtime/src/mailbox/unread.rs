@@ -101,6 +101,7 @@ impl Backlogs {
             sleep(pause).await;
             let now = Instant::now();
             listed.extend(mem::take(&mut *lock(&self.listed)));
+            // Report each backlog, and keep those that still have unread events.
             listed.retain(|it| it.upgrade().is_some_and(|it| it.report(now)));
             pause = REPORT_INTERVAL.max(now.elapsed() * REPORT_DUTY_DIVISOR);
             // A pass that was merely preempted must not delay the next one for long.

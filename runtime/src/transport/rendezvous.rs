@@ -239,6 +239,8 @@ impl Shared {
         Hello {
             protocol: Versions::PROTOCOL,
             formats: Versions::FORMATS,
+            // Only the token matters here. `run` would identify the process, and `founder` is the
+            // sender's identity.
             run: 0,
             token: format!("{STATUS_PREFIX}{status}"),
             cluster: None,

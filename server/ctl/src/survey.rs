@@ -53,6 +53,7 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
             }
         }
         let mut known = BTreeSet::from_iter(survey.reports.iter().map(|it| it.member.id.clone()));
+        // `insert` returns false for a known ID, so this keeps each new member once.
         omitted.retain(|member| known.insert(member.id.clone()));
         let more = query_members(client, omitted, Depth::Health).await?.reports;
         (survey.reports).extend(more.into_iter().filter(|it| it.status().is_some()));

@@ -258,6 +258,7 @@ impl Budget {
         change: impl FnOnce(&mut Core, quorate_core::Instant) -> T,
     ) -> T {
         let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
+        // Core's clock starts at zero when the budget is created.
         let now = quorate_core::Instant::default() + self.started.elapsed();
         let result = change(&mut core, now);
         // Core is strained while charges wait or memory must be freed.

@@ -198,6 +198,7 @@ impl Passwords {
         // The key in `guessers` has the user's name, not the queue's index. Otherwise a guesser
         // could clear its record by logging in as another user who shares the queue.
         let guesser_key = self.cache_key(name, format!("{address:?}").as_bytes(), None);
+        // An address whose last password for this user was not wrong uses a queue without delays.
         let is_first_attempt =
             position.is_some() && address.is_some() && !lock(&self.0.guessers).touch(&guesser_key);
         let queue = match position {

@@ -220,6 +220,8 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
                       restore";
         is_abandoned(newest, (me, held), reports).then_some(reason)
     });
+    // In order of precedence: follow a bootstrap, leave, report a conflict, wait for all reports,
+    // adopt the newest copy, and wait until all others have.
     if is_peer_bootstrapping && is_initial(held) {
         // The peer began to bootstrap only after it saw the same copy on all members, so there is
         // no need to wait for their reports. Bootstrap compares the checksums again.

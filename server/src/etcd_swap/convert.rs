@@ -314,6 +314,7 @@ impl Directory {
                 .min(u64::MAX / 2)
                 .next_multiple_of(1 << 20)
         );
+        // Refuse above 99% of the quota, and warn above 80%. The advice is twice the current size.
         if bytes > quota - quota / 100 {
             return Err(format!("writes would be refused: {finding}"));
         }

@@ -282,6 +282,7 @@ impl Relay {
             if let Ok(ended) = timeout(RESPONSE_TIMEOUT, &mut copying).await {
                 break ended;
             }
+            // An endpoint that has responded once on this connection is not probed.
             if server_activity.last().is_some() {
                 break copying.await;
             }

@@ -170,6 +170,7 @@ impl Streamer {
             // client does not read.
             let slot = timeout(SLOW_AFTER / 4, sender.reserve()).await;
             waited += began.elapsed();
+            // A slow client keeps a stale snapshot only if it fits within `STALE_BYTES_MAX`.
             let is_stale = source.stale_bytes() > u64::from(STALE_BYTES_MAX);
             if is_stale && waited >= SLOW_AFTER && stale_permit.is_none() {
                 let bytes = u32::try_from(source.snapshot_bytes()).unwrap_or(u32::MAX);

@@ -133,6 +133,7 @@ impl Pod {
                 }
             }
         };
+        // Only a pod that bootstraps may create a new cluster.
         cluster.may_format = self.initial.get().is_some();
         let entry = |pod| (self.set.pod_name(pod), vec![self.set.peer_url(pod)]);
         cluster.members = pods.into_iter().map(entry).collect();
@@ -226,6 +227,7 @@ impl Pod {
     /// member by itself.
     pub(crate) async fn delay_stop(&self) {
         let started = Instant::now();
+        // The limit rises to `LEAVE_TIMEOUT` once the scale shows that this pod is surplus.
         let mut limit = SCALE_TIMEOUT;
         while started.elapsed() < limit {
             match self.kubernetes.scale(&self.set.name).await {

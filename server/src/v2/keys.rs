@@ -106,6 +106,7 @@ fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
     if app.node.impairment().is_none() || !needs_broken_connection(&head.headers) {
         return reply;
     }
+    // This client changes members only after a broken connection, so abort the response.
     let document = stream::iter([Ok(Frame::data(Bytes::from(error.document())))]);
     let abort = stream::once(tokio::time::sleep(BREAK_DELAY)).map(|()| Err(Aborted));
     reply.map(|_| body::Body::streamed(StreamBody::new(document.chain(abort))))

@@ -120,6 +120,7 @@ impl Checks {
     fn track_log_indexes(&mut self, step: &Step<'_>) -> Verdict {
         let (replica, record) = (step.replica, &mut self.records[step.node_index]);
         let (raft, applied) = (replica.raft(), replica.store().applied().index);
+        // Nothing needs checking unless one of the indexes has moved.
         let log = (raft.log_start().index, raft.committed(), raft.last().index);
         if log == (record.log_start, record.committed, record.last_index)
             && applied == record.applied

@@ -135,6 +135,7 @@ impl Writes {
 /// The bytes that the member may count against the quota for `command`.
 fn write_bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
     let at = replica.store().applied().index;
+    // The value matched is the v3 request, or `None` for any other command.
     match call_in(command).map(|call| &call.request) {
         Some(request) if !adds_data(request) => Bounds::exactly(0),
         // The store has applied part of an entry, and the model has no such state to compare with.

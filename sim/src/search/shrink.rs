@@ -313,6 +313,7 @@ impl Shrink {
                 // The high 32 bits identify the counter, and the low 32 bits are its value.
                 let counter_kind = planned.fault.count >> 32 << 32;
                 let count = planned.fault.count - counter_kind;
+                // Try 0/16 to 15/16 of the value, and the value minus one.
                 let parts = (0..16).map(|part| count * part / 16);
                 let earlier: BTreeSet<u64> = parts.chain(count.checked_sub(1)).collect();
                 earlier

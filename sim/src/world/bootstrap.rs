@@ -80,6 +80,7 @@ pub fn simulate(
         bootstrapping.wipes_late = variant.one_in(3);
         let verdict = bootstrapping.run(&mut draw);
         stats.events += bootstrapping.events;
+        // `returned` counts the clusters in which an old disk came back.
         stats.returned += u64::from(bootstrapping.has_restored_disk);
         let mut errors = bootstrapping
             .members

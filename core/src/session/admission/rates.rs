@@ -271,6 +271,7 @@ impl<W> Rates<W> {
         // If no rule delays the request any more, `advance` admits it below.
         let first = self.slowest(now, &demand).unwrap_or(NO_RULE);
         if let Some(meter) = self.meters.get_mut(&first) {
+            // The memory of this rule's waiters and of all waiters, each with the new one.
             let (rule_memory, all_memory) = (meter.memory + memory, self.memory + memory);
             if meter.memory > 0 && rule_memory + all_memory > memory_max {
                 meter.counts.refused += 1;

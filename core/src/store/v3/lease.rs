@@ -153,6 +153,7 @@ impl SharedLeases {
         }
     }
 
+    /// The lease that expires first, if its deadline is at or before `until`.
     pub(super) fn first_due(&self, until: ClusterTime) -> Option<i64> {
         let &((deadline, id), _) = self.due.nth(0)?;
         (deadline <= until).then_some(id)

@@ -80,6 +80,7 @@ impl Watches {
 
     /// Returns whether the live v2 watches have caught up.
     fn offer_events(&mut self, store: &Store) -> bool {
+        // Despite the method's name, this is a v2 index.
         let recorded = store.recorded_revision();
         while self.seen < recorded && !self.live.is_empty() {
             let next = self.seen.next();

@@ -62,6 +62,7 @@ impl PackedHeader {
         let events = closed.events.iter();
         let nodes = (events.clone()).flat_map(|it| [Some(&it.node), it.previous.as_ref()]);
         let mut values = nodes.filter_map(|node| node?.value.as_ref());
+        // Return `None` unless some value is large.
         values.find(|value| value.len() >= value_bytes_min)?;
         let lengths = events.map(|event| serialized_size(&**event).expect("plain data encodes"));
         let header = Self {

@@ -93,6 +93,7 @@ impl<'a> Reader<'a> {
             };
             // Another copy may exist: a garbage collection may have just moved the value, or an
             // interrupted repair may have left one. Index all files, and retry if there is one.
+            // Each call indexes one file. The argument only affects the order.
             while values.index_next(0)? {}
             if values.locate(reference)? == Some(location) {
                 return Err(values.failed(location.file, &error));
@@ -102,6 +103,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a value into the buffer unless it is there, and returns its range in the buffer.
     fn fill(&mut self, location: Location, length: u32) -> io::Result<Range<usize>> {
+        // Narrow the plan to the ranges in this file.
         let plan = &self.plan[self.plan.partition_point(|it| it.0 < location.file)..];
         let plan = &plan[..plan.partition_point(|it| it.0 == location.file)];
         let (_, file) = match &mut self.open {

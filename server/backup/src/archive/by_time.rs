@@ -88,6 +88,7 @@ impl Archive {
         let all: Vec<_> = logs_with_entries(catalog).copied().collect();
         let near = nearest(&all, time_ms);
         let (mut log, mut located) = self.locate(catalog, &near, time_ms)?;
+        // If the nearest objects do not decide it, read the whole log.
         let is_close = |it: &Object| it.mark.time_ms.abs_diff(time_ms) < DISTANCE_MAX_MS;
         if !matches!(located, Located::At(..)) && near.len() < all.len() && all.iter().any(is_close)
         {

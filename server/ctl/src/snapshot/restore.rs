@@ -109,6 +109,7 @@ impl Restore {
         // open.
         drop(spooled);
         let header = contents.header;
+        // The new cluster starts above every index that clients may have seen since the backup.
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),
             None => {

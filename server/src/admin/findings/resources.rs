@@ -50,6 +50,7 @@ fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
         "enlarge the volume, or delete files outside the data directory; deleting keys or \
          lowering --history-bytes also helps",
     );
+    // Nearly full means below `free_min`, by default a tenth of the disk, but 128 MiB to 4 GiB.
     let threshold = |total: u64| free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30));
     let own = status.disk_free_bytes.zip(status.disk_total_bytes);
     // With a separate `--wal-dir`, report the disk that is closer to failing. `urgency` is lower

@@ -7,6 +7,7 @@ use super::*;
 
 const NODES: u64 = 7;
 
+/// `QUORATE_SEEDS` sets the number of runs.
 #[test]
 fn a_swap_that_succeeds_has_every_acknowledged_write() {
     let seeds = std::env::var("QUORATE_SEEDS").map_or(500, |it| it.parse().expect("a number"));

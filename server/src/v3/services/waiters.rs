@@ -37,6 +37,7 @@ pub(crate) async fn acquire(
     let (call, name) = (call.clone(), Bytes::copy_from_slice(name));
     // The task outlives a canceled call, in order to delete its key.
     tokio::spawn(async move {
+        // `contend` sets this to the lease with which the contender has joined the queue.
         let mut lease = None;
         let result = contend(&call, &name, contender, &mut lease, &mut sender).await;
         // Forget the queue's last contender, unless another has joined after this one.

@@ -99,6 +99,7 @@ fn run_with(priorities: [u16; MEMBERS], fault: LeaderFault, seed: Seed) -> Verdi
     }
     // The best healthy member must take over, in any number of terms, and then keep leading.
     drill.run_for(SETTLING_TIME)?;
+    // No limit on the term.
     drill.check_leader(u64::MAX)?;
     let (_, term) = drill.leader();
     drill.run_for(SETTLING_TIME)?;

@@ -75,6 +75,7 @@ pub struct Checkpointer {
 /// Why a checkpoint failed.
 #[derive(Debug)]
 struct Failure {
+    /// Whether the cause is a full disk.
     full: bool,
     what: String,
 }

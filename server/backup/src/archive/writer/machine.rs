@@ -142,6 +142,7 @@ impl Machine {
                 self.select_cluster(now);
                 self.after_probe(now);
             }
+            // The outcome belongs to an earlier session.
             _ if epoch != self.epoch => {}
             Outcome::Announced => self.is_announced = true,
             Outcome::TimelinesListed(Ok(timelines)) => {
