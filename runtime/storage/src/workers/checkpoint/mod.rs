@@ -346,6 +346,11 @@ impl Checkpointer {
         let mut writer = (shared.format_gate.allows_value_files()).then(|| Writer::new(&values));
         for closed in &changes.closed {
             if self.reclaimer.policy.is_evicted(&closed.info) {
+                // After a failed attempt, a purge may have removed the marker as an unlisted file.
+                // The next start would then report the slice as lost.
+                if !history::is_evicted(&self.history, closed.info.id) {
+                    history::evict(&self.history, closed.info.id)?;
+                }
                 continue;
             }
             metrics
