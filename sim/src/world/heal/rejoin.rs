@@ -61,10 +61,12 @@ impl Rejoin {
 
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
         let leader = cluster.nodes.leader()?;
+        // Clients may have changed the settings with which the run began.
+        let settings = cluster.nodes[leader].running().replica.store().settings();
         let is_possible = cluster.storages.are_used()
             && cluster.roster.voters().len() > 2
             && cluster.roster.committed.format() >= ClusterFormat::V5
-            && cluster.ctx.options.settings.history_bytes <= HISTORY_BYTES_MAX
+            && settings.history_bytes <= HISTORY_BYTES_MAX
             && cluster.ctx.options.config.log_bytes_max <= LOG_BYTES_MAX
             && cluster
                 .roster
