@@ -42,6 +42,8 @@ pub struct Streams {
     crossed_snapshot: BTreeSet<WatchId>,
     /// Watches of a member that could not read some of its history.
     may_lose_history: BTreeSet<WatchId>,
+    /// The resume index of each stream's last watch that ended for lost history.
+    lost_at: BTreeMap<u64, u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -339,6 +341,11 @@ impl Streams {
                 format!("{watch} is ended for lost history after a snapshot was installed")
             })?;
         }
+        if reason == EndReason::HistoryLost
+            && let Some(state) = self.watches.get(&watch)
+        {
+            self.lost_at.insert(state.stream, resume.0);
+        }
         let verdict = self.check_end(watch, reason, resume, model);
         let verdict = self.attribute_to_snapshot(watch, verdict);
         self.crossed_snapshot.remove(&watch);
@@ -408,6 +415,16 @@ impl Streams {
     /// Returns a watch that has undelivered events, and its member, if there is one.
     #[must_use]
     pub fn find_lagging(&self, model: &Model) -> Option<(WatchId, usize)> {
+        self.find_lagging_unless(model, |_| false)
+    }
+
+    /// Like [`Self::find_lagging`], but skips a watch that retries at the index where its stream
+    /// found history lost, if `may_fail_again` holds for its member.
+    pub(crate) fn find_lagging_unless(
+        &self,
+        model: &Model,
+        may_fail_again: impl Fn(usize) -> bool,
+    ) -> Option<(WatchId, usize)> {
         let is_lagging = |state: &Watch| {
             let Some(Stream {
                 filter,
@@ -417,6 +434,9 @@ impl Streams {
             else {
                 return false;
             };
+            if self.lost_at.get(&state.stream) == Some(next) && may_fail_again(state.node_index) {
+                return false;
+            }
             let end = model.revision() + 1;
             first_missed(model, filter, *next, end).is_some()
         };

@@ -62,14 +62,14 @@ impl Heal {
         let all = cluster.roster.voters();
         liveness::check_no_pending_request(cluster.find_unanswered(&all))?;
         if cluster.checks.is_enabled() {
-            let lagging = cluster.checks.streams.find_lagging(&cluster.checks.model);
             // A watch that needs corrupt history (D18) ends when the read fails, and its client
             // keeps reopening it. It is therefore behind whenever that read is in flight.
-            let may_be_ended = |node_index: usize| {
+            let may_fail_again = |node_index: usize| {
                 cluster.storages.may_lose_history
                     && cluster.nodes[node_index].running().reads_history()
             };
-            let lagging = lagging.filter(|&(_, node_index)| !may_be_ended(node_index));
+            let (streams, model) = (&cluster.checks.streams, &cluster.checks.model);
+            let lagging = streams.find_lagging_unless(model, may_fail_again);
             liveness::check_watches_caught_up(lagging)?;
             for node_index in cluster.nodes.running() {
                 cluster.check_idle_member(node_index, &self.healthy)?;
