@@ -1,8 +1,10 @@
 //! Tests of peer certificates, with members in separate processes.
 
+use std::time::Duration;
+
 use crate::support::authority::{self, Authority, Pair, expired};
 use crate::support::cluster::{Cluster, wait_for_value, write};
-use crate::support::workload::{Kind, PAUSE, Workload};
+use crate::support::workload::{Kind, Workload};
 
 /// Installs a certificate and its key for `member`.
 fn install_certificate(cluster: &Cluster, member: usize, (cert, key): Pair) {
@@ -54,7 +56,7 @@ async fn certificates_and_authorities_are_rolled_without_a_failed_write() {
     write(&cluster, "k").await;
     let leader = cluster.leader().await;
     let writer = (Kind::Overwrite(1), vec![cluster.addresses()[leader]]);
-    let load = Workload::start(PAUSE, [writer]);
+    let load = Workload::start(Duration::ZERO, [writer]);
     let new = Authority::new("two");
     let both = format!("{}{}", old.pem(), new.pem());
     let follower = (leader + 1) % 3;
