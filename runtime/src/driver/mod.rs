@@ -83,7 +83,7 @@ pub(crate) struct Driver {
     snapshots: Snapshots,
     traffic: Traffic,
     membership: MembershipState,
-    /// What has been logged about a rollback of this member's disk, and about its repair.
+    /// Which messages about this member's disk rollback and repair have been logged.
     fitness: fitness::Logged,
     /// The hash of the store at recently applied log indexes.
     recent_hashes: VecDeque<(Index, u128)>,

@@ -68,7 +68,8 @@ pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(
 }
 
 /// Makes `me` the only member of a new cluster with this directory's data. `bump` is how far to
-/// move the index and the revision; by default, far enough to pass any lost writes.
+/// move the index and the revision; without it, that is estimated from the time since the last
+/// write.
 ///
 /// # Errors
 /// The directory has no data or is corrupt, or the disk fails.

@@ -160,7 +160,7 @@ impl DataDir {
             return Ok(());
         }
         let Restored { options, .. } = self.load(RESTORED)?;
-        // `founders` are the initial members. Each one's proposal is its disk ID's upper half.
+        // An initial member's proposal is the upper half of its disk ID.
         let proposals = bootstrap
             .founders
             .iter()

@@ -222,7 +222,7 @@ impl Restore {
         if let (None, Some(listed)) = (advertised, cluster.members.get(&self.name)) {
             cluster.peer_urls.clone_from(listed);
         }
-        // Check the initial members ("founders") as the server would.
+        // Check the initial members as the server would.
         cluster.check_founders().map_err(Error::new)?;
         Ok(Some(cluster.members))
     }

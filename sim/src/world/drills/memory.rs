@@ -302,7 +302,7 @@ impl Drill {
         client.leaked = 0;
     }
 
-    /// Reports the resident memory to the budget. `usize::MAX` is the most that it should need.
+    /// Reports the resident memory to the budget. `usize::MAX` sets no limit on the expected use.
     fn measure(&mut self) {
         (self.admission).on_measurement(self.now, self.resident(), usize::MAX);
     }
