@@ -546,6 +546,37 @@ impl<H: Clone, W> Admission<H, W> {
         (first < self.accounts.end()).then_some(accounts)
     }
 
+    /// Asserts that each sum equals its parts. It visits every account, so only tests call it.
+    #[doc(hidden)]
+    pub fn check_invariants(&self) {
+        // The bytes and the number of the accounts of each connection, and of the connections of
+        // each owner.
+        let mut connections = alloc::vec![(0, 0); self.connections.end()];
+        let mut owners = alloc::vec![(0, 0); self.owners.end()];
+        let add = |sum: &mut (usize, usize), bytes| *sum = (sum.0 + bytes, sum.1 + 1);
+        let (mut guests, mut established, mut uploads) = (0, 0, 0);
+        for (_, account) in self.accounts.iter() {
+            add(&mut connections[account.connection], account.bytes);
+            uploads += account.upload_bytes;
+        }
+        for (position, it) in self.connections.iter() {
+            assert_eq!(connections[position], (it.bytes, it.requests + 1), "{it:?}");
+            add(&mut owners[it.owner], it.bytes);
+            guests += it.bytes * usize::from(it.is_guest);
+            established += it.bytes * usize::from(it.is_established);
+        }
+        for (position, it) in self.owners.iter() {
+            assert_eq!(owners[position], (it.bytes, it.connections), "{it:?}");
+            assert!(it.connections > 0, "{it:?} was not removed");
+        }
+        assert_eq!(self.owner_names.len(), self.owners.iter().count());
+        assert_eq!(self.usage.guests, guests, "the memory of guests");
+        assert_eq!(self.usage.established, established, "the memory of streams");
+        assert_eq!(self.upload_bytes, uploads, "the memory of uploads");
+        let cost = self.queue.values().map(|it| it.cost).sum();
+        assert_eq!(self.waiting_bytes, cost, "the memory of waiting requests");
+    }
+
     /// Adds a charge to its account if it fits and, for a new upload, if its turn has come.
     fn grant(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
         let lacks_turn = self.needs_turn(id, kind)

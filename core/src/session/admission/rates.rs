@@ -13,6 +13,7 @@
 //! rules nothing meanwhile. A flood on one prefix therefore cannot use up the rate of an enclosing
 //! prefix, or of a user that it shares with other requests.
 
+use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -37,6 +38,8 @@ const NO_RULE: u32 = 0;
 pub struct Demand {
     rules: Vec<u32>,
     bytes: u64,
+    /// All rules at the time of the request. A later rule may reuse the ID of a removed one.
+    source: Option<Arc<[Rule]>>,
 }
 
 /// Identifies a waiting request (a *waiter*). Earlier ones compare lower.
@@ -175,7 +178,22 @@ impl Demand {
         Self {
             rules: rules.map(|rule| rule.id).collect(),
             bytes: bytes as u64,
+            source: Some(Arc::clone(auth.rules())),
         }
+    }
+
+    /// The demand without the IDs that are not, or no longer, those of its rules among `current`.
+    fn under(&self, current: &Arc<[Rule]>) -> Cow<'_, Self> {
+        let Some(source) = (self.source.as_ref()).filter(|it| !Arc::ptr_eq(it, current)) else {
+            return Cow::Borrowed(self);
+        };
+        let is_kept = |old: &Rule| {
+            let mut rules = current.iter();
+            rules.any(|it| it.id == old.id && it.subject == old.subject)
+        };
+        let mut demand = self.clone();
+        (demand.rules).retain(|&id| source.iter().any(|it| it.id == id && is_kept(it)));
+        Cow::Owned(demand)
     }
 }
 
@@ -235,6 +253,9 @@ impl<W> Rates<W> {
         // waiters must forget those IDs. Then requeue or admit the waiters of the removed rules.
         for waiter in self.waiters.values_mut() {
             waiter.demand.rules.retain(|id| !old.contains_key(id));
+            if old.contains_key(&waiter.first) {
+                waiter.first = NO_RULE;
+            }
         }
         for id in old.into_values().flat_map(|meter| meter.queue) {
             self.advance(now, id);
@@ -244,7 +265,8 @@ impl<W> Rates<W> {
     /// Charges a request if it may start now, and returns whether it may.
     #[must_use]
     pub fn take(&mut self, now: Instant, demand: &Demand) -> bool {
-        let is_free = self.slowest(now, demand).is_none();
+        let demand = demand.under(&self.rules);
+        let is_free = self.slowest(now, &demand).is_none();
         if is_free {
             self.charge(now, &demand.rules, 1, demand.bytes);
         }
@@ -268,6 +290,7 @@ impl<W> Rates<W> {
         (memory, memory_max): (usize, usize),
         handle: W,
     ) -> Result<WaitId, Rule> {
+        let demand = demand.under(&self.rules).into_owned();
         // If no rule delays the request any more, `advance` admits it below.
         let first = self.slowest(now, &demand).unwrap_or(NO_RULE);
         if let Some(meter) = self.meters.get_mut(&first) {
@@ -303,7 +326,7 @@ impl<W> Rates<W> {
         self.deadlines.remove(&(waiter.deadline, id));
         self.memory -= waiter.memory;
         if let Some(meter) = self.meters.get_mut(&waiter.first) {
-            meter.memory = meter.memory.saturating_sub(waiter.memory);
+            meter.memory -= waiter.memory;
         }
         if let Some(meter) = self.meters.get_mut(&waiter.current) {
             meter.queue.remove(&id);
@@ -313,7 +336,7 @@ impl<W> Rates<W> {
 
     /// Charges the bytes of the response to an admitted request. It counts as no further call.
     pub fn on_response(&mut self, now: Instant, demand: &Demand, bytes: u64) {
-        self.charge(now, &demand.rules, 0, bytes);
+        self.charge(now, &demand.under(&self.rules).rules, 0, bytes);
     }
 
     /// Counts a write that the quota of `rule` has refused.
@@ -372,6 +395,22 @@ impl<W> Rates<W> {
         let seconds = now.since(since).max(BURST).as_secs_f64();
         let recent = [counts.calls - before.calls, counts.bytes - before.bytes];
         (counts, recent.map(|it| it as f64 / seconds))
+    }
+
+    /// Asserts that each waiter is in one queue, and that each sum equals its parts. It visits
+    /// every waiter, so only tests call it.
+    #[doc(hidden)]
+    pub fn check_invariants(&self) {
+        let deadlines = self.waiters.iter().map(|(&id, it)| (it.deadline, id));
+        assert_eq!(self.deadlines, deadlines.collect(), "the deadlines");
+        let memory = self.waiters.values().map(|it| it.memory).sum();
+        assert_eq!(self.memory, memory, "the memory of all waiters");
+        for (&rule, meter) in &self.meters {
+            let queued = self.waiters.iter().filter(|(_, it)| it.current == rule);
+            assert!(queued.map(|(id, _)| id).eq(&meter.queue), "{meter:?}");
+            let began = self.waiters.values().filter(|it| it.first == rule);
+            assert_eq!(meter.memory, began.map(|it| it.memory).sum(), "{meter:?}");
+        }
     }
 
     /// Dequeues the oldest waiter of a rule that admits requests now, and returns both IDs.
