@@ -179,7 +179,10 @@ impl Authorization {
             need,
             Need::Read(_) | Need::Watch(_) | Need::Write { has_id: true, .. }
         );
-        self.state = match is_unguarded {
+        // An error that is not the store's reveals nothing. Nor does it show that the member has
+        // caught up, so another check could deny the request by outdated permissions.
+        let has_result = refusal.is_some() || !matches!(completion, Completion::Failed(_));
+        self.state = match is_unguarded && has_result {
             true => State::Unconfirmed {
                 version,
                 kinds,
@@ -225,16 +228,24 @@ mod tests {
             operation: &operation,
             has_id: true,
         };
-        for (completion, expected) in [
-            (Completion::Done, true),
-            (Completion::Failed(&RequestError::Dropped), true),
-            (Completion::Failed(&RequestError::Busy), false),
+        for (completion, next, expected) in [
+            (Completion::Done, Step::Identify, true),
+            (
+                Completion::Failed(&RequestError::Dropped),
+                Step::Respond,
+                true,
+            ),
+            (
+                Completion::Failed(&RequestError::Busy),
+                Step::Respond,
+                false,
+            ),
         ] {
             let mut authorization = Authorization::default();
             authorization.identified(Arc::default(), Identity::Anonymous, need);
             assert!(matches!(authorization.poll(Index::ZERO), Step::Submit(_)));
             authorization.completed(need, completion);
-            assert_eq!(authorization.poll(Index(1)), Step::Identify);
+            assert_eq!(authorization.poll(Index(1)), next);
             assert_eq!(authorization.may_have_written(), expected, "{completion:?}");
         }
     }

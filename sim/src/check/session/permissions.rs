@@ -64,6 +64,8 @@ pub(crate) struct RequestCheck {
     admitted: Option<Index>,
     /// Whether the last submission found a directory at its v2 path, if it found a node.
     found_directory: Option<bool>,
+    /// Whether it got the stored response of another copy, which was refused for that kind of node.
+    is_replayed_refusal: bool,
 }
 
 impl RequestCheck {
@@ -103,7 +105,7 @@ impl RequestCheck {
         let is_stale = |query: &Query| query.consistency != Consistency::Linearizable;
         let is_local = matches!(intent, Intent::Read(_, query) if is_stale(query))
             || matches!(intent, Intent::Call(it) if Access::of_v3(it) == Access::LocalRead);
-        self.may_be_stale |= is_local || submission.index().is_none();
+        self.may_be_stale |= is_local;
         self.found_directory = match (&submission.result, submission.refusal()) {
             (
                 Ok(Response {
@@ -116,10 +118,12 @@ impl RequestCheck {
             (_, Some(Refusal::NotADirectory(key))) if Some(key) == intent.path() => Some(false),
             _ => None,
         };
-        let Some(at) = submission
-            .index()
-            .filter(|&at| self.is_executed(actual, intent, submission, at))
-        else {
+        let executed =
+            (submission.index()).filter(|&at| self.is_executed(actual, intent, submission, at));
+        self.is_replayed_refusal = matches!(intent, Intent::Write(_, _, Some(_)))
+            && self.found_directory.is_some()
+            && executed.is_none_or(|at| at <= self.applied.max(self.acknowledged));
+        let Some(at) = executed else {
             return Ok(());
         };
         let (model, before) = (actual.model, Index(at.0 - 1));
@@ -192,11 +196,7 @@ impl RequestCheck {
         intent: &Intent,
         denial: Denial,
     ) -> Verdict {
-        // A write with a request ID may get the cached refusal of another copy of it. The member
-        // turns that into a denial by its own permissions, which may be stale.
-        let may_be_stored = matches!(intent, Intent::Write(_, _, Some(_)))
-            && denial == Denial::Forbidden
-            && self.admitted.is_some();
+        let may_be_stored = self.is_replayed_refusal && denial == Denial::Forbidden;
         // Normally a denial must reflect every change that was acknowledged before the request
         // arrived. A member that may be stale need only reflect what it had applied.
         let since = if self.may_be_stale || may_be_stored {
