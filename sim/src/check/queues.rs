@@ -45,10 +45,7 @@ pub fn check_limits(
         .max(inherited_bytes)
         .max(last_entry_bytes);
     // A single forwarded write may exceed its limit too.
-    let forwarded_max = match queues.writes {
-        1 => usize::MAX,
-        _ => 2 * config.uncommitted_bytes_max + WRITE_BYTES,
-    };
+    let forwarded_max = 2 * config.uncommitted_bytes_max + WRITE_BYTES;
     // Each row has the property's ID, a description, the actual count and the limit.
     let limits = [
         ("B1", "writes", queues.writes, config.proposals_max),

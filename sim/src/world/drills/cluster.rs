@@ -30,6 +30,8 @@ const STEP_MIN: Duration = Duration::from_micros(50);
 pub(super) const LATENCY: Duration = Duration::from_micros(300);
 /// The extra work that a step may do for the largest single request of any drill.
 const REQUEST_WORK_MAX: u64 = 200;
+/// The longest that a member may leave a committed entry unapplied, or the cluster take to start.
+const STALL_MAX: Duration = Duration::from_secs(8);
 
 pub(super) struct Cluster {
     pub(super) members: Vec<Member>,
@@ -49,7 +51,9 @@ pub(super) struct Member {
     /// Pending inputs, by time of arrival and then by sequence number.
     inbox: BTreeMap<(Instant, u64), Input>,
     /// The member takes no step before this time.
-    pub(super) busy_until: Instant,
+    busy_until: Instant,
+    /// When it last applied an entry, or had none to apply.
+    progress_at: Instant,
 }
 
 /// Production's policy, with lower limits on the work of one step, to match the slow members.
@@ -108,6 +112,7 @@ impl Cluster {
                 checkpoint_time: LATENCY,
                 inbox: BTreeMap::new(),
                 busy_until: now,
+                progress_at: now,
             }
         });
         Self {
@@ -178,13 +183,22 @@ impl Cluster {
         // `Store::revision` is the v2 index, not the v3 revision.
         let has_v3 = |it: &Member| it.replica.store().revision().0 >= 2;
         while !self.members.iter().all(has_v3) {
+            ensure(
+                self.now <= Instant::default() + STALL_MAX,
+                "V1",
+                &[],
+                || "a healthy cluster does not start".to_owned(),
+            )?;
             self.step()?;
         }
         Ok(())
     }
 
+    /// The leader of the latest term that has one.
     pub(super) fn leader(&self) -> Option<usize> {
-        (self.members.iter()).position(|it| it.replica.raft().is_leader())
+        let raft = |member: &usize| self.members[*member].replica.raft();
+        let leaders = (0..MEMBERS).filter(|it| raft(it).is_leader());
+        leaders.max_by_key(|it| raft(it).hard_state().term)
     }
 
     pub(super) fn id(&self, member: usize) -> NodeId {
@@ -209,7 +223,7 @@ impl Member {
     ) -> Result<Vec<Output>, Violation> {
         let (replica, mut outputs) = (&mut self.replica, Vec::new());
         let mut before = replica.work_done();
-        let mut total = 0;
+        let (mut total, applied) = (0, replica.store().applied().index);
         // Checks the work since the previous check, and adds it to `total`. A timer is checked
         // apart from the inputs before it. The bound also allows one unit for every four open
         // watches.
@@ -234,6 +248,15 @@ impl Member {
         check(replica)?;
         self.busy_until =
             now + STEP_MIN + self.work_unit * u32::try_from(total).unwrap_or(u32::MAX);
+        if replica.store().applied().index > applied || applied >= replica.raft().committed() {
+            self.progress_at = now;
+        }
+        ensure(
+            now.since(self.progress_at) <= STALL_MAX,
+            "B10",
+            &[index],
+            || format!("n{index} has stopped applying entries after index {applied}"),
+        )?;
         Ok(outputs)
     }
 }

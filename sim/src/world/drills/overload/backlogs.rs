@@ -8,7 +8,7 @@
 //! An entry's *weight* is its approximate size in bytes. Entries are *unsaved* while they are
 //! applied but in no checkpoint.
 
-use quorate_core::{Config, Duration, Index, Instant, Replica, V2Index};
+use quorate_core::{Config, Duration, Index, Instant, Replica, Term, V2Index};
 
 use super::workload::ROW_BYTES;
 use crate::check::{Verdict, ensure, queues};
@@ -31,6 +31,8 @@ pub(super) const LOG_BOUND: usize = UNSAVED_MAX + UNAPPLIED_MAX + UNAPPLIED_BOUN
 pub(super) struct Backlogs {
     /// The weight of the log through each index from 1 on.
     cumulative_weights: Vec<usize>,
+    /// Leaders of earlier terms have been replaced.
+    term: Term,
     /// The most keys that any store has had.
     keys_max: u64,
     /// The most v2 TTLs that the leader has had.
@@ -55,7 +57,8 @@ impl Backlogs {
     /// The weight of the log up to and including `index`.
     pub(super) fn weight_through(&self, index: Index) -> usize {
         let count = usize::try_from(index.0).expect("the log is short");
-        self.cumulative_weights[..count]
+        // A former leader may have entries that its successor lacks.
+        self.cumulative_weights[..count.min(self.cumulative_weights.len())]
             .last()
             .copied()
             .unwrap_or(0)
@@ -70,6 +73,13 @@ impl Backlogs {
         now.since(self.throttled_since.unwrap_or(now))
     }
 
+    /// Forgets the entries that a new leader may replace.
+    pub(super) fn on_new_leader(&mut self, leader: &Replica) {
+        let committed = usize::try_from(leader.raft().committed().0).expect("the log is short");
+        self.cumulative_weights.truncate(committed);
+        (self.term, self.throttled_since) = (leader.raft().hard_state().term, None);
+    }
+
     /// Checks a member after its step.
     pub(super) fn check(
         &mut self,
@@ -79,9 +89,10 @@ impl Backlogs {
         config: &Config,
     ) -> Verdict {
         let (raft, store) = (replica.raft(), replica.store());
-        // Record the weights of new entries. The leader never changes, so all members share one
-        // log.
-        while let Some(entry) = raft.entry(Index(self.cumulative_weights.len() as u64 + 1)) {
+        while raft.is_leader()
+            && raft.hard_state().term >= self.term
+            && let Some(entry) = raft.entry(Index(self.cumulative_weights.len() as u64 + 1))
+        {
             self.cumulative_weights.push(self.total() + entry.weight());
         }
         let (applied, saved) = (store.applied().index, replica.checkpointed().index);
@@ -132,7 +143,7 @@ impl Backlogs {
                 format!("n{member} has {size} {name}; the bound is {bound}")
             })?;
         }
-        if !raft.is_leader() {
+        if !raft.is_leader() || raft.hard_state().term < self.term {
             return Ok(());
         }
         // The rest checks that the leader expires keys as fast as they are created. An expiry first

@@ -110,8 +110,9 @@ struct Drill<'a> {
     /// The revision that a watch on all keys has reached at the leader.
     watched: Option<i64>,
     was_throttled: [bool; MEMBERS],
-    /// Whether the leader is giving up leadership because of its throttle, which ends the drill.
-    is_handing_over: bool,
+    /// When the leader was last seen giving up leadership because of its throttle.
+    handed_over_at: Option<Instant>,
+    former_leaders: Vec<usize>,
 }
 
 impl<'a> Drill<'a> {
@@ -175,7 +176,8 @@ impl<'a> Drill<'a> {
             last_id: 0,
             watched: None,
             was_throttled: [false; MEMBERS],
-            is_handing_over: false,
+            handed_over_at: None,
+            former_leaders: Vec::new(),
         })
     }
 
@@ -238,7 +240,7 @@ impl<'a> Drill<'a> {
         let (mut large, mut next_light) = ((10..).zip(self.load.large).peekable(), start);
         let mut next_large = first + LOAD_BYTES / 10;
         self.open_watch();
-        while self.backlogs.total() < first + LOAD_BYTES && !self.is_handing_over {
+        while self.backlogs.total() < first + LOAD_BYTES {
             let now = self.cluster.now;
             ensure(now.since(start) <= PHASE_MAX, "B10", &[], || {
                 format!("the log has stopped growing: {}", self.describe())
@@ -298,7 +300,7 @@ impl<'a> Drill<'a> {
         is_done: impl Fn(&Self) -> bool,
     ) -> Verdict {
         let start = self.cluster.now;
-        while !is_done(self) && !self.is_handing_over {
+        while !is_done(self) {
             ensure(self.cluster.now.since(start) <= limit, id, &[], || {
                 format!(
                     "members are still busy after {limit:?}: {}",
@@ -314,15 +316,7 @@ impl<'a> Drill<'a> {
     /// starve, the responses and the watch.
     fn step(&mut self) -> Verdict {
         let (member, outputs) = self.cluster.step()?;
-        let throttled = self.backlogs.leader_throttled_for(self.cluster.now);
-        self.is_handing_over = self.leader().replica.raft().is_handing_over()
-            && throttled >= self.cluster.config.election_timeout;
-        ensure(
-            self.cluster.leader() == Some(self.leader),
-            "B9",
-            &[],
-            || "the load causes an election".to_owned(),
-        )?;
+        self.check_leadership()?;
         let (cluster, replica) = (&self.cluster, &self.cluster.members[member].replica);
         (self.backlogs).check(cluster.now, member, replica, &cluster.config)?;
         let applied = self
@@ -341,7 +335,9 @@ impl<'a> Drill<'a> {
             if let Output::Reply { request, result } = output {
                 let result = result.map(|reply| evaluate(reply.body));
                 self.on_reply(request, &result, was_throttled)?;
-            } else if let Output::WatchUpdate(notification) = output {
+            } else if let Output::WatchUpdate(notification) = output
+                && member == self.leader
+            {
                 self.on_watch_update(notification.update);
             }
         }
@@ -350,6 +346,38 @@ impl<'a> Drill<'a> {
         ensure(behind <= self.backlogs.history_bound(), "B10", &[], || {
             format!("a watch is {behind} revisions behind")
         })
+    }
+
+    /// B9: leadership moves only from a leader that has been throttled for an election timeout, and
+    /// does not come back to it.
+    fn check_leadership(&mut self) -> Verdict {
+        let (now, timeout) = (self.cluster.now, self.cluster.config.election_timeout);
+        if self.leader().replica.raft().is_handing_over()
+            && self.backlogs.leader_throttled_for(now) >= timeout
+        {
+            self.handed_over_at = Some(now);
+        }
+        let (leader, is_handing_over) = (self.cluster.leader(), self.is_handing_over());
+        if leader == Some(self.leader) || leader.is_none() && is_handing_over {
+            return Ok(());
+        }
+        self.former_leaders.push(self.leader);
+        let successor = leader.filter(|it| is_handing_over && !self.former_leaders.contains(it));
+        ensure(successor.is_some(), "B9", &[], || {
+            let former = &self.former_leaders;
+            format!("the load moves leadership from {former:?} to {leader:?}")
+        })?;
+        self.leader = successor.expect("just checked");
+        self.backlogs
+            .on_new_leader(&self.cluster.members[self.leader].replica);
+        self.open_watch();
+        Ok(())
+    }
+
+    /// Whether leadership is moving, or has just moved.
+    fn is_handing_over(&self) -> bool {
+        let (now, timeout) = (self.cluster.now, self.cluster.config.election_timeout);
+        (self.handed_over_at).is_some_and(|it| now.since(it) <= timeout)
     }
 
     /// Checks that a request may get `result`, whose outer error is the member's refusal and whose
@@ -381,7 +409,10 @@ impl<'a> Drill<'a> {
                 // up. That takes a slow member or clients that give up, since those that wait have
                 // few writes in flight.
                 let may_fill = self.load.timeout.is_some() || self.load.slow.is_some();
-                ("B1", !is_busy || may_fill || was_throttled)
+                (
+                    "B1",
+                    !is_busy || may_fill || was_throttled || self.is_handing_over(),
+                )
             }
             Pending::Required(command) if is_busy => {
                 let (command, at) = (command.clone(), self.cluster.now + PAUSE / 10);
@@ -393,7 +424,7 @@ impl<'a> Drill<'a> {
             // as busy, so that its clients try another member.
             Pending::Probe { .. } if is_busy => {
                 let impairment = self.cluster.members[member].replica.impairment();
-                ("B4", impairment.is_some())
+                ("B4", impairment.is_some() || self.is_handing_over())
             }
             Pending::Required(_) | Pending::Probe { .. } => {
                 ("B10", matches!(result, Ok(Ok(_) | Err(Error::Compacted))))
