@@ -94,6 +94,8 @@ marks! {
     ValueResolved "value-resolved" "a read of the past fetches single values from their files",
     Defragmented "defragmented" "a member finishes a defragmentation",
     CheckpointAwaitedSpace "checkpoint-awaited-space" "a checkpoint waits for a collection",
+    PriorityTransfer "priority-transfer" "leadership moves to a member with a higher priority",
+    PriorityWithheld "priority-withheld" "an unhealthy member does not announce its priority",
 }
 
 /// The marks that one run has reached.

@@ -88,6 +88,10 @@ faults! {
         runs: 60 gap: 4 disturbs: true,
     D18 "with D16, a value file or a history slice gets a flipped bit, or is deleted"
         runs: 50 gap: 6 disturbs: false,
+    K11 "with v3 clients, tenants meet quotas and rates, and crowds strain the client budget"
+        runs: 45 gap: 0 disturbs: false,
+    P13 "members have leader priorities"
+        runs: 60 gap: 0 disturbs: false,
 }
 
 /// The number of kinds.
@@ -97,6 +101,8 @@ impl FaultId {
     pub(crate) const SLOW_STEPS: Self = Self::P11;
     pub(crate) const LOW_THRESHOLDS: Self = Self::P12;
     pub(crate) const QUICK_CANCEL: Self = Self::K10;
+    pub(crate) const TENANTS: Self = Self::K11;
+    pub(crate) const PRIORITIES: Self = Self::P13;
     pub(crate) const BACKUP: Self = Self::O1;
     pub(crate) const REAL_STORAGE: Self = Self::D16;
     pub(crate) const FAILING_FILES: Self = Self::D17;

@@ -4,6 +4,7 @@ mod boundaries;
 pub mod client;
 mod generator;
 pub(crate) mod session;
+pub(crate) mod tenants;
 pub(crate) mod v3;
 
 pub use generator::*;

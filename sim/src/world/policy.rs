@@ -29,6 +29,7 @@ const INITIAL: u64 = 1;
 const QUOTA: u64 = 2;
 /// The link to peer `n` uses `ROUND_TRIP + n`.
 const ROUND_TRIP: u64 = 3;
+const PRIORITY: u64 = 1 << 8;
 
 /// The choices of a member that has a policy, which are the same throughout a run.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +61,11 @@ impl MemberPolicy {
         let mode = *draw.pick(&modes);
         if ctx.options.run.has_v3() && draw.one_in(3) {
             policy.auto_compaction = Some(mode);
+        }
+        // The heal phase expects a leader to stay.
+        if ctx.options.intensities().level(FaultId::PRIORITIES) > 0 && ctx.is_fault_phase() {
+            ctx.faults.counters.record(FaultId::PRIORITIES);
+            policy.leader_priority = *self.draw(PRIORITY).pick(&[0, 1, 1, 2, u16::MAX]);
         }
         // The fault's intensity is 0 (off) to 100, so `percent` is 50 to 83.
         let intensity = ctx.options.intensities().level(FaultId::LOW_THRESHOLDS);

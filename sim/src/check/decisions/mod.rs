@@ -12,6 +12,7 @@ mod change;
 mod changes;
 mod entries;
 mod peers;
+mod priority;
 mod refusals;
 mod throttle;
 mod transfer;
@@ -53,6 +54,7 @@ pub(super) struct Member {
     /// cannot keep up with the cluster.
     impaired_since: Option<Instant>,
     peers: peers::Peers,
+    priorities: priority::Priorities,
     changes: changes::Changes,
     entries: entries::EntryContext,
     throttle: throttle::Throttle,
@@ -134,6 +136,7 @@ impl Checks {
                 message: PeerMessage::Raft(message),
                 ..
             } => {
+                self.check_announcement(node_index, &message.body, replica)?;
                 self.check_disk_report(node_index, &message.body, replica)?;
                 self.check_sent_refusal(now, node_index, &message.body, replica)
             }
@@ -164,6 +167,7 @@ impl Checks {
         }
         record.quota.is_exact = true;
         record.decisions.throttle.on_idle(replica);
+        record.decisions.priorities.on_idle(node_index)?;
         self.check_impairment(node_index, replica)?;
         self.check_failovers(node_index, replica)?;
         self.check_disk_alarm(node_index, replica)?;
@@ -181,6 +185,7 @@ fn check_step(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         checks.decisions.leaders.insert(checks.ids[step.node_index]);
     }
     checks.update_justifications(step.node_index, step.replica);
+    checks.check_priority_transfer(step)?;
     checks.check_new_membership(step)?;
     checks.check_new_entries(step)
 }

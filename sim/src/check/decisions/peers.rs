@@ -95,6 +95,7 @@ impl Checks {
         message: &Message,
         replica: &Replica,
     ) {
+        self.track_priorities(node_index, from, message, replica);
         let (record, raft) = (&mut self.records[node_index], replica.raft());
         // The message may complete a write, whose quota the member releases before it responds.
         record.quota.is_exact = false;

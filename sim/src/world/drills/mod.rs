@@ -8,11 +8,8 @@ mod cluster;
 mod greedy;
 mod hashes;
 mod latency;
-mod memory;
 mod overload;
-mod priority;
 mod requests;
-mod rules;
 
 use crate::check::Verdict;
 use crate::rng::{Draw, Purpose, Seed};
@@ -23,14 +20,11 @@ const STREAM: u64 = 1 << 52;
 type Drill = fn(Draw) -> Verdict;
 
 /// Rows of `(drill, its random stream, n)`. The drill runs in one of `n` seeds.
-const DRILLS: [(Drill, u64, u64); 7] = [
+const DRILLS: [(Drill, u64, u64); 4] = [
     // The greedy drill takes about as long as the rest of a seed.
     (greedy::run, 3, 4),
     (overload::run, 10, 3),
-    (memory::run, 11, 4),
     (hashes::run, 12, 8),
-    (priority::run, 13, 8),
-    (rules::run, 14, 8),
     (latency::run, 4, 8),
 ];
 

@@ -47,6 +47,13 @@ impl Simulation {
             }
             SessionEvent::Run(id) => self.run_task(id),
             SessionEvent::Deliver => self.tasks().deliver_due(),
+            SessionEvent::Tenants => {
+                self.tasks().schedule_tenants();
+                (0..self.nodes.len()).try_for_each(|node_index| {
+                    let requests = self.tasks().step_tenants(node_index)?;
+                    self.flush(node_index, 0, requests)
+                })
+            }
         }
     }
 

@@ -115,6 +115,9 @@ impl Tasks<'_> {
 
     fn wake_with_response(&mut self, operation: u64, response: Submission) {
         self.checks.witness.on_finish(operation);
+        for server in self.sessions.servers.values_mut() {
+            server.on_response(operation, &response);
+        }
         if let Some((id, task)) = self.sessions.owner(operation) {
             task.answer = Some(response);
             self.wake(id);

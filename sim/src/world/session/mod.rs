@@ -18,6 +18,7 @@ mod queue;
 mod request;
 mod streams;
 mod task;
+mod tenants;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +60,8 @@ pub(super) struct Sessions {
     pacer: Pacer<u64>,
     is_delivery_scheduled: bool,
     memory: Memory,
+    /// The tenants at each running member.
+    servers: BTreeMap<usize, tenants::Server>,
 }
 
 #[derive(Debug)]
@@ -73,6 +76,8 @@ pub(crate) enum SessionEvent {
     Run(u64),
     /// The pacer's deadline is reached.
     Deliver,
+    /// The tenants take a step.
+    Tenants,
 }
 
 /// The result of running a task.
@@ -93,6 +98,7 @@ impl Sessions {
             pacer: Pacer::new(PAUSE_PER_TASK),
             is_delivery_scheduled: false,
             memory: Memory::default(),
+            servers: BTreeMap::new(),
         }
     }
 
@@ -128,11 +134,13 @@ impl Tasks<'_> {
     pub(super) fn begin_sessions(&mut self) {
         if self.ctx.options.run.has_v3() {
             self.schedule_session(Time(0) + self.ctx.timeout_max(), SessionEvent::Episode(0));
+            self.schedule_tenants();
         }
     }
 
     /// Drops the tasks of a process that has ended.
     pub(super) fn drop_tasks(&mut self, node_index: usize) {
+        self.sessions.servers.remove(&node_index);
         for id in self
             .sessions
             .tasks_where(|task| task.node_index == node_index)
