@@ -4,12 +4,14 @@
 //! different positions cannot evict each other's slices. Other watches wait for a free slot.
 //!
 //! The *driver*, which does the disk I/O, can choose to read only the values that the waiting
-//! watches need. If another watch then needs others, the slice is read once more, in full.
+//! watches need. If another watch needs others, the slice is read again for all its readers.
+//! The earlier ones continue meanwhile, so that a stream of new watches cannot hold them up.
 //!
 //! A *slice* is a run of consecutive history events. It is *cold* when it is only on disk.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 use super::history::{SliceEvents, SliceId};
 use super::v3::KeyRange;
@@ -23,7 +25,7 @@ pub(super) struct ColdSlices {
     slots: BTreeMap<SliceId, Slot>,
     readers: BTreeMap<SliceId, BTreeSet<WatchId>>,
     queue: VecDeque<SliceId>,
-    /// The slices that must be read again in full, until that is requested. They keep their slots.
+    /// The slices that must be read again, until that is requested. They keep their slots.
     reloads: BTreeSet<SliceId>,
     /// A use counter, for evicting the least recently used slot.
     uses: u64,
@@ -31,12 +33,12 @@ pub(super) struct ColdSlices {
 
 #[derive(Clone, Debug, Default)]
 struct Slot {
-    /// `None` while the disk read is in flight.
+    /// `None` until the first read has finished.
     events: Option<SliceEvents>,
-    /// The keys whose events have their values; `None` for all.
+    /// The keys whose events have their values, as [`outermost`] orders them; `None` for all.
     keys: Option<Arc<[KeyRange]>>,
-    /// Whether a read for some keys proved too narrow, so that the next read must be in full.
-    is_reloaded: bool,
+    /// Whether a read is in flight, or about to be requested.
+    is_loading: bool,
     /// The value of `ColdSlices::uses` when it was last used.
     used: u64,
 }
@@ -68,13 +70,15 @@ impl ColdSlices {
         match self.slots.get_mut(&slice) {
             Some(slot) => {
                 slot.used = self.uses;
-                let is_covered = |read: &[KeyRange]| read.iter().any(|it| it.covers(keys));
-                if slot.keys.as_deref().is_some_and(|read| !is_covered(read)) {
-                    // The slice was read only for other keys, so it must be read again in full.
-                    (slot.keys, slot.events, slot.is_reloaded) = (None, None, true);
+                if slot.events.is_some() && slot.keys.as_deref().is_none_or(|it| covers(it, keys)) {
+                    return slot.events.clone();
+                }
+                // After a read that is in flight, the watch calls this again.
+                if !slot.is_loading {
+                    slot.is_loading = true;
                     self.reloads.insert(slice);
                 }
-                slot.events.clone()
+                None
             }
             None => {
                 if !self.queue.contains(&slice) {
@@ -91,11 +95,9 @@ impl ColdSlices {
         slot.is_some_and(|slot| slot.events.as_ref().is_some_and(|it| it.is_empty()))
     }
 
-    /// The watches that wait for `slice`, if it is enough to read the values of their keys. `None`
-    /// if it must be read in full.
-    pub(super) fn selective_readers(&self, slice: SliceId) -> Option<&BTreeSet<WatchId>> {
-        self.slots.get(&slice).filter(|slot| !slot.is_reloaded)?;
-        self.readers.get(&slice)
+    /// The watches that read `slice`, or wait for it.
+    pub(super) fn readers(&self, slice: SliceId) -> impl Iterator<Item = &WatchId> {
+        self.readers.get(&slice).into_iter().flatten()
     }
 
     /// Unregisters `watch` as a reader of `slice`.
@@ -116,7 +118,7 @@ impl ColdSlices {
         }
         let &slice = self.queue.front()?;
         if self.slots.len() >= self.slots_max {
-            let held = self.slots.iter().filter(|(_, slot)| slot.events.is_some());
+            let held = self.slots.iter().filter(|(_, slot)| !slot.is_loading);
             let unread = held.filter(|(slice, _)| !self.readers.contains_key(slice));
             let (&oldest, _) = unread.min_by_key(|(_, slot)| slot.used)?;
             self.slots.remove(&oldest);
@@ -126,6 +128,7 @@ impl ColdSlices {
             slice,
             Slot {
                 used: self.uses,
+                is_loading: true,
                 ..Slot::default()
             },
         );
@@ -141,7 +144,9 @@ impl ColdSlices {
         events: Option<SliceEvents>,
     ) -> BTreeSet<WatchId> {
         match (self.slots.get_mut(&slice), events) {
-            (Some(slot), Some(events)) => (slot.events, slot.keys) = (Some(events), keys),
+            (Some(slot), Some(events)) => {
+                (slot.events, slot.keys, slot.is_loading) = (Some(events), keys, false);
+            }
             (Some(_), None) => {
                 self.slots.remove(&slice);
             }
@@ -159,13 +164,31 @@ impl ColdSlices {
     /// Drops the loaded slices before `first`. Their readers end when they next scan.
     pub(super) fn forget_before(&mut self, first: SliceId) {
         self.slots
-            .retain(|&id, slot| id >= first || slot.events.is_none());
+            .retain(|&id, slot| id >= first || slot.is_loading);
+        for (_, slot) in self.slots.range_mut(..first) {
+            slot.events = None;
+        }
     }
 
     /// Empties the cache. Results of loads in flight will be ignored.
     pub(super) fn clear(&mut self) {
         *self = Self::new(self.slots_max);
     }
+}
+
+/// Sorts `ranges`, and drops those that are empty or within an earlier one. Of the rest that begin
+/// at or before a key, the last then reaches furthest.
+pub(super) fn outermost(mut ranges: Vec<KeyRange>) -> Arc<[KeyRange]> {
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    ranges.dedup_by(|later, earlier| earlier.covers(later));
+    ranges.into()
+}
+
+/// Whether `keys` are within one of the [`outermost`] `ranges`.
+fn covers(ranges: &[KeyRange], keys: &KeyRange) -> bool {
+    let begun = &ranges[..ranges.partition_point(|it| it.key <= keys.key)];
+    keys.is_empty() || begun.last().is_some_and(|it| it.covers(keys))
 }
 
 #[cfg(test)]
@@ -209,7 +232,7 @@ mod tests {
         for id in 1..=last {
             assert!(cold.read(slice(id), watch(id), &KeyRange::all()).is_none());
         }
-        let requested: alloc::vec::Vec<_> = core::iter::from_fn(|| cold.next_to_load()).collect();
+        let requested: Vec<_> = core::iter::from_fn(|| cold.next_to_load()).collect();
         assert_eq!(
             requested.len(),
             SLOTS,
@@ -229,17 +252,20 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_that_was_read_for_other_keys_is_read_again_in_full() {
+    fn a_slice_that_was_read_for_other_keys_is_read_again_while_its_readers_continue() {
         let (mut cold, id) = (ColdSlices::new(SLOTS), slice(1));
         let (first, second) = (KeyRange::new(b"a", b"c"), KeyRange::new(b"b", b"d"));
         assert!(cold.read(id, watch(1), &first).is_none());
         assert_eq!(cold.next_to_load(), Some(id));
-        assert!(cold.selective_readers(id).is_some());
         cold.arrived(id, Some([first.clone()].into()), Some([].into()));
         assert!(cold.read(id, watch(1), &first).is_some() && cold.is_skipped(id));
         assert!(cold.read(id, watch(2), &second).is_none());
         assert_eq!((cold.next_to_load(), cold.next_to_load()), (Some(id), None));
-        assert!(cold.selective_readers(id).is_none());
+        assert!(cold.read(id, watch(1), &first).is_some());
+        let (inner, empty) = (KeyRange::new(b"b", b""), KeyRange::new(b"z", b"a"));
+        let all = [inner, second, empty, first];
+        cold.arrived(id, Some(outermost(all.to_vec())), Some([].into()));
+        assert!(all.iter().all(|it| cold.read(id, watch(2), it).is_some()));
     }
 
     #[test]

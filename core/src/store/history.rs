@@ -15,7 +15,6 @@
 //! dropped from memory once it is on disk, and is read back for watches that need it.
 
 mod cut;
-mod key_filter;
 mod reader;
 mod revisions;
 
@@ -28,7 +27,6 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 pub(super) use cut::Cut;
-pub(super) use key_filter::KeyFilter;
 pub(super) use reader::WholeSlices;
 pub use reader::{Outline, SliceReader};
 pub(super) use revisions::{Segment, SegmentRows};
@@ -47,9 +45,6 @@ const BYTES_MAX: u64 = 1 << 40;
 /// The minimum number of slices that [`Settings::history_bytes`] is divided into, because the floor
 /// advances by whole slices.
 const SLICES_MIN: u32 = 8;
-
-/// Only the newest slices, up to this many rows, have a [`KeyFilter`]. That takes 32 MiB.
-const FILTERED_ROWS_MAX: u64 = 1 << 24;
 
 /// Identifies a history slice by its first change.
 pub type SliceId = ChangeId;
@@ -189,8 +184,6 @@ struct Closed {
     revision: V3Revision,
     /// `None` if the events are only on disk.
     events: Option<SliceEvents>,
-    /// A Bloom filter of the keys that the slice changes, unless the slice is too old for one.
-    keys: Option<KeyFilter>,
     /// How many of its first rows a checkpoint may have saved as table rows while it was open.
     /// Those must be deleted when its file is written, or when it is dropped.
     stored: usize,
@@ -206,8 +199,6 @@ struct Closed {
 #[derive(Clone, Debug, Default)]
 struct Open {
     events: Vec<Arc<Event>>,
-    /// The hash of each event's key, for the [`KeyFilter`].
-    key_hashes: Vec<u64>,
     /// Immutable copies of the first `rows_in_parts` events, which reads can share.
     parts: Vec<Segment>,
     rows_in_parts: usize,
@@ -314,7 +305,6 @@ impl History {
             tracker.add(info.hash);
             history.closed_bytes = history.closed_bytes.saturating_add(info.bytes);
             history.closed.push_back(Closed {
-                keys: None,
                 info,
                 events: None,
                 revision: 0,
@@ -324,7 +314,6 @@ impl History {
                 durable: true,
             });
         }
-        history.limit_filters();
         for row in rows {
             history.push(tracker, row);
         }
@@ -413,7 +402,6 @@ impl History {
         tracker.add(hash);
         self.open.hash = self.open.hash.wrapping_add(hash);
         self.open.bytes += bytes;
-        self.open.key_hashes.push(KeyFilter::hash(&event.path));
         self.open.events.push(event);
     }
 
@@ -627,7 +615,6 @@ impl History {
             info,
             revision: last.v3_revision(),
             events: Some(open.events.into()),
-            keys: Some(KeyFilter::new(&open.key_hashes)),
             stored: open.stored,
             closed_at: at,
             is_unsaved: true,
@@ -637,20 +624,6 @@ impl History {
             tracker.change(key, None, Some(row));
         }
         self.closed.push_back(slice);
-        self.limit_filters();
-    }
-
-    /// Gives the newest slices a filter, and drops those of the others.
-    fn limit_filters(&mut self) {
-        let mut rows = 0_u64;
-        for slice in self.closed.iter_mut().rev() {
-            rows = rows.saturating_add(slice.info.rows);
-            if rows > FILTERED_ROWS_MAX {
-                slice.keys = None;
-            } else if slice.keys.is_none() {
-                slice.keys = Some(KeyFilter::unfilled(slice.info.rows));
-            }
-        }
     }
 
     /// Drops the oldest closed slice, and advances both floors past it.

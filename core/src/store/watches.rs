@@ -24,7 +24,7 @@ use alloc::vec::Vec;
 use core::num::NonZeroUsize;
 
 use super::Store;
-use super::cold::ColdSlices;
+use super::cold::{ColdSlices, outermost};
 use super::event::Event;
 use super::history::{Change, HistoryLost, SliceEvents, SliceId};
 use super::v3::{KeyRange, Watch, WatchUpdate};
@@ -35,10 +35,6 @@ use crate::work::Meter;
 use fan_out::FanOut;
 use key_index::KeyIndexes;
 use ranges::{Ranges, position};
-
-/// If more watches than this wait for a slice, it is read with all its values. That is cheaper than
-/// comparing each row with each watch's keys.
-const SELECTIVE_READERS_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Api {
@@ -375,17 +371,17 @@ impl Watches {
         }
     }
 
-    /// The keys of the watches that wait for `slice`. The driver may read only their values, and
-    /// complete `ReadHistory` with
-    /// [`Input::HistoryReadFor`](crate::replica::Input::HistoryReadFor). `None` if it must read all
-    /// values.
+    /// The keys of the watches that need `slice`; never `None`. The driver may read only their
+    /// values, and complete `ReadHistory` with
+    /// [`Input::HistoryReadFor`](crate::replica::Input::HistoryReadFor).
+    ///
+    /// The ranges are sorted by their first key. A key that is in any of them is in the last one
+    /// that begins at or before it.
     #[must_use]
     pub fn watched_keys(&self, slice: SliceId) -> Option<Arc<[KeyRange]>> {
-        let readers = self.cold.selective_readers(slice)?;
-        let keys = readers
-            .iter()
-            .map(|watch| self.cursors[watch].filter.keys());
-        (readers.len() <= SELECTIVE_READERS_MAX).then(|| keys.collect())
+        let readers = self.cold.readers(slice);
+        let keys = readers.map(|watch| self.cursors[watch].filter.keys());
+        Some(outermost(keys.collect()))
     }
 
     /// Completes a `ReadHistory` output with the slice's events or an error.

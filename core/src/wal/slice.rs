@@ -161,6 +161,12 @@ impl SliceRecords {
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.spans.iter().map(|span| &self.bytes[span.clone()])
     }
+
+    /// The hash of the file, which is also its last bytes.
+    #[must_use]
+    pub fn hash(&self) -> [u8; 16] {
+        self.bytes.last_chunk().copied().unwrap_or_default()
+    }
 }
 
 /// Validates the header and returns the number of records.

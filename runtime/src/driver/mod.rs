@@ -500,7 +500,7 @@ impl Driver {
             Output::DropSnapshot { last } => self.workers.discard(last),
             Output::ReadHistory { slice } => {
                 let keys = self.replica.watches().watched_keys(slice);
-                self.workers.read((slice, keys));
+                self.workers.read((slice, keys.unwrap_or_default()));
             }
             Output::Reply { request, result } => {
                 self.finish_join(request, &result);

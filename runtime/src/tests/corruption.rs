@@ -76,7 +76,8 @@ async fn check(sample: &Sample, file: &PathBuf, damage: Corruption) -> Option<St
                 sample.contents,
                 "{file:?} {damage:?}"
             );
-            if file.starts_with("history") {
+            // The name of a slice ends in 0, and that of its index in 1.
+            if file.starts_with("history") && file.extension().is_some_and(|it| it == "0") {
                 let marker = format!("{}.lost", copy.path().join(file).display());
                 assert!(fs::exists(marker).expect("readable"), "{file:?} {damage:?}");
             } else {

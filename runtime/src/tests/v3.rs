@@ -84,7 +84,10 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
         }
     }
     assert_eq!(values, [large("4")]);
-    let reads = space.take_reads();
+    // A search of a slice's index, whose name ends in 1, reads only the hash of the slice itself.
+    let mut reads = space.take_reads();
+    reads.retain(|path, bytes| path.extension().is_none_or(|it| it != "1") && *bytes > 16);
+    let reads = reads.len() as u64;
     assert!((1..OTHERS / 2).contains(&reads), "{reads} files were read");
 }
 

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use quorate_core::replica::Input;
 use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{HistoryLost, SliceId};
-use quorate_storage::history::{read, read_for};
+use quorate_storage::history::read_for;
 use tracing::error;
 
 use crate::error::Fatal;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
 
-/// A slice, and the keys that its watches need, unless they need all.
-pub(crate) type SliceRead = (SliceId, Option<Arc<[KeyRange]>>);
+/// A slice, and the keys that its watches need.
+pub(crate) type SliceRead = (SliceId, Arc<[KeyRange]>);
 
 /// Reads slices for lagging watches. It has its own thread, so that a long checkpoint does not
 /// delay them.
@@ -33,21 +33,14 @@ impl HistoryReader {
         while self.inbox.receive(&mut batch, None) {
             for (slice, keys) in batch.drain(..) {
                 let files = &self.driver.storage.history;
-                let events = match &keys {
-                    Some(keys) => read_for(files, slice, keys),
-                    None => read(files, slice),
-                };
-                let events = events.map_err(|what| {
+                let events = read_for(files, slice, &keys).map_err(|what| {
                     error!(%slice, what, "cannot read history slice");
                     HistoryLost
                 });
-                let input = match keys {
-                    Some(keys) => Input::HistoryReadFor {
-                        slice,
-                        keys,
-                        events,
-                    },
-                    None => Input::HistoryRead { slice, events },
+                let input = Input::HistoryReadFor {
+                    slice,
+                    keys,
+                    events,
                 };
                 let _ = self.driver.inbox.send(Mail::Input(input));
             }

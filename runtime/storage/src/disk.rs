@@ -127,6 +127,10 @@ pub struct Limits {
     pub run_values_max: usize,
     /// The most runs for which that index caches the location of each value.
     pub cached_runs_max: usize,
+    /// The most keys in one page of a slice's index; at least 2.
+    pub index_page_keys: usize,
+    /// The memory for the slices that reads have decoded. Their indexes get a further eighth.
+    pub cached_history_bytes: usize,
     /// A garbage collection copies at most this much before it deletes the originals.
     pub collection_batch_bytes: u64,
     /// The most rows that one step of a collection marks, or that a snapshot reads at a time.
@@ -161,6 +165,8 @@ impl Default for Limits {
             piece_bytes: 256 << 10,
             run_values_max: 128,
             cached_runs_max: 256,
+            index_page_keys: 64,
+            cached_history_bytes: 64 << 20,
             collection_batch_bytes: 32 << 20,
             step_rows: 256,
             pack_step_bytes: 32 << 20,

@@ -6,12 +6,13 @@
     reason = "only tests use this"
 )]
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::SystemTime;
 
 use crate::disk::{self, Disk, Entry, FileSystem, Limits, Metadata, Mode, Volume};
@@ -152,6 +153,7 @@ impl Corruption {
     }
 }
 
+type Reads = Arc<Mutex<BTreeMap<PathBuf, u64>>>;
 type AvailableBytes = dyn Fn() -> u64 + Send + Sync;
 
 /// The operating system's file system, with the free space that a test chooses.
@@ -161,7 +163,7 @@ pub struct DiskSpace {
     /// There is space for everything except the tables.
     is_scarce: Arc<AtomicBool>,
     available: Arc<OnceLock<Box<AvailableBytes>>>,
-    reads: Arc<AtomicU64>,
+    reads: Reads,
 }
 
 impl DiskSpace {
@@ -173,9 +175,9 @@ impl DiskSpace {
         assert!(self.available.set(Box::new(bytes)).is_ok(), "set twice");
     }
 
-    /// How many files were opened for reading since the last call.
-    pub fn take_reads(&self) -> u64 {
-        self.reads.swap(0, Ordering::SeqCst)
+    /// The bytes that were read from each file since the last call, except by the table store.
+    pub fn take_reads(&self) -> BTreeMap<PathBuf, u64> {
+        std::mem::take(&mut self.reads.lock().expect("not poisoned"))
     }
 
     pub fn set_has_space(&self, has_space: bool) {
@@ -205,9 +207,8 @@ impl FileSystem for DiskSpace {
         if mode == Mode::Truncate {
             fail_if(&self.is_full)?;
         }
-        self.reads
-            .fetch_add((mode == Mode::Read).into(), Ordering::SeqCst);
-        Os.open(path, mode)
+        let (file, reads) = (Os.open(path, mode)?, Arc::clone(&self.reads));
+        Ok(Box::new(CountedFile(file, path.to_owned(), reads)))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
@@ -258,6 +259,49 @@ impl FileSystem for DiskSpace {
 
     fn verify_rows(&self, path: &Path) -> Result<(), StartError> {
         Os.verify_rows(path)
+    }
+}
+
+#[derive(Debug)]
+struct CountedFile(Box<dyn disk::File>, PathBuf, Reads);
+
+impl disk::File for CountedFile {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let mut reads = self.2.lock().expect("not poisoned");
+        *reads.entry(self.1.clone()).or_default() += buffer.len() as u64;
+        self.0.read_at(buffer, offset)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_at(bytes, offset)
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.append(bytes)
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        self.0.length()
+    }
+
+    fn set_length(&self, bytes: u64) -> io::Result<()> {
+        self.0.set_length(bytes)
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.0.allocate(bytes)
+    }
+
+    fn set_modified(&self, time: SystemTime) -> io::Result<()> {
+        self.0.set_modified(time)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.0.sync_all()
     }
 }
 

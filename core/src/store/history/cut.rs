@@ -94,7 +94,6 @@ impl History {
         if cut.rows > 0 {
             let open = &mut self.open;
             let removed = open.events.drain(..cut.rows).collect();
-            open.key_hashes.drain(..cut.rows);
             open.parts.clear();
             open.rows_in_parts = 0;
             open.first_unsaved = open.first_unsaved.saturating_sub(cut.rows);

@@ -23,11 +23,10 @@ pub struct Outline {
 
 /// Reads history slices from disk. Its methods may block.
 pub trait SliceReader {
-    /// Whether the slice may have an event for one of `keys`. This reads nothing.
+    /// Whether the slice may have an event for one of `keys`. This costs far less than its outline.
     fn may_change(&mut self, slice: SliceId, keys: &KeyRange) -> bool;
 
     /// Whether the slice may have an event that [changes a TTL](crate::store::Event::changes_ttl).
-    /// This reads nothing.
     fn may_change_ttl(&mut self, _slice: SliceId) -> bool {
         true
     }

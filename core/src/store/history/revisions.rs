@@ -10,7 +10,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{Closed, EventLocation, History, KeyFilter, Open, SliceEvents, SliceId, SliceInfo};
+use super::{Closed, EventLocation, History, Open, SliceEvents, SliceId, SliceInfo};
 use crate::ids::{V2Index, V3Revision};
 use crate::store::SystemTable;
 use crate::store::{Row, RowKey, Settings, reserved};
@@ -25,8 +25,6 @@ const PINNED_SLICES_MAX: usize = 1024;
 pub(in crate::store) struct Segment {
     /// The revision at its end.
     pub(in crate::store) last: V3Revision,
-    /// A Bloom filter of the keys that it changes, if it has one.
-    pub(in crate::store) keys: Option<KeyFilter>,
     pub(in crate::store) rows: SegmentRows,
 }
 
@@ -56,11 +54,10 @@ impl Closed {
 
 impl Open {
     /// The rows after the last of `parts` as a segment, if there are any.
-    fn last_part(&self, keys: Option<KeyFilter>) -> Option<Segment> {
+    fn last_part(&self) -> Option<Segment> {
         let rows = &self.events[self.rows_in_parts..];
         Some(Segment {
             last: rows.last()?.v3_revision(),
-            keys,
             rows: SegmentRows::Hot(rows.into()),
         })
     }
@@ -71,10 +68,8 @@ impl History {
     /// `rows_min`. Reads share the parts, so that none has to copy the slice.
     pub(in crate::store) fn end_part(&mut self, rows_min: usize) {
         let open = &mut self.open;
-        let hashes = &open.key_hashes[open.rows_in_parts..];
-        if hashes.len() > rows_min {
-            open.parts
-                .extend(open.last_part(Some(KeyFilter::new(hashes))));
+        if open.events.len() - open.rows_in_parts > rows_min {
+            open.parts.extend(open.last_part());
             open.rows_in_parts = open.events.len();
         }
     }
@@ -162,7 +157,6 @@ impl History {
                 let cold = || SegmentRows::Cold(slice.info.clone());
                 segments.push(Segment {
                     last: reached,
-                    keys: slice.keys.clone(),
                     rows: slice.events.clone().map_or_else(cold, SegmentRows::Hot),
                 });
             }
@@ -174,7 +168,7 @@ impl History {
             let needed = parts.partition_point(|it| it.last <= through) + 1;
             segments.extend(parts.iter().take(needed).cloned());
             if needed > parts.len() {
-                segments.extend(self.open.last_part(None));
+                segments.extend(self.open.last_part());
             }
         }
         segments

@@ -254,14 +254,17 @@ impl HistoryView {
         for segment in &self.segments[self.segments.partition_point(|it| it.last < from)..] {
             let first = previous_last.saturating_add(1);
             previous_last = segment.last;
+            // The page may end before a cold segment. Only closed slices precede it, and they never
+            // end inside a revision, so the next page can start at `first`.
+            if segment.is_cold() && first > to {
+                return Ok(page);
+            }
             if !query.may_select(segment, reader) {
                 continue;
             }
-            // The page may end before a cold segment. Only closed slices precede it, and they never
-            // end inside a revision, so the next page can start at `first`.
             if segment.is_cold() {
-                if first > to || loads == PAGE_LOADS_MAX {
-                    page.next = (first <= to).then_some(HistoryPosition::new(first, 0));
+                if loads == PAGE_LOADS_MAX {
+                    page.next = Some(HistoryPosition::new(first, 0));
                     return Ok(page);
                 }
                 loads += 1;

@@ -13,7 +13,7 @@ use core::ops;
 use super::{Error, KeyRange, KeyValue, OpResult, Range, SortBy, View};
 use crate::ids::V3Revision;
 use crate::protocol::v3::ensure;
-use crate::store::history::{KeyFilter, Segment, SegmentRows};
+use crate::store::history::{Segment, SegmentRows};
 use crate::store::key::{Key, Keys};
 use crate::store::tag::Effect;
 use crate::store::{Outline, SliceReader, Value};
@@ -99,9 +99,8 @@ impl Source {
     ) -> Result<Option<Key>, Error> {
         let newest = self.start.keys.get(&range.key).cloned();
         // First step back through the key's versions: its `mod_revision` leads to the event that
-        // holds the previous one. This needs no Bloom filter, so it is also fast right after a
-        // restart, when the segments' filters are still unfilled. But it cannot go back beyond the
-        // key's creation.
+        // holds the previous one. That needs no search of the other segments, but it cannot go back
+        // beyond the key's creation.
         let mut key = newest.clone();
         for _ in 0..VERSIONS_FOLLOWED_MAX {
             let meta = key.as_ref().map(Key::meta);
@@ -209,20 +208,13 @@ impl Segment {
 
     /// Whether it may have an event in `range`.
     pub(super) fn may_change(&self, range: &KeyRange, reader: &mut dyn SliceReader) -> bool {
-        // The Bloom filter can only rule out a single key.
-        if range.end.is_empty()
-            && let Some(filter) = &self.keys
-            && !filter.may_contain(KeyFilter::hash(&range.key))
-        {
-            return false;
-        }
         match &self.rows {
             SegmentRows::Hot(_) => true,
             SegmentRows::Cold(info) => reader.may_change(info.id, range),
         }
     }
 
-    /// Returns its events. Reading them from disk also fills its Bloom filter.
+    /// Returns its events.
     pub(super) fn load(&self, reader: &mut dyn SliceReader) -> Result<Outline, Error> {
         match &self.rows {
             SegmentRows::Hot(rows) => Ok(Outline::new(rows.clone(), Vec::new())),
@@ -230,11 +222,7 @@ impl Segment {
             SegmentRows::Cold(info) => {
                 let outline = reader.outline(info.id).ok();
                 let outline = outline.filter(|it| info.has_expected_bounds(&it.rows));
-                let outline = outline.ok_or(Error::Compacted)?;
-                if let Some(keys) = &self.keys {
-                    keys.fill(outline.rows.iter().map(|row| KeyFilter::hash(&row.path)));
-                }
-                Ok(outline)
+                outline.ok_or(Error::Compacted)
             }
         }
     }

@@ -31,43 +31,6 @@ fn existing_v2_keys_get_revisions_when_v3_is_activated() {
 }
 
 #[test]
-fn after_a_restart_only_the_first_read_of_an_absent_key_loads_every_slice() {
-    let mut db = TestStore::new();
-    db.configure(|settings| settings.slice_bytes = 1024);
-    db.run(put("deleted", "old")).unwrap();
-    let revision = db.store.v3_revision();
-    for number in 0..200 {
-        db.run(put(&format!("k{number}"), "value")).unwrap();
-    }
-    db.run(delete("deleted", "")).unwrap();
-    for number in 0..50 {
-        db.run(put(&format!("k{number}"), "other")).unwrap();
-    }
-    db.restart();
-    // The first read rebuilds the key filter of each slice.
-    let first = db.read_key_at("absent", revision);
-    assert!(first.kv.is_none());
-    assert!(
-        first.slices_loaded >= 10,
-        "only {} slices were loaded",
-        first.slices_loaded
-    );
-    for (key, exists, loads_max) in [
-        ("absent", false, 1),
-        ("also absent", false, 1),
-        ("deleted", true, 2),
-    ] {
-        let read = db.read_key_at(key, revision);
-        assert_eq!(read.kv.is_some(), exists, "{key}");
-        assert!(
-            read.slices_loaded <= loads_max,
-            "{key} must not need {} slices",
-            read.slices_loaded
-        );
-    }
-}
-
-#[test]
 fn compaction_keeps_the_deletes_of_its_own_revision() {
     let mut db = TestStore::new();
     db.run(put("a", "1")).unwrap();

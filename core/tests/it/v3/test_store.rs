@@ -14,7 +14,8 @@ use quorate_core::store::v3::{
     WatchUpdate,
 };
 use quorate_core::store::{
-    Command, Event, Filter, Operation, Path, Settings, Store, WatchOutput, Watches,
+    Command, Event, Filter, HistoryLost, Operation, Outline, Path, Settings, SliceId, SliceReader,
+    Store, Value, WatchOutput, Watches,
 };
 use quorate_core::{ClusterTime, WatchId};
 use quorate_core_testing::Checkpoint;
@@ -44,6 +45,28 @@ pub(super) struct TestStore {
 pub(super) struct HistoricalRead {
     pub(super) kv: Option<KeyValue>,
     pub(super) slices_loaded: usize,
+}
+
+/// Reads slices as storage does, which has an index of their keys, and counts those that it loads.
+struct IndexedSlices<'a>(&'a TestStore, usize);
+
+impl SliceReader for IndexedSlices<'_> {
+    fn may_change(&mut self, slice: SliceId, keys: &KeyRange) -> bool {
+        let events = &self.0.tables.slices[&slice];
+        events.iter().any(|event| keys.contains(&event.path))
+    }
+
+    fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
+        self.1 += 1;
+        Ok(Outline::new(
+            self.0.tables.slices[&slice].clone(),
+            Vec::new(),
+        ))
+    }
+
+    fn resolve(&mut self, _: &mut [&mut Value]) -> Result<(), HistoryLost> {
+        unreachable!("the outlines have all values")
+    }
 }
 
 impl TestStore {
@@ -143,11 +166,9 @@ impl TestStore {
             ..keys(key, "").into()
         };
         let outcome = self.store.read_v3(&Request::Kv(Op::Range(range)).into());
-        let mut slices_loaded = 0;
-        let (reply, _) = outcome.evaluate(|id| {
-            slices_loaded += 1;
-            Ok(self.tables.slices[&id].clone())
-        });
+        let mut reader = IndexedSlices(self, 0);
+        let (reply, _) = outcome.evaluate_from(&|| true, &mut reader);
+        let IndexedSlices(_, slices_loaded) = reader;
         let Ok(Reply::Kv(OpResult::Range { mut kvs, .. })) = reply else {
             panic!("revision {revision} must be readable: {reply:?}")
         };

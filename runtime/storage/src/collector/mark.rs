@@ -2,25 +2,22 @@
 //! checkpoint's rows, its history files (*slices*) and the outgoing snapshots still refer to. A
 //! reference includes the v2 index of the write that created the value.
 //!
-//! A value file is *young* if history still has the writes of all its values. Those events refer to
-//! every value, so the file has no garbage: it is kept whole and its values need no marks. That
-//! bounds the memory for marks by the number of keys, however long history is.
-//!
-//! For example, if history starts at index 100, a file with the indexes 120 to 150 is young, and
-//! one with 90 to 110 is not. Values up to index 110 are then marked, and later ones are not.
+//! A value is *young* if history still has its write. That event refers to it, so it is live
+//! without a mark. Of each key, history refers to at most one older value, which a slice's index
+//! lists. So no slice is read, and the number of keys bounds the marks, however long history is.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
-use quorate_core::space::{Collection, ValueFile};
+use quorate_core::space::Collection;
 use quorate_core::store::{RowKey, SliceId};
+use quorate_core::wal::WalError;
 
 use super::repair::Repair;
 use super::{Collected, Plan, SliceSize};
 use crate::error::is_unreadable;
-use crate::history;
+use crate::history::{self, OpenSlice, index};
 use crate::rows::RowIterator;
 use crate::snapshot::source::Sent;
 use crate::snapshot::{Lookup, SnapshotSource};
@@ -28,19 +25,19 @@ use crate::tables::View;
 use crate::values::packed::{Kind, Packed};
 use crate::values::{Location, ValueRef, Values, is_corruption};
 
-/// The live values, by file number. A value appears once for each reference to it.
+/// The live values that are not young, by file number, once for each reference to them.
 pub(super) type Marks = BTreeMap<u32, Vec<(Location, Owner, ValueRef)>>;
 
 /// What refers to a value. An owner that sorts first is expected to need the value longer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
     Row,
-    Slice(Reverse<SliceId>),
+    History,
     Snapshot,
 }
 
 enum Task {
-    /// Adds the value files to the in-memory index, one per step, and then finds the young ones.
+    /// Adds the value files to the in-memory index, one per step.
     Files,
     /// Marks the checkpoint's rows, and queues a task for each slice that they list.
     Rows(RowIterator, View),
@@ -57,25 +54,16 @@ pub(super) struct Marker {
     plan: Plan,
     values: Arc<Values>,
     tasks: VecDeque<Task>,
-    /// The files that the collection may remove, unless they are young.
-    files: Vec<u32>,
-    young_files: BTreeSet<u32>,
-    /// The values from this v2 index on are all in young files, and need no marks. It is `u64::MAX`
-    /// while every value needs a mark.
-    young_index: u64,
     marks: Marks,
     slice_sizes: BTreeMap<SliceId, SliceSize>,
     repair: Option<Repair>,
 }
 
 impl Marker {
-    pub(super) fn new(plan: Plan, view: View, files: Vec<u32>, repair: Option<Repair>) -> Self {
+    pub(super) fn new(plan: Plan, view: View, repair: Option<Repair>) -> Self {
         Self {
             plan,
             values: Arc::clone(view.values()),
-            files,
-            young_files: BTreeSet::new(),
-            young_index: u64::MAX,
             tasks: [Task::Files, Task::Rows(view.rows_after(None), view)].into(),
             marks: Marks::new(),
             slice_sizes: BTreeMap::new(),
@@ -90,10 +78,11 @@ impl Marker {
         };
         match task {
             // All files get indexed, so the order (from v2 index 0 on) does not matter.
-            Task::Files => match self.values.index_next(0).map_err(|it| it.to_string())? {
-                true => self.tasks.push_front(Task::Files),
-                false => self.find_young_files(),
-            },
+            Task::Files => {
+                if self.values.index_next(0).map_err(|it| it.to_string())? {
+                    self.tasks.push_front(Task::Files);
+                }
+            }
             Task::Rows(_, view) if view.blocks_reopening() => {
                 return Err("the tables are being closed".to_owned());
             }
@@ -114,51 +103,24 @@ impl Marker {
             }
             Task::SnapshotSlice(source, position) => {
                 if let Some(slice) = &source.files[position] {
-                    for (reference, _) in slice.references().map_err(|it| it.to_string())? {
-                        self.mark(Owner::Snapshot, reference)
-                            .map_err(|it| it.to_string())?;
-                    }
+                    let marked = self.mark_whole(Owner::Snapshot, slice);
+                    marked.map_err(|error| error.to_string())?;
                 }
             }
         }
         Ok(true)
     }
 
-    /// Finishes the repair, if any. Returns the marks and the young files.
-    pub(super) fn finish(self, collected: &mut Collected) -> io::Result<(Marks, BTreeSet<u32>)> {
+    /// Finishes the repair, if any, and returns the marks.
+    pub(super) fn finish(self, collected: &mut Collected) -> io::Result<Marks> {
         collected.slice_sizes = self.slice_sizes;
         self.repair.map_or(Ok(()), |it| it.finish(collected))?;
-        Ok((self.marks, self.young_files))
-    }
-
-    /// Sets `young_files` and `young_index`. No file counts as young during a repair or a purge, or
-    /// when small files are combined: the collection may then copy any file, and needs its marks.
-    fn find_young_files(&mut self) {
-        let files = Vec::from_iter(self.files.iter().map(|&it| (it, self.values.describe(it))));
-        let small = files.iter().filter(|(_, it)| ValueFile::is_small(it.bytes));
-        if self.repair.is_some()
-            || self.plan.collection == Collection::Complete
-            || ValueFile::are_combined(small.count())
-        {
-            return;
-        }
-        self.young_index = self.plan.history_start;
-        for (number, file) in files {
-            match file.indexes {
-                Some(indexes) if *indexes.start() >= self.plan.history_start => {
-                    self.young_files.insert(number);
-                }
-                Some(indexes) => {
-                    self.young_index = self.young_index.max(indexes.end().saturating_add(1))
-                }
-                None => {}
-            }
-        }
+        Ok(self.marks)
     }
 
     /// Marks a value as live. Returns `false` if the value is missing.
     fn mark(&mut self, owner: Owner, reference: ValueRef) -> io::Result<bool> {
-        if reference.index() >= self.young_index {
+        if reference.index() >= self.plan.history_start {
             return Ok(true);
         }
         let location = self.values.locate_intact(&reference)?;
@@ -216,37 +178,54 @@ impl Marker {
 
     fn mark_slice(&mut self, id: SliceId) -> io::Result<()> {
         if let Some(repair) = &mut self.repair {
-            repair.save_slice(&self.plan.history, id)?;
+            repair.save_slice(&self.plan.history.directory, id)?;
         }
-        let read = history::open(&self.plan.history, id).and_then(|slice| {
-            let describe = |it: history::OpenSlice| Ok((it.file_bytes, it.references()?));
-            slice.map(describe).transpose()
-        });
-        let (file_bytes, references) = match read {
-            // A slice that was trimmed, evicted or lost is `None`, and has no references.
-            Ok(slice) => slice.unwrap_or_default(),
-            // `suspect_history` asks the next collection for a repair. If that cannot read the
-            // slice either, it marks the slice as lost.
-            Err(error) if is_corruption(&error) || is_unreadable(&error) => {
+        let marked = self.mark_old_values(id).inspect_err(|error| {
+            // This asks the next collection for a repair. If that cannot read the slice either, it
+            // marks the slice as lost.
+            if is_corruption(error) || is_unreadable(error) {
                 self.values.suspect_history();
-                return Err(error);
             }
-            Err(error) => return Err(error),
+        });
+        // A slice that was trimmed, evicted or lost is `None`, and takes no space.
+        self.slice_sizes.insert(id, marked?.unwrap_or_default());
+        Ok(())
+    }
+
+    /// Marks the values of a slice that are not young, and measures it.
+    fn mark_old_values(&mut self, id: SliceId) -> io::Result<Option<SliceSize>> {
+        let (files, start) = (Arc::clone(&self.plan.history), self.plan.history_start);
+        let Some(slice) = history::open(&files.directory, id)? else {
+            return Ok(None);
         };
-        let mut size = SliceSize {
-            file_bytes,
-            value_bytes: 0,
-        };
-        for (reference, is_last_use) in references {
-            self.mark(Owner::Slice(Reverse(id)), reference)?;
-            // The event that overwrote or deleted a value is its last use, so deleting this slice
-            // frees it. Count only young values here: `Job::select` adds the marked ones later.
-            if is_last_use && reference.index() >= self.young_index {
-                size.value_bytes += u64::from(reference.length);
+        let mut value_bytes = 0;
+        if id.revision.0 < start {
+            // The slice counts as evicted, but a snapshot may still send it.
+            self.mark_whole(Owner::History, &slice)?;
+        } else if slice.is_packed {
+            let references;
+            // The event that replaced a value is its last use, so deleting this slice frees it.
+            (references, value_bytes) = match files.old_values(id, start) {
+                Ok(found) => found,
+                Err(WalError::Missing { .. }) => return Ok(None),
+                Err(error @ WalError::Damaged { .. }) => {
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+                }
+                Err(error) => return Err(io::Error::other(error)),
+            };
+            for reference in references {
+                self.mark(Owner::History, reference)?;
             }
         }
-        self.slice_sizes.insert(id, size);
-        Ok(())
+        Ok(Some(SliceSize {
+            file_bytes: slice.file_bytes + index::file_bytes(&files.directory, id),
+            value_bytes,
+        }))
+    }
+
+    fn mark_whole(&mut self, owner: Owner, slice: &OpenSlice) -> io::Result<()> {
+        let mut references = slice.references()?.into_iter();
+        references.try_for_each(|reference| self.mark(owner, reference).map(drop))
     }
 
     /// Queues the marking of each outgoing snapshot.
@@ -263,8 +242,12 @@ impl Marker {
                 source.sent()
             };
             for position in sent.slices..source.files.len() {
-                let task = Task::SnapshotSlice(Arc::clone(&source), position);
-                self.tasks.push_back(task);
+                // A slice that still has its file in history is already marked.
+                let size = self.slice_sizes.get(&source.header().slices[position].id);
+                if size.is_none_or(|it| it.file_bytes == 0) {
+                    let task = Task::SnapshotSlice(Arc::clone(&source), position);
+                    self.tasks.push_back(task);
+                }
             }
             let rows = source.view.rows_after(sent.key.as_deref());
             self.tasks.push_back(Task::SnapshotRows(rows, source));

@@ -21,11 +21,11 @@ use std::thread::{Builder, JoinHandle};
 use quorate_core::space::{Collection, ValueFile};
 use quorate_core::store::SliceId;
 
-use crate::files::Directory;
+use crate::history::SliceFiles;
 use crate::snapshot::source::Pins;
 use crate::snapshot::{Lookup, SharedLookup};
 use crate::tables::Tables;
-use crate::values::{Reader, Values, Writer};
+use crate::values::{Reader, ValueRef, Values, Writer, is_corruption};
 use mark::{Marker, Marks, Owner};
 use repair::Repair;
 
@@ -33,8 +33,8 @@ use repair::Repair;
 pub(crate) struct Plan {
     /// How much garbage to free.
     pub(crate) collection: Collection,
-    pub(crate) history: Directory,
-    /// The first v2 index in the slices on this disk.
+    pub(crate) history: Arc<SliceFiles>,
+    /// The first v2 index in the slices on this disk. The values from there on are *young*.
     pub(crate) history_start: u64,
     /// The snapshots that are being sent, whose values must be kept.
     pub(crate) pins: Pins,
@@ -67,6 +67,7 @@ pub(crate) struct Collected {
 /// The disk space that deleting a history slice frees, once all older slices are gone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SliceSize {
+    /// Its file and its index.
     pub(crate) file_bytes: u64,
     /// The values that no row and no later slice needs. Only a collection frees them.
     pub(crate) value_bytes: u64,
@@ -128,6 +129,13 @@ impl Collector {
         }
     }
 
+    /// Checks a collection that has no thread.
+    pub(crate) fn check_invariants(&self) {
+        if let Progress::Stepped(job) = &self.0 {
+            job.check_invariants();
+        }
+    }
+
     pub(crate) fn has_ended(&self) -> bool {
         match &self.0 {
             Progress::Stepped(_) => false,
@@ -160,19 +168,20 @@ struct Job {
     values: Arc<Values>,
     collection: Collection,
     batch_bytes: u64,
-    /// The files that may be removed.
+    history_start: u64,
+    /// The files that may be removed, until some are selected.
     files: Vec<u32>,
     /// The corrupt value files. `Some`, even if empty, while a requested repair is unfinished.
     corrupt_files: Option<BTreeSet<u32>>,
     /// `None` once all values are marked.
     marker: Option<Marker>,
-    /// The live values of each file, once marking has ended.
+    /// The marked values of each file, once marking has ended.
     marks: Marks,
     /// The files whose live values have yet to be copied.
     selected: VecDeque<ValueFile>,
     /// The files that are copied but not deleted yet.
     batch: Vec<ValueFile>,
-    /// Writer 0 takes the values of rows, and writer 1 those that only history or snapshots need.
+    /// Writer 0 takes the values of rows, and writer 1 young ones and all others.
     /// In separate files, the former can be read in large pieces at startup, and the latter become
     /// garbage together.
     writers: [Writer; 2],
@@ -184,13 +193,13 @@ impl Job {
         let values = Arc::clone(tables.values());
         let corrupt_files = values.take_corruption();
         let repair = (corrupt_files.clone()).map(|files| Repair::new(&values, files));
-        let files = values.begin_collection();
         Self {
             collection: plan.collection,
             batch_bytes: plan.batch_bytes,
+            history_start: plan.history_start,
+            files: values.begin_collection(),
             corrupt_files,
-            marker: Some(Marker::new(plan, tables.view(), files.clone(), repair)),
-            files,
+            marker: Some(Marker::new(plan, tables.view(), repair)),
             marks: Marks::new(),
             selected: VecDeque::new(),
             batch: Vec::new(),
@@ -222,48 +231,61 @@ impl Job {
 
     /// Selects the files to copy and delete, once all values are marked.
     fn select(&mut self, marker: Marker) -> io::Result<()> {
-        let collected = &mut self.collected;
-        let young_files;
-        (self.marks, young_files) = marker.finish(collected)?;
+        self.marks = marker.finish(&mut self.collected)?;
         for number in self.corrupt_files.iter().flatten() {
             // The repair has already copied the live values, so none is left to copy.
             self.marks.remove(number);
         }
         // Marking may have missed live values in a corrupt file, so keep it until it is repaired.
-        let is_repaired = |number| {
-            !collected.is_unrepaired && self.corrupt_files.iter().any(|it| it.contains(&number))
-        };
-        self.files
-            .retain(|&number| !self.values.is_corrupt(number) || is_repaired(number));
+        let mut numbers = mem::take(&mut self.files);
+        numbers.retain(|&number| !self.values.is_corrupt(number) || self.is_repaired(number));
         let mut files = Vec::new();
-        for &number in &self.files {
-            let bytes = self.values.describe(number).bytes;
+        for number in numbers {
+            let file = self.values.describe(number);
+            let mut live_bytes = match file.indexes {
+                Some(it) if *it.start() >= self.history_start && !self.is_repaired(number) => {
+                    file.bytes
+                }
+                Some(_) | None => {
+                    let young = self.young_values(number)?;
+                    young.iter().map(|value| u64::from(value.length)).sum()
+                }
+            };
             let live = self.marks.entry(number).or_default();
-            // Keep one mark per value. Sorting puts first the owner (row, slice or snapshot) that
-            // needs it longest, and the value's size is attributed to that owner.
+            // Keep one mark per value. Sorting puts first the owner that needs it longest.
             live.sort_unstable();
             live.dedup_by_key(|(location, ..)| *location);
-            let mut live_bytes = 0;
             for (_, owner, value) in live {
-                let length = u64::from(value.length);
-                live_bytes += length;
-                match owner {
-                    Owner::Row => {}
-                    Owner::Slice(id) => {
-                        collected.slice_sizes.entry(id.0).or_default().value_bytes += length;
-                    }
-                    Owner::Snapshot => collected.pinned_bytes += length,
+                live_bytes += u64::from(value.length);
+                if *owner == Owner::Snapshot {
+                    self.collected.pinned_bytes += u64::from(value.length);
                 }
             }
-            // History still refers to every value of a young file, so they were not marked.
-            if young_files.contains(&number) {
-                live_bytes = bytes;
-            }
-            collected.garbage_bytes += bytes.saturating_sub(live_bytes);
-            files.push(ValueFile::new(number, bytes, live_bytes));
+            self.collected.garbage_bytes += file.bytes.saturating_sub(live_bytes);
+            files.push(ValueFile::new(number, file.bytes, live_bytes));
         }
         self.selected = self.collection.select(files).into();
         Ok(())
+    }
+
+    /// Whether the file is corrupt, and the repair has copied its live values.
+    fn is_repaired(&self, number: u32) -> bool {
+        !self.collected.is_unrepaired && self.corrupt_files.iter().any(|it| it.contains(&number))
+    }
+
+    /// The young values of a file that have yet to be copied.
+    fn young_values(&self, number: u32) -> io::Result<Vec<ValueRef>> {
+        let indexes = self.values.describe(number).indexes;
+        if indexes.is_none_or(|it| *it.end() < self.history_start) || self.is_repaired(number) {
+            return Ok(Vec::new());
+        }
+        let mut values = self.values.contents(number).inspect_err(|error| {
+            if is_corruption(error) {
+                self.values.note_corrupt_file(number);
+            }
+        })?;
+        values.retain(|value| value.index() >= self.history_start);
+        Ok(values)
     }
 
     /// The size of the copies that are not durable yet.
@@ -276,8 +298,18 @@ impl Job {
         // Once a batch is durable, all of its files are deleted before the next batch begins.
         let is_copying = self.batch.is_empty() || self.written() > 0;
         if let Some(file) = is_copying.then(|| self.selected.pop_front()).flatten() {
-            // An open reader would keep the space of a deleted file in use.
+            let young = self.young_values(file.number)?;
             let marks = self.marks.entry(file.number).or_default();
+            for value in young {
+                // A value that is located in another file is a duplicate here.
+                let location = self
+                    .values
+                    .locate(&value)?
+                    .filter(|it| it.file == file.number);
+                marks.extend(location.map(|at| (at, Owner::History, value)));
+            }
+            marks.sort_unstable();
+            // An open reader would keep the space of a deleted file in use.
             let wanted = marks.iter().map(|(at, _, value)| (*at, value.length));
             let mut reader = Reader::planned(&self.values, wanted);
             for (_, owner, reference) in marks {
@@ -292,14 +324,15 @@ impl Job {
                 }
             }
         } else if let Some(file) = self.batch.pop() {
-            let collected = &mut self.collected;
+            assert_eq!(
+                self.written(),
+                0,
+                "deletes a file whose copies are not durable"
+            );
+            let (was_corrupt, collected) = (self.is_repaired(file.number), &mut self.collected);
             let marks = self.marks.remove(&file.number).unwrap_or_default();
             let copied = Vec::from_iter(marks.into_iter().map(|(.., reference)| reference));
             if self.values.remove(file.number, &copied)? {
-                let was_corrupt = self
-                    .corrupt_files
-                    .iter()
-                    .any(|it| it.contains(&file.number));
                 collected.repaired_files += u64::from(was_corrupt);
                 collected.deleted_bytes += file.bytes;
                 collected.garbage_bytes -= file.bytes.saturating_sub(file.live_bytes);
@@ -308,6 +341,43 @@ impl Job {
             }
         }
         Ok(())
+    }
+
+    fn check_invariants(&self) {
+        let pending = self.selected.iter().chain(&self.batch);
+        let numbers = BTreeSet::from_iter(pending.clone().map(|file| file.number));
+        assert_eq!(numbers.len(), pending.count(), "a file is selected twice");
+        assert!(
+            self.marker.is_none() || numbers.is_empty(),
+            "sweeps before all is marked"
+        );
+        assert!(
+            self.written() == 0 || self.written() < self.batch_bytes && !self.selected.is_empty(),
+            "a batch is not finished"
+        );
+        for file in &self.selected {
+            assert!(file.live_bytes <= file.bytes, "a value is counted twice");
+            let marks = self.marks.get(&file.number).map_or(&[][..], Vec::as_slice);
+            assert!(
+                marks.is_sorted_by(|a, b| a.0 < b.0),
+                "a value would be copied twice"
+            );
+            for (location, _, value) in marks {
+                assert_eq!(location.file, file.number, "a mark is for another file");
+                assert!(
+                    value.index() < self.history_start,
+                    "marks grow with history"
+                );
+            }
+        }
+        if self.collection == Collection::Complete && self.marker.is_none() {
+            let pending = self.selected.iter().chain(&self.batch);
+            let garbage: u64 = pending.map(|file| file.bytes - file.live_bytes).sum();
+            assert!(
+                self.collected.garbage_bytes == garbage || self.collected.kept_files > 0,
+                "a purge leaves garbage"
+            );
+        }
     }
 }
 

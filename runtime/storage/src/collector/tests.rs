@@ -4,16 +4,20 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_core::snapshot::Framer;
-use quorate_core::store::{Command, Content, Operation, Path, Put, Settings, Store, Value, When};
+use quorate_core::store::v3::KeyRange;
+use quorate_core::store::{
+    Command, Content, Operation, Path, Put, Settings, SliceReader, Store, Value, When,
+};
 use quorate_core::{ClusterTime, Index, LogId, Term, wal};
 
 use super::*;
-use crate::history::{self, SliceFiles};
+use crate::files::Directory;
+use crate::history::{self, index};
 use crate::load::{load, load_with};
 use crate::os::Os;
 use crate::rows::{Bytes, Compaction};
 use crate::snapshot::{FrameReader, SnapshotSource, Summary};
-use crate::testing::{Corruption, Scratch, files_below};
+use crate::testing::{Corruption, DiskSpace, Scratch, files_below};
 use crate::values;
 use crate::values::packed::Kind;
 
@@ -21,6 +25,7 @@ const VALUE_BYTES: u64 = 2000;
 
 struct Member {
     scratch: Scratch,
+    space: DiskSpace,
     store: Store,
     tables: Tables,
     pins: Pins,
@@ -34,9 +39,9 @@ impl Member {
     /// History keeps about 20 overwrites, three per slice. Nothing compacts in the background,
     /// because `check` copies the files.
     fn new() -> Self {
-        let scratch = Scratch::new();
+        let (scratch, space) = (Scratch::new(), DiskSpace::default());
         fs::create_dir(scratch.path().join("history")).expect("made");
-        let tables = Tables::open(&Os::disk(), &scratch.path().join("tables"));
+        let tables = Tables::open(&space.disk(), &scratch.path().join("tables"));
         let mut member = Self {
             tables: tables
                 .and_then(|it| it.reopen(Compaction::Paused))
@@ -44,6 +49,7 @@ impl Member {
             pins: Pins::default(),
             store: Store::new(),
             scratch,
+            space,
         };
         member.apply(Operation::Configure(Settings {
             history_bytes: 80_000,
@@ -57,7 +63,25 @@ impl Member {
     }
 
     fn history(&self) -> Directory {
-        Directory::new(self.path("history"), Os::disk())
+        Directory::new(self.path("history"), self.space.disk())
+    }
+
+    /// The slices with empty caches, as after a restart.
+    fn files(&self) -> SliceFiles {
+        SliceFiles::new(self.history(), Arc::clone(self.tables.values()))
+    }
+
+    /// The bytes read since the last call: of value files, and at most of one slice and one index.
+    fn take_reads(&self) -> [u64; 3] {
+        let [mut values, mut slice, mut index] = [0_u64; 3];
+        for (path, bytes) in self.space.take_reads() {
+            match path.extension().and_then(|it| it.to_str()) {
+                Some("0") => slice = slice.max(bytes),
+                Some("1") => index = index.max(bytes),
+                Some(_) | None => values += bytes,
+            }
+        }
+        [values, slice, index]
     }
 
     fn apply(&mut self, operation: Operation) {
@@ -107,15 +131,19 @@ impl Member {
         let lookup = move |keys: Vec<Bytes>| {
             Some(Vec::from_iter(keys.iter().map(|key| live[&**key].clone())))
         };
-        let plan = Plan {
+        let plan = self.plan(collection);
+        Collector::start(plan, &self.tables, Some(Arc::new(lookup))).expect("started")
+    }
+
+    fn plan(&self, collection: Collection) -> Plan {
+        Plan {
             collection,
-            history: self.history(),
+            history: Arc::new(self.files()),
             history_start: (self.store.slices().next()).map_or(u64::MAX, |it| it.id.revision.0),
             pins: self.pins.clone(),
             batch_bytes: 10_000,
             has_lost_events: false,
-        };
-        Collector::start(plan, &self.tables, Some(Arc::new(lookup))).expect("started")
+        }
     }
 
     /// Collects all garbage, which may find corruption, and then again to repair that.
@@ -461,11 +489,117 @@ fn a_corrupt_slice_is_marked_lost_after_a_read_has_failed() {
     let id = member.store.slices().next().expect("a slice").id;
     let path = member.path("history").join(wal::slice::file_name(id));
     Corruption::Flip { at: 70, mask: 1 }.apply(&path);
-    let files = SliceFiles::new(member.history(), Arc::clone(member.tables.values()));
+    let files = member.files();
     for needs_repair in [true, false] {
         history::read(&files, id).expect_err("it is corrupt");
         assert_eq!(member.tables.values().needs_repair(), needs_repair);
         member.repair().expect("repaired");
     }
     assert_eq!((member.check(), member.lost_slices()), (Ok(()), 1));
+}
+
+/// A member with `rounds` slices, in each of which the even keys from 1000 to 2998 are written.
+fn member_with_history(rounds: u64) -> Member {
+    let mut member = Member::new();
+    member.apply(Operation::Configure(Settings {
+        slice_bytes: 4_000_000,
+        ..Settings::default()
+    }));
+    for number in 0..(rounds + 1) * 1000 {
+        member.put(1000 + number % 1000 * 2, number);
+    }
+    member.checkpoint();
+    member.take_reads();
+    member
+}
+
+fn key(number: u64) -> KeyRange {
+    KeyRange::new(format!("/{number}").as_bytes(), b"")
+}
+
+#[test]
+fn a_search_reads_a_few_pages_of_each_index_and_watches_only_their_values() {
+    let member = member_with_history(3);
+    let (files, quiet) = (member.files(), [key(999), key(2001), key(3000)]);
+    let ids = Vec::from_iter(member.store.slices().map(|it| it.id));
+    for &id in &ids {
+        assert!(!files.reader(&|| true).may_change(id, &quiet[1]));
+    }
+    let [values, slice, index] = member.take_reads();
+    assert_eq!((ids.len(), values, slice), (3, 0, 16));
+    assert!(
+        index * 10 < index::file_bytes(&files.directory, ids[1]) * 2,
+        "{index}"
+    );
+
+    let mut watched = Vec::from_iter((1000..1050).map(|it| key(it * 2 + 1)));
+    assert_eq!(history::read_for(&files, ids[1], &watched), Ok([].into()));
+    assert_eq!(member.take_reads()[..2], [0, 0]);
+    watched.push(key(2500));
+    let events = history::read_for(&files, ids[1], &watched).expect("readable");
+    let changed = events.iter().filter(|it| watched[50].contains(&it.path));
+    let sizes = Vec::from_iter(changed.map(|it| it.payload_bytes() as u64));
+    assert_eq!(sizes, [5 + 2 * VALUE_BYTES]);
+    assert!(member.take_reads()[0] < 4 * VALUE_BYTES);
+}
+
+#[test]
+fn an_index_agrees_with_its_slice_whatever_happens_to_its_file() {
+    let member = member_with_history(2);
+    let ids = Vec::from_iter(member.store.slices().map(|it| it.id));
+    let path_of = |id: SliceId| member.path(&format!("history/slice.{:020}.1", id.revision.0));
+    let (id, path) = (ids[1], path_of(ids[1]));
+    let (intact, other) = (fs::read(&path).expect("written"), path_of(ids[0]));
+    let events = history::read(&member.files(), id).expect("readable");
+    let keys = BTreeSet::from_iter(events.iter().map(|it| it.path.to_vec()));
+    let check = |what: &str| {
+        let files = member.files();
+        let mut reader = files.reader(&|| true);
+        for range in (990..3010).step_by(31).map(key) {
+            let expected = keys.contains(&*range.key);
+            assert_eq!(reader.may_change(id, &range), expected, "{what}");
+        }
+        let (old, _) = files.old_values(id, id.revision.0).expect("readable");
+        assert_eq!(old.len(), keys.len(), "{what}");
+    };
+    let header = (0..16).map(|at| Corruption::Flip { at, mask: 0x80 });
+    for corruption in Corruption::of(&path, 12).into_iter().chain(header) {
+        corruption.apply(&path);
+        check(&format!("{corruption:?}"));
+        assert_eq!(
+            fs::read(&path).ok().as_ref(),
+            Some(&intact),
+            "{corruption:?}"
+        );
+    }
+    fs::copy(other, &path).expect("copied");
+    member.space.set_has_space(false);
+    check("the index of another slice, on a full disk");
+    member.space.set_has_space(true);
+    check("no index");
+    assert_eq!(fs::read(&path).ok(), Some(intact));
+    history::evict(&member.history(), id).expect("evicted");
+    member.files().erase_others(&[]).expect("erased");
+    assert_eq!(files_below(&member.path("history")), [] as [PathBuf; 0]);
+}
+
+#[test]
+fn a_collection_reads_no_slice_and_marks_no_young_value() {
+    let member = member_with_history(3);
+    let first = member.store.slices().next().expect("a slice").id;
+    history::evict(&member.history(), first).expect("evicted");
+    let mut plan = member.plan(Collection::Complete);
+    plan.history_start = member.store.slices().nth(1).expect("a slice").id.revision.0;
+    let (mut job, mut marks) = (Job::new(plan, &member.tables), 0_usize);
+    while job.marker.is_some() {
+        job.step(&|_| None).expect("marked");
+        marks = job.marks.values().map(Vec::len).sum();
+    }
+    // One value of each key precedes history.
+    assert_eq!(marks, 1000);
+    let [_, slice, _] = member.take_reads();
+    assert!(slice < 300, "{slice} bytes");
+    while job.step(&|_| None).expect("swept").is_none() {}
+    assert!(!member.has(0) && member.has(999));
+    assert_eq!(member.check(), Ok(()));
 }

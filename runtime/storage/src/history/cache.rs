@@ -1,151 +1,148 @@
-//! Caches a summary of each history slice (a file of past events), and the most recently used
-//! *outlines*. An [`Outline`] is a decoded slice without its large values.
+//! A cache, limited in bytes, of what reads of history have loaded from disk.
 //!
-//! Clients tend to read several keys or pages at one revision, and decoding a slice costs far more
-//! than searching it. A slice's ID determines its events on every member, so the cache stays valid
-//! when a snapshot replaces the files.
+//! Clients tend to read several keys or pages at one revision, and watches to resume together. A
+//! slice's ID determines its events on every member, so the cache stays valid when a snapshot
+//! replaces the files.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use quorate_core::store::v3::KeyRange;
-use quorate_core::store::{Event, Outline, SliceId, SliceInfo};
+use quorate_core::store::SliceId;
 
-use super::key_spans::KeySpans;
+/// An item is dropped once it was not used for this many calls of [`Cache::age`].
+const AGE_MAX: u64 = 20;
 
-/// The memory limit for outlines. The newest is kept even if it is larger: a huge revision is a
-/// single slice, which a paginated read would otherwise load again for each page.
-const OUTLINE_BYTES_MAX: usize = 64 << 20;
-/// The memory of a decoded row besides its key and values.
-const ROW_BYTES: usize = 256;
-/// An outline is dropped once it was not used for this many calls of [`SliceCache::age`].
-const AGE_MAX: u32 = 20;
+/// A slice, and a number that distinguishes its items.
+type Key = (SliceId, u64);
 
-#[derive(Debug, Default)]
-pub(crate) struct SliceCache(Mutex<State>);
-
-#[derive(Debug, Default)]
-struct State {
-    summaries: BTreeMap<SliceId, Summary>,
-    /// Least recently used first.
-    outlines: VecDeque<Cached>,
+/// The newest item is kept even if it exceeds the limit: a huge revision is a single slice, which a
+/// paginated read would otherwise load again for each page.
+#[derive(Debug)]
+pub(super) struct Cache<T> {
+    bytes_max: usize,
+    state: Mutex<State<T>>,
 }
 
 #[derive(Debug)]
-struct Summary {
-    /// Key ranges that cover all of the slice's events.
-    spans: KeySpans,
-    changes_ttl: bool,
-}
-
-#[derive(Debug)]
-struct Cached {
-    id: SliceId,
-    outline: Outline,
+struct State<T> {
+    items: BTreeMap<Key, Item<T>>,
+    /// The items by the number of their last use, each with the value of `clock` at that time.
+    order: BTreeMap<u64, (Key, u64)>,
     bytes: usize,
-    age: u32,
+    /// The number of calls of [`Cache::age`].
+    clock: u64,
 }
 
-impl SliceCache {
-    /// Whether the slice may have an event for one of `keys`. True if it has no summary yet.
-    pub(super) fn may_change(&self, id: SliceId, keys: &KeyRange) -> bool {
-        self.lock()
-            .summaries
-            .get(&id)
-            .is_none_or(|it| it.spans.overlaps(keys))
-    }
+#[derive(Debug)]
+struct Item<T> {
+    value: T,
+    bytes: usize,
+    /// Its key in `State::order`.
+    used: u64,
+}
 
-    /// Whether the slice may have an event that changes a TTL. True if it has no summary yet.
-    pub(super) fn may_change_ttl(&self, id: SliceId) -> bool {
-        self.lock()
-            .summaries
-            .get(&id)
-            .is_none_or(|it| it.changes_ttl)
-    }
-
-    /// Notes the keys of a slice, unless they are known.
-    pub(crate) fn summarize(&self, id: SliceId, events: &[Arc<Event>]) {
-        let is_known = self.lock().summaries.contains_key(&id);
-        if !is_known {
-            let summary = Summary {
-                spans: KeySpans::of(events),
-                changes_ttl: events.iter().any(|event| event.changes_ttl()),
-            };
-            self.lock().summaries.insert(id, summary);
-        }
-    }
-
-    /// Returns the cached outline, or the result of `load`, which runs without the lock.
-    pub(super) fn outline<E>(
-        &self,
-        id: SliceId,
-        load: impl FnOnce() -> Result<Outline, E>,
-    ) -> Result<Outline, E> {
-        let cached = self
-            .lock()
-            .outlines
-            .iter()
-            .find(|it| it.id == id)
-            .map(|it| (it.outline.clone(), it.bytes));
-        let (outline, bytes) = match cached {
-            Some(cached) => cached,
-            None => {
-                let outline = load()?;
-                let bytes = outline
-                    .rows
-                    .iter()
-                    .map(|row| ROW_BYTES + row.payload_bytes())
-                    .sum();
-                (outline, bytes)
-            }
-        };
-        let mut state = self.lock();
-        state.outlines.retain(|it| it.id != id);
-        // Keep the most recently used outlines that fit beside this one.
-        let (mut total, mut excess) = (bytes, state.outlines.len());
-        for other in state.outlines.iter().rev() {
-            total += other.bytes;
-            if total > OUTLINE_BYTES_MAX {
-                break;
-            }
-            excess -= 1;
-        }
-        let evicted = Vec::from_iter(state.outlines.drain(..excess));
-        state.outlines.push_back(Cached {
-            id,
-            outline: outline.clone(),
-            bytes,
-            age: 0,
+impl<T: Clone> Cache<T> {
+    pub(super) const fn new(bytes_max: usize) -> Self {
+        let state = Mutex::new(State {
+            items: BTreeMap::new(),
+            order: BTreeMap::new(),
+            bytes: 0,
+            clock: 0,
         });
-        // Freeing a slice takes long, so it happens without the lock.
+        Self { bytes_max, state }
+    }
+
+    pub(super) fn get(&self, key: Key) -> Option<T> {
+        let mut state = self.lock();
+        let item = state.remove(key)?;
+        state.push(key, item.value.clone(), item.bytes);
+        Some(item.value)
+    }
+
+    /// Adds a value that takes `bytes` of memory, and drops the least recently used ones for it.
+    pub(super) fn insert(&self, key: Key, value: T, bytes: usize) {
+        let mut state = self.lock();
+        let mut evicted = Vec::from_iter(state.remove(key));
+        while state.bytes + bytes > self.bytes_max
+            && let Some(&(oldest, _)) = state.order.values().next()
+        {
+            evicted.extend(state.remove(oldest));
+        }
+        state.push(key, value, bytes);
+        // Freeing a slice takes long, so `evicted` is dropped without the lock.
+        drop(state);
+    }
+
+    /// Drops the items that have not been used for a while.
+    pub(super) fn age(&self) {
+        let mut state = self.lock();
+        state.clock += 1;
+        let order = state.order.values();
+        let expired = order.take_while(|(_, used_at)| used_at + AGE_MAX < state.clock);
+        let expired = Vec::from_iter(expired.map(|(key, _)| *key));
+        Self::evict(state, expired);
+    }
+
+    /// Forgets the slices before `first`, or all if it is `None`.
+    pub(super) fn trim(&self, first: Option<SliceId>) {
+        let state = self.lock();
+        let keys = state.items.keys().copied();
+        let trimmed = Vec::from_iter(keys.take_while(|(id, _)| first.is_none_or(|it| *id < it)));
+        Self::evict(state, trimmed);
+    }
+
+    /// `bytes_min` is a lower bound on the memory of a value.
+    pub(super) fn check_invariants(&self, bytes_min: impl Fn(&T) -> usize) {
+        let state = self.lock();
+        let bytes: usize = state.items.values().map(|item| item.bytes).sum();
+        assert_eq!(bytes, state.bytes, "the cache miscounts its bytes");
+        assert!(
+            bytes <= self.bytes_max || state.items.len() == 1,
+            "the cache exceeds its limit"
+        );
+        assert_eq!(
+            state.items.len(),
+            state.order.len(),
+            "the order has other items"
+        );
+        for (key, item) in &state.items {
+            let (ordered, used_at) = state.order[&item.used];
+            assert_eq!(ordered, *key, "the order has other items");
+            assert!(
+                state.clock <= used_at + AGE_MAX,
+                "an unused item has not expired"
+            );
+            assert!(
+                bytes_min(&item.value) <= item.bytes,
+                "an item is undercounted"
+            );
+        }
+    }
+
+    fn evict(mut state: MutexGuard<'_, State<T>>, keys: Vec<Key>) {
+        let evicted = Vec::from_iter(keys.into_iter().map(|key| state.remove(key)));
         drop(state);
         drop(evicted);
-        Ok(outline)
     }
 
-    /// Drops the outlines that have not been used for a while.
-    pub(crate) fn age(&self) {
-        let mut state = self.lock();
-        state.outlines.iter_mut().for_each(|it| it.age += 1);
-        let expired = state.outlines.partition_point(|it| it.age > AGE_MAX);
-        let expired = Vec::from_iter(state.outlines.drain(..expired));
-        drop(state);
-        drop(expired);
+    fn lock(&self) -> MutexGuard<'_, State<T>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<T> State<T> {
+    fn push(&mut self, key: Key, value: T, bytes: usize) {
+        let used = self.order.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.order.insert(used, (key, self.clock));
+        let old = self.items.insert(key, Item { value, bytes, used });
+        assert!(old.is_none(), "an item is cached twice");
+        self.bytes += bytes;
     }
 
-    /// Forgets the slices that precede `slices`, or all if there are none.
-    pub(crate) fn trim(&self, slices: &[Arc<SliceInfo>]) {
-        let is_kept = |id: SliceId| slices.first().is_some_and(|first| id >= first.id);
-        let mut state = self.lock();
-        state.summaries.retain(|id, _| is_kept(*id));
-        let (kept, trimmed): (_, VecDeque<_>) =
-            state.outlines.drain(..).partition(|it| is_kept(it.id));
-        state.outlines = kept;
-        drop(state);
-        drop(trimmed);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn remove(&mut self, key: Key) -> Option<Item<T>> {
+        let item = self.items.remove(&key)?;
+        self.order.remove(&item.used);
+        self.bytes -= item.bytes;
+        Some(item)
     }
 }

@@ -11,17 +11,18 @@
 //! because it is corrupt or because it was *evicted*: deleted early to free disk space.
 
 mod cache;
-mod key_spans;
+pub(crate) mod index;
 mod reader;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
-use cache::SliceCache;
+use cache::Cache;
 use postcard::experimental::serialized_size;
-use quorate_core::store::{ClosedSlice, Row, SliceId, SliceInfo, SliceSum};
+use quorate_core::store::{ClosedSlice, Event, Outline, Row, RowKey, SliceId, SliceInfo, SliceSum};
 use quorate_core::wal::slice::SliceRecords;
 use quorate_core::wal::{FileError, Files, WalError, slice};
 pub use reader::{read, read_for};
@@ -43,6 +44,9 @@ const HEADER_END_MAX: usize = 256;
 /// The survey reads a limited number of bytes. A slice counts as at least this many against that
 /// limit, since opening it has a cost too.
 const SURVEYED_BYTES_MIN: u64 = 128 << 10;
+
+/// The cached pages of indexes may take the memory of the cached outlines, divided by this.
+const INDEX_CACHE_DIVISOR: usize = 8;
 
 /// Describes a packed slice, which could otherwise be checked only by reading all its values.
 #[derive(Debug, Serialize, Deserialize)]
@@ -80,18 +84,63 @@ pub struct SliceFiles {
     pub directory: Directory,
     /// The value files of the current tables.
     pub values: ArcSwap<Values>,
-    pub(crate) cache: SliceCache,
+    /// Whether the disk has no space to spare for rebuilding indexes.
+    pub(crate) is_low_on_space: AtomicBool,
+    /// Held while an index is rebuilt, so that none is written after a purge has deleted its slice.
+    index_writes: Mutex<()>,
+    index_pages: Cache<Arc<[u8]>>,
+    outlines: Cache<Outline>,
 }
 
 impl SliceFiles {
     /// The slices in `directory`, which refer to `values`.
     #[must_use]
     pub fn new(directory: Directory, values: Arc<Values>) -> Self {
+        let bytes_max = directory.disk().limits().cached_history_bytes;
         Self {
             directory,
             values: ArcSwap::new(values),
-            cache: SliceCache::default(),
+            is_low_on_space: AtomicBool::new(false),
+            index_writes: Mutex::new(()),
+            index_pages: Cache::new(bytes_max / INDEX_CACHE_DIVISOR),
+            outlines: Cache::new(bytes_max),
         }
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        self.index_pages.check_invariants(|page| page.len());
+        self.outlines.check_invariants(|outline| {
+            let omitted = outline.omitted.len();
+            assert!(
+                omitted == 0 || omitted == outline.rows.len(),
+                "locators are misplaced"
+            );
+            outline.rows.iter().map(|row| row.payload_bytes()).sum()
+        });
+    }
+
+    /// Drops what the caches have not been asked for in a while.
+    pub(crate) fn age_caches(&self) {
+        self.index_pages.age();
+        self.outlines.age();
+    }
+
+    /// Drops what is cached of the slices before `kept`.
+    pub(crate) fn trim_caches(&self, kept: &[Arc<SliceInfo>]) {
+        self.index_pages.trim(kept.first().map(|it| it.id));
+        self.outlines.trim(kept.first().map(|it| it.id));
+    }
+
+    /// Like [`remove_others`], but fails unless those slices and their indexes are durably gone.
+    /// That includes the ones whose removal an earlier call could not sync.
+    pub(crate) fn erase_others(&self, kept: &[Arc<SliceInfo>]) -> Result<(), WalError> {
+        let lock = self.index_writes.lock();
+        let _guard = lock.unwrap_or_else(PoisonError::into_inner);
+        let (path, disk) = (self.directory.path(), self.directory.disk());
+        let mut files = Directory::new(path.to_owned(), disk.clone());
+        try_remove_others(&mut files, kept)?;
+        self.trim_caches(kept);
+        files.sync_dir().map_err(|e| file_error("", e))
     }
 
     /// Reads a slice from `history/` or else from `incoming/`, where a received snapshot's slices
@@ -107,18 +156,24 @@ impl SliceFiles {
     }
 }
 
-/// Writes a closed slice durably, and returns the size of its records. With a `writer` it may be
-/// packed, and that writer must be finished before a checkpoint lists the slice.
+/// Writes a closed slice durably, and its index. Returns the size of both. With a `writer` it may
+/// be packed, and that writer must be finished before a checkpoint lists the slice.
 pub fn write(
     files: &Directory,
     closed: &ClosedSlice,
     writer: Option<&mut Writer>,
 ) -> Result<u64, WalError> {
+    assert_eq!(
+        closed.events.len() as u64,
+        closed.info.rows,
+        "the slice is incomplete"
+    );
     let bytes_min = files.disk().limits().value_bytes_min;
     // The slice is packed if there is a writer and a large value. The header is then record 0.
     let mut header = (writer.as_ref()).and_then(|_| PackedHeader::encode(closed, bytes_min));
     let mut writer = writer.filter(|_| header.is_some());
     let (header_records, mut bytes) = (usize::from(header.is_some()), 0);
+    let (mut index, mut hash) = (index::Builder::default(), None);
     let records = (0..header_records + closed.events.len()).map(|position| {
         let record = header.take().unwrap_or_else(|| {
             let row = Row::Event(Arc::clone(&closed.events[position - header_records])).encode();
@@ -128,11 +183,16 @@ pub fn write(
             }
         });
         bytes += record.len() as u64;
+        index.add(&record);
         record
     });
-    let name = slice::file_name(closed.info.id);
-    match files.replace(&name, slice::encode(closed.info.id, records)) {
-        Ok(()) => Ok(bytes),
+    let (id, name) = (closed.info.id, slice::file_name(closed.info.id));
+    let pieces = slice::encode(id, records).inspect(|it| hash = it.last_chunk().copied());
+    match files.replace(&name, pieces) {
+        Ok(()) => {
+            let index = hash.and_then(|hash| index.encode(files, id, hash));
+            Ok(bytes + index.map_or(0, |it| index::write(files, id, &it)))
+        }
         Err(FileError::Full) => Err(WalError::Full),
         Err(error) => Err(file_error(&name, error)),
     }
@@ -149,34 +209,25 @@ pub(crate) fn remove_others<'a>(
     }
 }
 
-/// Like [`remove_others`], but fails unless those slices are durably gone. That includes the ones
-/// whose removal an earlier call could not sync.
-pub(crate) fn erase_others<'a>(
-    files: &mut Directory,
-    kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
-) -> Result<(), WalError> {
-    try_remove_others(files, kept)?;
-    files.sync_dir().map_err(|e| file_error("", e))
-}
-
 /// Continues past a failed removal, and returns the first error.
 fn try_remove_others<'a>(
     files: &mut Directory,
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
 ) -> Result<(), WalError> {
-    let kept: BTreeSet<String> = kept
-        .into_iter()
-        .map(|info| slice::file_name(info.id))
-        .collect();
+    let names = BTreeSet::from_iter(files.list().map_err(|e| file_error("", e))?);
+    let mut kept_names = BTreeSet::new();
+    for info in kept {
+        let name = slice::file_name(info.id);
+        kept_names.extend(names.contains(&name).then(|| index::file_name(info.id)));
+        kept_names.extend([lost_marker(&name), name]);
+    }
     let mut result = Ok(());
     let mut is_changed = false;
-    for name in files.list().map_err(|e| file_error("", e))? {
-        // Remove only slices, their `.lost` markers and the leftovers of interrupted writes.
+    for name in names.difference(&kept_names) {
+        // Remove only slices, indexes, `.lost` markers and the leftovers of interrupted writes.
         let stem = name.strip_suffix(".new").or(name.strip_suffix(".lost"));
-        let is_slice = slice::id_of(stem.unwrap_or(&name)).is_some();
-        let is_kept = kept.contains(name.strip_suffix(".lost").unwrap_or(&name));
-        if is_slice && !is_kept {
-            let removed = files.remove(&name).map_err(|e| file_error(&name, e));
+        if slice::id_of(stem.unwrap_or(name)).is_some() {
+            let removed = files.remove(name).map_err(|e| file_error(name, e));
             is_changed |= removed.is_ok();
             result = result.and(removed);
         }
@@ -235,7 +286,8 @@ impl Surveyed {
 pub fn survey(files: &Directory) -> Result<Survey, StartError> {
     let names = files.list();
     let names = names.map_err(|error| wal_error(files.path(), file_error("", error)))?;
-    let ids = BTreeSet::from_iter(names.iter().filter_map(|name| slice::id_of(name)));
+    let ids = names.iter().filter_map(|name| slice::id_of(name));
+    let ids = BTreeSet::from_iter(ids.filter(|id| slice::file_name(*id) != index::file_name(*id)));
     let mut bytes = 0;
     let survey = ids.into_iter().rev().map(|id| {
         if bytes >= files.disk().limits().surveyed_bytes_max {
@@ -335,22 +387,13 @@ pub(crate) struct OpenSlice {
 }
 
 impl OpenSlice {
-    /// The values that the slice refers to, each with `true` if it is an event's previous value,
-    /// which that event overwrote or deleted. A corrupt slice has none.
-    pub(crate) fn references(&self) -> io::Result<Vec<(ValueRef, bool)>> {
+    /// The values that the slice refers to. A corrupt slice has none.
+    pub(crate) fn references(&self) -> io::Result<Vec<ValueRef>> {
         if !self.is_packed {
             return Ok(Vec::new());
         }
         let records = slice::parse(self.id, read_all(&*self.file)?);
-        let mut references = Vec::new();
-        for packed in records
-            .iter()
-            .flat_map(SliceRecords::iter)
-            .filter_map(Packed::parse)
-        {
-            references.extend(packed.event_references());
-        }
-        Ok(references)
+        Ok(records.as_ref().map(references_in).unwrap_or_default())
     }
 
     /// The unpacked file of a packed slice, in pieces.
@@ -447,6 +490,13 @@ pub(crate) fn references_in(records: &SliceRecords) -> Vec<ValueRef> {
     references
 }
 
+fn decode(record: &[u8]) -> Option<Arc<Event>> {
+    let Row::Event(event) = Row::decode(&RowKey::Event(SliceId::ZERO), record)? else {
+        return None;
+    };
+    Some(event)
+}
+
 fn file_error(file: &str, error: FileError) -> WalError {
     WalError::File {
         file: file.to_owned(),
@@ -501,7 +551,8 @@ pub(crate) fn evict(files: &Directory, id: SliceId) -> io::Result<()> {
     }
     marker.sync_all()?;
     disk.sync_directory(directory)?;
-    unless_missing(disk.remove_file(&directory.join(name))).map(drop)
+    unless_missing(disk.remove_file(&directory.join(name)))?;
+    unless_missing(disk.remove_file(&directory.join(index::file_name(id)))).map(drop)
 }
 
 /// Whether a slice was deleted to free disk space.

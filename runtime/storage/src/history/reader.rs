@@ -8,19 +8,19 @@
 use std::sync::Arc;
 
 use quorate_core::store::v3::KeyRange;
-use quorate_core::store::{
-    Event, HistoryLost, Outline, Row, RowKey, SliceEvents, SliceId, SliceReader, Value,
-};
+use quorate_core::store::{Event, HistoryLost, Outline, SliceEvents, SliceId, SliceReader, Value};
 use quorate_core::wal::{Files as _, slice};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{HEADER_MARKER, SliceFiles, is_marked};
+use super::{HEADER_MARKER, SliceFiles, decode, is_marked};
 use crate::values::ValueRef;
 use crate::values::packed::Packed;
 
 /// The number of values that a request reads between two checks of whether it is still wanted.
 const BATCH_VALUES: usize = 4096;
+/// The memory of a decoded event besides its key and values.
+const EVENT_BYTES: usize = 256;
 
 /// Stands in for a value in an [`Outline`].
 #[derive(Serialize, Deserialize)]
@@ -35,18 +35,57 @@ struct Locator {
 
 /// Reads a slice with all its values.
 pub fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
-    files.read_selected(id, &|_| true)
+    let events = with_values(files.read_outline(id)?, &|_| true, |locators| {
+        let decoded = decode_locators(locators).ok_or("it contains an invalid event record")?;
+        files.read_values(&decoded, locators)
+    });
+    events.inspect_err(|_| files.note_failure(id))
 }
 
-/// Reads a slice for the watches of `keys`: see
+/// Reads a slice for the watches of [`keys`](quorate_core::store::Watches::watched_keys): see
 /// [`Input::HistoryReadFor`](quorate_core::replica::Input::HistoryReadFor).
 pub fn read_for(files: &SliceFiles, id: SliceId, keys: &[KeyRange]) -> Result<SliceEvents, String> {
-    if !keys.iter().any(|keys| files.cache.may_change(id, keys)) {
+    if !files.may_change(id, keys) {
         return Ok([].into());
     }
-    files.read_selected(id, &|event| {
-        keys.iter().any(|keys| keys.contains(&event.path))
+    let is_watched = |event: &Event| {
+        let begun = &keys[..keys.partition_point(|it| *it.key <= event.path[..])];
+        begun.last().is_some_and(|it| it.contains(&event.path))
+    };
+    with_values(files.cached_outline(id)?, &is_watched, |locators| {
+        let resolved = files.resolve(locators);
+        resolved.map_err(|HistoryLost| "one of its values cannot be read".to_owned())
     })
+}
+
+/// The events of `outline`. `resolve` gets the locators of the selected ones; the others remain.
+fn with_values(
+    outline: Outline,
+    is_selected: &dyn Fn(&Event) -> bool,
+    resolve: impl FnOnce(&mut [&mut Value]) -> Result<(), String>,
+) -> Result<SliceEvents, String> {
+    if outline.omitted.is_empty() {
+        return Ok(outline.rows);
+    }
+    let (mut rows, omitted) = (outline.rows.to_vec(), Arc::clone(&outline.omitted));
+    // Unless it is cached, this leaves `rows` as the only owner, so `make_mut` need not copy.
+    drop(outline);
+    let mut locators = Vec::new();
+    for (row, [value_bytes, previous_bytes]) in rows.iter_mut().zip(&*omitted) {
+        if is_selected(row) {
+            let event = Arc::make_mut(row);
+            let before = event.previous.as_mut().and_then(|it| it.value.as_mut());
+            // A length of zero means that the event has the value itself, not a locator.
+            if *value_bytes > 0 {
+                locators.extend(event.node.value.as_mut());
+            }
+            if *previous_bytes > 0 {
+                locators.extend(before);
+            }
+        }
+    }
+    resolve(&mut locators)?;
+    Ok(rows.into())
 }
 
 /// The reader of one request.
@@ -57,11 +96,12 @@ struct Request<'a> {
 
 impl SliceReader for Request<'_> {
     fn may_change(&mut self, slice: SliceId, keys: &KeyRange) -> bool {
-        self.files.cache.may_change(slice, keys)
+        // A canceled request reads no more indexes, and ends when it asks for the outline.
+        !(self.is_wanted)() || self.files.may_change(slice, std::slice::from_ref(keys))
     }
 
     fn may_change_ttl(&mut self, slice: SliceId) -> bool {
-        self.files.cache.may_change_ttl(slice)
+        !(self.is_wanted)() || self.files.may_change_ttl(slice)
     }
 
     fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
@@ -69,10 +109,7 @@ impl SliceReader for Request<'_> {
         if !(self.is_wanted)() {
             return Err(HistoryLost);
         }
-        let outline = self
-            .files
-            .cache
-            .outline(slice, || self.files.read_outline(slice));
+        let outline = self.files.cached_outline(slice);
         outline.map_err(|what| lost(slice, &what))
     }
 
@@ -121,45 +158,22 @@ impl SliceFiles {
         Ok(())
     }
 
-    /// Reads a slice, and resolves the values of the selected events. The others keep locators.
-    fn read_selected(
-        &self,
-        id: SliceId,
-        is_selected: &dyn Fn(&Event) -> bool,
-    ) -> Result<SliceEvents, String> {
+    fn cached_outline(&self, id: SliceId) -> Result<Outline, String> {
+        if let Some(outline) = self.outlines.get((id, 0)) {
+            return Ok(outline);
+        }
         let outline = self.read_outline(id)?;
-        if outline.omitted.is_empty() {
-            return Ok(outline.rows);
-        }
-        let (mut rows, omitted) = (outline.rows.to_vec(), Arc::clone(&outline.omitted));
-        // Leaves `rows` as the only owner of the events, so `make_mut` need not copy them.
-        drop(outline);
-        let mut locators = Vec::new();
-        for (row, [value_bytes, previous_bytes]) in rows.iter_mut().zip(&*omitted) {
-            if is_selected(row) {
-                let event = Arc::make_mut(row);
-                let before = event.previous.as_mut().and_then(|it| it.value.as_mut());
-                // A length of zero means that the event has the value itself, not a locator.
-                if *value_bytes > 0 {
-                    locators.extend(event.node.value.as_mut());
-                }
-                if *previous_bytes > 0 {
-                    locators.extend(before);
-                }
-            }
-        }
-        let decoded = decode_locators(&locators).ok_or("it contains an invalid event record")?;
-        let read = self.read_values(&decoded, &mut locators);
-        read.inspect_err(|_| self.note_failure(id))?;
-        Ok(rows.into())
+        let sizes = outline
+            .rows
+            .iter()
+            .map(|it| EVENT_BYTES + it.payload_bytes());
+        self.outlines.insert((id, 0), outline.clone(), sizes.sum());
+        Ok(outline)
     }
 
     fn read_outline(&self, id: SliceId) -> Result<Outline, String> {
-        let outline = self
-            .try_read_outline(id)
-            .inspect_err(|_| self.note_failure(id))?;
-        self.cache.summarize(id, &outline.rows);
-        Ok(outline)
+        let outline = self.try_read_outline(id);
+        outline.inspect_err(|_| self.note_failure(id))
     }
 
     fn try_read_outline(&self, slice: SliceId) -> Result<Outline, String> {
@@ -233,11 +247,4 @@ fn decode_locators(locators: &[&mut Value]) -> Option<Vec<Locator>> {
         .iter()
         .map(|it| postcard::from_bytes(it).ok())
         .collect()
-}
-
-fn decode(record: &[u8]) -> Option<Arc<Event>> {
-    let Row::Event(event) = Row::decode(&RowKey::Event(SliceId::ZERO), record)? else {
-        return None;
-    };
-    Some(event)
 }

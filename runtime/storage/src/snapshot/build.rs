@@ -17,7 +17,7 @@ use quorate_core::wal::{Files as _, slice};
 
 use crate::disk::{Disk, File, Mode, unless_missing};
 use crate::files::Directory;
-use crate::history::{self, SliceFiles};
+use crate::history::{self, SliceFiles, index};
 use crate::layout::Layout;
 use crate::load::load;
 use crate::rows::{Change, TablesError};
@@ -173,8 +173,12 @@ impl<'a> Builder<'a> {
             let sum = if file.bytes.is_none() {
                 None
             } else if self.disk().exists(&path).map_err(disk_error)? {
-                let records = history::read_records(&self.incoming, file.id);
-                records.ok().and_then(|it| SliceSum::of(it.iter()))
+                let records = history::read_records(&self.incoming, file.id).ok();
+                let encode = |records| index::encode(&self.incoming, file.id, records);
+                if let Some(encoded) = records.as_ref().and_then(encode) {
+                    index::write(&self.incoming, file.id, &encoded);
+                }
+                records.and_then(|it| SliceSum::of(it.iter()))
             } else {
                 let sum = history::adopt(local, file.id, &mut writer, &self.incoming);
                 // This member may have evicted or trimmed the slice since it offered to reuse it.

@@ -346,6 +346,31 @@ impl Incoming {
         (guard.is_some() && is_current).then(|| clean(&self.layout))
     }
 
+    /// `tables` and `summary` are those that the checkpoint worker uses.
+    pub(crate) fn check_invariants(&self, tables: &Path, summary: &Summary) {
+        let state = self.lock();
+        assert_eq!(
+            state.verified.as_ref().map(|it| it.summary.last()),
+            state.receiver.ready(),
+            "the receiver waits for another snapshot than the verified one"
+        );
+        assert!(
+            state.interrupted.is_none() || state.receiver.deadline().is_some(),
+            "an interrupted snapshot would never be dropped"
+        );
+        // The worker learns of an installed snapshot with its next mail.
+        let mut generations = (0..=state.generation).rev();
+        assert!(
+            generations.any(|it| self.layout.tables(it) == tables),
+            "checkpoints go to tables that are not installed"
+        );
+        let listed = summary.slices().last().map(|slice| slice.id);
+        assert!(
+            state.unlisted.is_none() || listed < state.unlisted,
+            "a listed slice counts as unlisted"
+        );
+    }
+
     /// The builder of the next generation.
     fn builder(&self) -> Builder<'_> {
         Builder::new(&self.layout, self.lock().generation + 1)

@@ -96,13 +96,38 @@ pub(crate) struct Pins(Arc<Mutex<Vec<Weak<SnapshotSource>>>>);
 
 impl Pins {
     pub(crate) fn add(&self, source: &Arc<SnapshotSource>) {
-        lock(&self.0).push(Arc::downgrade(source));
+        let mut pins = lock(&self.0);
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(source));
     }
 
     pub(crate) fn sources(&self) -> Vec<Arc<SnapshotSource>> {
-        let mut pins = lock(&self.0);
-        pins.retain(|pin| pin.strong_count() > 0);
-        pins.iter().filter_map(Weak::upgrade).collect()
+        lock(&self.0).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// `last` is the last entry of the current checkpoint.
+    pub(crate) fn check_invariants(&self, last: LogId) {
+        for source in self.sources() {
+            let (header, sent) = (&source.header, source.sent());
+            assert!(header.last <= last, "a snapshot is ahead of the checkpoint");
+            let open = source
+                .files
+                .iter()
+                .map(|it| Some(it.as_ref()?.unpacked_bytes));
+            let announced = header.slices.iter().map(|slice| slice.bytes);
+            assert!(
+                open.eq(announced),
+                "a snapshot announces other slices than it holds"
+            );
+            assert!(
+                sent.slices <= source.files.len(),
+                "sent more slices than there are"
+            );
+            assert!(
+                sent.key.is_none() || sent.slices == source.files.len(),
+                "sent rows before the last slice"
+            );
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

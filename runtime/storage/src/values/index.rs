@@ -18,7 +18,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::file::Contents;
-use super::{Location, ValueId, ValueRef};
+use super::{FileState, Location, ValueId, ValueRef};
 use crate::disk::Limits;
 
 /// A run must be longer than `run_values_max / RUN_LENGTH_DIVISOR` values, which is 4 by default.
@@ -87,6 +87,11 @@ impl Index {
             }
             listed += list.len();
         }
+        assert_eq!(
+            u64::from(offset),
+            contents.bytes.min(u32::MAX.into()),
+            "values were skipped"
+        );
     }
 
     /// Removes the values of a file. `indexes` is the range of their v2 indexes. `values` is the
@@ -151,6 +156,53 @@ impl Index {
     #[cfg(all(test, feature = "os"))]
     pub(super) fn len(&self) -> usize {
         self.runs.len() + self.others.len()
+    }
+
+    pub(super) fn check_invariants(&self, files: &BTreeMap<u32, FileState>, limits: &Limits) {
+        let is_in_file = |index: u64, at: &Location| {
+            let file = files
+                .get(&at.file)
+                .filter(|it| u64::from(at.offset) < it.bytes);
+            file.is_some_and(|it| it.indexes.as_ref().is_some_and(|it| it.contains(&index)))
+        };
+        assert!(
+            self.others.iter().all(|(id, at)| is_in_file(id.index, at)),
+            "a value is located outside the indexed files"
+        );
+        assert!(
+            self.runs.iter().is_sorted_by(|a, b| a.1.last_index < *b.0),
+            "runs overlap"
+        );
+        assert!(
+            self.cached.len() <= limits.cached_runs_max,
+            "too many runs are cached"
+        );
+        for (&first, run) in &self.runs {
+            assert!(
+                is_in_file(first, &run.start) && is_in_file(run.last_index, &run.start),
+                "a run is located outside the indexed files"
+            );
+            let list_start = files[&run.start.file].bytes;
+            assert!(
+                list_start < run.list.start,
+                "a run's list is among the values"
+            );
+            if let Some(entries) = &run.entries {
+                assert!(
+                    self.cached.contains(&first),
+                    "a cached run would never be dropped"
+                );
+                assert!(entries.len() <= limits.run_values_max, "a run is too long");
+                assert!(entries.is_sorted(), "a run cannot be searched");
+                let ends = entries.first().zip(entries.last());
+                let ends = ends.map(|(first, last)| (first.0.index, last.0.index));
+                assert_eq!(
+                    ends,
+                    Some((first, run.last_index)),
+                    "a run has other values"
+                );
+            }
+        }
     }
 
     fn overlaps(&self, indexes: &RangeInclusive<u64>) -> bool {

@@ -386,7 +386,8 @@ impl Values {
     /// progress.
     pub(crate) fn begin_collection(&self) -> Vec<u32> {
         let mut state = self.lock();
-        state.referenced = Some(BTreeMap::new());
+        let running = state.referenced.replace(BTreeMap::new());
+        assert!(running.is_none(), "two collections run at once");
         state.files.keys().copied().collect()
     }
 
@@ -448,6 +449,37 @@ impl Values {
         is_stored
     }
 
+    /// `is_collecting` is whether a collection is in progress.
+    pub(crate) fn check_invariants(&self, is_collecting: bool) {
+        let state = self.lock();
+        state
+            .index
+            .check_invariants(&state.files, self.disk.limits());
+        assert_eq!(
+            state.referenced.is_some(),
+            is_collecting,
+            "new references are tracked exactly during a collection"
+        );
+        for (_, number) in &state.unindexed {
+            assert!(
+                state.files.contains_key(number),
+                "a deleted file awaits indexing"
+            );
+            assert!(!state.is_indexed(*number), "a file would be indexed twice");
+        }
+        assert!(
+            state
+                .corrupt_files
+                .iter()
+                .all(|it| state.files.contains_key(it)),
+            "a deleted file awaits repair"
+        );
+        assert!(
+            state.files.keys().all(|number| *number < state.next_file),
+            "a file's number would be used again"
+        );
+    }
+
     fn next_file(&self) -> u32 {
         let mut state = self.lock();
         let mut number = state.next_file;
@@ -478,6 +510,7 @@ impl State {
 
     /// Adds the values of a durable file to the index.
     fn index_file(&mut self, number: u32, contents: &Contents, is_new: bool, limits: &Limits) {
+        assert!(!self.is_indexed(number), "a file is indexed twice");
         self.index.add(number, contents, is_new, limits);
         let indexes = contents.values.iter().map(ValueRef::index);
         let indexes = indexes.clone().min().zip(indexes.max());

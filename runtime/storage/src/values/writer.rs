@@ -108,6 +108,11 @@ impl Writer {
     }
 
     fn try_append(&mut self, reference: ValueRef, value: &[u8]) -> io::Result<()> {
+        assert_eq!(
+            value.len(),
+            reference.length as usize,
+            "the reference is to another value"
+        );
         let limits = self.values.disk.limits();
         let open = match &mut self.open {
             Some(open) => open,
@@ -136,6 +141,7 @@ impl Writer {
             return Ok(());
         };
         let contents = file::Contents::new(std::mem::take(&mut open.contents));
+        assert_eq!(contents.bytes, open.bytes, "the list has other values");
         contents.encode(open.number, &mut open.piece);
         open.file.append(&open.piece)?;
         open.file.sync_data()?;

@@ -156,6 +156,8 @@ impl SpaceManager {
                 .files
                 .pressure
                 .set(is_low_on_space.into());
+            let history = &self.shared.history;
+            (history.is_low_on_space).store(is_low_on_space, Ordering::Relaxed);
             self.shared.notify(Input::DiskPressure(is_low_on_space));
         }
     }
@@ -231,6 +233,10 @@ impl SpaceManager {
         let through = eviction.through;
         self.shared.notify(Input::HistoryEvicted { through });
         for slice in &eviction.slices {
+            assert!(
+                slice.last_index <= through,
+                "evicts what the replica still offers"
+            );
             if let Err(error) = history::evict(&self.shared.history.directory, slice.id) {
                 if self.may_warn() {
                     warn!(slice = %slice.id, %error, "cannot evict history; will retry");

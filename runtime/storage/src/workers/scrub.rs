@@ -125,7 +125,7 @@ fn first_pause(shared: &Shared) -> Duration {
     shared.layout.disk().limits().scrub_interval / 10
 }
 
-/// Verifies the file of a slice and that its values exist. Returns about how much it has read.
+/// Verifies a slice, its index and that its values exist. Returns about how much it has read.
 fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
     let files = &shared.history.directory;
     // The slice is already known to be lost, or was deleted for disk space.
@@ -141,7 +141,8 @@ fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
                 values.suspect_history();
             }
             let bytes: u64 = records.iter().map(|record| record.len() as u64).sum();
-            bytes + references.len() as u64 * LOOKUP_BYTES
+            let index = shared.history.repair_index(id, &records);
+            bytes + index.map_or(0, |it| it.len() as u64) + references.len() as u64 * LOOKUP_BYTES
         }
         Err(error) => {
             if matches!(error, WalError::Damaged { .. }) {

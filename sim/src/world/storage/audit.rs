@@ -529,7 +529,9 @@ fn survives_purge(path: &str, index: u64, copy: &Recovered) -> bool {
     let id = path
         .strip_prefix("/history/")
         .and_then(|it| slice::id_of(it.trim_end_matches(".new")));
-    id.is_some_and(|id| id.revision.0 > index || copy.state.store.slices().any(|it| it.id == id))
+    // The name of a slice's index differs only in `sub`.
+    let is_listed = |first| copy.state.store.slices().any(|it| it.id.revision == first);
+    id.is_some_and(|id| id.revision.0 > index || is_listed(id.revision))
 }
 
 /// A file on `volume` that recovery has removed from its `copy`.

@@ -279,6 +279,7 @@ impl Simulation {
         );
         let repaired = repairs.get();
         checkpointer.step(now, &mut running.checkpoint_mail);
+        checkpointer.check_invariants();
         let (interval, has_repaired) = (checkpointer.check_interval(), repairs.get() > repaired);
         if checkpointer.has_collection_work() && !running.is_collection_scheduled {
             running.is_collection_scheduled = true;
@@ -312,6 +313,7 @@ impl Simulation {
         let used = storage.files.used();
         let running = storage.running_mut();
         running.workers.checkpoints.step_collection(&lookup(store));
+        running.workers.checkpoints.check_invariants();
         running.is_collection_scheduled = running.workers.checkpoints.has_collection_work();
         if running.is_collection_scheduled {
             self.schedule_storage(node_index, None, Duration::ZERO);

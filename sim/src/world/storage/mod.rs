@@ -466,6 +466,8 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
         idle_pause: *draw.pick(&[timeout_max, usual.idle_pause]),
         retry_interval: usual.retry_interval.min(timeout_max),
         purge_grace: usual.purge_grace.min(timeout_max),
+        index_page_keys: *draw.pick(&[2, 3, usual.index_page_keys]),
+        cached_history_bytes: *draw.pick(&[0, 8_000, usual.cached_history_bytes]),
         scrub_step_bytes: usual.scrub_step_bytes,
         scrub_interval: timeout_max * if has_damage { 6 } else { 100 },
     }

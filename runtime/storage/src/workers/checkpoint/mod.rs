@@ -8,6 +8,7 @@
 //! separate *value files*, whose garbage a *collection* frees. To *evict* a slice is to delete it
 //! before its retention ends. A *purge* erases history from the disk, on an operator's request.
 
+mod invariants;
 mod purge;
 mod values;
 
@@ -137,7 +138,7 @@ impl Checkpointer {
             }
         }
         self.flush_backup_log(false);
-        self.shared.history.cache.age();
+        self.shared.history.age_caches();
         self.begin_defragmentation(now);
         self.advance_purge(now);
         self.pin_pending_snapshots();
@@ -238,6 +239,10 @@ impl Checkpointer {
     }
 
     fn checkpoint(&mut self, changes: Changes) {
+        assert!(
+            changes.applied >= self.summary.last(),
+            "checkpoints go back"
+        );
         // Sync the backup log first: after the checkpoint, a restart would not apply these entries
         // again.
         self.flush_backup_log(true);
@@ -250,7 +255,7 @@ impl Checkpointer {
                 self.incoming.set_unlisted(None);
                 self.reclaimer
                     .on_checkpoint(self.summary.slices(), &changes.slices);
-                self.shared.history.cache.trim(&changes.slices);
+                self.shared.history.trim_caches(&changes.slices);
                 self.summary = Summary::from(&changes);
                 if self.is_out_of_space {
                     // The WAL thread has released its reserve of disk space, and takes it back
@@ -356,10 +361,6 @@ impl Checkpointer {
             metrics
                 .slice_bytes
                 .inc_by(history::write(&self.history, closed, writer.as_mut())?);
-            shared
-                .history
-                .cache
-                .summarize(closed.info.id, &closed.events);
         }
         if let Some(writer) = &mut writer {
             // Write the values of the open slice's events before those of the other rows. They are

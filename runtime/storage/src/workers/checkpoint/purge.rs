@@ -19,7 +19,6 @@ use quorate_core::{Index, Instant, V2Index};
 use tracing::{info, warn};
 
 use super::Checkpointer;
-use crate::history;
 use crate::rows::MergeKind;
 use crate::shared::Defragmentation;
 
@@ -236,9 +235,8 @@ impl Checkpointer {
         let synced = self.tables().map_err(|error| error.what)?.sync_deletions();
         synced.map_err(|error| format!("cannot sync {}: {error}", self.directory.display()))?;
         let cleaned = self.incoming.purge(index, &self.directory, |layout| {
-            history::erase_others(&mut self.history, self.summary.slices())
-                .map_err(|error| error.to_string())?;
-            self.shared.history.cache.trim(self.summary.slices());
+            let erased = self.shared.history.erase_others(self.summary.slices());
+            erased.map_err(|error| error.to_string())?;
             let removed = layout.remove_leftovers(&self.directory);
             removed
                 .and_then(|()| layout.set_purged(index))

@@ -8,6 +8,7 @@
 //! snapshot of the tables. Collections and outgoing snapshots hold one, and `close_views` makes
 //! them abort. A *merge* is a full compaction of the tables.
 
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -53,6 +54,10 @@ impl Maintenance {
     /// Cancels the collection, if any, which releases the view of the tables that it marks from.
     pub(super) fn cancel(&mut self) {
         self.collector = None;
+    }
+
+    pub(super) fn check_invariants(&self) {
+        self.collector.iter().for_each(Collector::check_invariants);
     }
 }
 
@@ -186,7 +191,7 @@ impl Checkpointer {
             // `revision` is the v2 index at which the slice starts. `u64::MAX` means no history.
             history_start: oldest.map_or(u64::MAX, |slice| slice.id.revision.0),
             collection,
-            history: self.shared.layout.history(),
+            history: Arc::clone(&self.shared.history),
             pins: self.pins.clone(),
             // The copies take extra space until their originals are deleted. Allow them a quarter
             // of the free space.

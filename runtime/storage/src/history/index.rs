@@ -1,0 +1,422 @@
+//! The *index* of a slice: a file with its keys in order, so that a read can skip the slice, and
+//! with the older values that it refers to, so that a collection need not read it.
+//!
+//! ```text
+//! file    = magic "qri1" | pointer to the summary | zeros to 32 bytes | pages | summary
+//! pointer = offset | length | XXH3 of those bytes: u64
+//! page    = entries: length of the prefix shared with the key before | rest of the key | target
+//! ```
+//!
+//! The pages form two trees. An inner page has the last key of each of its children, so a search
+//! reads one page of each level.
+//!
+//! An index is derived from its slice, and is neither synced nor needed. It cannot give a wrong
+//! result, because the summary has the hash of the slice's file, and each pointer that of its
+//! target. A query that finds a mismatch reads the slice instead, and writes the index again.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+
+use quorate_core::store::v3::KeyRange;
+use quorate_core::store::{SliceId, Value};
+use quorate_core::wal::slice::{self, SliceRecords};
+use quorate_core::wal::{Files as _, WalError};
+use serde::{Deserialize, Serialize};
+use tracing::{debug, warn};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{HEADER_MARKER, SliceFiles, decode, read_records};
+use crate::disk::{File, Mode};
+use crate::files::Directory;
+use crate::values::ValueRef;
+use crate::values::packed::Packed;
+
+const MAGIC: [u8; 4] = *b"qri1";
+/// Enough for the magic and any pointer.
+const HEADER_BYTES: usize = 32;
+/// Identifies the summary in the cache, where a page is identified by its hash.
+const CACHED_SUMMARY: u64 = 0;
+/// The memory of a cached page besides its bytes.
+const CACHED_PAGE_BYTES: usize = 192;
+
+/// The last bytes of a slice's file, which are a hash of the others.
+pub(super) type SliceHash = [u8; 16];
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Pointer {
+    offset: u64,
+    length: usize,
+    #[serde(with = "postcard::fixint::le")]
+    hash: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Summary {
+    slice_hash: SliceHash,
+    /// Whether any event [changes a TTL](quorate_core::store::Event::changes_ttl).
+    changes_ttl: bool,
+    /// The size of the values in value files that the events have overwritten or deleted.
+    replaced_bytes: u64,
+    /// The root of the tree of keys.
+    keys: Pointer,
+    /// The root of the tree of the values that were written before the slice, by big-endian v2
+    /// index.
+    values: Pointer,
+    /// The first v2 index in that tree, which usually saves reading it.
+    oldest_value: Option<u64>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Target {
+    Page(Pointer),
+    /// The number of the key's events, and the size of their keys and values.
+    Key {
+        changes: u64,
+        bytes: u64,
+    },
+    Value(ValueRef),
+}
+
+/// The name of the index of a slice. It is that of a slice that cannot exist, since all start at
+/// position 0 of their command. Releases without indexes therefore delete the file when they start,
+/// and a purge by one of them leaves no key behind.
+pub(super) fn file_name(id: SliceId) -> String {
+    slice::file_name(SliceId { sub: 1, ..id })
+}
+
+/// Collects the index of a slice from its records.
+#[derive(Default)]
+pub(super) struct Builder {
+    /// The key and the size of each event.
+    events: Vec<(Value, u64)>,
+    references: Vec<ValueRef>,
+    changes_ttl: bool,
+    replaced_bytes: u64,
+    has_invalid_record: bool,
+}
+
+impl Builder {
+    pub(super) fn add(&mut self, record: &[u8]) {
+        if record.starts_with(&HEADER_MARKER) {
+            return;
+        }
+        let (packed, mut row, mut bytes) = (Packed::parse(record), Vec::new(), 0);
+        for (reference, is_previous) in packed.iter().flat_map(Packed::event_references) {
+            bytes += u64::from(reference.length);
+            if is_previous {
+                self.replaced_bytes += u64::from(reference.length);
+            }
+            self.references.push(reference);
+        }
+        let event = match packed {
+            None => decode(record),
+            Some(packed) => packed
+                .substitute(&mut row, &[Vec::new(), Vec::new()])
+                .and_then(|()| decode(&row)),
+        };
+        let Some(event) = event else {
+            self.has_invalid_record = true;
+            return;
+        };
+        self.changes_ttl |= event.changes_ttl();
+        bytes += event.payload_bytes() as u64;
+        self.events.push((event.path.as_key().clone(), bytes));
+    }
+
+    /// The index file of the slice `id` in `files`, unless a record was not an event.
+    pub(super) fn encode(
+        mut self,
+        files: &Directory,
+        id: SliceId,
+        slice_hash: SliceHash,
+    ) -> Option<Vec<u8>> {
+        if self.has_invalid_record {
+            return None;
+        }
+        self.events.sort_unstable();
+        let keys = self.events.chunk_by(|a, b| a.0 == b.0).map(|same| {
+            let (changes, bytes) = (same.len() as u64, same.iter().map(|it| it.1).sum());
+            (&*same[0].0, Target::Key { changes, bytes })
+        });
+        self.references.retain(|it| it.index() < id.revision.0);
+        self.references.sort_unstable();
+        let values = self.references.iter();
+        let values = values.map(|it| (it.index().to_be_bytes(), Target::Value(*it)));
+
+        let (mut file, fanout) = (vec![0; HEADER_BYTES], files.disk().limits().index_page_keys);
+        let summary = Summary {
+            slice_hash,
+            changes_ttl: self.changes_ttl,
+            replaced_bytes: self.replaced_bytes,
+            keys: append_tree(&mut file, keys.collect(), fanout),
+            values: append_tree(&mut file, values.collect(), fanout),
+            oldest_value: self.references.first().map(ValueRef::index),
+        };
+        let summary = append(&mut file, &postcard::to_allocvec(&summary).ok()?);
+        postcard::to_slice(&(MAGIC, summary), &mut file[..HEADER_BYTES]).ok()?;
+        Some(file)
+    }
+}
+
+/// Appends the pages for the sorted `entries`, level by level. Returns the root.
+fn append_tree<K: AsRef<[u8]> + Copy>(
+    file: &mut Vec<u8>,
+    mut entries: Vec<(K, Target)>,
+    fanout: usize,
+) -> Pointer {
+    assert!(fanout >= 2, "the levels would not shrink");
+    while entries.len() > fanout {
+        let pages = entries.chunks(fanout);
+        let pages = pages.map(|it| (it[it.len() - 1].0, Target::Page(append_page(file, it))));
+        entries = pages.collect();
+    }
+    append_page(file, &entries)
+}
+
+fn append_page<K: AsRef<[u8]>>(file: &mut Vec<u8>, entries: &[(K, Target)]) -> Pointer {
+    let (mut page, mut previous) = (Vec::new(), &[][..]);
+    for (key, target) in entries {
+        let key = key.as_ref();
+        assert!(previous <= key, "the keys of an index are out of order");
+        let shared = key.iter().zip(previous).take_while(|(a, b)| a == b).count();
+        let entry = (shared, &key[shared..], target);
+        page = postcard::to_extend(&entry, page).expect("plain data encodes");
+        previous = key;
+    }
+    append(file, &page)
+}
+
+fn append(file: &mut Vec<u8>, bytes: &[u8]) -> Pointer {
+    let offset = file.len() as u64;
+    file.extend_from_slice(bytes);
+    Pointer {
+        offset,
+        length: bytes.len(),
+        hash: xxh3_64(bytes),
+    }
+}
+
+/// The index file for the `records` of a slice, unless one is not an event.
+pub(crate) fn encode(files: &Directory, id: SliceId, records: &SliceRecords) -> Option<Vec<u8>> {
+    let mut builder = Builder::default();
+    records.iter().for_each(|record| builder.add(record));
+    builder.encode(files, id, records.hash())
+}
+
+/// Writes the index of a slice if that is possible, and returns the disk space that it has taken.
+pub(crate) fn write(files: &Directory, id: SliceId, index: &[u8]) -> u64 {
+    let (disk, path) = (files.disk(), files.path().join(file_name(id)));
+    let file = disk.open(&path, Mode::Truncate);
+    if let Err(error) = file.and_then(|mut file| file.append(index)) {
+        debug!(slice = %id, %error, "cannot write the index of a history slice");
+        let _ = disk.remove_file(&path);
+        return 0;
+    }
+    index.len() as u64
+}
+
+/// The length of the index of a slice, or 0 if it has none.
+pub(crate) fn file_bytes(files: &Directory, id: SliceId) -> u64 {
+    files.len(&file_name(id)).unwrap_or(0)
+}
+
+impl SliceFiles {
+    /// Whether the slice has an event for one of `ranges`, which are sorted by their first key.
+    /// True if it cannot be read.
+    pub(super) fn may_change(&self, id: SliceId, ranges: &[KeyRange]) -> bool {
+        assert!(ranges.is_sorted_by_key(|it| &it.key), "unsorted ranges");
+        let found = self.query(id, |index| {
+            let root = index.cached_summary()?.keys;
+            // The slice's first key from the start of the current range on.
+            let mut next: Option<Vec<u8>> = None;
+            for range in ranges {
+                if next.as_deref().is_none_or(|key| *key < *range.key) {
+                    next = None;
+                    index.scan(root, &range.key, &mut |key, _| {
+                        next = Some(key.to_vec());
+                        false
+                    })?;
+                }
+                match &next {
+                    Some(key) if !range.contains(key) => {}
+                    Some(_) | None => return Some(next.is_some()),
+                }
+            }
+            Some(false)
+        });
+        found.unwrap_or(true)
+    }
+
+    /// Whether the slice has an event that changes a TTL. True if it cannot be read.
+    pub(super) fn may_change_ttl(&self, id: SliceId) -> bool {
+        let found = self.query(id, |index| Some(index.cached_summary()?.changes_ttl));
+        found.unwrap_or(true)
+    }
+
+    /// The values with a v2 index below `end` that the slice refers to, and the size of all values
+    /// that its events have replaced. `end` must not be within or after the slice.
+    pub(crate) fn old_values(
+        &self,
+        id: SliceId,
+        end: u64,
+    ) -> Result<(Vec<ValueRef>, u64), WalError> {
+        assert!(end <= id.revision.0, "a slice's own values are not indexed");
+        self.query(id, |index| {
+            // A cached summary might describe a file with the same events but other references.
+            let summary: Summary = postcard::from_bytes(&index.read_summary()?).ok()?;
+            let mut found = Vec::new();
+            if summary.oldest_value.is_some_and(|oldest| oldest < end) {
+                index.scan(summary.values, &[], &mut |_, target| match target {
+                    Target::Value(value) if value.index() < end => {
+                        found.push(value);
+                        true
+                    }
+                    Target::Value(_) | Target::Key { .. } | Target::Page(_) => false,
+                })?;
+            }
+            Some((found, summary.replaced_bytes))
+        })
+    }
+
+    /// Returns the index for the `records` of a slice, and writes it unless its file is intact.
+    pub(crate) fn repair_index(&self, id: SliceId, records: &SliceRecords) -> Option<Vec<u8>> {
+        let files = &self.directory;
+        let (index, path) = (
+            encode(files, id, records)?,
+            files.path().join(file_name(id)),
+        );
+        let lock = self.index_writes.lock();
+        let _guard = lock.unwrap_or_else(PoisonError::into_inner);
+        let stored = files.disk().read(&path);
+        let is_wanted = !self.is_low_on_space.load(Ordering::Relaxed)
+            && files.len(&slice::file_name(id)).is_ok();
+        if is_wanted && !stored.as_ref().is_ok_and(|it| *it == index) {
+            if !stored.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+                warn!(?path, "rebuilding a corrupt or outdated index of history");
+            }
+            write(files, id, &index);
+        }
+        Some(index)
+    }
+
+    /// Runs `read` on the index of a slice. If that fails, runs it again on a rebuilt one.
+    fn query<T>(
+        &self,
+        id: SliceId,
+        read: impl Fn(&mut Reader<'_>) -> Option<T>,
+    ) -> Result<T, WalError> {
+        let mut reader = Reader {
+            files: self,
+            id,
+            file: None,
+            rebuilt: None,
+        };
+        if let Some(found) = read(&mut reader) {
+            return Ok(found);
+        }
+        reader.rebuilt = self.repair_index(id, &read_records(&self.directory, id)?);
+        read(&mut reader).ok_or_else(|| WalError::Damaged {
+            file: slice::file_name(id),
+            offset: 0,
+            what: "it contains an invalid event record",
+        })
+    }
+}
+
+/// Reads one index. Its methods return `None` if that is missing, corrupt or outdated.
+struct Reader<'a> {
+    files: &'a SliceFiles,
+    id: SliceId,
+    /// Opened by the first read that the cache cannot serve.
+    file: Option<Box<dyn File>>,
+    /// Takes the place of the file, which the disk may have had no space for.
+    rebuilt: Option<Vec<u8>>,
+}
+
+impl Reader<'_> {
+    /// Visits the entries under `page` in order, from the key `from` on, while `visit` returns
+    /// true. Returns whether it has reached their end.
+    fn scan(
+        &mut self,
+        page: Pointer,
+        from: &[u8],
+        visit: &mut dyn FnMut(&[u8], Target) -> bool,
+    ) -> Option<bool> {
+        let bytes = self.cached(page.hash, |it| it.read_verified(page))?;
+        let (mut rest, mut key) = (&bytes[..], Vec::new());
+        while !rest.is_empty() {
+            let (shared, suffix, target): (usize, &[u8], Target);
+            ((shared, suffix, target), rest) = postcard::take_from_bytes(rest).ok()?;
+            key.truncate(shared);
+            key.extend_from_slice(suffix);
+            let continues = match target {
+                _ if *key < *from => true,
+                Target::Page(child) => self.scan(child, from, visit)?,
+                Target::Key { .. } | Target::Value(_) => visit(&key, target),
+            };
+            if !continues {
+                return Some(false);
+            }
+        }
+        Some(true)
+    }
+
+    fn cached_summary(&mut self) -> Option<Summary> {
+        postcard::from_bytes(&self.cached(CACHED_SUMMARY, Self::read_summary)?).ok()
+    }
+
+    /// The cached bytes, or else those that `read` returns. A rebuilt index replaces cached ones.
+    fn cached(
+        &mut self,
+        number: u64,
+        read: impl FnOnce(&mut Self) -> Option<Vec<u8>>,
+    ) -> Option<Arc<[u8]>> {
+        let (cache, key) = (&self.files.index_pages, (self.id, number));
+        if let Some(bytes) = cache.get(key).filter(|_| self.rebuilt.is_none()) {
+            return Some(bytes);
+        }
+        let bytes = Arc::<[u8]>::from(read(self)?);
+        cache.insert(key, Arc::clone(&bytes), CACHED_PAGE_BYTES + bytes.len());
+        Some(bytes)
+    }
+
+    /// The encoded summary, if it belongs to the slice's file.
+    fn read_summary(&mut self) -> Option<Vec<u8>> {
+        let header = self.read(0, HEADER_BYTES)?;
+        let (magic, pointer): ([u8; 4], Pointer) = postcard::from_bytes(&header).ok()?;
+        let summary = self.read_verified(pointer).filter(|_| magic == MAGIC)?;
+        if self.rebuilt.is_some() {
+            return Some(summary);
+        }
+        let (file, mut hash) = (self.open(&slice::file_name(self.id))?, SliceHash::default());
+        let offset = file.length().ok()?.checked_sub(hash.len() as u64)?;
+        file.read_at(&mut hash, offset).ok()?;
+        summary.starts_with(&hash).then_some(summary)
+    }
+
+    fn read_verified(&mut self, pointer: Pointer) -> Option<Vec<u8>> {
+        let bytes = self.read(pointer.offset, pointer.length)?;
+        (xxh3_64(&bytes) == pointer.hash).then_some(bytes)
+    }
+
+    fn read(&mut self, offset: u64, length: usize) -> Option<Vec<u8>> {
+        if let Some(index) = &self.rebuilt {
+            let rest = index.get(usize::try_from(offset).ok()?..)?;
+            return rest.get(..length).map(<[u8]>::to_vec);
+        }
+        if self.file.is_none() {
+            self.file = self.open(&file_name(self.id));
+        }
+        let file = self.file.as_ref()?;
+        // No checksum covers the header, so its length must not decide the size of the buffer.
+        let fits = length as u64 <= file.length().ok()?.checked_sub(offset)?;
+        let mut bytes = fits.then(|| vec![0; length])?;
+        file.read_at(&mut bytes, offset).ok().map(|()| bytes)
+    }
+
+    fn open(&self, name: &str) -> Option<Box<dyn File>> {
+        let files = &self.files.directory;
+        files.disk().open(&files.path().join(name), Mode::Read).ok()
+    }
+}
