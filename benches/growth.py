@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """Checks that the cost of each operation follows its job, and not the store's size or age.
 
-It runs fourteen operations, from a get to a purge, on one store, and then on three with ten times
-the keys, the history, or the size of one revision. It fails if the bytes read or sent, the memory
-or the CPU time grow faster than the job, or if a restart reads more than its log, 1.3 times the
-live data and 48 MiB. `--percent 10` makes a short run. Linux only.
+It runs each operation, from a get to a purge, on one store, and then on three with ten times the
+keys, the history, or the size of one revision. It fails if the bytes read or sent, the memory or
+the CPU time grow faster than the job, or if a restart reads more than its log, 1.3 times the live
+data and 48 MiB. Overwrites on a disk that is too small for history may read as much as they write.
+`--percent 10` makes a short run. It needs Linux with user namespaces.
 """
 
 import argparse
@@ -15,18 +16,31 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "server/tests"))
-from launcher import Member, b64, free_url, new_directory, open_stream, run  # noqa: E402
+from launcher import (  # noqa: E402
+    Member,
+    b64,
+    enter_namespaces,
+    free_url,
+    new_directory,
+    open_stream,
+    run,
+)
 
 MIB = 1 << 20
 TIMEOUT = 1800
 # The number of keys, of changes in history, and of keys that one revision deletes.
 SIZES = {"keys": 50_000, "history": 200_000, "revision": 16_000}
 PAGE_KEYS = 200
+# Prefixes that nothing writes to during history. They lie between the busy keys.
+QUIET = [f"hot/{number}q" for number in range(100, 600, 10)]
+QUIET_KEYS = 10
+SMALL_DISK_MIB, OVERWRITES_MIB = 384, 100
 
 
 class Cost(NamedTuple):
@@ -60,18 +74,23 @@ def ticks(task: Path) -> int:
 
 
 class Store:
-    """One member. Since the revision `old`, /live/ has had one put, and /batch/ was deleted."""
+    """One member."""
 
-    def __init__(self, options: argparse.Namespace, sizes: dict[str, int]) -> None:
-        self.options, self.sizes = options, sizes
-        self.member = Member(options.server, "a", None, "--history-bytes=32GiB")
+    def __init__(self, options: argparse.Namespace, *flags: str) -> None:
+        self.options = options
+        self.member = Member(options.server, "a", None, "--history-bytes=32GiB", *flags)
         self.member.wait_ready()
         self.backup = new_directory() / "backup"
+
+    def fill(self, sizes: dict[str, int]) -> None:
+        """Since the revision `old`, /live/ has had one put, and /batch/ was deleted."""
         self.put("live", 10 * PAGE_KEYS, 10 * PAGE_KEYS)
         self.key = self.member.call("kv/range", limit=1, **prefix("live"))["kvs"][0]["key"]
+        self.put(QUIET[0], QUIET_KEYS, QUIET_KEYS)
         self.put("batch", sizes["revision"], sizes["revision"])
         self.put("hot", sizes["keys"], sizes["keys"])
         self.old = self.revision()
+        self.old_index = int(self.member.send("GET", "/v2/keys/none").headers["X-Etcd-Index"])
         self.member.call("kv/put", key=self.key)
         self.member.call("kv/deleterange", **prefix("batch"))
         self.put("hot", sizes["keys"], sizes["history"], "--random")
@@ -90,11 +109,16 @@ class Store:
     def revision(self) -> int:
         return int(self.member.call("kv/range", key=b64("/"))["header"]["revision"])
 
+    def metric(self, name: str) -> float:
+        """The sum of the series with `name` in theirs. Earlier releases may have none."""
+        lines = self.member.send("GET", "/metrics").text.splitlines()
+        series = (line.rpartition(" ") for line in lines if not line.startswith("#"))
+        return sum(float(value) for label, _, value in series if name in label)
+
     def totals(self) -> Cost:
         """What the member has used since its start. The scrubber reads at its own pace."""
         pid = self.member.child.pid
-        metrics = self.member.send("GET", "/metrics")
-        read = field(pid, "io", "rchar") - int(metrics_value(metrics.text, "scrubbed_bytes"))
+        read = field(pid, "io", "rchar") - self.metric("scrubbed_bytes")
         cpu = ticks(Path(f"/proc/{pid}")) / os.sysconf("SC_CLK_TCK")
         return Cost(read / MIB, 0, field(pid, "status", "VmHWM") / 1024, cpu)
 
@@ -135,6 +159,24 @@ class Store:
                     return sent
         raise AssertionError("the watch has ended")
 
+    def quiet_watches(self, is_v2: bool) -> int:
+        """Resumes a watch of each quiet prefix from `old`, until all have got a new event."""
+        with ExitStack() as stack:
+            streams = []
+            for name in QUIET:
+                query = f"wait=true&recursive=true&waitIndex={self.old_index + 1}"
+                body = {"create_request": prefix(name) | {"start_revision": self.old + 1}}
+                url = self.member.url + (f"/v2/keys/{name}?{query}" if is_v2 else "/v3/watch")
+                method, content = ("GET", None) if is_v2 else ("POST", body)
+                stream = open_stream(method, url, content, timeout=TIMEOUT)
+                streams.append(stack.enter_context(stream))
+            for name in QUIET:
+                self.member.call("kv/put", key=b64(f"/{name}/new"))
+            mark = b'"action"' if is_v2 else b'"events"'
+            events = [next((it for it in stream if mark in it), b"") for stream in streams]
+        assert all(events), "a watch has ended"
+        return sum(map(len, events))
+
     def history(self) -> int:
         position, sent = str(self.old + 1), 0
         while position:
@@ -172,6 +214,12 @@ class Store:
         cost = self.settle()
         return cost._replace(read=cost.read - log / MIB)
 
+    def repair(self) -> int:
+        """Deletes the largest value file, and waits until the member has replaced it."""
+        max(self.member.data_dir.glob("tables.*/values/*"), key=os.path.getsize).unlink()
+        self.member.until("the repair", lambda: self.metric("value_file_repairs"), TIMEOUT)
+        return 0
+
     def join(self) -> int:
         """Adds a learner, which gets a snapshot as a member does after a long absence.
 
@@ -188,12 +236,6 @@ class Store:
         return received
 
 
-def metrics_value(text: str, name: str) -> float:
-    """The sum of the series with `name` in theirs. Earlier releases may have none."""
-    series = (line.rpartition(" ") for line in text.splitlines() if not line.startswith("#"))
-    return sum(float(value) for label, _, value in series if name in label)
-
-
 # Each operation, with the sizes that its job grows with. The deleting revision shares a history
 # slice with the put in /live/, so a read of that slice pays for the deleted keys.
 OPERATIONS: dict[str, tuple[Callable[[Store], int | Cost], set[str]]] = {
@@ -206,13 +248,19 @@ OPERATIONS: dict[str, tuple[Callable[[Store], int | Cost], set[str]]] = {
         {"revision"},
     ),
     "resumed watch": (Store.watch, {"revision"}),
+    "quiet list": (lambda it: it.range(QUIET_KEYS, revision=it.old, **prefix(QUIET[0])), set()),
+    "quiet watches": (lambda it: it.quiet_watches(is_v2=False), set()),
+    "v2 watches": (lambda it: it.quiet_watches(is_v2=True), set()),
     "history": (Store.history, {"revision"}),
     "undo": (lambda it: it.ctl("undo", "/batch/", f"--to={it.old}", "--yes"), {"revision"}),
     "compaction": (Store.compact, set()),
     "backup": (Store.save, {"keys", "revision"}),
     "restore": (Store.restore, {"keys", "revision"}),
     "restart": (Store.restart, {"keys", "revision"}),
+    "missing get": (lambda it: it.range(1, key=b64("/hot/200x"), revision=it.old), set()),
     "return": (Store.join, set(SIZES)),
+    "early purge": (lambda it: it.ctl("purge", str(it.old), "--yes"), {"keys", "revision"}),
+    "repair": (Store.repair, set(SIZES)),
     "purge": (lambda it: it.ctl("purge", "now", "--yes"), set(SIZES)),
 }
 
@@ -224,8 +272,9 @@ def measure_all(options: argparse.Namespace, larger: str, base: dict[str, Cost])
         for name, size in SIZES.items()
     }
     print(f"\n{sizes}\n{'':14}  read MiB  sent MiB  memory MiB  CPU s", flush=True)
-    store, passed = Store(options, sizes), True
+    store, passed = Store(options), True
     with store.member:
+        store.fill(sizes)
         for name, (operation, grows_with) in OPERATIONS.items():
             try:
                 cost = store.measure(operation)
@@ -237,9 +286,11 @@ def measure_all(options: argparse.Namespace, larger: str, base: dict[str, Cost])
             columns = zip(base.setdefault(name, cost), FACTORS, NOISE, strict=True)
             limits = Cost(*(max(first, 0) * scale * times + more for first, times, more in columns))
             if name == "restart":
-                metrics = store.member.send("GET", "/metrics").text
-                live = metrics_value(metrics, "quorate_live_bytes") / MIB
-                limits = limits._replace(read=min(limits.read, RESTART_RATIO * live + LATEST_HISTORY_MIB))
+                most = RESTART_RATIO * store.metric("quorate_live_bytes") / MIB + LATEST_HISTORY_MIB
+                limits = limits._replace(read=min(limits.read, most))
+            if name == "repair" and larger == "history":
+                # It verifies every slice, but one at a time.
+                limits = limits._replace(memory=base[name].memory * FACTORS.memory + NOISE.memory)
             excess = [it for it, a, b in zip(Cost._fields, cost, limits, strict=True) if a > b]
             verdict = f"TOO MUCH: {', '.join(excess)}" if excess else ""
             print("{:14}{:10.1f}{:10.1f}{:12.1f}{:7.2f} ".format(name, *cost), verdict, flush=True)
@@ -248,17 +299,41 @@ def measure_all(options: argparse.Namespace, larger: str, base: dict[str, Cost])
     return passed
 
 
+def measure_small_disk(options: argparse.Namespace) -> bool:
+    """Overwrites keys while the member has to evict history for them."""
+    volume = new_directory()
+    run("mount", "-t", "tmpfs", f"-osize={SMALL_DISK_MIB}m", "tmpfs", volume)
+    store = Store(options, f"--data-dir={volume}/data")
+    puts = OVERWRITES_MIB * MIB // options.value_size
+
+    def overwrite(store: Store, count: int = puts) -> int:
+        store.put("hot", 10 * PAGE_KEYS, count, "--random")
+        return 0
+
+    with store.member:
+        while not store.metric("history_evicted_bytes"):
+            overwrite(store, puts // 5)
+        cost = store.measure(overwrite)
+    run("umount", volume)
+    verdict = "TOO MUCH: read" if cost.read > OVERWRITES_MIB else ""
+    print("\n{:14}{:10.1f}{:10.1f}{:12.1f}{:7.2f} ".format("small disk", *cost), verdict)
+    return not verdict
+
+
 def main() -> int:
+    enter_namespaces()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--server", default="target/release/quorate", help="the server's binary")
     parser.add_argument("--quoratectl", default="target/release/quoratectl")
     parser.add_argument("--value-size", type=int, default=1024)
     parser.add_argument("--percent", type=int, default=100, help="scales all sizes")
-    parser.add_argument("--only", choices=SIZES, help="the only size to increase")
+    parser.add_argument("--only", choices=[*SIZES, "disk"], help="the only size to change")
     options = parser.parse_args()
     base: dict[str, Cost] = {}
-    stores = ["", *([options.only] if options.only else SIZES)]
-    results = [measure_all(options, larger, base) for larger in stores]
+    sizes = [size for size in SIZES if options.only in (None, size)]
+    results = [measure_all(options, larger, base) for larger in ["", *sizes] if sizes]
+    if options.only in (None, "disk"):
+        results.append(measure_small_disk(options))
     return int(not all(results))
 
 
