@@ -280,6 +280,18 @@ gate_file_faults_full() {
     file_faults
 }
 
+gate_corruption() {
+    isolate
+    timeout 600 server/tests/faults/corruption.py "$quorate" \
+        '^(table|active segment|identity): delete, running|value: flip, stopped|emptied'
+}
+
+# Not run by default: a running member finds a flipped bit only after a minute.
+gate_corruption_full() {
+    isolate
+    timeout 1200 server/tests/faults/corruption.py "$quorate"
+}
+
 gate_networks() {
     need tc iproute2
     need nft nftables

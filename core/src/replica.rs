@@ -301,6 +301,7 @@ impl Replica {
                 self.record_backlog();
                 self.pause_after_backlog(had_backlog);
             }
+            Input::Receive { .. } if self.has_lost_directory() => {}
             Input::Receive {
                 from,
                 message: PeerMessage::Raft(message),
@@ -387,6 +388,9 @@ impl Replica {
             Input::SetPolicy(policy) => self.on_policy(policy),
             Input::HistoryEvicted { through } => self.store.history_evicted(through),
             Input::CheckpointNow => self.schedule.expedite(),
+            Input::CheckpointCorrupt => self.schedule.repeat(now),
+            Input::LogCorrupt => self.purger.is_log_corrupt = true,
+            Input::DirectoryLost => self.on_directory_lost(now),
             Input::CheckpointAwaitsSpace => self.schedule.on_awaiting_space(),
             Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
             Input::Unreachable { peer } => self.on_unreachable(peer),
@@ -621,6 +625,7 @@ impl Replica {
     /// Handles an output of Raft, or converts it into one for the driver.
     fn on_raft(&mut self, now: Instant, output: RaftOutput) -> Option<Output> {
         match output {
+            RaftOutput::Persist(_) | RaftOutput::Send { .. } if self.has_lost_directory() => {}
             RaftOutput::Persist(write) => return Some(Output::Persist(write)),
             RaftOutput::Send { to, message } => {
                 return Some(Output::Send {
@@ -860,15 +865,20 @@ impl Replica {
     }
 
     /// When the next checkpoint is due. None starts while a snapshot is about to replace the
-    /// tables, or while the store has a backlog. A removed member creates no files, because an
-    /// installer may already be emptying its directory.
+    /// tables, or while the store has a backlog.
     fn checkpoint_deadline(&self) -> Option<Instant> {
         let is_free = self.received_snapshot.is_none()
             && !self.raft.is_installing()
             && !self.store.has_backlog();
         self.schedule
             .deadline()
-            .filter(|_| is_free && !self.is_removed())
+            .filter(|_| is_free && self.may_create_files())
+    }
+
+    /// A removed member creates no files, because an installer may already be emptying its
+    /// directory.
+    const fn may_create_files(&self) -> bool {
+        !self.is_removed() && !self.has_lost_directory()
     }
 
     fn checkpoint_if_due(&mut self, now: Instant) -> Option<Output> {

@@ -59,6 +59,12 @@ impl Raft {
         self.retire(now);
     }
 
+    /// Stops leading or following at once, and never campaigns again.
+    pub(crate) fn withdraw(&mut self, now: Instant) {
+        self.become_follower(now, self.hard_state.term);
+        self.stopping = true;
+    }
+
     /// Whether shutdown has nothing left to wait for: no leadership transfer is in progress, and
     /// the log is durable and sealed. A full disk is not waited for, since it may stay full
     /// indefinitely and the unwritten entries were never acknowledged.

@@ -79,6 +79,12 @@ impl Schedule {
         self.is_expedited = true;
     }
 
+    /// Makes a checkpoint due at once, even if nothing has changed since the last one.
+    pub(super) fn repeat(&mut self, now: Instant) {
+        self.changed_at.get_or_insert(now);
+        self.expedite();
+    }
+
     /// Brings a nearly due checkpoint forward, because a history slice (a run of events) has just
     /// closed. A checkpoint writes the open slice's events into the tables, and they are written
     /// again, to a file, when it closes. Right now the open slice is empty, so nothing is written

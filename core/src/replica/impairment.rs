@@ -58,6 +58,9 @@ pub enum Impairment {
     Isolated,
     /// Its state differs from the majority's. The server refuses its local reads too.
     Corrupt,
+    /// Its data directory is gone, so it could keep no promise across a restart. To its peers it
+    /// is like a crashed member. It still serves local reads, so that its state can be saved.
+    DirectoryLost,
 }
 
 impl Impairment {
@@ -68,7 +71,7 @@ impl Impairment {
         match self {
             Self::DiskFull => None,
             Self::StalledByFullDisk => Some(RequestError::DiskFull),
-            Self::Lagging | Self::Corrupt => Some(RequestError::Busy),
+            Self::Lagging | Self::Corrupt | Self::DirectoryLost => Some(RequestError::Busy),
             Self::Isolated => Some(RequestError::NotLeader { leader: None }),
         }
     }
@@ -88,6 +91,7 @@ impl fmt::Display for Impairment {
             Self::Lagging => "it has fallen behind the leader",
             Self::Isolated => "it cannot reach a leader",
             Self::Corrupt => "its state differs from the majority's",
+            Self::DirectoryLost => "its data directory or its log was deleted or replaced",
         })
     }
 }
@@ -109,6 +113,7 @@ pub(super) struct Fitness {
     target: Option<(Index, Instant)>,
     is_behind: bool,
     is_corrupt: bool,
+    is_directory_lost: bool,
     /// When the wait for a leader ends.
     leader_expected: Option<Instant>,
     /// Whether `leader_expected` is still in the future.
@@ -135,8 +140,8 @@ impl Fitness {
         self.failovers.remove(&request);
     }
 
-    /// Decides which clients are sent away, by how long the impairment has lasted. A corrupt member
-    /// sends all away at once.
+    /// Decides which clients are sent away, by how long the impairment has lasted. A member that
+    /// will not recover by itself sends all away at once.
     fn escalate(&mut self, now: Instant, unit: Duration) {
         if self.current.is_none_or(Impairment::keeps_up) {
             (self.impaired_since, self.sent_away) = (None, None);
@@ -145,7 +150,7 @@ impl Fitness {
         let since = *self.impaired_since.get_or_insert(now);
         for &failover in Failover::ALL {
             let due = since + unit * wait_units(failover);
-            if now < due && !self.is_corrupt {
+            if now < due && !self.is_corrupt && !self.is_directory_lost {
                 self.escalation = Some(due);
                 return;
             }
@@ -170,8 +175,8 @@ impl Fitness {
 }
 
 impl Replica {
-    /// Why clients should use another member, if they should. Always `None` without
-    /// [`Policy::steps_aside`](super::Policy::steps_aside).
+    /// Why clients should use another member, if they should. Without
+    /// [`Policy::steps_aside`](super::Policy::steps_aside), only a lost directory is a reason.
     #[must_use]
     pub const fn impairment(&self) -> Option<Impairment> {
         self.fitness.current
@@ -210,6 +215,20 @@ impl Replica {
         self.assess_fitness(now);
     }
 
+    /// From now on the member ignores its peers, and sends and writes nothing for Raft. It does not
+    /// transfer leadership, because its deleted log would count toward commits meanwhile.
+    pub(super) fn on_directory_lost(&mut self, now: Instant) {
+        self.fitness.is_directory_lost = true;
+        self.raft.withdraw(now);
+        self.assess_fitness(now);
+        self.drop_proposals();
+        self.drop_received_snapshot();
+    }
+
+    pub(super) const fn has_lost_directory(&self) -> bool {
+        self.fitness.is_directory_lost
+    }
+
     /// The length of one unit; see [`TIMEOUT_MIN`].
     fn timeout(&self) -> Duration {
         self.config.election_timeout.max(TIMEOUT_MIN)
@@ -233,7 +252,7 @@ impl Replica {
     /// Steps aside or resumes service, if either is due.
     pub(super) fn assess_fitness(&mut self, now: Instant) {
         (self.fitness.awaits_leader, self.fitness.escalation) = (false, None);
-        if !self.policy.steps_aside || self.stopping {
+        if !(self.policy.steps_aside || self.has_lost_directory()) || self.stopping {
             return;
         }
         let unit = self.timeout();
@@ -242,8 +261,11 @@ impl Replica {
             None => self.assess_without_leader(now, unit),
         };
         let corrupt = self.fitness.is_corrupt.then_some(Impairment::Corrupt);
+        let lost = self
+            .has_lost_directory()
+            .then_some(Impairment::DirectoryLost);
         let before = (self.fitness.current, self.fitness.sent_away);
-        self.fitness.current = corrupt.or(impairment);
+        self.fitness.current = corrupt.or(lost).or(impairment);
         self.fitness.escalate(now, unit);
         let (previous_impairment, _) = before;
         if previous_impairment != self.fitness.current {

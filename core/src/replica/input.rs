@@ -221,7 +221,7 @@ pub enum Input {
     /// sooner and keeps less log.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DiskPressure(bool),
-    /// Makes the next checkpoint due at once, to replace corrupt rows or to free disk space.
+    /// Makes the next checkpoint due at once, to free disk space.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     CheckpointNow,
     /// The peers that are known not to be running, as opposed to unreachable. A member without a
@@ -281,6 +281,18 @@ pub enum Input {
     /// that checkpoint ends, or the log would fill the disk meanwhile.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     CheckpointAwaitsSpace,
+    /// The last checkpoint is corrupt on disk. The next is due at once, even if nothing has
+    /// changed, and the driver writes all rows of the [store](super::Replica::store) with it.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    CheckpointCorrupt,
+    /// The WAL is corrupt on disk. The member replaces its files as for a purge, with an
+    /// [`Output::PurgeLog`](super::Output::PurgeLog) whose index is zero.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    LogCorrupt,
+    /// The data directory or the WAL's directory was emptied, deleted or replaced. The member
+    /// [withdraws](super::Impairment::DirectoryLost) from the cluster until its process ends.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    DirectoryLost,
 }
 
 impl Input {

@@ -129,11 +129,11 @@ impl Replica {
     }
 
     pub(super) fn queue_keepalive(&mut self, request: RequestId, leases: Leases, caller: Caller) {
-        // Refuse only if this member is cut off or corrupt. One that merely lags can still renew
-        // leases through the leader.
+        // Refuse only if this member cannot reach the leader or is corrupt. One that merely lags
+        // can still renew leases through the leader.
         let is_futile = matches!(
             self.impairment(),
-            Some(Impairment::Isolated | Impairment::Corrupt)
+            Some(Impairment::Isolated | Impairment::Corrupt | Impairment::DirectoryLost)
         );
         let refusal = if is_futile {
             self.refusal(request)

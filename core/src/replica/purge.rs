@@ -5,6 +5,9 @@
 //! tree) keep overwritten rows until they are merged. Each member removes both by itself, in the
 //! order of [`PurgeStage`]. The work follows from the replicated record of the purge, so it also
 //! starts after a restart or a snapshot, and every stage can be repeated.
+//!
+//! The first stage also repairs a corrupt WAL: it continues the log in new files, and deletes the
+//! old ones once a checkpoint from memory covers them.
 
 use super::{Output, Replica};
 use crate::ids::Index;
@@ -14,6 +17,9 @@ use crate::wal::LogPurge;
 /// For this many election timeouts, peers can still fetch the purged entries from memory. After
 /// that they need a snapshot.
 const GRACE_TIMEOUTS: u32 = 2;
+
+/// The index of the purge that repairs the WAL. No entry has it.
+const REPAIR: Index = Index::ZERO;
 
 /// A member's next stage of the latest purge that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +44,7 @@ pub(super) struct Purger {
     /// The log index of the purge in progress, and its current step.
     task: Option<(Index, Step)>,
     is_disk_full: bool,
+    pub(super) is_log_corrupt: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +90,9 @@ impl Replica {
         if !self.may_purge() {
             return;
         }
-        let Some(index) = self.unfinished_purge() else {
+        // A repair goes first, because a purge can wait indefinitely for disk space.
+        let repair = self.purger.is_log_corrupt.then_some(REPAIR);
+        let Some(index) = repair.or_else(|| self.unfinished_purge()) else {
             return;
         };
         let step = match self.purger.task {
@@ -152,6 +161,10 @@ impl Replica {
         *step = match result {
             LogPurge::Awaits(last) => again(Some(last)),
             LogPurge::Full => again(None),
+            LogPurge::Done if index == REPAIR => {
+                (self.purger.is_log_corrupt, self.purger.task) = (false, None);
+                return;
+            }
             LogPurge::Done => {
                 // After a restart, Raft does not know yet what the checkpoint covers.
                 self.raft.trim(self.checkpointed.index.next());
@@ -182,7 +195,7 @@ impl Replica {
     }
 
     const fn may_purge(&self) -> bool {
-        !self.stopping && !self.is_removed()
+        !self.stopping && self.may_create_files()
     }
 
     /// Whether the WAL will receive no further entries through `index`.

@@ -69,14 +69,14 @@ impl Replica {
     #[must_use]
     pub fn is_finished(&self) -> bool {
         let needs_no_checkpoint =
-            self.is_removed() || self.schedule.is_failing() || !self.schedule.is_behind();
+            !self.may_create_files() || self.schedule.is_failing() || !self.schedule.is_behind();
         self.stopping
             && self.outbox.is_empty()
             && !self.watches.has_work()
             && !self.store.is_mid_entry()
             && self.drain_until.is_none()
             && self.requests.proposals() == 0
-            && self.raft.is_settled()
+            && (self.raft.is_settled() || self.has_lost_directory())
             && !self.schedule.in_flight()
             && needs_no_checkpoint
     }

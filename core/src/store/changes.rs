@@ -212,14 +212,18 @@ impl Store {
         hash
     }
 
-    /// Encodes every row as a complete checkpoint would store it, in linear time. Meant for tests.
+    /// Encodes every row as a complete checkpoint would store it, sorted by key. The rows of
+    /// clients' keys, which are most of the data, are encoded one at a time.
     pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_ {
-        let mut rows: Vec<_> = self
-            .rows(self.hash())
-            .map(|(key, row)| (key.encode(), row))
-            .collect();
-        rows.sort();
-        rows.into_iter()
+        let encode = |(key, row): (RowKey, Vec<u8>)| (key.encode(), row);
+        let mut others = Vec::from_iter(self.other_rows(self.hash()).map(encode));
+        others.sort();
+        let mut others = others.into_iter().peekable();
+        let mut keys = self.key_rows().map(encode).peekable();
+        core::iter::from_fn(move || {
+            let key = keys.next_if(|key| others.peek().is_none_or(|other| key.0 < other.0));
+            key.or_else(|| others.next())
+        })
     }
 
     fn head(&self, hash: u128) -> Head {
@@ -235,6 +239,15 @@ impl Store {
 
     /// All rows except the events of closed slices, with `hash` as the state hash in the head row.
     pub(super) fn rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+        self.other_rows(hash).chain(self.key_rows())
+    }
+
+    /// The rows of clients' keys, in order.
+    fn key_rows(&self) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+        (self.keyspace.key_rows()).map(|(name, key)| (name, key.encode()))
+    }
+
+    fn other_rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
         let once = [
             (RowKey::Head, Row::Head(Arc::new(self.head(hash)))),
             (RowKey::Settings, Row::Settings(self.settings.clone())),
@@ -264,10 +277,5 @@ impl Store {
             .chain(events)
             .chain(self.auth.rows())
             .map(|(key, row)| (key, row.encode()))
-            .chain(
-                self.keyspace
-                    .key_rows()
-                    .map(|(name, key)| (name, key.encode())),
-            )
     }
 }

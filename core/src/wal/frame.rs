@@ -68,6 +68,11 @@ pub(super) fn append_to_piece(piece: &mut Vec<u8>, start: u64, owner: u64, body:
 
 /// Returns the frame at offset `at` of `file`, if it is intact and belongs to `owner`.
 pub(super) fn parse(file: &[u8], owner: u64, at: usize) -> Option<Frame<'_>> {
+    parse_in_piece(file, 0, owner, at)
+}
+
+/// Like [`parse`], for the part of a file that starts at offset `start`.
+pub(super) fn parse_in_piece(file: &[u8], start: u64, owner: u64, at: usize) -> Option<Frame<'_>> {
     if !begins(file, owner, at) {
         return None;
     }
@@ -75,7 +80,7 @@ pub(super) fn parse(file: &[u8], owner: u64, at: usize) -> Option<Frame<'_>> {
     let body = span(at + HEADER_BYTES, usize::try_from(length).ok()?)?;
     let end = body.end.checked_next_multiple_of(ALIGNMENT)?;
     let frame = file.get(at..end)?;
-    (frame[12..16] == checksum(frame, owner, at as u64).to_le_bytes()).then(|| Frame {
+    (frame[12..16] == checksum(frame, owner, start + at as u64).to_le_bytes()).then(|| Frame {
         body: &file[body],
         end,
     })

@@ -31,6 +31,7 @@ pub mod metadata_file;
 mod pool;
 mod record;
 mod recover;
+mod scrub;
 mod seals;
 mod segment;
 pub mod slice;
@@ -41,6 +42,7 @@ pub use error::WalError;
 pub use files::{FileError, Files};
 pub use memory::MemoryFiles;
 pub use recover::{Damage, Recovered, Torn};
+pub use scrub::Scrub;
 pub use tail::{LogMismatch, Tail};
 pub use writer::{LogPurge, Wal, WalLimits};
 

@@ -91,8 +91,12 @@ impl Pool {
 
     /// All segments in the list, in order.
     pub(super) fn listed(&self) -> impl Iterator<Item = &Listed> {
-        let live = self.live.iter().map(|live| &live.listed);
-        live.chain(&self.ready)
+        self.live().chain(&self.ready)
+    }
+
+    /// The segments that hold the log, in order.
+    pub(super) fn live(&self) -> impl Iterator<Item = &Listed> {
+        self.live.iter().map(|live| &live.listed)
     }
 
     /// Makes the first ready segment the active one, beginning at `start`.
@@ -262,9 +266,12 @@ impl Pool {
     /// Removes unlisted segments and leftover temporary files. Spare files of an earlier process
     /// are not recycled, because they may have bad sectors that this process has not seen.
     pub(super) fn remove_unlisted<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
+        // A spare file that was deleted is not among the names, but may still be open.
+        for name in mem::take(&mut self.spare) {
+            disk.remove(&name)?;
+        }
         let names = disk.files.list().map_err(|error| WalError::of("", error));
         let known: Vec<u64> = self.listed().map(|listed| listed.generation).collect();
-        self.spare.clear();
         for name in disk.record_failure(names)? {
             let unlisted = generation_of(&name).is_some_and(|g| !known.contains(&g));
             if unlisted || metadata_file::is_leftover(&name) {
@@ -280,7 +287,10 @@ impl Pool {
         // Spare files have the standard size, so only such a segment can take one.
         let spare = self.spare.pop_if(|_| bytes == self.limits.segment_bytes);
         match spare {
-            Some(spare) => disk.rename(&spare, &name)?,
+            Some(spare) if disk.files.len(&spare) == Ok(bytes) => disk.rename(&spare, &name)?,
+            Some(corrupt) => disk
+                .remove(&corrupt)
+                .and_then(|()| disk.allocate(&name, bytes))?,
             None => disk.allocate(&name, bytes)?,
         }
         self.ready.push_back(Listed {

@@ -22,6 +22,8 @@ pub(super) struct Seals {
     pub(super) newest: Option<Position>,
     /// The slot to overwrite next.
     next_slot: u64,
+    /// Whether the file may be corrupt, so that [`create`](Self::create) replaces it.
+    pub(super) is_suspect: bool,
 }
 
 impl Seals {
@@ -50,8 +52,8 @@ impl Seals {
 
     /// Recreates the file if it is missing or has the wrong size, keeping the newest seal that
     /// [`load`](Self::load) found.
-    pub(super) fn create<F: Files>(&self, files: &mut F) -> Result<(), WalError> {
-        if files.len(SEALS) == Ok(2 * SPACING) {
+    pub(super) fn create<F: Files>(&mut self, files: &mut F) -> Result<(), WalError> {
+        if !self.is_suspect && files.len(SEALS) == Ok(2 * SPACING) {
             return Ok(());
         }
         let mut bytes = vec![0; usize::try_from(2 * SPACING).expect("two pages")];
@@ -61,7 +63,9 @@ impl Seals {
             let record = record::empty(Kind::Seal, seal, owner_of_slot(slot), 0);
             bytes[at..at + record.len()].copy_from_slice(&record);
         }
-        metadata_file::replace(files, SEALS, &bytes)
+        metadata_file::replace(files, SEALS, &bytes)?;
+        self.is_suspect = false;
+        Ok(())
     }
 
     /// Durably records that the log is durable up to `position`.

@@ -20,6 +20,7 @@ use super::list::List;
 use super::pool::Pool;
 use super::record::{self, EMPTY_BYTES, Kind, Position};
 use super::recover::{Recovered, Replayed, UnsyncedRecord, replay};
+use super::scrub::{Scrub, verify_small_files};
 use super::seals::{SEALS, Seals};
 use super::segment::{Cut, generation_of, segment_name};
 use crate::ids::{Index, LogId, WriteSeq};
@@ -363,6 +364,8 @@ impl<F: Files> Wal<F> {
             None => {
                 self.rotation = None;
                 self.buffer = Vec::new();
+                let made = self.seals.create(&mut self.disk.files);
+                self.disk.record_failure(made)?;
                 self.pool.mark_for_deletion(&mut self.disk)?;
                 self.close_segment(0)?;
                 let last = self.position.last.index;
@@ -374,6 +377,30 @@ impl<F: Files> Wal<F> {
         }
         self.pool.remove_marked(&mut self.disk)?;
         Ok(LogPurge::Done)
+    }
+
+    /// Verifies the segment list and the seal file, and begins a verification of the segments in
+    /// pieces of about `piece_bytes`.
+    ///
+    /// # Errors
+    /// A file is corrupt or unreadable. The log remains usable.
+    pub fn begin_scrub(&self, piece_bytes: u64) -> Result<Scrub, WalError> {
+        verify_small_files(self.files(), &self.seals)?;
+        Ok(Scrub::new(&self.pool, piece_bytes))
+    }
+
+    /// Verifies the next piece, and returns whether another follows.
+    ///
+    /// # Errors
+    /// The same as for [`begin_scrub`](Self::begin_scrub).
+    pub fn scrub(&self, scrub: &mut Scrub) -> Result<bool, WalError> {
+        scrub.step(self.files(), &self.pool, self.offset)
+    }
+
+    /// Makes the next [`purge`](Self::purge) replace every file that exists now, even if it is the
+    /// continuation of an earlier one.
+    pub const fn on_corruption(&mut self) {
+        (self.rotation, self.seals.is_suspect) = (None, true);
     }
 
     /// Discards all entries and restarts the log after `start`, which must be in the tables. The

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_core::protocol::PeerMessage;
-use quorate_core::replica::{Input, Output};
+use quorate_core::replica::{Impairment, Input, Output};
 use quorate_core::{Duration, Index, Instant, LogId, NodeId, PeerFault, Replica, RequestError};
 use quorate_storage::shared::LogMail;
 use quorate_storage::snapshot::SnapshotSource;
@@ -489,6 +489,7 @@ impl Driver {
                     warn_at: now + self.checkpoint_warning_interval,
                 });
                 self.report_row_bytes();
+                self.shared.storage.before_checkpoint(self.replica.store());
                 self.retain_applied(now);
                 self.workers.checkpoint(changes);
             }
@@ -627,7 +628,12 @@ impl Driver {
             return Ok(false);
         };
         let seconds = now.since(since).as_secs();
-        if self.replica.is_finished() {
+        let is_lost = self.replica.impairment() == Some(Impairment::DirectoryLost);
+        if self.replica.is_finished() && is_lost && !self.replica.is_removed() {
+            Err(Fatal::Log(
+                "its directory was deleted or replaced".to_owned(),
+            ))
+        } else if self.replica.is_finished() {
             Ok(true)
         } else if now.since(since) < STOP_TIMEOUT {
             Ok(false)

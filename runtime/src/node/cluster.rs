@@ -62,6 +62,12 @@ impl Node {
         *self.shared.impairment.borrow()
     }
 
+    /// Describes a corrupt or missing file that this member has found and not yet repaired.
+    #[must_use]
+    pub fn file_corruption(&self) -> Option<String> {
+        self.shared.storage.corruption()
+    }
+
     /// The current [`Node::impairment`], and each later change of it.
     #[must_use]
     pub fn impairment_changes(&self) -> watch::Receiver<Option<Impairment>> {

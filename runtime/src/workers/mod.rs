@@ -118,12 +118,10 @@ pub(crate) fn lookup(driver: &Arc<Inbox<Mail>>) -> Arc<SharedLookup> {
 /// Runs the WAL thread until its inbox is closed and drained.
 pub(crate) fn run_log(mut writer: WalWriter, inbox: &Inbox<LogMail>) -> Result<(), Fatal> {
     writer.start();
-    let mut batch = Vec::new();
-    while inbox.receive(
-        &mut batch,
-        writer.retry_interval().map(|it| Instant::now() + it),
-    ) {
+    let (clock, mut batch) = (Clock::start(), Vec::new());
+    while inbox.receive(&mut batch, Some(Instant::now() + writer.check_interval())) {
         writer.step(&mut batch).map_err(Fatal::Log)?;
+        writer.verify(clock.now());
     }
     Ok(())
 }

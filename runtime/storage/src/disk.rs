@@ -3,12 +3,13 @@
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
 use std::ops::{Deref, Range};
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use crate::error::StartError;
-use crate::rows::{Compaction, Rows, TablesError};
+use crate::rows::{Changes, Compaction, RowFile, Rows, TablesError};
 
 /// A file system with POSIX's guarantees: data is durable once its file is synced, and a name once
 /// its directory is. All methods block, and fail as their system calls do.
@@ -37,6 +38,12 @@ pub trait FileSystem: Debug + Send + Sync {
     fn open_rows(&self, path: &Path, mode: Compaction) -> Result<Box<dyn Rows>, TablesError>;
     /// Checks the files of a table store that is not open.
     fn verify_rows(&self, path: &Path) -> Result<(), StartError>;
+    /// Lists the files of a table store, which may be open. Fails if one is missing, or if those
+    /// that list the others are corrupt.
+    fn row_files(&self, path: &Path) -> Result<Vec<RowFile>, StartError>;
+    /// Atomically and durably replaces a table store that is not open, whatever is left of it, by
+    /// one with these rows.
+    fn replace_rows(&self, path: &Path, rows: &mut Changes<'_>) -> Result<(), TablesError>;
 }
 
 /// An open file.
@@ -59,6 +66,10 @@ pub trait File: Debug + Send + Sync {
     fn sync_data(&self) -> io::Result<()>;
     /// Makes all other metadata durable too.
     fn sync_all(&self) -> io::Result<()>;
+    /// Whether `path` still names this file. Fails with `NotFound` if it names none.
+    fn is_at(&self, path: &Path) -> io::Result<bool>;
+    /// Starts reading a range from the disk again, even if it is in the page cache.
+    fn reload(&self, _range: Range<u64>) {}
     /// Starts reading a range into the page cache, if that is possible.
     fn prefetch(&self, _range: Range<u64>) {}
     /// Drops the file from the page cache, if that is possible.
@@ -183,19 +194,96 @@ impl Default for Limits {
 }
 
 /// A handle to a file system, with the limits for working on it.
+///
+/// Once the data directory is lost, the handle refuses all changes. They would leave parts of a
+/// member in an emptied directory, or corrupt the one that has taken its place.
 #[derive(Clone, Debug)]
-pub struct Disk(Arc<(Box<dyn FileSystem>, Limits)>);
+pub struct Disk(Arc<Handle>);
+
+#[derive(Debug)]
+struct Handle {
+    files: Box<dyn FileSystem>,
+    limits: Limits,
+    /// Open files that the member never replaces by itself, with their paths.
+    anchors: Mutex<Vec<(PathBuf, Box<dyn File>)>>,
+    is_lost: AtomicBool,
+}
 
 impl Disk {
     /// Wraps `files`.
     pub fn new(files: impl FileSystem + 'static, limits: Limits) -> Self {
-        Self(Arc::new((Box::new(files), limits)))
+        Self(Arc::new(Handle {
+            files: Box::new(files),
+            limits,
+            anchors: Mutex::default(),
+            is_lost: AtomicBool::new(false),
+        }))
     }
 
     /// The limits.
     #[must_use]
     pub fn limits(&self) -> &Limits {
-        &self.0.1
+        &self.0.limits
+    }
+
+    /// Makes the data directory count as lost once none of these files is in its place.
+    pub(crate) fn anchor(&self, paths: impl IntoIterator<Item = PathBuf>) {
+        let open = |path: PathBuf| Some((path.clone(), self.open(&path, Mode::Read).ok()?));
+        let anchors = paths.into_iter().filter_map(open).collect();
+        *self
+            .0
+            .anchors
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = anchors;
+    }
+
+    /// Whether the data directory or the log's was emptied, deleted or replaced. That is final.
+    pub(crate) fn is_lost(&self) -> bool {
+        let anchors = self
+            .0
+            .anchors
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if !anchors.is_empty() && anchors.iter().all(|(path, it)| is_displaced(&**it, path)) {
+            self.set_lost();
+        }
+        self.0.is_lost.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_lost(&self) {
+        self.0.is_lost.store(true, Ordering::Relaxed);
+    }
+
+    /// The file system, unless the data directory is lost.
+    fn writable(&self) -> io::Result<&dyn FileSystem> {
+        if self.is_lost() {
+            return Err(io::Error::other("the data directory is lost"));
+        }
+        Ok(&*self.0.files)
+    }
+
+    /// See [`FileSystem::open`].
+    pub fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn File>> {
+        if mode != Mode::Read {
+            self.writable()?;
+        }
+        self.0.files.open(path, mode)
+    }
+
+    pub(crate) fn make_directory(&self, path: &Path) -> io::Result<()> {
+        self.writable()?.make_directory(path)
+    }
+
+    pub(crate) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.writable()?.rename(from, to)
+    }
+
+    pub(crate) fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.writable()?.remove_file(path)
+    }
+
+    pub(crate) fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        self.writable()?.remove_directory(path)
     }
 
     /// Whether `path` exists. Unlike `Path::exists`, this reports I/O errors.
@@ -237,8 +325,15 @@ impl Deref for Disk {
     type Target = dyn FileSystem;
 
     fn deref(&self) -> &Self::Target {
-        &*self.0.0
+        &*self.0.files
     }
+}
+
+/// Whether an open file was deleted or replaced. An I/O error proves neither.
+pub(crate) fn is_displaced(file: &dyn File, path: &Path) -> bool {
+    let is_gone =
+        |it: io::Error| matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
+    file.is_at(path).map_or_else(is_gone, |is_there| !is_there)
 }
 
 pub(crate) fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {

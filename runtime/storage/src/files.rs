@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use quorate_core::wal::{FileError, Files};
 
-use crate::disk::{Disk, File, Mode, Volume};
+use crate::disk::{Disk, File, Mode, Volume, is_displaced};
 use crate::error::is_full;
 use crate::prefill::{Prefill, write_zeros};
 
@@ -56,6 +57,37 @@ impl Directory {
 
     pub(crate) const fn disk(&self) -> &Disk {
         &self.disk
+    }
+
+    /// Opens the files whose names start with `prefix`. They can then be read and written even if
+    /// they are deleted, or if the process has run out of descriptors.
+    pub(crate) fn open_all(&mut self, prefix: &str) {
+        let names = self.list().unwrap_or_default();
+        for name in names.iter().filter(|name| name.starts_with(prefix)) {
+            // The file's first use repeats this, and reports the error.
+            let _ = self.file(name);
+        }
+    }
+
+    /// The name of an open file that another program has deleted or replaced.
+    pub(crate) fn find_displaced(&self) -> Option<&String> {
+        self.open.keys().find(|name| self.is_displaced(name))
+    }
+
+    /// Whether that has happened to all open files.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.open.keys().all(|name| self.is_displaced(name))
+    }
+
+    fn is_displaced(&self, name: &str) -> bool {
+        is_displaced(&*self.open[name], &self.path.join(name))
+    }
+
+    /// See [`File::reload`].
+    pub(crate) fn reload(&self, name: &str, range: Range<u64>) {
+        if let Some(file) = self.open.get(name) {
+            file.reload(range);
+        }
     }
 
     /// Starts preparing for an [`allocate`](Files::allocate) of `bytes` in the background, if that

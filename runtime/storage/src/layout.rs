@@ -21,15 +21,17 @@
 //! fixtures/      the `--auto-tls` certificate, which the server crate generates
 //! ```
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_core::Index;
 use quorate_core::membership::ClusterFormat;
-use quorate_core::wal::{FileError, Wal, WalError, WalLimits, metadata_file};
+use quorate_core::wal::{FileError, Files as _, Wal, WalError, WalLimits, metadata_file};
 use serde::{Deserialize, Serialize};
 
-use crate::disk::{Disk, unless_missing};
+use crate::disk::{Disk, Mode, unless_missing};
 use crate::error::{Damage, StartError};
 use crate::files::Directory;
 use crate::tables::Tables;
@@ -59,18 +61,70 @@ const TABLES: &str = "tables.";
 const RESERVE: &str = "reserve";
 const BACKUP_LOG: &str = "backup-log";
 
+/// The files that a running member replaces only to repair them. Once all are gone, so is the
+/// directory.
+const ANCHORS: [&str; 3] = ["lock", "identity", "birth"];
+/// No small file is larger than this.
+const SMALL_BYTES_MAX: u64 = 1 << 20;
+
 /// The paths inside a data directory. Holding this does not imply holding the directory's lock.
 #[derive(Clone, Debug)]
 pub struct Layout {
     path: PathBuf,
     disk: Disk,
+    /// The bodies of the small files, for their repair. Locked while one of them is replaced.
+    copies: Arc<Mutex<BTreeMap<String, Vec<u8>>>>,
 }
 
 impl Layout {
     /// The data directory at `path`.
     #[must_use]
-    pub const fn new(path: PathBuf, disk: Disk) -> Self {
-        Self { path, disk }
+    pub fn new(path: PathBuf, disk: Disk) -> Self {
+        let copies = Arc::default();
+        Self { path, disk, copies }
+    }
+
+    /// Begins to watch the directory of a starting member, and copies its small files to memory.
+    /// They are those that have a valid checksum for their name.
+    pub(crate) fn watch(&self) {
+        self.disk.anchor(ANCHORS.map(|name| self.path.join(name)));
+        let root = self.root();
+        let mut names = root.list().unwrap_or_default();
+        names.retain(|name| root.len(name).is_ok_and(|bytes| bytes <= SMALL_BYTES_MAX));
+        let copy = |name: String| Some((name.clone(), metadata_file::load(&root, &name).ok()?));
+        *self.copies() = names.into_iter().filter_map(copy).collect();
+    }
+
+    /// Finds a small file that is corrupt or missing, or a missing directory of history. With
+    /// `is_uncached`, the files are read from the disk.
+    pub(crate) fn find_corrupt(&self, is_uncached: bool) -> Option<String> {
+        let is_corrupt = |name: &&String| match self.disk.open(&self.path.join(name), Mode::Read) {
+            Ok(file) => {
+                if is_uncached {
+                    file.evict_from_cache();
+                }
+                metadata_file::load(&self.root(), name).is_err()
+            }
+            // Other errors, such as a lack of descriptors, say nothing about the file.
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        let history = matches!(self.has(HISTORY), Ok(false)).then(|| HISTORY.to_owned());
+        history.or_else(|| self.copies().keys().find(is_corrupt).cloned())
+    }
+
+    /// Recreates what [`find_corrupt`](Self::find_corrupt) has found.
+    pub(crate) fn repair(&self, name: &str) -> Result<(), StartError> {
+        let copies = self.copies();
+        match copies.get(name) {
+            Some(body) => self.store_body(name, body),
+            None => self
+                .make_directory(&self.path.join(HISTORY))
+                .and_then(|()| self.sync()),
+        }
+    }
+
+    fn copies(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
+        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The current generation of tables.
@@ -152,7 +206,12 @@ impl Layout {
 
     /// Durably marks the directory for `format`, so that releases without it refuse to open it.
     pub fn upgrade_format(&self, format: ClusterFormat) -> Result<(), StartError> {
-        if self.load::<u32>(VERSION)? >= directory_format(format) {
+        // The file may have been corrupted since the member started.
+        let copy = self
+            .copies()
+            .get(VERSION)
+            .and_then(|it| postcard::from_bytes(it).ok());
+        if copy.map_or_else(|| self.load::<u32>(VERSION), Ok)? >= directory_format(format) {
             return Ok(());
         }
         self.store(VERSION, &directory_format(format))
@@ -198,7 +257,14 @@ impl Layout {
     /// Replaces the small file `name`, atomically and durably.
     pub fn store<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StartError> {
         let body = postcard::to_allocvec(value).expect("plain data encodes");
-        metadata_file::store(&mut self.root(), name, &body).map_err(|e| wal_error(&self.path, e))
+        let mut copies = self.copies();
+        self.store_body(name, &body)?;
+        copies.insert(name.to_owned(), body);
+        Ok(())
+    }
+
+    fn store_body(&self, name: &str, body: &[u8]) -> Result<(), StartError> {
+        metadata_file::store(&mut self.root(), name, body).map_err(|e| wal_error(&self.path, e))
     }
 
     /// The data directory's own files.
@@ -269,6 +335,7 @@ impl Layout {
     /// Durably removes the file `name`, if it exists.
     pub fn remove_file(&self, name: &str) -> Result<(), StartError> {
         let path = self.path.join(name);
+        self.copies().remove(name);
         match self.disk.remove_file(&path) {
             Ok(()) => self.sync(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

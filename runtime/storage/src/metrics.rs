@@ -78,18 +78,18 @@ metrics! {
             "Whether disk space is low even after evicting history: 1 or 0";
         backup_log_bytes: Gauge => "quorate_backup_log_bytes",
             "Size of the log that is retained for a continuous backup";
-        corrupt_files: Gauge
-            => "quorate_value_files_corrupt", "Corrupt or missing value files that await repair";
+        corrupt_files: Gauge => "quorate_value_files_corrupt",
+            "Corrupt or missing files of any kind that await repair";
         evicted_bytes: Counter => "quorate_history_evicted_bytes",
             "Bytes of history discarded early to free disk space";
         scrubbed_bytes: Counter
-            => "quorate_scrub_bytes", "Bytes of value files and history verified in the background";
+            => "quorate_scrub_bytes", "Bytes of files verified in the background";
         scrub_passes: Counter => "quorate_scrub_passes",
-            "Completed background verifications of all value files and history";
+            "Completed background verifications of all files";
         corruptions: Counter
-            => "quorate_value_file_corruptions", "Value files found corrupt or missing";
+            => "quorate_value_file_corruptions", "Files of any kind found corrupt or missing";
         repairs: Counter
-            => "quorate_value_file_repairs", "Corrupt or missing value files that were replaced";
+            => "quorate_value_file_repairs", "Corrupt or missing files that were replaced";
         lost_slices: Counter
             => "quorate_history_lost_slices", "History slices dropped because of corruption";
     }

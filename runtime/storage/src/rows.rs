@@ -5,6 +5,7 @@
 
 use std::io;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::error::is_full;
@@ -13,10 +14,7 @@ use crate::error::is_full;
 /// [`RowView`] exists.
 pub trait Rows: Send + Sync {
     /// Atomically and durably writes `changes`, which are sorted by key, unless one is an error.
-    fn ingest(
-        &self,
-        changes: &mut dyn Iterator<Item = Result<Change, TablesError>>,
-    ) -> Result<(), TablesError>;
+    fn ingest(&self, changes: &mut Changes<'_>) -> Result<(), TablesError>;
     /// A snapshot that later ingestions do not affect.
     fn view(&self) -> Box<dyn RowView>;
     /// Rewrites all tables without their overwritten and deleted rows. The old files keep their
@@ -46,6 +44,18 @@ pub type RowIterator = Box<dyn Iterator<Item = Result<(Bytes, Bytes), TablesErro
 
 /// A key and its new value, or `None` to delete the row.
 pub type Change = (Vec<u8>, Option<Vec<u8>>);
+
+/// Changes that are sorted by key. An error among them aborts their ingestion.
+pub type Changes<'a> = dyn Iterator<Item = Result<Change, TablesError>> + 'a;
+
+/// A file of a table store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowFile {
+    /// Its path.
+    pub path: PathBuf,
+    /// The XXH3-128 of its contents; `None` if it may hold nothing but zeros.
+    pub sum: Option<u128>,
+}
 
 /// With more unmerged checkpoints than this, compaction has fallen behind.
 pub const UNMERGED_MAX: usize = 64;

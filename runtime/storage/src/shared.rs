@@ -3,23 +3,29 @@
 //! A *checkpoint* saves the applied state in the *tables*, and past events in history files called
 //! *slices*. A *purge* erases history from the disk, on an operator's request.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::replica::Input;
 use quorate_core::store::v3::View;
 use quorate_core::store::{Changes, SliceEvents, Store};
 use quorate_core::{Index, LogId, NodeId, V2Index, Write};
+use tracing::{error, info};
 
 use crate::backup_log::BackupLog;
 use crate::format_gate::FormatGate;
 use crate::history::SliceFiles;
 use crate::layout::Layout;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, gauge};
 use crate::snapshot::{Installed, SharedLookup, SnapshotSource};
 use crate::tables::Tables;
+
+const REPAIRING: &str = "do not restart this member until it has repaired that from memory";
+const RESCUE: &str = "this member no longer takes writes or votes; run `quoratectl snapshot save \
+                      --allow-stale` against it before it stops";
 
 /// A request to the WAL thread.
 #[derive(Debug)]
@@ -99,6 +105,26 @@ pub struct Links {
     pub metrics: Arc<Metrics>,
 }
 
+/// What can be corrupt, besides value files and slices, which keep their own records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Part {
+    /// The whole data directory or the log's, which cannot be repaired.
+    Directory,
+    Log,
+    Tables,
+    SmallFile,
+}
+
+/// The progress of a *rewrite*: a checkpoint that writes all rows, and not only the changed ones.
+#[derive(Debug, Default)]
+pub(crate) enum Rewrite {
+    #[default]
+    Idle,
+    /// The driver is to provide the store with the next checkpoint.
+    Requested,
+    Ready(Box<Store>),
+}
+
 /// The state that any thread of a member can use.
 pub struct Shared {
     /// The data directory.
@@ -113,6 +139,11 @@ pub struct Shared {
     pub is_full: AtomicBool,
     /// The size of the current rows, as of the last checkpoint that the driver started.
     pub row_bytes: AtomicU64,
+    /// Whether the WAL thread has yet to do its part of the scrub's current pass.
+    pub(crate) is_log_scrub_due: AtomicBool,
+    /// What is wrong with each part that awaits repair.
+    corrupt: Mutex<BTreeMap<Part, String>>,
+    rewrite: Mutex<Rewrite>,
     /// Why the checkpoint thread's last attempt at a purge failed, until one succeeds.
     pub purge_error: ArcSwapOption<String>,
     /// The number of the last defragmentation that has ended, and its result.
@@ -142,6 +173,9 @@ impl Shared {
             )),
             is_full: AtomicBool::new(false),
             row_bytes: AtomicU64::new(0),
+            is_log_scrub_due: AtomicBool::new(false),
+            corrupt: Mutex::default(),
+            rewrite: Mutex::default(),
             purge_error: ArcSwapOption::empty(),
             defragmented: ArcSwap::from_pointee((0, Ok(()))),
             defragmentations: AtomicU64::new(0),
@@ -162,6 +196,72 @@ impl Shared {
             },
         )));
         number
+    }
+
+    /// The driver calls this as soon as the replica emits a checkpoint of `store`.
+    pub fn before_checkpoint(&self, store: &Store) {
+        self.row_bytes.store(store.row_bytes(), Ordering::Relaxed);
+        let mut rewrite = self.rewrite();
+        if !matches!(*rewrite, Rewrite::Idle) {
+            // The copy shares the keys and values.
+            *rewrite = Rewrite::Ready(Box::new(store.clone()));
+        }
+    }
+
+    /// Describes corruption that has not been repaired yet, if any is known.
+    pub fn corruption(&self) -> Option<String> {
+        let found = self.corrupt().values().next().cloned();
+        let has_corrupt_files = self.metrics().files.corrupt_files.get() > 0;
+        found.or_else(|| has_corrupt_files.then(|| format!("a value file is corrupt; {REPAIRING}")))
+    }
+
+    pub(crate) fn is_corrupt(&self, part: Part) -> bool {
+        self.corrupt().contains_key(&part)
+    }
+
+    pub(crate) fn note_corruption(&self, part: Part, what: &dyn fmt::Display) {
+        let advice = if part == Part::Directory {
+            RESCUE
+        } else {
+            REPAIRING
+        };
+        if self
+            .corrupt()
+            .insert(part, format!("{what}; {advice}"))
+            .is_none()
+        {
+            error!(%what, "found corrupt or missing files: {advice}");
+            self.metrics().files.corruptions.inc();
+        }
+        self.publish_corruption();
+    }
+
+    /// Records that `part` has been written anew.
+    pub(crate) fn note_repair(&self, part: Part) {
+        if self.corrupt().remove(&part).is_some() {
+            info!(
+                ?part,
+                "rewrote the corrupt files from memory; check the disk"
+            );
+            self.metrics().files.repairs.inc();
+        }
+        self.publish_corruption();
+    }
+
+    /// Updates the metrics of corrupt files.
+    pub(crate) fn publish_corruption(&self) {
+        let (parts, metrics) = (self.corrupt(), &self.metrics().files);
+        let (value_files, found) = self.history.values.load().report_corruption();
+        metrics.corrupt_files.set(gauge(parts.len() + value_files));
+        metrics.corruptions.inc_by(found);
+    }
+
+    fn corrupt(&self) -> MutexGuard<'_, BTreeMap<Part, String>> {
+        self.corrupt.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn rewrite(&self) -> MutexGuard<'_, Rewrite> {
+        self.rewrite.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn send(&self, report: Report) {

@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::io;
+use std::iter::Fuse;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,8 +20,8 @@ use crate::values::{Values, Writer};
 
 /// Open tables. Their methods block, so they must not run on an async thread.
 ///
-/// After any error, the caller reopens them. Unlike startup, that does not verify the files: the
-/// member serves from memory meanwhile, and its next start verifies them.
+/// After any error, the caller reopens them. Unlike startup, that checks only that no file is
+/// missing, and leaves their contents to the scrub.
 pub struct Tables {
     directory: PathBuf,
     rows: Box<dyn Rows>,
@@ -43,8 +44,10 @@ impl Tables {
         compaction: Compaction,
         values: Arc<Values>,
     ) -> Result<Self, TablesError> {
-        // Every table store has this file, so this fails if the store is gone.
-        values.disk().metadata(&directory.join("version"))?;
+        values
+            .disk()
+            .row_files(directory)
+            .map_err(io::Error::other)?;
         Self::open_rows(directory, compaction, values)
     }
 
@@ -89,13 +92,21 @@ impl Tables {
         writer: Option<Writer>,
         changes: &mut dyn Iterator<Item = Change>,
     ) -> Result<u64, TablesError> {
-        let mut packer = Packer {
-            tables: self,
-            changes: changes.fuse(),
-            writer,
-            bytes: 0,
-        };
+        let mut packer = Packer::new(&self.values, writer, changes);
         self.rows.ingest(&mut packer)?;
+        Ok(packer.bytes)
+    }
+
+    /// Like [`ingest_with`](Self::ingest_with), but `rows` replace the whole table store in
+    /// `directory`, which must be closed.
+    pub(crate) fn rewrite(
+        directory: &Path,
+        values: &Values,
+        writer: Option<Writer>,
+        rows: impl Iterator<Item = Change>,
+    ) -> Result<u64, TablesError> {
+        let mut packer = Packer::new(values, writer, rows);
+        values.disk().replace_rows(directory, &mut packer)?;
         Ok(packer.bytes)
     }
 
@@ -216,12 +227,23 @@ impl Tables {
 /// the last row this finishes the value files, and yields any error from that. No committed row
 /// can then refer to a value that is not durable.
 struct Packer<'a, I> {
-    tables: &'a Tables,
-    changes: I,
+    values: &'a Values,
+    changes: Fuse<I>,
     /// `None` if the rows are to be stored unpacked, and after the last row.
     writer: Option<Writer>,
     /// The size of the keys, rows and values so far.
     bytes: u64,
+}
+
+impl<'a, I: Iterator> Packer<'a, I> {
+    fn new(values: &'a Values, writer: Option<Writer>, changes: I) -> Self {
+        Self {
+            values,
+            changes: changes.fuse(),
+            writer,
+            bytes: 0,
+        }
+    }
 }
 
 impl<I: Iterator<Item = Change>> Iterator for Packer<'_, I> {
@@ -236,12 +258,15 @@ impl<I: Iterator<Item = Change>> Iterator for Packer<'_, I> {
             return None;
         };
         if let Some(kind) = Kind::of(&key) {
-            let tables = self.tables;
+            let bytes_min = self.values.disk().limits().value_bytes_min;
             if let Some(writer) = &mut self.writer {
                 row = row.map(|row| writer.pack(kind, row));
-            } else if row.as_ref().is_some_and(|row| tables.can_pack(kind, row)) {
+            } else if row
+                .as_ref()
+                .is_some_and(|row| kind.can_pack(row, bytes_min))
+            {
                 // Have the row packed later, once value files are allowed.
-                tables.values.note_unpacked_row();
+                self.values.note_unpacked_row();
             }
         }
         self.bytes += (key.len() + row.as_ref().map_or(0, Vec::len)) as u64;

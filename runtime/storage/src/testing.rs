@@ -18,7 +18,7 @@ use std::time::SystemTime;
 use crate::disk::{self, Disk, Entry, FileSystem, Limits, Metadata, Mode, Volume};
 use crate::error::StartError;
 use crate::os::Os;
-use crate::rows::{Change, Compaction, MergeKind, RowView, Rows, Stats, TablesError};
+use crate::rows::{Changes, Compaction, MergeKind, RowFile, RowView, Rows, Stats, TablesError};
 
 /// A temporary directory that is removed on drop.
 #[derive(Debug)]
@@ -260,6 +260,14 @@ impl FileSystem for DiskSpace {
     fn verify_rows(&self, path: &Path) -> Result<(), StartError> {
         Os.verify_rows(path)
     }
+
+    fn row_files(&self, path: &Path) -> Result<Vec<RowFile>, StartError> {
+        Os.row_files(path)
+    }
+
+    fn replace_rows(&self, path: &Path, rows: &mut Changes<'_>) -> Result<(), TablesError> {
+        Os.replace_rows(path, rows)
+    }
 }
 
 #[derive(Debug)]
@@ -308,10 +316,7 @@ impl disk::File for CountedFile {
 struct ScarceRows(Box<dyn Rows>, DiskSpace);
 
 impl Rows for ScarceRows {
-    fn ingest(
-        &self,
-        changes: &mut dyn Iterator<Item = Result<Change, TablesError>>,
-    ) -> Result<(), TablesError> {
+    fn ingest(&self, changes: &mut Changes<'_>) -> Result<(), TablesError> {
         fail_if(&self.1.is_scarce).and(fail_if(&self.1.is_full))?;
         self.0.ingest(changes)
     }

@@ -9,9 +9,11 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_backup::json::whole_number;
 use quorate_core::membership::ClusterFormat;
+use quorate_core::replica::Impairment;
 use quorate_core::store::backup::INDEX_MAX;
 use quorate_core::store::{Command, Operation};
 use quorate_core::{RequestError, V2Index};
+use quorate_runtime::Node;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 
@@ -33,7 +35,9 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
     }
     let mut parameters = head.uri.query().unwrap_or_default().split('&');
     let allows_stale = parameters.any(|parameter| parameter == "quorum=false");
-    let (snapshot, age) = if allows_stale && !backup_stream::reaches_quorum(&app.node).await {
+    let is_last_copy = is_last_copy(&app.node).await;
+    let is_local = is_last_copy || allows_stale && !backup_stream::reaches_quorum(&app.node).await;
+    let (snapshot, age) = if is_local {
         let authorizer = app.authorizer(head);
         let auth = local_auth(&app.node).await.map_err(unavailable)?;
         authorizer.check_root(auth).await?;
@@ -41,7 +45,7 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
         let state = state.ok_or_else(|| Failure::busy(backup_stream::NO_DATA))?;
         let auth = with_signing_key(state.snapshot.auth());
         authorizer.check_root(auth).await?;
-        (state.snapshot, Some(state.age))
+        (state.snapshot, (!is_last_copy).then_some(state.age))
     } else {
         app.admit_root(head).await?;
         app.node.catch_up().await.map_err(unavailable)?;
@@ -66,6 +70,15 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
         headers.insert("x-quorate-age-ms", milliseconds.into());
     }
     Ok(reply)
+}
+
+/// Whether this member is the only voter and has lost its directory. It then confirms no read, but
+/// its memory has every acknowledged write.
+async fn is_last_copy(node: &Node) -> bool {
+    // The applied membership can be older than the log's.
+    node.impairment() == Some(Impairment::DirectoryLost)
+        && node.membership().is_sole_voter(node.id())
+        && (node.view().await).is_ok_and(|it| it.status.configuration.voters.len() == 1)
 }
 
 /// `PUT /admin/backup`: a client reports that it has just saved a snapshot, and this member records

@@ -12,6 +12,7 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
+use quorate_core::replica::Impairment;
 use quorate_core::store::{Consistency, Path, Query};
 use quorate_runtime::{Diagnostics, Node, View};
 
@@ -102,11 +103,11 @@ async fn check_health(node: &Node, query: &str) -> Reply {
     } else {
         read(node).await.err()
     };
+    let lacks_leader = node.leader_changes().borrow().is_none();
+    let is_lost = node.impairment() == Some(Impairment::DirectoryLost);
     match failure {
         None => healthy(),
-        Some(_) if !is_serializable(query) && node.leader_changes().borrow().is_none() => {
-            unhealthy(NO_LEADER)
-        }
+        Some(_) if !is_serializable(query) && lacks_leader && !is_lost => unhealthy(NO_LEADER),
         Some(cause) => unhealthy(&format!("RANGE ERROR:{cause}")),
     }
 }
@@ -186,6 +187,9 @@ fn readiness(
              {through}"
         )
     });
+    let corrupt = node
+        .file_corruption()
+        .or(corruption(node).map(str::to_owned));
     let full = if view.is_full {
         Some("full; writes are refused")
     } else if is_quorum_full {
@@ -198,7 +202,7 @@ fn readiness(
         Check::new("leader", no_leader),
         Check::new("read", unreadable),
         Check::new("log", repair),
-        Check::new("state", corruption(node)),
+        Check::new("state", corrupt),
         Check::new("disk", full),
     ]
 }

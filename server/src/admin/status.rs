@@ -6,6 +6,7 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::RequestError;
+use quorate_core::replica::Impairment;
 use quorate_runtime::{Diagnostics, View};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -37,6 +38,9 @@ pub struct MemberStatus {
     pub applied: u64,
     /// Whether the leader is repairing this member's corrupt log.
     pub repairing: bool,
+    /// Whether its data directory or its log was deleted or replaced while it was running.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub directory_lost: bool,
     /// The active cluster format.
     pub format: u8,
     /// The highest cluster format this member offers. Format 4 counts only once it is active.
@@ -181,6 +185,7 @@ pub(super) async fn describe(
         last_index: Some(raft.last.index.0),
         last_voters: Vec::from_iter(raft.configuration.voters.iter().map(ToString::to_string)),
         repairing: raft.repairing.is_some(),
+        directory_lost: node.impairment() == Some(Impairment::DirectoryLost),
         format: format.0,
         format_max: diagnostics.format_max.automatic().max(format).0,
         keys: view.counts.0,

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_core::replica::Impairment;
 use quorate_runtime::{BackupKind, Node, forced_from};
 use tracing::warn;
 
@@ -74,6 +75,9 @@ impl HealthInputs {
         let known = node.backup_age(BackupKind::Snapshot);
         let age = known.map_or(age, |known| known.min(age));
         node.set_backup_age(BackupKind::Snapshot, Some(age));
+        if node.impairment() == Some(Impairment::DirectoryLost) {
+            return;
+        }
         let taken_at = unix_time().saturating_sub(age).as_secs();
         let record = format!("{:x} {taken_at}\n", node.cluster_id());
         let mut options = File::options();

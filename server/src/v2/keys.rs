@@ -116,7 +116,7 @@ fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
 /// replaces that error's text with the real cause.
 fn explain_busy(app: &App, error: Error) -> Error {
     match app.node.impairment() {
-        Some(cause @ (Impairment::Lagging | Impairment::Corrupt))
+        Some(cause @ (Impairment::Lagging | Impairment::Corrupt | Impairment::DirectoryLost))
             if error == Error::from(RequestError::Busy) =>
         {
             Error::new(

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use crate::disk::{Disk, Entry, File, FileSystem, Limits, Metadata, Mode, Volume};
 use crate::error::StartError;
-use crate::rows::{Compaction, Rows, TablesError};
+use crate::rows::{Changes, Compaction, RowFile, Rows, TablesError};
 
 /// The mode of new files, which hold the member's private key and all client data.
 const OWNER_ONLY: u32 = 0o600;
@@ -104,6 +104,14 @@ impl FileSystem for Os {
     fn verify_rows(&self, path: &Path) -> Result<(), StartError> {
         tables::verify(path)
     }
+
+    fn row_files(&self, path: &Path) -> Result<Vec<RowFile>, StartError> {
+        tables::files(path)
+    }
+
+    fn replace_rows(&self, path: &Path, rows: &mut Changes<'_>) -> Result<(), TablesError> {
+        tables::replace(path, rows)
+    }
 }
 
 #[derive(Debug)]
@@ -155,6 +163,23 @@ impl File for OsFile {
 
     fn sync_all(&self) -> io::Result<()> {
         self.0.sync_all()
+    }
+
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        let (own, found) = (self.0.metadata()?, fs::metadata(path)?);
+        Ok((own.dev(), own.ino()) == (found.dev(), found.ino()))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn reload(&self, range: std::ops::Range<u64>) {
+        // The kernel keeps a folio that the range covers only in part.
+        const FOLIO_BYTES: u64 = 64 << 10;
+        let range =
+            range.start - range.start % FOLIO_BYTES..range.end.next_multiple_of(FOLIO_BYTES);
+        let length = std::num::NonZeroU64::new(range.end - range.start);
+        // After a failure, the cached copy is read.
+        let _ = rustix::fs::fadvise(&self.0, range.start, length, rustix::fs::Advice::DontNeed);
+        self.prefetch(range);
     }
 
     #[cfg(target_os = "linux")]

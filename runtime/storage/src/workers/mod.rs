@@ -45,6 +45,7 @@ impl Workers {
     #[must_use]
     pub fn new(files: OpenFiles, store: &Store, shared: &Arc<Shared>, policies: Policies) -> Self {
         let (layout, history) = (shared.layout.clone(), Arc::clone(&shared.history));
+        layout.watch();
         let directory = layout.tables(files.generation);
         let incoming = Incoming::new(layout, files.generation, history, &policies.transfer);
         let incoming = Arc::new(incoming);

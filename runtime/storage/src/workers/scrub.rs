@@ -1,21 +1,33 @@
-//! Verifies the value files (which store large values) and the history files (*slices*) in the
-//! background.
+//! Verifies a member's files in the background. The WAL thread verifies the WAL when asked to.
 //!
-//! A member reads most of these files only when it starts. Corruption must be found before that,
-//! while the live values are still in memory and the garbage collector can repair their files.
-//! Each *step* verifies a limited number of bytes, and a *pass* covers all files.
+//! A member reads most of its files only when it starts. Corruption must be found before that,
+//! while the data is still in memory and the files can be repaired from it. Each *step* verifies a
+//! limited number of bytes, and a *pass* covers all files. It reads them from the disk, because the
+//! page cache would hide corruption there.
 
 use std::collections::VecDeque;
+use std::io;
+use std::mem;
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_core::Instant;
 use quorate_core::store::{SliceId, SliceInfo};
 use quorate_core::wal::{WalError, slice};
+use tracing::warn;
+use xxhash_rust::xxh3::Xxh3;
 
+use crate::disk::{Disk, Mode};
+use crate::error::{StartError, is_unreadable};
 use crate::history;
-use crate::shared::Shared;
+use crate::rows::RowFile;
+use crate::shared::{Part, Shared};
 use crate::values::{Reader, ValueRef, Values, is_corruption};
+
+/// After a failure that corrupt tables would explain, they are verified this many times faster.
+const SUSPECT_SPEEDUP: u64 = 16;
 
 /// The directories are listed once in this many steps, which finds a deleted file long before a
 /// pass over a large store would.
@@ -32,8 +44,18 @@ const LOOKUP_BYTES: u64 = 256;
 pub(super) struct Scrubber {
     next_step: Instant,
     next_pass: Option<Instant>,
+    /// Whether a pass has begun, and has not been counted as complete.
+    is_in_pass: bool,
     /// The steps since the directories were last listed.
     steps: u32,
+    /// A small file that the next step repairs. Not doing that at once gives a deletion of the
+    /// whole directory time to show.
+    corrupt_small_file: Option<String>,
+    tables: TableScan,
+    /// Whether the tables are to be verified without waiting for the next pass.
+    are_tables_suspect: bool,
+    /// That happens at most once per [`first_pause`], because a failure can have other causes.
+    next_suspect_scan: Instant,
     /// The numbers of the value files that this pass has yet to begin.
     files: VecDeque<u32>,
     /// The value file that is being verified.
@@ -43,10 +65,27 @@ pub(super) struct Scrubber {
     slices: VecDeque<SliceId>,
 }
 
+/// The progress of verifying the table store.
+#[derive(Default)]
+struct TableScan {
+    /// The files that remain. The first is hashed up to `offset`.
+    files: VecDeque<RowFile>,
+    offset: u64,
+    hasher: Xxh3,
+    is_urgent: bool,
+}
+
 impl Scrubber {
-    /// Verifies the next files, if that is due. `slices` are those of the last checkpoint. No
-    /// collection may be in progress, since the files that it deletes would seem lost.
-    pub(super) fn step(&mut self, now: Instant, shared: &Shared, slices: &[Arc<SliceInfo>]) {
+    /// Verifies the next files, if that is due. `tables` and `slices` are those of the last
+    /// checkpoint. No collection may be in progress, since the files that it deletes would seem
+    /// lost.
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        shared: &Shared,
+        tables: &Path,
+        slices: &[Arc<SliceInfo>],
+    ) {
         if now < self.next_step {
             return;
         }
@@ -55,30 +94,95 @@ impl Scrubber {
             shared.history.values.load_full(),
         );
         self.next_step = now + limits.check_interval;
+        self.repair_small_file(shared);
         self.steps = (self.steps + 1) % STEPS_PER_LISTING;
         if self.steps == 0 {
             // Missing files are noted for repair. Ignore a failure to list the directory: the next
             // write reports a broken disk.
             let _ = values.check_presence();
             check_presence(shared, slices);
+            list_tables(shared, tables);
+            self.verify_small_files(shared, false);
         }
         let next_pass = *self.next_pass.get_or_insert(now + first_pause(shared));
         if self.is_idle() && now >= next_pass {
-            self.next_pass = Some(now + limits.scrub_interval);
+            (self.next_pass, self.is_in_pass) = (Some(now + limits.scrub_interval), true);
+            shared.is_log_scrub_due.store(true, Ordering::Relaxed);
+            self.verify_small_files(shared, true);
+            self.tables = TableScan::begin(shared, tables, false);
             self.files = values.numbers().into();
             self.slices = slices.iter().map(|slice| slice.id).collect();
         }
+        if now >= self.next_suspect_scan
+            && !self.tables.is_urgent
+            && mem::take(&mut self.are_tables_suspect)
+        {
+            self.next_suspect_scan = now + first_pause(shared);
+            self.tables = TableScan::begin(shared, tables, true);
+        }
         let (metrics, mut spent) = (&shared.metrics().files, 0);
-        while !self.is_idle() && spent < limits.scrub_step_bytes {
-            let bytes = self.verify_next(shared, &values, limits.scrub_step_bytes - spent);
+        let speedup = if self.tables.is_urgent {
+            SUSPECT_SPEEDUP
+        } else {
+            1
+        };
+        let budget = limits.scrub_step_bytes * speedup;
+        while !self.is_idle() && spent < budget {
+            let piece = limits.scrub_step_bytes.min(budget - spent);
+            let bytes = if self.tables.files.is_empty() {
+                self.verify_next(shared, &values, piece)
+            } else {
+                self.tables.verify_next(shared, tables, piece)
+            };
             metrics.scrubbed_bytes.inc_by(bytes);
             spent += bytes.max(FILE_BYTES_MIN);
-            metrics.scrub_passes.inc_by(self.is_idle().into());
+        }
+        if self.is_idle() && !shared.is_log_scrub_due.load(Ordering::Relaxed) {
+            metrics
+                .scrub_passes
+                .inc_by(mem::take(&mut self.is_in_pass).into());
         }
     }
 
+    /// Has the tables verified soon, because an operation on them has failed.
+    pub(super) const fn suspect_tables(&mut self) {
+        self.are_tables_suspect = true;
+    }
+
+    /// Abandons the verification of tables that are being replaced.
+    pub(super) fn forget_tables(&mut self) {
+        (self.tables, self.are_tables_suspect) = Default::default();
+    }
+
     fn is_idle(&self) -> bool {
-        self.files.is_empty() && self.unverified.is_empty() && self.slices.is_empty()
+        self.tables.files.is_empty()
+            && self.files.is_empty()
+            && self.unverified.is_empty()
+            && self.slices.is_empty()
+    }
+
+    fn verify_small_files(&mut self, shared: &Shared, is_uncached: bool) {
+        self.corrupt_small_file = shared.layout.find_corrupt(is_uncached);
+        match &self.corrupt_small_file {
+            Some(name) => {
+                let what = format!(
+                    "{} is corrupt or missing",
+                    shared.layout.path().join(name).display()
+                );
+                shared.note_corruption(Part::SmallFile, &what);
+            }
+            None => shared.note_repair(Part::SmallFile),
+        }
+    }
+
+    /// After a failure, the next listing finds the file again.
+    fn repair_small_file(&mut self, shared: &Shared) {
+        if let Some(name) = self.corrupt_small_file.take() {
+            match shared.layout.repair(&name) {
+                Ok(()) => self.verify_small_files(shared, false),
+                Err(error) => warn!(%error, "cannot repair a file; will retry"),
+            }
+        }
     }
 
     /// Verifies a slice, or about `budget` bytes of one value file. Returns how much it has read.
@@ -87,7 +191,6 @@ impl Scrubber {
             let Some(number) = self.files.pop_front() else {
                 return (self.slices.pop_front()).map_or(0, |id| verify_slice(shared, values, id));
             };
-            // Read from the disk, because the page cache would hide corruption there.
             values.evict_from_cache(number);
             match values.contents(number) {
                 Ok(contents) => (self.current_file, self.unverified) = (number, contents.into()),
@@ -120,6 +223,80 @@ impl Scrubber {
     }
 }
 
+impl TableScan {
+    fn begin(shared: &Shared, tables: &Path, is_urgent: bool) -> Self {
+        let files = VecDeque::from(list_tables(shared, tables));
+        Self {
+            is_urgent: is_urgent && !files.is_empty(),
+            files,
+            ..Self::default()
+        }
+    }
+
+    /// Verifies up to `budget` bytes of the first file. Returns how much it has read.
+    fn verify_next(&mut self, shared: &Shared, tables: &Path, budget: u64) -> u64 {
+        let start = self.offset;
+        let verdict = self.read_next(shared.layout.disk(), budget);
+        let bytes = self.offset - start;
+        let is_intact = match verdict {
+            Ok(None) => return bytes,
+            Ok(Some(is_intact)) => is_intact,
+            // Other errors say nothing about the file. The next pass tries it again.
+            Err(error) => !is_corruption(&error) && !is_unreadable(&error),
+        };
+        // A compaction may have replaced the file since it was listed.
+        if let Some(file) = self.files.pop_front()
+            && !is_intact
+            && list_tables(shared, tables).contains(&file)
+        {
+            shared.note_corruption(Part::Tables, &format!("{} is corrupt", file.path.display()));
+        }
+        (self.offset, self.hasher) = Default::default();
+        self.is_urgent &= !self.files.is_empty();
+        bytes
+    }
+
+    /// Reads on in the first file. Returns whether it is intact, once that is known.
+    fn read_next(&mut self, disk: &Disk, budget: u64) -> io::Result<Option<bool>> {
+        let RowFile { path, sum } = &self.files[0];
+        let (found, file) = (disk.metadata(path)?, disk.open(path, Mode::Read)?);
+        // A file without blocks is entirely sparse, and reads as zeros.
+        if sum.is_none() && found.allocated == 0 {
+            return Ok(Some(true));
+        }
+        if self.offset == 0 {
+            file.evict_from_cache();
+        }
+        let bytes = found.length.saturating_sub(self.offset).min(budget);
+        let mut piece = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
+        file.read_at(&mut piece, self.offset)?;
+        self.hasher.update(&piece);
+        self.offset += bytes;
+        if sum.is_none() && piece.iter().any(|&byte| byte != 0) {
+            return Ok(Some(false));
+        }
+        if self.offset < found.length {
+            return Ok(None);
+        }
+        file.evict_from_cache();
+        Ok(Some(sum.is_none_or(|sum| sum == self.hasher.digest128())))
+    }
+}
+
+/// The files of the table store. If corruption prevents listing them, that is noted.
+fn list_tables(shared: &Shared, tables: &Path) -> Vec<RowFile> {
+    let (path, what) = match shared.layout.disk().row_files(tables) {
+        Ok(files) => return files,
+        Err(StartError::Damaged(damage)) => (damage.path, damage.what),
+        Err(StartError::Io { path, source, .. }) if is_unreadable(&source) => {
+            (path, source.to_string())
+        }
+        Err(_) => return Vec::new(),
+    };
+    shared.note_corruption(Part::Tables, &format!("{}: {what}", path.display()));
+    Vec::new()
+}
+
 /// The delay before the first pass, since startup has just read the live values.
 fn first_pause(shared: &Shared) -> Duration {
     shared.layout.disk().limits().scrub_interval / 10
@@ -131,6 +308,12 @@ fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
     // The slice is already known to be lost, or was deleted for disk space.
     if history::is_marked(files, id) {
         return 0;
+    }
+    if let Ok(file) = files
+        .disk()
+        .open(&files.path().join(slice::file_name(id)), Mode::Read)
+    {
+        file.evict_from_cache();
     }
     match history::read_records(files, id) {
         Ok(records) => {

@@ -3,6 +3,9 @@
 //! The *reserve* is a file that sets disk space aside. When the disk is full, this worker releases
 //! it, so that the writes in flight can finish, and the member refuses new data. It accepts that
 //! again once the next WAL segment and the reserve can both be allocated.
+//!
+//! This worker also scrubs the WAL, whose end only it knows, and notices a lost directory. It looks
+//! for that after every sync, so that it acknowledges no write to a directory that is gone.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,18 +13,21 @@ use std::time::{Duration, Instant};
 
 use quorate_core::replica::Input;
 use quorate_core::space::FullDisk;
-use quorate_core::wal::{Wal, WalError};
+use quorate_core::wal::{LogPurge, Scrub, Wal, WalError};
 use quorate_core::{Index, LogId, Write};
 use tracing::{error, info, warn};
 
 use crate::files::Directory;
 use crate::metrics::gauge;
 use crate::reserve::Reserve;
-use crate::shared::{CheckpointMail, LogMail, Report, Shared};
+use crate::shared::{CheckpointMail, LogMail, Part, Report, Shared};
 use crate::snapshot::Incoming;
 
 /// The retry interval while the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Writes wait while a piece of the WAL is scrubbed, so it is this fraction of a usual step.
+const SCRUB_STEP_DIVISOR: u64 = 4;
 
 /// Owns the WAL.
 #[derive(Debug)]
@@ -36,16 +42,19 @@ pub struct WalWriter {
     waiting: Vec<Write>,
     /// Whether the disk is full, and what must succeed before writes are accepted again.
     disk: FullDisk,
+    scrub: Option<Scrub>,
+    next_check: quorate_core::Instant,
 }
 
 impl WalWriter {
     pub(super) fn new(
-        log: Wal<Directory>,
+        mut log: Wal<Directory>,
         shared: &Arc<Shared>,
         incoming: &Arc<Incoming>,
         reserve_bytes: u64,
     ) -> Self {
         let layout = &shared.layout;
+        log.files_mut().open_all("wal.");
         Self {
             log,
             shared: Arc::clone(shared),
@@ -54,6 +63,8 @@ impl WalWriter {
             installed: None,
             waiting: Vec::new(),
             disk: FullDisk::default(),
+            scrub: None,
+            next_check: quorate_core::Instant::default(),
         }
     }
 
@@ -65,10 +76,13 @@ impl WalWriter {
         }
     }
 
-    /// When to take the next step even if there is no mail.
+    /// When to call [`step`](Self::step) and [`verify`](Self::verify) even if there is no mail.
     #[must_use]
-    pub fn retry_interval(&self) -> Option<Duration> {
-        self.disk.is_full().then_some(RETRY_INTERVAL)
+    pub fn check_interval(&self) -> Duration {
+        if self.disk.is_full() {
+            return RETRY_INTERVAL;
+        }
+        self.shared.layout.disk().limits().check_interval
     }
 
     /// The disk space that the WAL uses.
@@ -83,6 +97,93 @@ impl WalWriter {
     ///
     /// A write or a sync failed. Nothing more may be written or acknowledged.
     pub fn step(&mut self, batch: &mut Vec<LogMail>) -> Result<(), String> {
+        if self.shared.is_corrupt(Part::Directory) {
+            batch.clear();
+            return Ok(());
+        }
+        match self.handle(batch) {
+            // The member keeps running, because its memory may be the only copy of the data.
+            Err(_) if self.has_lost_directory() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Checks that the WAL's files are in place and scrubs a piece of them, if that is due.
+    pub fn verify(&mut self, now: quorate_core::Instant) {
+        if now < self.next_check {
+            return;
+        }
+        // Half, so that a caller that wakes a little early does not skip a turn.
+        self.next_check = now + self.shared.layout.disk().limits().check_interval / 2;
+        if self.has_lost_directory() || self.shared.is_corrupt(Part::Log) {
+            return;
+        }
+        let verified = match self.log.files().find_displaced().cloned() {
+            Some(file) => Err(WalError::Missing { file }),
+            None => self.scrub_piece(),
+        };
+        if let Err(error) = verified {
+            let what = format!("{}/{error}", self.log.files().path().display());
+            self.shared.note_corruption(Part::Log, &what);
+            self.log.on_corruption();
+            self.shared.notify(Input::LogCorrupt);
+        }
+    }
+
+    /// Verifies the piece that the last call has requested from the disk, and requests the next.
+    /// Writes thus seldom wait for the disk to read.
+    fn scrub_piece(&mut self) -> Result<(), WalError> {
+        if !self.shared.is_log_scrub_due.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let bytes = self.shared.layout.disk().limits().scrub_step_bytes / SCRUB_STEP_DIVISOR;
+        let mut scrub = match self.scrub.take() {
+            Some(scrub) => scrub,
+            None => {
+                if !self.disk.is_full() {
+                    // It may have been deleted. If it does not fit, a write soon finds out.
+                    let _ = self.reserve.hold();
+                }
+                for name in ["wal.segments", "wal.seals"] {
+                    self.log.files().reload(name, 0..bytes);
+                }
+                self.log.begin_scrub(bytes)?
+            }
+        };
+        let (_, piece) = scrub.next_piece();
+        let has_more = self.log.scrub(&mut scrub)?;
+        (self.shared.metrics().files.scrubbed_bytes).inc_by(piece.end - piece.start);
+        self.shared
+            .is_log_scrub_due
+            .store(has_more, Ordering::Relaxed);
+        if has_more {
+            let (name, piece) = scrub.next_piece();
+            self.log.files().reload(&name, piece);
+            self.scrub = Some(scrub);
+        }
+        Ok(())
+    }
+
+    /// Whether the data directory or the log's is lost. The first such result is reported.
+    fn has_lost_directory(&self) -> bool {
+        let (layout, files) = (&self.shared.layout, self.log.files());
+        let path = if layout.disk().is_lost() {
+            layout.path()
+        } else if files.is_lost() {
+            files.path()
+        } else {
+            return false;
+        };
+        if !self.shared.is_corrupt(Part::Directory) {
+            layout.disk().set_lost();
+            let what = format!("{} was emptied, deleted or replaced", path.display());
+            self.shared.note_corruption(Part::Directory, &what);
+            self.shared.notify(Input::DirectoryLost);
+        }
+        true
+    }
+
+    fn handle(&mut self, batch: &mut Vec<LogMail>) -> Result<(), String> {
         let (mut trim, mut purge) = (None, None);
         for mail in batch.drain(..) {
             match mail {
@@ -95,6 +196,10 @@ impl WalWriter {
                 }
                 LogMail::CheckpointSucceeded => self.disk.set_checkpoint_waiting(false),
             }
+        }
+        // Both create files, which would hide that the directory was emptied.
+        if (trim.is_some() || purge.is_some()) && self.has_lost_directory() {
+            return Ok(());
         }
         // Trim first, because that may free the space that the writes need.
         if let Some(below) = trim {
@@ -119,6 +224,7 @@ impl WalWriter {
             outcome = self.append()?;
         }
         match outcome {
+            Ok(()) if self.has_lost_directory() => Ok(()),
             Ok(()) => {
                 self.record_metrics(begun.elapsed());
                 self.waiting.clear();
@@ -188,6 +294,9 @@ impl WalWriter {
     /// disk. See [`Wal::purge`].
     fn purge(&mut self, index: Index, below: Index) -> Result<(), String> {
         let result = self.log.purge(index, below).map_err(|e| e.to_string())?;
+        if result == LogPurge::Done {
+            self.shared.note_repair(Part::Log);
+        }
         self.shared.notify(Input::LogPurged { index, result });
         let metrics = &self.shared.metrics().log;
         metrics.disk_bytes.set(gauge(self.log.disk_bytes()));

@@ -106,6 +106,17 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
             Advice::Upgrade.with("upgrade it to this version of quorate"),
         ),
         State::NotQueried => lagging?,
+        State::Running { status, .. } if status.directory_lost => Finding::failure(
+            "member",
+            format!("the data directory or the log of {name} was deleted or replaced"),
+            Advice::RestartOrReplace.with(if survey.has_majority() {
+                format!("run `quoratectl member replace {id}`")
+            } else {
+                "its data is only in its memory, so do not stop it before `quoratectl snapshot \
+                 save --allow-stale` against it has succeeded; then restore that snapshot"
+                    .to_owned()
+            }),
+        ),
         State::Running { status, .. } if status.repairing => Finding::warning(
             "member",
             format!("{name} found corruption in its log and cannot vote"),

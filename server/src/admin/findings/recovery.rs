@@ -108,6 +108,10 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     if survey.clusters.len() > 1 {
         return findings;
     }
+    // A forced recovery stops all members, which would lose the data that is only in memory.
+    if !survey.has_majority() && survey.running().any(|(_, status)| status.directory_lost) {
+        return findings;
+    }
     if !survey.has_majority() {
         let best = replaced(survey, timelines).or_else(|| best_copy(survey, timelines, restore));
         findings.extend(best.map(|best| unranked_member(survey).unwrap_or(best)));

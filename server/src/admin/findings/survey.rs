@@ -152,7 +152,7 @@ impl Survey {
         let reports = self.reports.iter();
         // A repairing member may have lost synced entries, and does not count toward a quorum.
         let may_vote = reports.filter(|report| match &report.state {
-            State::Running { status, .. } => !status.repairing,
+            State::Running { status, .. } => !status.repairing && !status.directory_lost,
             State::Unsupported | State::NotQueried => true,
             State::Unstarted | State::Unreachable { .. } => false,
         });

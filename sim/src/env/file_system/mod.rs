@@ -17,8 +17,8 @@ use std::time::{Duration, SystemTime};
 
 use quorate_storage::disk::{Entry, File, FileSystem, Metadata, Mode, Volume};
 use quorate_storage::error::{Damage, StartError};
-use quorate_storage::rows::{Compaction, Rows, TablesError};
-use xxhash_rust::xxh3::xxh3_64;
+use quorate_storage::rows::{Changes, Compaction, RowFile, Rows, TablesError};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::env::clock::Time;
 use crate::rng::Draw;
@@ -511,6 +511,16 @@ impl FileSystem for SimFileSystem {
         Ok(Box::new(rows::SimRows::open(self, path, mode)?))
     }
 
+    fn replace_rows(&self, path: &Path, rows: &mut Changes<'_>) -> Result<(), TablesError> {
+        rows::replace(self, path, rows)
+    }
+
+    fn row_files(&self, path: &Path) -> Result<Vec<RowFile>, StartError> {
+        let (file, sum) = (path.join(rows::FILE_NAME), Some(xxh3_128(&[])));
+        self.metadata(&file).map_err(|_| Damage::missing(&file))?;
+        Ok(vec![RowFile { path: file, sum }])
+    }
+
     fn verify_rows(&self, path: &Path) -> Result<(), StartError> {
         let state = self.inspect();
         let state = state.map_err(|error| StartError::io("read", path, error))?;
@@ -605,6 +615,10 @@ impl File for SimFile {
 
     fn sync_all(&self) -> io::Result<()> {
         self.sync_data()
+    }
+
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.volume.inspect()?.tree.find(path)? == self.inode)
     }
 }
 

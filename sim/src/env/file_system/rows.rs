@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use quorate_storage::rows::{
-    Bytes, Change, Compaction, MergeKind, RowIterator, RowView, Rows, Stats, TablesError,
+    Bytes, Changes, Compaction, MergeKind, RowIterator, RowView, Rows, Stats, TablesError,
 };
 
 use super::{FileKind, Operation, SimFile, SimFileSystem, State};
@@ -161,11 +161,36 @@ impl SimRows {
     }
 }
 
+/// Replaces the store in `path`, which may be corrupt or missing, in one atomic change.
+pub(super) fn replace(
+    volume: &SimFileSystem,
+    path: &Path,
+    rows: &mut Changes<'_>,
+) -> Result<(), TablesError> {
+    let (mut new, name) = (TableFiles::default(), path.join(FILE_NAME));
+    for change in rows {
+        if let (key, Some(row)) = change? {
+            new.live_bytes += (key.len() + row.len()) as u64;
+            Arc::make_mut(&mut new.rows).insert(key.into(), row.into());
+        }
+    }
+    drop(volume.begin(FileKind::Tables, Operation::Write)?);
+    let mut state = volume.begin(FileKind::Tables, Operation::Sync)?;
+    if new.live_bytes > state.available(FileKind::Tables) {
+        return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+    }
+    let found = state.tree.find(&name);
+    let inode = found.or_else(|_| state.tree.create(&name, true))?;
+    let (bytes, file) = (new.live_bytes, state.tree.file(inode));
+    let old = file.tables.replace(new).unwrap_or_default();
+    assert_eq!(old.lock.strong_count(), 0, "the replaced store is open");
+    (file.bytes, file.durable) = Default::default();
+    state.tree.sync_directory(path)?;
+    Ok(state.allocate(inode, FileKind::Tables, bytes)?)
+}
+
 impl Rows for SimRows {
-    fn ingest(
-        &self,
-        changes: &mut dyn Iterator<Item = Result<Change, TablesError>>,
-    ) -> Result<(), TablesError> {
+    fn ingest(&self, changes: &mut Changes<'_>) -> Result<(), TablesError> {
         let changes = changes.collect::<Result<Vec<_>, _>>()?;
         assert!(changes.is_sorted_by(|a, b| a.0 < b.0), "keys must increase");
         let size = |key: &[u8], row: &[u8]| (key.len() + row.len()) as u64;

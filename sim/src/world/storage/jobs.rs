@@ -7,7 +7,6 @@
 //! number of its process.
 
 use std::mem;
-use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -273,6 +272,8 @@ impl Simulation {
             .storages
             .current(&self.ctx, &self.nodes, node_index)
             .running_mut();
+        // The WAL thread wakes as often for this, and is between two of its steps.
+        running.workers.log.verify(now);
         let (checkpointer, repairs) = (
             &mut running.workers.checkpoints,
             &running.metrics.files.repairs,
@@ -400,7 +401,9 @@ impl Simulation {
                 return self.auditor().maybe_audit(node_index, 4);
             }
             Input::CheckpointFailed { .. } => node.running_mut().checkpoint = None,
-            Input::CheckpointNow => self.checks.allow_early_checkpoint(node_index),
+            Input::CheckpointNow | Input::CheckpointCorrupt | Input::LogCorrupt => {
+                self.checks.allow_early_checkpoint(node_index);
+            }
             Input::CheckpointAwaitsSpace => {
                 let marks = &mut self.checks.model.marks;
                 marks.add(CoverageMark::CheckpointAwaitedSpace);
@@ -437,9 +440,7 @@ impl Simulation {
             let shared = &self.storages[node_index].running().shared;
             shared.format_gate.require(replica.required_format());
             if matches!(output, Output::Checkpoint(_)) {
-                shared
-                    .row_bytes
-                    .store(replica.store().row_bytes(), Ordering::Relaxed);
+                shared.before_checkpoint(replica.store());
                 self.storages
                     .retain_applied(&self.ctx, &self.nodes, node_index);
             }

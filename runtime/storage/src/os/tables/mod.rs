@@ -8,10 +8,11 @@
 //! - Rows are written only by ingestion. The journal, which does not recover reliably from
 //!   corruption, and the memtables stay empty.
 //! - At startup the store is opened only after [`verify`](verify::verify).
-//! - Any error poisons the handle, so the store is reopened. That skips verification: the member
-//!   has the data in memory, and its next start verifies the files.
+//! - Any error poisons the handle, so the store is reopened. That checks only the list of
+//!   [`files`], and leaves their contents to the scrub.
 
 mod merge;
+mod replace;
 mod verify;
 mod writeback;
 
@@ -28,14 +29,15 @@ use fjall::{
     AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot,
 };
 use merge::Merge;
-pub(super) use verify::verify;
+pub(super) use replace::replace;
+pub(super) use verify::{files, verify};
 use writeback::Writeback;
 
 use super::Os;
 use crate::disk::{FileSystem as _, unless_missing};
 use crate::error::is_full;
 use crate::rows::{
-    Bytes, Change, Compaction, MergeKind, RowIterator, RowView, Rows, Stats, TablesError,
+    Bytes, Changes, Compaction, MergeKind, RowIterator, RowView, Rows, Stats, TablesError,
     UNMERGED_MAX,
 };
 
@@ -96,10 +98,7 @@ impl Fjall {
 }
 
 impl Rows for Fjall {
-    fn ingest(
-        &self,
-        changes: &mut dyn Iterator<Item = Result<Change, TablesError>>,
-    ) -> Result<(), TablesError> {
+    fn ingest(&self, changes: &mut Changes<'_>) -> Result<(), TablesError> {
         if let Some(merge) = &self.merge
             && self.runs() >= LEVEL0_LIMIT
         {

@@ -24,14 +24,19 @@ use std::thread;
 use tracing::warn;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use crate::error::Damage;
-use crate::error::StartError;
+use super::{Os, STATE_DIRECTORY, replace};
+use crate::disk::FileSystem as _;
+use crate::error::{Damage, StartError};
+use crate::rows::RowFile;
 use crate::values;
 
-const VERSION: &[u8] = b"FJL\x03";
+pub(super) const VERSION: &str = "version";
+pub(super) const LOCK: &str = "lock";
+pub(super) const JOURNAL: &str = "0.jnl";
+pub(super) const KEYSPACES: &str = "keyspaces";
+const VERSION_CONTENTS: &[u8] = b"FJL\x03";
 /// fjall's own catalog, and the keyspace created when the directory was formatted.
-const KEYSPACES: [&str; 2] = ["0", "1"];
-const JOURNAL: &str = "0.jnl";
+const KEYSPACE_NAMES: [&str; 2] = ["0", "1"];
 /// The size of `current`: a manifest number, a checksum and the checksum's type.
 const CURRENT_BYTES: usize = 8 + 16 + 1;
 /// The tables are read by up to this many threads, which helps with a cold disk on few cores too.
@@ -46,77 +51,101 @@ const TRAILER_BYTES: usize = 38;
 ///
 /// Reading every file also warms the page cache for the scan that follows.
 pub(in crate::os) fn verify(directory: &Path) -> Result<(), StartError> {
-    let version = directory.join("version");
-    if read(&version)? != VERSION {
-        return Err(Damage::new(&version, None, "not the version file of this table store").into());
+    replace::finish(directory).map_err(|e| StartError::io("clean up", directory, e))?;
+    verify_sums(&checksummed_files(directory)?)?;
+    let keyspaces = directory.join(KEYSPACES);
+    for name in KEYSPACE_NAMES {
+        // An unlisted table is left over from an interrupted checkpoint or compaction, and fjall
+        // deletes it. Any other file would make fjall fail. The exceptions are the metadata files
+        // of macOS.
+        check_names(&keyspaces.join(name).join("tables"), |name| {
+            name.parse::<u64>().is_ok() || name.starts_with("._") || name == ".DS_Store"
+        })?;
     }
-    for name in KEYSPACES {
-        verify_keyspace(&directory.join("keyspaces").join(name))?;
-    }
-    for name in names(&directory.join("keyspaces"))? {
-        if !KEYSPACES.contains(&name.as_str()) && !name.starts_with('.') {
-            let path = directory.join("keyspaces").join(name);
-            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
-        }
-    }
-    for name in names(directory)? {
-        let known =
-            ["version", "lock", "keyspaces", JOURNAL, values::DIRECTORY].contains(&name.as_str());
-        if !known && !name.starts_with('.') {
-            let path = directory.join(name);
-            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
-        }
-    }
-    ensure_empty(&directory.join("lock"))?;
+    check_names(&keyspaces, |it| {
+        KEYSPACE_NAMES.contains(&it) || it.starts_with('.')
+    })?;
+    let known = [VERSION, LOCK, KEYSPACES, JOURNAL, values::DIRECTORY];
+    check_names(directory, |it| known.contains(&it) || it.starts_with('.'))?;
+    ensure_empty(&directory.join(LOCK))?;
     ensure_empty(&directory.join(JOURNAL))
 }
 
-/// Checks one keyspace's `current` file, manifest and tables.
-fn verify_keyspace(directory: &Path) -> Result<(), StartError> {
-    let current = directory.join("current");
-    let pointer = read(&current)?;
-    // The last byte is the checksum's type, and 0 is xxh3-128.
-    if pointer.len() != CURRENT_BYTES || pointer[24] != 0 {
-        return Err(Damage::new(&current, None, "not a pointer to a manifest").into());
-    }
-    let number = u64::from_le_bytes(array(&pointer, 0));
-    let sum = u128::from_le_bytes(array(&pointer, 8));
-
-    let path = directory.join(format!("v{number}"));
-    let manifest = read(&path)?;
-    if xxh3_128(&manifest) != sum {
-        let description = format!("checksum does not match {}", current.display());
-        return Err(Damage::new(&path, None, description).into());
-    }
-    let Some(tables) = listed_tables(&manifest) else {
-        return Err(Damage::new(&path, None, "unknown manifest format").into());
+/// Lists the files of the store in `directory`, and checks that they exist.
+pub(in crate::os) fn files(directory: &Path) -> Result<Vec<RowFile>, StartError> {
+    let list = || {
+        let mut files = checksummed_files(directory)?;
+        files.extend([LOCK, JOURNAL].map(|name| RowFile {
+            path: directory.join(name),
+            sum: None,
+        }));
+        for RowFile { path, .. } in &files {
+            fs::metadata(path).map_err(|error| missing_or("stat", path, error))?;
+        }
+        Ok(files)
     };
-    verify_tables(&directory.join("tables"), &Vec::from_iter(tables))?;
-    // An unlisted table is left over from an interrupted checkpoint or compaction, and fjall
-    // deletes it. Any other file would make fjall fail. The exceptions are the metadata files of
-    // macOS.
-    for name in names(&directory.join("tables"))? {
-        let is_table = name.parse::<u64>().is_ok();
-        if !is_table && !name.starts_with("._") && name != ".DS_Store" {
-            let path = directory.join("tables").join(name);
-            return Err(Damage::new(&path, None, "unexpected file in the table store").into());
+    // A compaction may switch to a new manifest meanwhile, and delete what the old one lists.
+    let current = directory
+        .join(KEYSPACES)
+        .join(STATE_DIRECTORY)
+        .join("current");
+    loop {
+        let (before, listed) = (fs::read(&current).ok(), list());
+        if listed.is_ok() || fs::read(&current).ok() == before {
+            return listed;
         }
     }
-    Ok(())
 }
 
-/// Compares the tables with their checksums on several threads, and reports the first that fails.
-fn verify_tables(directory: &Path, tables: &[(u64, u128)]) -> Result<(), StartError> {
-    let verify_part = |part: &[(u64, u128)]| -> Result<(), StartError> {
-        for (id, sum) in part {
-            let path = directory.join(id.to_string());
-            if file_sum(&path)? != *sum {
-                return Err(Damage::new(&path, None, "checksum mismatch").into());
+/// Checks `version` and each keyspace's `current` and manifest. Returns them, and the tables.
+fn checksummed_files(directory: &Path) -> Result<Vec<RowFile>, StartError> {
+    let version = directory.join(VERSION);
+    if read(&version)? != VERSION_CONTENTS {
+        return Err(Damage::new(&version, None, "not the version file of this table store").into());
+    }
+    let mut files = vec![(version, xxh3_128(VERSION_CONTENTS))];
+    for name in KEYSPACE_NAMES {
+        let keyspace = directory.join(KEYSPACES).join(name);
+        let current = keyspace.join("current");
+        let pointer = read(&current)?;
+        // The last byte is the checksum's type, and 0 is xxh3-128.
+        if pointer.len() != CURRENT_BYTES || pointer[24] != 0 {
+            return Err(Damage::new(&current, None, "not a pointer to a manifest").into());
+        }
+        let number = u64::from_le_bytes(array(&pointer, 0));
+        let sum = u128::from_le_bytes(array(&pointer, 8));
+
+        let path = keyspace.join(format!("v{number}"));
+        let manifest = read(&path)?;
+        if xxh3_128(&manifest) != sum {
+            let description = format!("checksum does not match {}", current.display());
+            return Err(Damage::new(&path, None, description).into());
+        }
+        let Some(tables) = listed_tables(&manifest) else {
+            return Err(Damage::new(&path, None, "unknown manifest format").into());
+        };
+        files.extend([(current, xxh3_128(&pointer)), (path, sum)]);
+        let table = |(id, sum)| (keyspace.join(format!("tables/{id}")), sum);
+        files.extend(tables.into_iter().map(table));
+    }
+    let describe = |(path, sum)| RowFile {
+        path,
+        sum: Some(sum),
+    };
+    Ok(files.into_iter().map(describe).collect())
+}
+
+/// Compares the files with their checksums on several threads, and reports the first that fails.
+fn verify_sums(files: &[RowFile]) -> Result<(), StartError> {
+    let verify_part = |part: &[RowFile]| -> Result<(), StartError> {
+        for RowFile { path, sum } in part {
+            if Some(file_sum(path)?) != *sum {
+                return Err(Damage::new(path, None, "checksum mismatch").into());
             }
         }
         Ok(())
     };
-    let mut parts = tables.chunks(tables.len().div_ceil(THREADS_MAX).max(THREAD_TABLES_MIN));
+    let mut parts = files.chunks(files.len().div_ceil(THREADS_MAX).max(THREAD_TABLES_MIN));
     let first = parts.next().unwrap_or_default();
     thread::scope(|scope| {
         let others = Vec::from_iter(parts.map(|part| scope.spawn(move || verify_part(part))));
@@ -226,15 +255,16 @@ fn read(path: &Path) -> Result<Vec<u8>, StartError> {
     fs::read(path).map_err(|error| missing_or("read", path, error))
 }
 
-fn names(directory: &Path) -> Result<Vec<String>, StartError> {
-    let list = || -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        for entry in fs::read_dir(directory)? {
-            names.push(entry?.file_name().to_string_lossy().into_owned());
+fn check_names(directory: &Path, is_known: impl Fn(&str) -> bool) -> Result<(), StartError> {
+    let entries = Os.list(directory);
+    let entries = entries.map_err(|error| missing_or("list", directory, error))?;
+    match entries.iter().find(|entry| !is_known(&entry.name)) {
+        Some(entry) => {
+            let path = directory.join(&entry.name);
+            Err(Damage::new(&path, None, "unexpected file in the table store").into())
         }
-        Ok(names)
-    };
-    list().map_err(|error| missing_or("list", directory, error))
+        None => Ok(()),
+    }
 }
 
 fn missing_or(doing: &'static str, path: &Path, error: io::Error) -> StartError {

@@ -10,6 +10,7 @@
 
 mod invariants;
 mod purge;
+mod rewrite;
 mod values;
 
 use std::fmt;
@@ -32,7 +33,7 @@ use crate::files::Directory;
 use crate::history;
 use crate::metrics::gauge;
 use crate::rows::{Compaction, MergeKind, TablesError};
-use crate::shared::{CheckpointMail, Defragmentation, LogMail, Report, Shared};
+use crate::shared::{CheckpointMail, Defragmentation, LogMail, Part, Report, Rewrite, Shared};
 use crate::snapshot::source::Pins;
 use crate::snapshot::{Incoming, Installed, SnapshotSource, Summary};
 use crate::tables::Tables;
@@ -57,6 +58,10 @@ pub struct Checkpointer {
     shared: Arc<Shared>,
     pins: Pins,
     scrubber: Scrubber,
+    /// Whether the checkpoint has a value of which there is no intact copy on disk.
+    lacks_values: bool,
+    /// No rewrite is requested before this time.
+    next_rewrite: Instant,
     /// The WAL thread has been notified that a checkpoint lacks disk space.
     is_out_of_space: bool,
     /// Decides when to evict, merge and collect.
@@ -103,6 +108,8 @@ impl Checkpointer {
             shared: Arc::clone(shared),
             pins: Pins::default(),
             scrubber: Scrubber::default(),
+            lacks_values: false,
+            next_rewrite: Instant::default(),
             is_out_of_space: false,
             reclaimer,
             compaction: Compaction::Background,
@@ -121,6 +128,9 @@ impl Checkpointer {
     /// holds the changes.
     pub fn step(&mut self, now: Instant, batch: &mut Vec<CheckpointMail>) {
         self.reclaimer.now = now;
+        if self.shared.layout.disk().is_lost() {
+            return self.refuse_all(batch);
+        }
         for mail in batch.drain(..) {
             match mail {
                 CheckpointMail::Write(changes) => self.checkpoint(*changes),
@@ -144,10 +154,31 @@ impl Checkpointer {
         self.pin_pending_snapshots();
         self.reclaim();
         self.maintain_values(now);
+        self.request_rewrite(now);
+        self.shared.publish_corruption();
+    }
+
+    /// Stops all work, because the data directory is lost.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "nothing waits for the rest")]
+    fn refuse_all(&mut self, batch: &mut Vec<CheckpointMail>) {
+        self.maintenance.cancel();
+        self.tables = None;
+        for mail in batch.drain(..) {
+            match mail {
+                CheckpointMail::Write(it) => {
+                    self.shared.notify(Input::CheckpointFailed { changes: *it })
+                }
+                CheckpointMail::Defragment(request) => {
+                    let what = "the data directory is lost".to_owned();
+                    self.end_defragmentation(request.number, Err(what));
+                }
+                _ => {}
+            }
+        }
     }
 
     fn pin_pending_snapshots(&mut self) {
-        if !self.purge_needs_tables() {
+        if !self.purge_needs_tables() && !self.awaits_rewrite() {
             for to in mem::take(&mut self.pending_pins) {
                 let source = self.pin_snapshot();
                 self.shared.send(Report::SnapshotPinned(to, source));
@@ -195,6 +226,7 @@ impl Checkpointer {
         self.has_merged_files = self.compaction == Compaction::Paused || merged.is_err();
         if let Err(error) = merged {
             warn!(what = error.what, "cannot merge the tables");
+            self.scrubber.suspect_tables();
             self.reclaimer.merges.on_failure();
         }
         self.merges += 1;
@@ -232,7 +264,10 @@ impl Checkpointer {
         self.reopen();
         match self.tables().and_then(|tables| tables.compact()) {
             Ok(()) => info!("compacted the tables to free disk space"),
-            Err(error) => warn!(what = error.what, "cannot compact the tables"),
+            Err(error) => {
+                warn!(what = error.what, "cannot compact the tables");
+                self.scrubber.suspect_tables();
+            }
         }
         self.reopen();
         self.publish_table_metrics();
@@ -310,7 +345,9 @@ impl Checkpointer {
             superseded,
         } = installed;
         self.maintenance = Maintenance::default();
-        (self.pins, self.scrubber) = Default::default();
+        self.pins = Pins::default();
+        self.scrubber.forget_tables();
+        (self.lacks_values, *self.shared.rewrite()) = (false, Rewrite::Idle);
         self.lost_slice = None;
         (self.shared.history.values).store(Arc::clone(tables.values()));
         // Closes the previous tables.
@@ -319,6 +356,7 @@ impl Checkpointer {
         self.compaction = Compaction::Background;
         self.reclaimer.adopt(summary.slices());
         self.summary = summary;
+        self.shared.note_repair(Part::Tables);
         self.clear_out_of_space();
         self.publish_table_metrics();
         if let Err(error) = self.shared.layout.disk().remove_directory(&superseded) {
@@ -346,6 +384,7 @@ impl Checkpointer {
             full: error.is_full(),
             what: error.to_string(),
         })?;
+        let store = self.begin_rewrite(changes.applied)?;
         let metrics = &shared.metrics().checkpoint;
         let values = shared.history.values.load_full();
         let mut writer = (shared.format_gate.allows_value_files()).then(|| Writer::new(&values));
@@ -368,11 +407,13 @@ impl Checkpointer {
             // many of them.
             writer.add_values_of(&changes.history);
         }
-        // The handle stays in `self` after an error, so that `handle_failure` can close it before
-        // reopening.
-        let tables = self.tables()?;
-        let bytes = tables.ingest_with(writer, &mut changes.encode())?;
-        let is_behind = tables.is_compaction_behind();
+        let bytes = match store {
+            Some(store) => self.rewrite(&store, writer)?,
+            // The handle stays in `self` after an error, so that `handle_failure` can close it
+            // before reopening.
+            None => self.tables()?.ingest_with(writer, &mut changes.encode())?,
+        };
+        let is_behind = self.tables()?.is_compaction_behind();
         history::remove_others(&mut self.history, &changes.slices);
         if let Some(lost) = self.lost_slice
             && changes.closed.iter().any(|it| it.info.id >= lost)
@@ -432,6 +473,8 @@ impl Checkpointer {
             self.is_out_of_space = true;
             self.compaction = Compaction::Paused;
             self.shared.send(Report::Log(LogMail::CheckpointOutOfSpace));
+        } else {
+            self.scrubber.suspect_tables();
         }
         self.reopen();
     }

@@ -128,6 +128,7 @@ impl Checkpointer {
         };
         let next = self.run_step(now, goal, step);
         if next.is_err() && matches!(step, Step::Draining | Step::Merging) {
+            self.scrubber.suspect_tables();
             // This allows views again, and removes the output of a failed merge.
             self.reopen_uncounted();
         }
@@ -213,7 +214,7 @@ impl Checkpointer {
     }
 
     /// Fails if the merge may not fit, because filling the disk would also stop the WAL.
-    fn check_space_for_merge(&self) -> Result<(), String> {
+    pub(super) fn check_space_for_merge(&self) -> Result<(), String> {
         let row_bytes = self.shared.row_bytes.load(Ordering::Relaxed);
         // The merge's output is about the size of the live rows, and no larger than its input.
         let needed = row_bytes.min(self.reclaimer.table_bytes);

@@ -20,7 +20,6 @@ use tracing::{debug, info, warn};
 
 use super::Checkpointer;
 use crate::collector::{Collector, Plan};
-use crate::metrics::gauge;
 use crate::rows::MergeKind;
 use crate::snapshot::Lookup;
 use crate::tables::Tables;
@@ -129,13 +128,10 @@ impl Checkpointer {
             let pause = self.shared.layout.disk().limits().retry_interval;
             self.maintenance.retry_at = Some(now + pause);
             self.reclaimer.collections.on_change();
+            self.scrubber.suspect_tables();
         }
         self.reclaimer.can_collect = self.maintenance.is_collecting()
             || (self.maintenance.retry_at.is_none() && self.tables.is_some());
-        let (corrupt, found) = self.shared.history.values.load().report_corruption();
-        let metrics = &self.shared.metrics().files;
-        metrics.corrupt_files.set(gauge(corrupt));
-        metrics.corruptions.inc_by(found);
     }
 
     fn try_maintain_values(&mut self, now: Instant) -> Result<(), String> {
@@ -145,7 +141,10 @@ impl Checkpointer {
         if self.maintenance.is_collecting() {
             return Ok(());
         }
-        self.scrubber.step(now, &self.shared, self.summary.slices());
+        if self.tables.as_ref().is_some_and(Tables::is_poisoned) {
+            self.scrubber.suspect_tables();
+        }
+        (self.scrubber).step(now, &self.shared, &self.directory, self.summary.slices());
         let is_waiting = (self.maintenance.retry_at).is_some_and(|at| now < at);
         if !self.release_snapshots() || is_waiting {
             return Ok(());
@@ -224,9 +223,8 @@ impl Checkpointer {
         let (kept_files, is_unrepaired) = (collected.kept_files, collected.is_unrepaired);
         self.reclaimer.on_collected(collected);
         if is_unrepaired {
-            // The store has changed that row since, so a new checkpoint will not need the value.
-            self.shared.notify(Input::CheckpointNow);
-            return Err("a corrupt value of the last checkpoint is no longer in memory".to_owned());
+            self.lacks_values = true;
+            return Err("a value of the last checkpoint is corrupt".to_owned());
         }
         Ok(Some(kept_files))
     }

@@ -1,0 +1,288 @@
+#!/usr/bin/env python3
+"""Corrupts or deletes each kind of file of a member, and then runs an operator's commands.
+
+No case may return a wrong value, report a false success, or get stuck without saying why. A member
+that was running must repair itself. One that was stopped may refuse to start, if it names the file.
+"""
+
+import base64
+import contextlib
+import re
+import shutil
+import signal
+import sys
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from launcher import (
+    Cluster,
+    Exited,
+    Member,
+    argument_parser,
+    b64,
+    equal,
+    eventually,
+    free_url,
+    new_directory,
+    run,
+)
+
+# With these, the writes fill two slices and part of a third.
+FLAGS = [
+    "--history-bytes=1MiB",
+    "--wal-segment-bytes=1MiB",
+    "--disk-reserve-bytes=1MiB",
+    "--heartbeat-interval=200",
+    "--election-timeout=2000",
+]
+KEYS, WRITES = 4, 44
+# The first pass of the scrub begins after a minute.
+SCRUB_TIMEOUT = 180
+# Most cases only wait for that.
+JOBS = 12
+
+
+def value(number):
+    return f"<{number:03}>" * 800
+
+
+# The files of each kind, as a pattern and a text that they contain. The bit is flipped in that
+# text, or else in the middle of the file.
+KINDS = {
+    "table": ("tables.*/keyspaces/1/tables/*", ""),
+    "manifest": ("tables.*/keyspaces/1/v*", ""),
+    "manifest pointer": ("tables.*/keyspaces/1/current", ""),
+    "catalog": ("tables.*/keyspaces/0/tables/*", ""),
+    "journal": ("tables.*/0.jnl", ""),
+    "table version": ("tables.*/version", ""),
+    "live value": ("tables.*/values/*", value(WRITES - 1)),
+    "recent value": ("tables.*/values/*", value(WRITES - KEYS - 1)),
+    "old value": ("tables.*/values/*", value(KEYS)),
+    "history": ("history/*", ""),
+    "active segment": ("wal/wal.[0-9]*", "last"),
+    "segment list": ("wal/wal.segments", ""),
+    "seals": ("wal/wal.seals", "qrt1"),
+    **{name: (name, "") for name in ["version", "CURRENT", "identity", "birth", "purged", "times"]},
+}
+# A member needs nothing that is in these, so it need not notice.
+DISPOSABLE = {name: (name, "") for name in ["lock", "reserve", "default-quota"]}
+
+
+def flip(path, text):
+    contents = path.read_bytes() or b"\0"
+    at = contents.find(text.encode()) if text else len(contents) // 2
+    with path.open("r+b") as file:
+        file.seek(at)
+        file.write(bytes([contents[at] ^ 1]))
+
+
+def delete(path, _):
+    path.unlink()
+
+
+def ctl(member, *arguments, **options):
+    program = Path(member.command[0]).with_name("quoratectl")
+    return run(program, "--endpoints", member.url, *arguments, **options)
+
+
+def metric(member, name):
+    text = member.send("GET", "/metrics").ok().text
+    return int(re.search(rf"^quorate_{name} (\d+)", text, re.MULTILINE)[1])
+
+
+def put(member, key, text):
+    return int(member.call("kv/put", key=b64(key), value=b64(text))["header"]["revision"])
+
+
+def restart(member):
+    equal(member.stop(signal.SIGTERM), 0)
+    member.start()
+    member.wait_ready()
+
+
+def fill(member):
+    """Returns the keys and values at each revision."""
+    put(member, "first", "purged")
+    ctl(member, "purge", "now", "--yes")
+    states, state = {}, {"first": "purged"}
+    for number in range(WRITES):
+        state = state | {f"key{number % KEYS}": value(number)}
+        states[put(member, f"key{number % KEYS}", value(number))] = state
+    # The restart writes a checkpoint, so only the last key is in the log alone.
+    restart(member)
+    states[put(member, "last", "last")] = state | {"last": "last"}
+    return states
+
+
+def read(member, **fields):
+    found = member.call("kv/range", key=b64("\0"), range_end=b64("\0"), **fields)["kvs"]
+    pairs = ((base64.b64decode(it["key"]), base64.b64decode(it["value"])) for it in found)
+    return {key.decode(): text.decode() for key, text in pairs}
+
+
+def check(member, states):
+    """The current state must be right. An old one must be right, or be refused as compacted."""
+    equal(read(member), states[max(states)])
+    for revision in list(states)[::-3]:
+        try:
+            equal(read(member, revision=revision), states[revision])
+        except OSError as error:
+            assert "compacted" in str(error) or "history" in str(error), error
+
+
+def check_backup(member, backup, states):
+    directory, peers = new_directory() / "restored", {"default": free_url()}
+    cluster = ["--initial-cluster=default=" + peers["default"]]
+    cluster.append("--initial-advertise-peer-urls=" + peers["default"])
+    ctl(member, "snapshot", "restore", backup, "--data-dir", directory, *cluster)
+    with Member(member.command[0], "default", peers, f"--data-dir={directory}", *FLAGS) as restored:
+        restored.wait_ready()
+        equal(read(restored), states[max(states)])
+
+
+def await_repair(member, must_notice):
+    def count():
+        names = ["value_file_corruptions_total", "history_lost_slices_total"]
+        return sum(metric(member, name) for name in names)
+
+    member.until("a scrub", lambda: count() or metric(member, "scrub_passes_total"), SCRUB_TIMEOUT)
+    if must_notice:
+        member.until("the corruption to be noticed", count)
+    member.until("readiness", lambda: member.send("GET", "/readyz").ok())
+    equal(metric(member, "value_files_corrupt"), 0)
+
+
+def corrupt_files(server, kind, fault, when):
+    """`when` is "running", "stopped", or "busy": the commands begin before the scrub."""
+    with contextlib.ExitStack() as stack:
+        member = stack.enter_context(Member(server, "default", None, *FLAGS))
+        member.wait_ready()
+        states = fill(member)
+        if when == "stopped":
+            equal(member.stop(signal.SIGTERM), 0)
+        pattern, text = (KINDS | DISPOSABLE)[kind]
+        paths = [it for it in member.data_dir.glob(pattern) if text.encode() in it.read_bytes()]
+        assert paths, f"there is no {pattern}"
+        for path in paths:
+            fault(path, text)
+        if when == "stopped":
+            member.start()
+            try:
+                member.wait_ready()
+            except Exited:
+                assert member.child.returncode > 0
+                error = member.tail(3)
+                assert any(it.name in error or it.parent.name in error for it in paths), error
+                return "refused to start"
+        elif when == "running" and kind in KINDS:
+            await_repair(member, must_notice=True)
+        check(member, states)
+
+        ctl(member, "purge", str(list(states)[WRITES // 2]), "--yes", "--wait=120s")
+        backups = new_directory()
+        ctl(member, "snapshot", "save", backups / "saved")
+        check_backup(member, backups / "saved", states)
+        ctl(member, "backup", "full", "--to", backups / "archive")
+        source = ["--from", backups / "archive", "--at", str(max(states))]
+        ctl(member, "backup", "extract", backups / "full", *source)
+        check_backup(member, backups / "full", states)
+
+        if when == "busy":
+            await_repair(member, must_notice=False)
+        restart(member)
+        check(member, states)
+
+        peers = {"default": member.peer, "new": free_url()}
+        ctl(member, "member", "add", "new", "--peer-urls", peers["new"])
+        new = Member(server, "new", peers, "--initial-cluster-state=existing", *FLAGS)
+        stack.enter_context(new).wait_ready()
+        check(new, states)
+        put(new, "written", "by the new member")
+        assert "panicked" not in member.output() + new.output()
+    return "repaired"
+
+
+def empty(directory):
+    for path in directory.iterdir():
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+def replace(directory):
+    shutil.copytree(directory, f"{directory}.copy", symlinks=True)
+    directory.rename(f"{directory}.old")
+    Path(f"{directory}.copy").rename(directory)
+
+
+def lose_directory(server, size, which, fault):
+    logs = new_directory()
+    flags = FLAGS + [f"--wal-dir={logs}/{{name}}"] * (which == "log")
+    with Cluster(server, size, flags) as cluster:
+        member = cluster.leader()
+        state = {"key": value(0)}
+        states = {put(member, "key", value(0)): state}
+        directory = logs / member.name if which == "log" else member.data_dir
+        fault(directory)
+        left = sorted(directory.rglob("*"))
+
+        member.expect("was emptied, deleted or replaced")
+        for probe in ["/readyz", "/health"]:
+            member.until(probe, lambda it=probe: "replaced" in member.send("GET", it).text)
+            equal(member.send("GET", probe).status, 503)
+        member.send("GET", "/livez").ok()
+        assert "deleted or replaced" in ctl(member, "doctor", succeeds=False).stdout
+        equal(member.send("PUT", "/v2/keys/refused", "value=x").status, 503)
+        others = [it for it in cluster.members if it is not member]
+        if others:
+            eventually("a write", lambda: put(others[0], "later", "x"))
+            others[1].stop()
+            assert others[0].send("PUT", "/v2/keys/alone", "value=x").status >= 500
+        backup = new_directory() / "rescued"
+        ctl(member, "snapshot", "save", backup, *["--allow-stale"] * (size > 1))
+        check_backup(member, backup, states)
+        equal(member.stop(signal.SIGTERM), 1)
+        equal(sorted(directory.rglob("*")), left)
+    return "rescued"
+
+
+def cases(server):
+    for kind in KINDS | DISPOSABLE:
+        for fault in [flip, delete]:
+            for when in ["running", "stopped"] + ["busy"] * (kind in KINDS):
+                name = f"{kind}: {fault.__name__}, {when}"
+                yield name, partial(corrupt_files, server, kind, fault, when)
+    for which in ["data", "log"]:
+        for name, fault in [("emptied", empty), ("deleted", shutil.rmtree), ("replaced", replace)]:
+            for size in [1, 3]:
+                case = partial(lose_directory, server, size, which, fault)
+                yield f"{which} directory: {name}, cluster of {size}", case
+
+
+def passes(named_case):
+    name, case = named_case
+    try:
+        print(f"ok {name}: {case()}", flush=True)
+    except Exception:
+        print(f"FAIL {name}\n{traceback.format_exc()}", flush=True)
+        return False
+    return True
+
+
+def main():
+    parser = argument_parser(__doc__)
+    parser.add_argument("only", nargs="?", default="", help="a regular expression for the cases")
+    arguments = parser.parse_args()
+    selected = [it for it in cases(arguments.server) if re.search(arguments.only, it[0])]
+    with ThreadPoolExecutor(JOBS) as pool:
+        results = list(pool.map(passes, selected))
+    if not results or not all(results):
+        sys.exit(f"{results.count(False)} of {len(results)} cases failed")
+
+
+if __name__ == "__main__":
+    main()
