@@ -96,6 +96,8 @@ marks! {
     CheckpointAwaitedSpace "checkpoint-awaited-space" "a checkpoint waits for a collection",
     PriorityTransfer "priority-transfer" "leadership moves to a member with a higher priority",
     PriorityWithheld "priority-withheld" "an unhealthy member does not announce its priority",
+    FilesRewritten "files-rewritten" "a running member repairs its log, tables or metadata",
+    DirectoryLost "directory-lost" "a member whose directory was emptied withdraws",
 }
 
 /// The marks that one run has reached.

@@ -52,9 +52,14 @@ pub(super) fn schedule_check(ctx: &mut Context, count: u64) {
 }
 
 impl Auditor<'_> {
+    /// Whether power cuts are checked. Not while a member has yet to repair a file that it needs.
+    pub(super) fn is_active(&self) -> bool {
+        self.checks.is_enabled() && self.storages.unrepaired.is_none()
+    }
+
     /// Checks the result of `--force-new-cluster` on one member's disk after a power cut now (O3).
     pub(super) fn check_forced_recovery(&mut self, count: u64) -> Verdict {
-        if !self.checks.is_enabled() || count % RECOVERY_EVERY != 1 {
+        if !self.is_active() || count % RECOVERY_EVERY != 1 {
             return Ok(());
         }
         let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, count, u64::MAX);
@@ -91,7 +96,7 @@ impl Auditor<'_> {
     pub(super) fn check_power_cut(&self, count: u64) -> Verdict {
         // Some runs deliberately corrupt more disks than Raft tolerates. An acknowledged write may
         // then have no intact copy, so the check does not apply.
-        if !self.checks.is_enabled() || self.ctx.options.exceeds_fault_model() {
+        if !self.is_active() || self.ctx.options.exceeds_fault_model() {
             return Ok(());
         }
         if self.storages.are_used() {

@@ -387,7 +387,12 @@ impl Checks {
     /// none of their watches.
     pub(super) fn check_failovers(&self, node_index: usize, replica: &Replica) -> Verdict {
         let record = &self.records[node_index];
-        if record.shutdown_term.is_some() || replica.impairment() == Some(Impairment::Corrupt) {
+        // These two send all clients away at once.
+        let is_final = matches!(
+            replica.impairment(),
+            Some(Impairment::Corrupt | Impairment::DirectoryLost)
+        );
+        if record.shutdown_term.is_some() || is_final {
             return Ok(());
         }
         let member = &record.decisions;

@@ -95,6 +95,11 @@ impl<'a> Cluster<'a> {
         std::mem::take(&mut self.0.hosts.obstructions)
     }
 
+    /// Names the node whose disk is known not to survive a power cut for now, if any.
+    pub(super) const fn suspend_audits(&mut self, node_index: Option<usize>) {
+        self.0.storages.unrepaired = node_index;
+    }
+
     pub(super) fn copy_disk(&mut self, node_index: usize) {
         self.0
             .disk_copies

@@ -17,6 +17,7 @@ mod cluster;
 mod divergent_leader;
 mod full_disk;
 mod holder;
+mod lost_files;
 mod membership;
 mod outage;
 mod partition;
@@ -167,6 +168,8 @@ enum Choice {
     FinishChange = 9,
     SlowLink = 10,
     Scenario = 11,
+    LosesFiles = 20,
+    LostFile = 21,
 }
 
 impl Heal {

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::lost_files::LostFiles;
 use super::outage::Outage;
 use super::rejoin::Rejoin;
 use super::rollback::Rollback;
@@ -14,6 +15,7 @@ use crate::env::clock::Time;
 
 #[derive(Clone, Debug)]
 pub(super) enum Scenario {
+    LostFiles(LostFiles),
     Outage(Outage),
     Rejoin(Rejoin),
     Rollback(Rollback),
@@ -27,7 +29,7 @@ impl Scenario {
         match self {
             Self::Outage(outage) => outage.disk_stalled_until(node_index),
             Self::StepAside(scenario) => scenario.disk_stalled_until(node_index),
-            Self::Rejoin(_) | Self::Rollback(_) => None,
+            Self::LostFiles(_) | Self::Rejoin(_) | Self::Rollback(_) => None,
         }
     }
 }
@@ -38,7 +40,7 @@ impl Heal {
         match &mut self.scenario {
             Some(Scenario::Outage(outage)) => outage.on_success(client),
             Some(Scenario::StepAside(scenario)) => scenario.on_success(client),
-            Some(Scenario::Rejoin(_) | Scenario::Rollback(_)) | None => {}
+            Some(Scenario::LostFiles(_) | Scenario::Rejoin(_) | Scenario::Rollback(_)) | None => {}
         }
     }
 
@@ -85,6 +87,11 @@ impl Heal {
             28..56 => StepAside::plan(cluster, &mut draw).map(Scenario::StepAside),
             _ => Rejoin::plan(cluster, &mut draw).map(Scenario::Rejoin),
         };
+        // Half the runs that no other scenario fits lose files.
+        let mut draw = cluster.draw(Choice::LosesFiles);
+        if self.scenario.is_none() && cluster.storages.are_used() && draw.percent(50) {
+            self.scenario = Some(Scenario::LostFiles(LostFiles::plan(cluster, &mut draw)));
+        }
         if self.scenario.is_some() {
             self.enter_stage(cluster, Stage::Scenario);
         }
@@ -93,6 +100,7 @@ impl Heal {
 
     pub(super) fn continue_scenario(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         match self.scenario.as_mut().expect("the stage has a scenario") {
+            Scenario::LostFiles(scenario) => scenario.step(cluster),
             Scenario::Outage(outage) => outage.step(cluster),
             Scenario::Rejoin(rejoin) => rejoin.step(cluster),
             Scenario::Rollback(rollback) => rollback.step(cluster),

@@ -287,7 +287,7 @@ impl Auditor<'_> {
         let mut draw = self
             .ctx
             .draw(Purpose::POWER_CUT_CHECK, stream, self.ctx.now.0);
-        if !self.checks.is_enabled() || !draw.percent(percent) {
+        if !self.is_active() || !draw.percent(percent) {
             return Ok(());
         }
         let copy = self.audit(node_index, &self.storages[node_index].files, &mut draw)?;
@@ -304,7 +304,7 @@ impl Auditor<'_> {
             .draw(Purpose::POWER_CUT_CHECK, stream, self.ctx.now.0);
         let node = &self.nodes[node_index];
         if let Some(checkpoint) = &node.running().checkpoint
-            && self.checks.is_enabled()
+            && self.is_active()
         {
             // A checkpoint that trims history also deletes files, so it is audited more often.
             let first = checkpoint.changes.slices.first().map(|slice| &slice.id);

@@ -14,6 +14,7 @@ mod audit;
 mod faults;
 mod history;
 mod jobs;
+mod repair;
 mod snapshots;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -69,6 +70,8 @@ pub(super) struct Storages {
     volumes: Vec<Storage>,
     /// Whether an injected fault may have cost some member history.
     pub(super) may_lose_history: bool,
+    /// The node that has lost a file that it needs for a start.
+    pub(super) unrepaired: Option<usize>,
     bootstrap: BootstrapRecord,
     limits: WalLimits,
     ids: Vec<NodeId>,
@@ -192,6 +195,7 @@ impl Storages {
         Self {
             volumes,
             may_lose_history: false,
+            unrepaired: None,
             bootstrap: bootstrap.clone(),
             limits: wal,
             ids: ids.to_vec(),

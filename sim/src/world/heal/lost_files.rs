@@ -1,0 +1,157 @@
+//! Scenario: a running member loses files that it needs for a start (F6).
+//!
+//! If that is one file of its log, its tables or its metadata, it must notice, repair the file from
+//! memory, and then survive a restart. If it is the whole directory, the member must acknowledge
+//! nothing more and create no file, while the others go on without it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use quorate_core::Index;
+use quorate_core::replica::Impairment;
+
+use super::{Choice, Cluster};
+use crate::check::{Verdict, ensure};
+use crate::env::clock::Time;
+use crate::env::file_system::FileKind;
+use crate::marks::CoverageMark;
+use crate::rng::Draw;
+
+#[derive(Clone, Debug)]
+pub(super) struct LostFiles {
+    victim: usize,
+    phase: Phase,
+    since: Time,
+}
+
+#[derive(Clone, Debug)]
+enum Phase {
+    Inject,
+    /// The member has yet to repair this file. Before, it had made `repairs` repairs.
+    Repair {
+        path: PathBuf,
+        repairs: u64,
+    },
+    Restarted,
+    /// The directory is empty. The member's log was durable through this index.
+    Emptied(Index),
+}
+
+impl LostFiles {
+    pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Self {
+        Self {
+            victim: *draw.pick(&cluster.roster.voters()),
+            phase: Phase::Inject,
+            since: cluster.ctx.now,
+        }
+    }
+
+    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let (victim, voters) = (self.victim, cluster.roster.voters());
+        let waited = cluster.ctx.now.since(self.since);
+        let timeout = cluster.ctx.timeout_max() * 20 + cluster.backlog_time(&voters);
+        let next = match &self.phase {
+            Phase::Inject => self.inject(cluster),
+            Phase::Repair { path, repairs } => {
+                let storage = &cluster.storages[victim];
+                let is_late = waited > storage.scrub_time() + timeout;
+                // The file may also have been trimmed or replaced before the scrub reached it.
+                if !is_late && (storage.repairs() == *repairs || storage.is_repairing()) {
+                    return Ok(());
+                }
+                let problem = cluster.storages.find_start_problem(victim);
+                if problem.is_some() && !is_late {
+                    return Ok(());
+                }
+                ensure(problem.is_none(), "F6", &[victim], || {
+                    format!("n{victim} has not repaired {}: {problem:?}", path.display())
+                })?;
+                cluster.mark_if(!is_late, CoverageMark::FilesRewritten);
+                cluster.suspend_audits(None);
+                cluster.restart(victim);
+                Phase::Restarted
+            }
+            Phase::Restarted => {
+                if cluster.nodes.have_converged(&voters) {
+                    cluster.finish();
+                }
+                return cluster.check_converged(
+                    "V9",
+                    &voters,
+                    cluster.finished || waited <= timeout,
+                );
+            }
+            Phase::Emptied(persisted) => {
+                check_emptied(cluster, victim, *persisted)?;
+                let others = Vec::from_iter(voters.iter().copied().filter(|&it| it != victim));
+                let replica = cluster.nodes.replica(victim);
+                let has_withdrawn = replica.impairment() == Some(Impairment::DirectoryLost)
+                    && replica.raft().leader().is_none();
+                let is_led = cluster.nodes.leader_of(&others).is_some();
+                if waited >= timeout {
+                    let is_right = has_withdrawn && is_led == (voters.len() > 2);
+                    cluster.check_converged("F6", &voters, is_right)?;
+                    cluster.mark_if(true, CoverageMark::DirectoryLost);
+                    cluster.finish();
+                }
+                return Ok(());
+            }
+        };
+        (self.phase, self.since) = (next, cluster.ctx.now);
+        Ok(())
+    }
+
+    fn inject(&self, cluster: &mut Cluster<'_>) -> Phase {
+        let (victim, draw) = (self.victim, &mut cluster.draw(Choice::LostFile));
+        cluster.suspend_audits(Some(victim));
+        // A write meets the loss before the scrub does.
+        if !cluster.is_probe_pending() {
+            cluster.send_write_probe(victim);
+        }
+        let storage = &cluster.storages[victim];
+        if draw.one_in(3) {
+            let files = FileKind::ALL.map(|kind| storage.files.contents(kind));
+            for (path, _) in files.iter().flatten() {
+                storage.files.overwrite(path, None);
+            }
+            return Phase::Emptied(cluster.nodes.replica(victim).raft().persisted_index());
+        }
+        let kind = *draw.pick(&[FileKind::Log, FileKind::Tables, FileKind::Metadata]);
+        let mut files = storage.files.contents(kind);
+        files.retain(|(path, _)| path.extension().is_none_or(|it| it != "new"));
+        let (path, bytes) = draw.pick(&files).clone();
+        // A flip is found only by a pass of the scrub, for which most runs would wait too long.
+        let is_flipped = storage.scrub_time() < cluster.ctx.timeout_max() * 100 && draw.percent(70);
+        let corrupt = is_flipped.then(|| Arc::new(flip(&bytes, draw)));
+        storage.files.overwrite(&path, corrupt);
+        let repairs = storage.repairs();
+        Phase::Repair { path, repairs }
+    }
+}
+
+/// Checks that the member has neither acknowledged a write nor created a file.
+fn check_emptied(cluster: &Cluster<'_>, victim: usize, persisted: Index) -> Verdict {
+    let now_persisted = cluster.nodes.replica(victim).raft().persisted_index();
+    let files = FileKind::ALL.map(|kind| cluster.storages[victim].files.contents(kind));
+    let file = files.iter().flatten().map(|(path, _)| path).next();
+    ensure(
+        now_persisted <= persisted && file.is_none(),
+        "F6",
+        &[victim],
+        || {
+            format!(
+                "n{victim} lost its directory at {persisted}, but has stored {now_persisted} or \
+             created {file:?}"
+            )
+        },
+    )
+}
+
+/// Flips a bit before the file's trailing zeros, or adds a byte to an empty file.
+fn flip(bytes: &[u8], draw: &mut Draw) -> Vec<u8> {
+    let used = bytes.iter().rposition(|&byte| byte != 0).unwrap_or(0) + 1;
+    let mut bytes = bytes.to_vec();
+    bytes.resize(bytes.len().max(used), 0);
+    bytes[draw.index(used)] ^= 1;
+    bytes
+}

@@ -1,0 +1,46 @@
+//! Observes a member's scrub and its repairs, for the scenario in which it loses files.
+
+use std::time::Duration;
+
+use super::{Storage, Storages};
+use crate::env::file_system::FileKind;
+
+impl Storage {
+    /// The longest time that the scrub can take to find corruption.
+    pub(in crate::world) fn scrub_time(&self) -> Duration {
+        let files = FileKind::ALL.map(|kind| self.files.contents(kind));
+        // The WAL is verified in the smallest pieces, of which a step takes one.
+        let piece_bytes = (self.limits.scrub_step_bytes / 4).max(1);
+        let steps = files
+            .iter()
+            .flatten()
+            .map(|(_, it)| 1 + it.len() as u64 / piece_bytes);
+        let steps = u32::try_from(steps.sum::<u64>()).expect("simulated files are small");
+        self.limits.scrub_interval + self.limits.check_interval * 2 * steps
+    }
+
+    pub(in crate::world) fn repairs(&self) -> u64 {
+        self.running().metrics.files.repairs.get()
+    }
+
+    /// Whether the member reports corruption that it has not repaired.
+    pub(in crate::world) fn is_repairing(&self) -> bool {
+        self.running().shared.corruption().is_some()
+    }
+}
+
+impl Storages {
+    /// Why a running node is unhealthy, or could not restart with all that it has stored.
+    pub(in crate::world) fn find_start_problem(&self, node_index: usize) -> Option<String> {
+        let storage = &self[node_index];
+        let generation = storage.layout().generation().ok();
+        let problem = match self.recover_from(node_index, &storage.files.copy(), 0) {
+            Err(error) => Some(error.to_string()),
+            Ok((state, _)) if state.held.is_some() => Some("its log is corrupt".to_owned()),
+            Ok((_, files)) => {
+                (Some(files.generation) != generation).then(|| "its tables are corrupt".to_owned())
+            }
+        };
+        storage.running().shared.corruption().or(problem)
+    }
+}
