@@ -311,6 +311,10 @@ impl disk::File for CountedFile {
     fn sync_all(&self) -> io::Result<()> {
         self.0.sync_all()
     }
+
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        self.0.is_at(path)
+    }
 }
 
 struct ScarceRows(Box<dyn Rows>, DiskSpace);

@@ -36,8 +36,8 @@ impl Checkpointer {
             "a change of disk pressure was not published"
         );
         assert!(
-            self.pending_pins.is_empty() || self.purge_needs_tables(),
-            "a snapshot waits for no purge"
+            self.pending_pins.is_empty() || self.purge_needs_tables() || self.awaits_rewrite(),
+            "a snapshot waits for neither a purge nor a rewrite"
         );
         assert!(
             self.purge.is_some() || self.shared.purge_error.load().is_none(),
