@@ -51,7 +51,6 @@ pub mod queues;
 pub(crate) mod quota;
 mod read_quorum;
 pub mod read_rounds;
-pub(crate) mod reclaim;
 mod rule;
 pub(crate) mod session;
 pub mod space;

@@ -2,6 +2,7 @@
 #![allow(missing_docs, reason = "hidden aliases of documented items")]
 
 mod methods;
+mod node_disk;
 
 pub use crate::check::ledger;
 pub use crate::check::model;
@@ -66,19 +67,4 @@ pub mod scene {
 
 pub mod snapshot {
     pub use crate::env::snapshot::{SnapshotData as Parcel, *};
-}
-
-impl crate::world::node::Process {
-    #[doc(hidden)]
-    pub fn take_log_tasks(
-        &mut self,
-        disk: &std::cell::RefCell<crate::env::disk::Disk>,
-        number: u64,
-    ) -> Result<bool, quorate_core::wal::WalError> {
-        let mut state = quorate_core::space::FullDisk::default();
-        if self.disk_full {
-            state.on_no_space();
-        }
-        self.begin_log_job(&mut state, &mut Default::default(), disk, number)
-    }
 }

@@ -7,6 +7,7 @@ pub mod disk;
 pub(crate) mod file_system;
 pub mod network;
 pub mod process;
-pub mod recovery;
-pub mod snapshot;
 pub mod tables;
+
+#[doc(hidden)]
+pub use compat::{recovery, snapshot};

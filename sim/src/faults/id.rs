@@ -82,7 +82,7 @@ faults! {
         runs: 40 gap: 0 disturbs: false,
     O1 "an operator takes a backup of a member, and later restores it"
         runs: 60 gap: 10 disturbs: false,
-    D16 "members run the production storage code, on a file system that may be small"
+    D16 "some members' volumes are so small that the run may fill them"
         runs: 42 gap: 0 disturbs: false,
     D17 "with D16, operations on one kind of file fail or hang for a while"
         runs: 60 gap: 4 disturbs: true,
@@ -104,7 +104,7 @@ impl FaultId {
     pub(crate) const TENANTS: Self = Self::K11;
     pub(crate) const PRIORITIES: Self = Self::P13;
     pub(crate) const BACKUP: Self = Self::O1;
-    pub(crate) const REAL_STORAGE: Self = Self::D16;
+    pub(crate) const SMALL_VOLUME: Self = Self::D16;
     pub(crate) const FAILING_FILES: Self = Self::D17;
     pub(crate) const CORRUPT_FILE: Self = Self::D18;
 

@@ -357,12 +357,8 @@ impl Options {
                 options.dials.set_level(kind.id, draw.between(10, 100));
             }
         }
-        // These profiles corrupt records of the log. Only the simulator's own sector-level disk
-        // supports that, so they do not run the production storage code.
-        if matches!(run.profile, Profile::Rot | Profile::Beyond) {
-            options.dials.set_level(FaultId::REAL_STORAGE, 0);
-        }
-        if !options.has_real_storage() {
+        // The faults of files come together, since they suspend some checks of the other runs.
+        if options.dials.level(FaultId::SMALL_VOLUME) == 0 {
             options.dials.set_level(FaultId::FAILING_FILES, 0);
             options.dials.set_level(FaultId::CORRUPT_FILE, 0);
         }
@@ -387,11 +383,6 @@ impl Options {
     /// Whether the members change during the run.
     pub(crate) fn has_churn(&self) -> bool {
         self.run.is_churn()
-    }
-
-    /// Whether the members run the production storage code (D16).
-    pub(crate) fn has_real_storage(&self) -> bool {
-        self.dials.level(FaultId::REAL_STORAGE) > 0
     }
 
     /// Whether a client uses the v3 API. The extra client that probes the cluster never does.

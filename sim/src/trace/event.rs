@@ -172,7 +172,6 @@ constructors! {
     snapshot_result(node: usize, incarnation: u64, peer: usize, last: LogId, delivered: bool)
         => SnapshotTold { seat: node, incarnation, peer, last, delivered },
     snapshot_replay(node: usize, snapshot: usize) => SnapshotAgain { seat: node, parcel: snapshot },
-    tables_switched(node: usize, incarnation: u64) => Switched { seat: node, incarnation },
     resume(node: usize) => Resume { seat: node },
     start(node: usize) => Start { seat: node },
     recovery_done(node: usize, incarnation: u64) => Started { seat: node, incarnation },

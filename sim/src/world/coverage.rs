@@ -455,10 +455,9 @@ impl CoverageTracker {
         marks.add_if(node.is_impaired(), Mark::CrashWhileImpaired);
         let writing = process.writing.iter().flat_map(|writing| &writing.writes);
         marks.add_if(writing.clone().next().is_some(), Mark::CrashInLogWrite);
-        marks.add_if(process.switching.is_some(), Mark::CrashInSwitch);
+        marks.add_if(process.installing().is_some(), Mark::CrashInSwitch);
         marks.add_if(self.records[node_index].installing, Mark::CrashInInstall);
         marks.add_if(process.checkpoint.is_some(), Mark::CrashInCheckpoint);
-        marks.add_if(!process.storing.is_empty(), Mark::CrashWhileStoring);
         marks.add_if(is_sending, Mark::CrashWhileSending);
         let waiting = process.backlog.iter().filter_map(|task| match task {
             LogTask::Append(write) => Some(write),

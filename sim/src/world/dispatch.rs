@@ -12,6 +12,7 @@ use super::operator::Topic;
 use super::transfers::SnapshotIo;
 use super::{Simulation, power_cuts};
 use crate::check::Verdict;
+use crate::env::file_system::Fullness;
 use crate::faults::kind::Fault;
 use crate::trace::event::Event;
 use crate::workload::client::AttemptId;
@@ -47,7 +48,7 @@ impl Simulation {
             Event::Piece { transfer } => self.step_snapshots(|it| it.on_snapshot_frame(transfer)),
             Event::SnapshotStored {
                 seat: node, number, ..
-            } => self.step_snapshots(|it| it.on_snapshot_stored(node, number)),
+            } => self.step_snapshots(|it| it.build_snapshot(node, number)),
             Event::SnapshotTold {
                 seat: node,
                 peer,
@@ -59,7 +60,7 @@ impl Simulation {
                 seat: node,
                 parcel: snapshot,
             } => self.snapshots().replay_snapshot(node, snapshot),
-            Event::Switched { seat: node, .. } => self.on_tables_switched(node),
+            Event::Switched { .. } => unreachable!("a WAL job installs a snapshot"),
             Event::Resume { seat: node } => {
                 self.nodes.resume(&mut self.ctx, node);
                 Ok(())
@@ -109,7 +110,7 @@ impl Simulation {
             // A full disk has space again, unless the heal phase has taken control of the disks.
             Event::Unfull { seat: node } => {
                 if self.heal.is_none() {
-                    self.nodes[node].disk.borrow_mut().set_full(false);
+                    self.storages[node].files.set_fullness(Fullness::None);
                 }
                 Ok(())
             }
@@ -184,7 +185,8 @@ impl Simulation {
             self.submit(change, &mut Topic::PurgeFormat.draw(&self.ctx))?;
         }
         for node_index in 0..self.nodes.len() {
-            self.snapshots().expire_snapshot(node_index);
+            self.storages
+                .expire_interrupted(&self.ctx, &self.nodes, node_index);
         }
         if self.heal.is_none() && self.checks.is_enabled() {
             self.inspection().run()?;
@@ -265,7 +267,6 @@ const fn incarnation_of(event: &Event) -> Option<u64> {
         | Event::SliceRead { incarnation, .. }
         | Event::SnapshotStored { incarnation, .. }
         | Event::SnapshotTold { incarnation, .. }
-        | Event::Switched { incarnation, .. }
         | Event::Cancel { incarnation, .. } => Some(incarnation),
         _ => None,
     }

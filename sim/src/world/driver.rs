@@ -5,8 +5,7 @@
 //!
 //! To *poll* a replica is to take its outputs. A node's *incarnation* numbers its processes. The
 //! *roster* tracks the cluster's membership, and `heal` is set once the random faults have ended. A
-//! message's `kind` is the network's code for its type. If `storages.are_used()`, members run the
-//! production storage code instead of a model of it. IDs such as M8 name faults in
+//! message's `kind` is the network's code for its type. IDs such as M8 name faults in
 //! `faults::catalog`.
 
 use std::time::Duration;
@@ -262,7 +261,7 @@ impl Simulation {
         }
         self.storages
             .retain_applied(&self.ctx, &self.nodes, node_index);
-        let snapshots = self.storages.held_snapshots(&self.nodes, node_index);
+        let snapshots = self.storages.held_snapshots(node_index);
         let (now, process) = (self.ctx.now, self.nodes[node_index].running_mut());
         let (replica, jobs) = (&process.replica, (snapshots, process.reading.len()));
         self.checks.on_idle(now, node_index, replica, jobs)?;
@@ -305,7 +304,7 @@ impl Simulation {
 
     /// Checks and carries out one output of a replica.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
-    fn handle_output(&mut self, node_index: usize, mut output: Output) -> Verdict {
+    fn handle_output(&mut self, node_index: usize, output: Output) -> Verdict {
         self.ctx.log(&[node_index], || {
             trace::log::output_line(node_index, &output)
         });
@@ -321,21 +320,15 @@ impl Simulation {
             let term = replica.raft().hard_state().term;
             self.checks.on_snapshot_request(now, node_index, to, term)?;
         }
-        if self.storages.are_used() {
-            match self.route_to_storage(node_index, output)? {
-                Some(unhandled) => output = unhandled,
-                None => return Ok(()),
-            }
-        }
+        let Some(output) = self.route_to_storage(node_index, output)? else {
+            return Ok(());
+        };
         match output {
             Output::Persist(write) => {
                 self.recorder().record_write(node_index, &write);
                 self.checks.on_write_submitted(node_index, &write)?;
                 self.ctx.trace(trace::PERSIST, node_index, write.seq.0);
-                if let Some(last) = write.install {
-                    if !self.storages.are_used() {
-                        return self.install(node_index, last, write);
-                    }
+                if write.install.is_some() {
                     self.on_install_submitted(node_index);
                 }
                 let process = self.nodes[node_index].running_mut();
@@ -353,8 +346,6 @@ impl Simulation {
                 message: PeerMessage::Raft(message),
             } => self.check_and_send(node_index, to, &message),
             Output::Checkpoint(changes) => self.start_checkpoint(node_index, changes),
-            Output::SendSnapshot { to } => self.snapshots().send_snapshot(node_index, to),
-            Output::DropSnapshot { last } => self.snapshots().drop_snapshot(node_index, last),
             Output::ReadHistory { slice } => {
                 let incarnation = self.nodes[node_index].incarnation;
                 let process = self.nodes[node_index].running_mut();
@@ -435,16 +426,6 @@ impl Simulation {
                 Ok(())
             }
             Output::Free(_) | Output::FreeViews(_) => Ok(()),
-            Output::PurgeLog { index, below } => {
-                self.hosts[node_index].log_purge.request = Some((index, below));
-                self.start_wal_job(node_index)
-            }
-            Output::PurgeTables { index } => {
-                self.hosts
-                    .purge_tables(&self.nodes, &mut self.checks, node_index, index)?;
-                self.feed_input(node_index, Input::Purged { index });
-                Ok(())
-            }
             unknown => unreachable!("the simulator does not carry out {unknown:?}"),
         }
     }

@@ -1,16 +1,10 @@
-//! The state machines that the runtime drives beside a replica: for peer admission, snapshots, disk
-//! space and the comparison of state hashes.
-//!
-//! A *slice* is one file of history. A process's *receiver* is its state machine for incoming
-//! snapshots.
+//! The state machines that the runtime drives beside a replica: for peer admission, the quota alarm
+//! and the comparison of state hashes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops;
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::snapshot::{Receiver, SnapshotHeader};
-use quorate_core::store::{SliceId, SliceInfo};
 use quorate_core::{Index, Instant, NodeId, Replica};
 
 use super::connections::Connections;
@@ -18,10 +12,7 @@ use super::context::Context;
 use super::heal::Obstruction;
 use super::nodes::Nodes;
 use super::policy::MemberPolicy;
-use super::purge::LogPurging;
 use super::quota_alarm::CheckedAlarm;
-use super::space::Space;
-use super::transfers::transfer_limits;
 use crate::check::Verdict;
 use crate::check::hashes::HashChecks;
 use crate::env::clock::Time;
@@ -47,21 +38,13 @@ fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
 #[derive(Debug)]
 pub(super) struct Host {
     pub(super) connections: Connections,
-    pub(super) receiver: Receiver,
-    /// The header of the snapshot that is being stored.
-    pub(super) stored_header: Option<SnapshotHeader>,
-    /// The header and the slices of the last verified snapshot.
-    pub(super) verified: Option<(SnapshotHeader, Vec<Arc<SliceInfo>>)>,
-    pub(super) space: Space,
     pub(super) quota_alarm: CheckedAlarm,
-    pub(super) log_purge: LogPurging,
 }
 
 /// The [`Host`] of each node, by node index. Indexing panics for a node that has never started.
 #[derive(Debug)]
 pub(super) struct Hosts {
     all: Vec<Option<Host>>,
-    pub(super) markers: Vec<Markers>,
     /// The members whose checkpoints a scenario keeps from completing.
     pub(super) obstructions: BTreeMap<usize, Obstruction>,
     hash_checks: HashChecks,
@@ -71,7 +54,6 @@ impl Hosts {
     pub(super) fn new(seed: Seed, ids: &[NodeId]) -> Self {
         Self {
             all: ids.iter().map(|_| None).collect(),
-            markers: vec![Markers::default(); ids.len()],
             obstructions: BTreeMap::new(),
             hash_checks: hash_checks(seed, ids),
         }
@@ -86,12 +68,7 @@ impl Hosts {
         let policy = MemberPolicy::of(ctx.seed, &nodes.versions, node_index);
         self.all[node_index] = Some(Host {
             connections: Connections::new(&ctx.bootstrap, nodes, node_index),
-            receiver: Receiver::new(&transfer_limits(ctx)),
-            stored_header: None,
-            verified: None,
-            space: Space::new(ctx.seed, &ctx.options.config, &ctx.limits, node_index),
             quota_alarm: CheckedAlarm::new(node_index, policy.map(MemberPolicy::quota_bytes)),
-            log_purge: LogPurging::default(),
         });
         self.hash_checks.members.remove(&nodes[node_index].id);
     }
@@ -120,13 +97,4 @@ impl ops::IndexMut<usize> for Hosts {
     fn index_mut(&mut self, node_index: usize) -> &mut Host {
         self.get_mut(node_index).expect("the node has started")
     }
-}
-
-/// The state that the marker files on a node's disk record.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Markers {
-    /// The history files (slices) that were evicted to free space.
-    pub(super) evicted: BTreeSet<SliceId>,
-    /// The last purge (erasure of old values) that has finished.
-    pub(super) purged: Option<Index>,
 }

@@ -14,9 +14,11 @@ use super::churn::pick;
 use super::context::Context;
 use super::nodes::Nodes;
 use super::operator::Topic;
+use super::storage::Storages;
 use super::streams;
 use crate::check::Checks;
 use crate::env::clock::nanos;
+use crate::env::file_system::Fullness;
 use crate::env::network::Network;
 use crate::env::process;
 use crate::faults::id::{AddedKind, FaultId};
@@ -52,6 +54,7 @@ pub(super) struct Injector<'a> {
     pub(super) ctx: &'a mut Context,
     pub(super) nodes: &'a mut Nodes,
     pub(super) network: &'a mut Network,
+    pub(super) storages: &'a Storages,
     pub(super) checks: &'a mut Checks,
 }
 
@@ -181,7 +184,7 @@ impl Injector<'_> {
         self.ctx
             .faults
             .record(injection.fault, Place::Node(node_index), injection.count);
-        self.nodes[node_index].disk.borrow_mut().set_full(true);
+        self.storages[node_index].files.set_fullness(Fullness::Full);
         let mut until = self.ctx.now + Duration::from_nanos(injection.draw.skewed(2 * timeout_max));
         // Sometimes keep it full long enough for a leader to find no successor and refuse writes.
         let stream = streams::LONG_FULL_DISK | node_index as u64;

@@ -9,24 +9,24 @@
 //! *arm* a fault is to decide on it now, although it takes effect later. The number passed with a
 //! fault to `injects`, `arms` or `scale` is its probability in percent at full intensity.
 //!
-//! If `storages.are_used()`, members run the production storage code on a simulated file system.
-//! Otherwise they run only the production WAL, and the other files are modelled. IDs such as D11
-//! name faults in `faults::catalog`; R11 and R13 are properties in `docs/simulation.md`.
+//! IDs such as D11 name faults in `faults::catalog`; R11 and R13 are properties in
+//! `docs/simulation.md`.
 
 use std::time::Duration;
 
-use quorate_core::replica::Input;
+use quorate_core::replica::{Input, PurgeStage};
 use quorate_core::{Policy, Replica};
 
 use super::policy::MemberPolicy;
-use super::space::slices_of;
+use super::storage::Recovery;
 use super::{Simulation, streams};
 use crate::check::{Verdict, Violation, ensure};
 use crate::env::clock::{CLOCK_CREATION, Clock, Time};
+use crate::env::file_system::Fullness;
 use crate::env::process;
-use crate::env::recovery::{Refusal, recover};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
+use crate::marks::CoverageMark;
 use crate::rng::Purpose;
 use crate::trace;
 use crate::trace::coverage::Mark;
@@ -36,10 +36,6 @@ use crate::world::node::{Process, Waiting};
 
 /// Set in the sequence number of a crash during log repair, to tell it from other crashes.
 const REPAIR_BIT: u64 = 1 << 32;
-/// Set in the sequence number of a sync error during recovery, to tell it from those of WAL jobs.
-const RECOVERY_BIT: u64 = 1 << 45;
-/// At full intensity, one recovery in this many gets a sync error.
-const RECOVERIES_PER_SYNC_ERROR: u64 = 8;
 
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,11 +53,6 @@ impl Simulation {
             return Ok(());
         }
         let incarnation = self.nodes[node_index].incarnation;
-        self.arm_sync_error(
-            node_index,
-            RECOVERY_BIT | incarnation,
-            RECOVERIES_PER_SYNC_ERROR,
-        );
         let node = &mut self.nodes[node_index];
         let mut draw = self.ctx.draw_at(Purpose::Replica, node_index, incarnation);
         let mut clock_draw = self
@@ -72,51 +63,33 @@ impl Simulation {
             .faults
             .site(Place::Node(node_index), CLOCK_CREATION + incarnation + 1);
         node.clock = Clock::new(self.ctx.now, site, &mut clock_draw);
-        let (bootstrap, id, limits) = (&self.ctx.bootstrap, node.id, self.ctx.limits);
-        if node.impaired {
+        let impaired = node.impaired;
+        if impaired {
             // To discard corrupt entries, recovery must create a WAL segment, which a full disk
             // would prevent. Assume that the operator has freed space.
-            node.disk.borrow_mut().set_full(false);
+            self.storages[node_index].files.set_fullness(Fullness::None);
         }
-        let (impaired, replica_seed) = (node.impaired, draw.next_u64());
-        let recovered = if !self.storages.are_used() {
-            let (disk, tables) = (&node.disk, &node.tables);
-            recover(bootstrap, id, disk, tables, limits, impaired, replica_seed)
-        } else {
-            self.storages.recover(
-                &mut self.ctx,
-                &mut self.nodes,
-                &mut self.hosts,
-                &mut self.checks,
-                node_index,
-                &mut draw,
-                replica_seed,
-            )?
-        };
-        if self.sync_failed(node_index, RECOVERY_BIT | incarnation, recovered.is_err())? {
-            let disk = &self.nodes[node_index].disk;
-            let job = disk.borrow_mut().take_job();
-            disk.borrow_mut().fail_sync(job, &mut draw);
-            self.exit_on_sync_error(node_index);
-            return Ok(());
-        }
-        let node = &mut self.nodes[node_index];
-        match recovered {
-            Ok((recovered, wal)) => {
-                let job = node.disk.borrow_mut().take_job();
-                node.begin_recovery(job, recovered, wal);
+        let (ctx, nodes, checks) = (&mut self.ctx, &mut self.nodes, &mut self.checks);
+        let replica_seed = draw.next_u64();
+        match self
+            .storages
+            .recover(ctx, nodes, checks, node_index, &mut draw, replica_seed)?
+        {
+            Recovery::Done(recovered) => self.nodes[node_index].begin_recovery(*recovered),
+            Recovery::SyncFailed => {
+                self.exit_on_sync_error(node_index);
+                return Ok(());
             }
-            Err(Refusal::Full) => {
+            Recovery::DiskFull => {
                 self.ctx.faults.count(Fault::FULL_DISK);
-                node.disk.borrow_mut().complete_now();
                 self.exit(node_index, streams::FULL_DISK_DOWNTIME);
                 return Ok(());
             }
-            Err(Refusal::Broken(reason)) if impaired && self.ctx.options.exceeds_fault_model() => {
+            Recovery::Refused(reason) if impaired && self.ctx.options.exceeds_fault_model() => {
                 self.refuse_to_start(node_index, &reason);
                 return Ok(());
             }
-            Err(Refusal::Broken(reason)) => {
+            Recovery::Refused(reason) => {
                 let description = format!("n{node_index} cannot start from its own disk: {reason}");
                 return Err(Violation::new("R11", &[node_index], description));
             }
@@ -163,8 +136,7 @@ impl Simulation {
         )?;
         let local = node.clock.read(self.ctx.now);
         let log_bytes = self.storages.recovered_log_bytes(node_index);
-        self.checks
-            .on_wal_recovered(node_index, log_bytes.unwrap_or(wal.disk_bytes()));
+        self.checks.on_wal_recovered(node_index, log_bytes);
         self.disk_copies
             .on_start(&self.ctx, &mut self.network, &mut self.checks, node_index);
         let options = self
@@ -174,32 +146,23 @@ impl Simulation {
         let mut replica =
             Replica::with_cluster(self.ctx.options.config.clone(), recovered, options, local);
         replica.handle_input(local, Input::SetPolicy(self.policy(node_index)));
-        self.hosts
-            .restore_purge_marker(&mut self.checks, node_index, &mut replica, local);
+        if let Some(index) = self.storages[node_index].layout().purged() {
+            replica.handle_input(local, Input::Purged { index });
+        }
+        let is_purging = replica.purge_stage() != PurgeStage::Done;
+        self.checks.cover_if(is_purging, CoverageMark::PurgeResumed);
         self.coverage.on_start(node_index, &replica);
         self.nodes[node_index].start(Process::new(replica, wal));
         self.roster.machines[node_index].has_led = false;
         self.hosts.start(&self.ctx, &self.nodes, node_index);
-        let slices = slices_of(self.nodes.replica(node_index).store());
-        self.space_keeper().reset_space_policy(node_index, slices)?;
         self.transport().connect(node_index)?;
         self.ctx.log(&[node_index], || {
             format!("n{node_index} starts: {hard_state:?}, log after {start}, applied {applied}")
         });
         self.maybe_crash_in_repair(node_index, incarnation);
-        if self.storages.are_used() {
-            self.storages.start(&self.ctx, &self.nodes, node_index);
-            self.wake_checkpointer(node_index, Duration::ZERO);
-            self.deliver_reports(node_index)?;
-        } else if !self.nodes[node_index].disk.borrow_mut().hold_reserve() {
-            // The reserve is disk space set aside for use when the disk fills up. The previous
-            // process released it, and it cannot be taken back, so the disk is still full (D12).
-            let process = self.nodes[node_index].running_mut();
-            process.disk_full = true;
-            self.hosts[node_index].space.full_disk.on_no_space();
-            self.schedule_wal_retry(node_index);
-            self.feed_input(node_index, Input::DiskFull(true));
-        }
+        self.storages.start(&self.ctx, &self.nodes, node_index);
+        self.wake_checkpointer(node_index, Duration::ZERO);
+        self.deliver_reports(node_index)?;
         self.request_poll(node_index)
     }
 
@@ -260,25 +223,22 @@ impl Simulation {
             self.checks.witness.acknowledged(),
         );
         let counters = self.ctx.faults.counters.clone();
-        if self.storages.are_used() {
-            self.storages.end_process(
-                &self.ctx,
-                &mut self.nodes,
-                node_index,
-                loses_power,
-                &mut draw,
-            );
-        }
-        let node = &mut self.nodes[node_index];
-        let site = self.ctx.faults.site(Place::Node(node_index), incarnation);
-        let Waiting { callers, watchers } = node.crash(loses_power, site, &mut draw);
+        let is_storing = self.storages.snapshot_in_build(node_index).is_some();
+        let (ctx, nodes) = (&mut self.ctx, &mut self.nodes);
+        let is_installing =
+            self.storages
+                .end_process(ctx, nodes, node_index, loses_power, &mut draw);
+        let marks = &mut self.coverage.marks;
+        marks.add_if(is_storing, Mark::CrashWhileStoring);
+        marks.add_if(is_installing, Mark::CrashInInstall);
+        let Waiting { callers, watchers } = self.nodes[node_index].stop();
         self.coverage.after_crash(
             node_index,
             had_unsynced_acks,
             &counters,
             &self.ctx.faults.counters,
         );
-        if loses_power && !self.storages.are_used() {
+        if loses_power {
             self.maybe_corrupt_disk(node_index, incarnation);
         }
         self.disk_copies
@@ -320,9 +280,7 @@ impl Simulation {
             format!("n{node_index} refuses to start: {reason}")
         });
         self.coverage.marks.add(Mark::DamageRefused);
-        let node = &mut self.nodes[node_index];
-        node.dead = true;
-        node.disk.borrow_mut().complete_now();
+        self.nodes[node_index].dead = true;
         self.end_process(node_index, Termination::ProcessExit, None);
     }
 
@@ -352,15 +310,13 @@ impl Simulation {
                     .faults
                     .should_inject(fault, place, incarnation, chance)
             {
-                let node = &mut self.nodes[node_index];
                 let overwrite_percent = self.ctx.options.overwrite_percent();
-                if node
-                    .disk
-                    .borrow_mut()
-                    .corrupt(fault, overwrite_percent, &mut draw)
+                if self.storages[node_index]
+                    .files
+                    .corrupt_log(fault, overwrite_percent, &mut draw)
                 {
                     self.ctx.faults.record_and_count(fault, place, incarnation);
-                    node.impaired = true;
+                    self.nodes[node_index].impaired = true;
                 }
             }
         }
@@ -395,15 +351,12 @@ impl Simulation {
 
     /// Ends all faults at `node_index`.
     pub(super) fn end_faults(&mut self, node_index: usize) {
-        self.nodes[node_index].disk.borrow_mut().set_full(false);
+        self.storages[node_index].files.set_fullness(Fullness::None);
         self.storages.end_faults(node_index);
         self.nodes[node_index].paused_until = Time(0);
         self.nodes[node_index].clock.wake(self.ctx.now);
         self.nodes.resume(&mut self.ctx, node_index);
         self.nodes[node_index].restore_disk_speed();
-        if let Some(host) = self.hosts.get_mut(node_index) {
-            host.space.full_disk.set_checkpoint_waiting(false);
-        }
         let process = self.nodes[node_index].process();
         if process.is_some_and(|process| process.stopping) {
             self.restart(node_index);
@@ -435,22 +388,15 @@ impl Simulation {
             .checkpoint
             .as_ref()
             .map(|_| Event::checkpoint_done(node_index, incarnation));
-        let switching = process
-            .switching
-            .as_ref()
-            .map(|_| Event::tables_switched(node_index, incarnation));
-        let storing = process
-            .storing
-            .iter()
-            .map(|storing| storing.number)
-            .chain(self.storages.snapshot_in_build(node_index))
-            .map(|number| Event::snapshot_stored(node_index, incarnation, number));
+        let storing = self.storages.snapshot_in_build(node_index);
+        let storing =
+            storing.map(|(number, _)| Event::snapshot_stored(node_index, incarnation, number));
         let reading = process
             .reading
             .iter()
             .map(|&slice| Event::slice_read(node_index, incarnation, slice));
-        let completions = log.into_iter().chain(checkpoint).chain(switching);
-        for event in completions.chain(storing).chain(reading) {
+        let completions = log.into_iter().chain(checkpoint).chain(storing);
+        for event in completions.chain(reading) {
             self.ctx.schedule_now(event);
         }
     }

@@ -31,14 +31,11 @@ mod nodes;
 mod operator;
 mod policy;
 mod power_cuts;
-mod purge;
 pub mod queue;
 mod quota_alarm;
 mod requests;
 mod roster;
 mod session;
-mod snapshots;
-mod space;
 mod storage;
 mod streams;
 mod timeline;
@@ -208,7 +205,7 @@ impl Simulation {
             let mut draw = seed.draw(Purpose::DiskLatency, node_index as u64, 0);
             Node {
                 dead: node_index >= members,
-                ..Node::formatted(id, clock, LatencyModel::new(slowdown, &mut draw), limits)
+                ..Node::new(id, clock, LatencyModel::new(slowdown, &mut draw))
             }
         });
         let nodes = Nodes::new(nodes.collect(), Versions::new(&options, node_count));

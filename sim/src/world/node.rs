@@ -1,28 +1,27 @@
 //! A node's persistent state and its running process.
 //!
-//! The process runs the production `Replica` and WAL, and stands in for the runtime's threads.
+//! The process runs the production `Replica`. Its files and their workers are in `storage`.
 //!
 //! The public fields keep their released names. Other modules use the methods instead of the less
-//! obvious ones, such as `life` (the process state) and `fuse` (an armed crash).
+//! obvious ones, such as `life` (the process state) and `fuse` (an armed crash). The hidden
+//! fields remain for released programs, and the simulator leaves them empty.
 //!
 //! The *tables* hold the last checkpoint of the store. A *slice* is an immutable file that holds a
 //! part of the event history. A member that has lost log entries is under *repair*: it neither
 //! votes nor counts toward a quorum until the leader has sent them again.
 //!
-//! A disk *job* is a batch of operations that completes after one simulated latency. The *reserve*
-//! is disk space that is set aside, and released when the disk fills up. An *effect* is one output
-//! of the replica. IDs such as P2 name the faults in `faults::catalog`.
+//! A disk *job* is a batch of operations that completes after one simulated latency. An *effect* is
+//! one output of the replica. IDs such as P2 name the faults in `faults::catalog`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use quorate_core::space::FullDisk;
 use quorate_core::store::{Changes, SliceId};
-use quorate_core::wal::{Wal, WalError, WalLimits};
+use quorate_core::wal::{Wal, WalLimits};
 use quorate_core::{
-    BootstrapRecord, DiskId, Index, MemberIdentity, NodeId, RecoveredState, Replica, RequestId,
-    WatchId, Write,
+    BootstrapRecord, DiskId, Index, LogId, MemberIdentity, NodeId, RecoveredState, Replica,
+    RequestId, WatchId, Write,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -33,21 +32,18 @@ use crate::env::clock::{Clock, Time};
 use crate::env::disk::{Disk, Job, LatencyModel, SimFiles};
 use crate::env::snapshot::{Incoming, SnapshotData};
 use crate::env::tables::Tables;
-use crate::faults::schedule::FaultSite;
 use crate::options::Options;
-use crate::rng::Draw;
 use crate::trace::event::Event;
 use crate::workload::client::Attempt;
-use crate::world::purge::LogPurging;
 
 /// A member of the cluster.
 #[derive(Debug)]
 pub struct Node {
     /// Its member ID.
     pub id: NodeId,
-    /// Its disk, which survives crashes.
+    #[doc(hidden)]
     pub disk: Rc<RefCell<Disk>>,
-    /// Its checkpoint tables, which survive crashes.
+    /// What its last checkpoint holds, without the rows.
     pub tables: Tables,
     /// Its clocks.
     pub clock: Clock,
@@ -76,11 +72,11 @@ pub enum ProcessState {
     Down,
     /// Recovery has read the disk, and its repairs are being written.
     Starting {
-        /// The disk operations of the repairs.
+        #[doc(hidden)]
         job: Job,
         /// The recovered state.
         opening: Box<RecoveredState>,
-        /// The log.
+        #[doc(hidden)]
         wal: Box<Wal<SimFiles>>,
     },
     /// It runs.
@@ -92,9 +88,9 @@ pub enum ProcessState {
 pub struct Process {
     /// The production replica.
     pub replica: Replica,
-    /// The log, on a thread of its own.
+    #[doc(hidden)]
     pub wal: Wal<SimFiles>,
-    /// The tasks queued for that thread.
+    /// The tasks queued for the WAL thread.
     pub backlog: VecDeque<LogTask>,
     /// The WAL job in progress.
     pub writing: Option<WalJob>,
@@ -104,17 +100,17 @@ pub struct Process {
     pub retry: Retry,
     /// The checkpoint in progress.
     pub checkpoint: Option<Checkpointing>,
-    /// The slices of failed checkpoints, which stay on disk until a checkpoint succeeds.
+    #[doc(hidden)]
     pub abandoned: BTreeSet<SliceId>,
     /// Slices of history that are being read back.
     pub reading: BTreeSet<SliceId>,
-    /// The snapshot being received, or whose transfer was interrupted.
+    #[doc(hidden)]
     pub incoming: Option<Incoming>,
-    /// Received snapshots being written to disk.
+    #[doc(hidden)]
     pub storing: Vec<SnapshotWrite>,
-    /// Verified snapshots that the replica may install.
+    #[doc(hidden)]
     pub received: Vec<Rc<SnapshotData>>,
-    /// A snapshot that is replacing the tables, and the WAL write that follows.
+    #[doc(hidden)]
     pub switching: Option<(Rc<SnapshotData>, Write)>,
     /// When its timer is due, and the timer's number. Timer events with an older number are
     /// ignored.
@@ -211,66 +207,48 @@ pub enum LogTask {
 pub struct WalJob {
     /// Its number.
     pub number: u64,
-    /// Its disk operations.
+    #[doc(hidden)]
     pub job: Job,
     /// The writes that it makes durable.
     pub writes: Vec<Write>,
-    /// The number of trim requests, and whether there was space to trim.
+    /// The number of trim requests, and `true`.
     pub trims: (usize, bool),
-    /// Whether the disk is full, which is reported until the reserve is restored.
+    #[doc(hidden)]
     pub full: bool,
     /// Whether it overwrites log entries.
     pub replaces: bool,
-    /// Whether its sync will fail (D11).
+    #[doc(hidden)]
     pub fails: bool,
 }
 
-/// A received snapshot that is being written to disk.
+#[doc(hidden)]
 #[derive(Debug)]
 pub struct SnapshotWrite {
-    /// The number of its transfer.
     pub number: u64,
-    /// The disk operations that write its history slices.
     pub job: Job,
-    /// The data received.
     pub parcel: Rc<SnapshotData>,
-    /// The data sent.
     pub sent: Rc<SnapshotData>,
-    /// Whether it was corrupted in transit (D14).
     pub is_damaged: bool,
-    /// The disk was full before all of it was written.
     pub full: bool,
-}
-
-impl SnapshotWrite {
-    /// The data received.
-    pub(super) const fn received(&self) -> &Rc<SnapshotData> {
-        &self.parcel
-    }
 }
 
 /// The job of the checkpoint thread.
 #[derive(Debug)]
 pub struct Checkpointing {
-    /// The disk operations that write its history slices.
+    #[doc(hidden)]
     pub job: Job,
     /// The changes to the tables.
     pub changes: Changes,
-    /// Whether it fails for lack of space.
+    #[doc(hidden)]
     pub fails: bool,
 }
 
 impl Node {
-    /// A member with a formatted, empty disk.
-    #[must_use]
-    pub fn formatted(id: NodeId, clock: Clock, pace: LatencyModel, limits: WalLimits) -> Self {
-        let disk = Rc::new(RefCell::new(Disk::default()));
-        let created = Wal::create(SimFiles::new(disk.clone()), limits, 0);
-        created.expect("an empty disk takes a new log");
-        disk.borrow_mut().complete_now();
+    /// A member that has not started yet.
+    pub(crate) fn new(id: NodeId, clock: Clock, pace: LatencyModel) -> Self {
         Self {
             id,
-            disk,
+            disk: Rc::default(),
             tables: Tables::default(),
             clock,
             pace,
@@ -296,31 +274,24 @@ impl Node {
         matches!(self.state(), ProcessState::Starting { .. })
     }
 
-    /// Notes that recovery has read the disk, and is now writing its repairs with `job`.
-    pub(super) fn begin_recovery(
-        &mut self,
-        job: Job,
-        recovered: RecoveredState,
-        wal: Wal<SimFiles>,
-    ) {
+    /// Notes that recovery has read the disk, and is now writing its repairs.
+    pub(super) fn begin_recovery(&mut self, recovered: RecoveredState) {
+        let limits = WalLimits {
+            segment_bytes: WalLimits::SEGMENT_BYTES_MIN,
+            ..WalLimits::default()
+        };
+        let unused = Wal::create(SimFiles::new(Rc::default()), limits, 0);
         self.life = ProcessState::Starting {
-            job,
+            job: Vec::new(),
             opening: Box::new(recovered),
-            wal: Box::new(wal),
+            wal: Box::new(unused.expect("an empty disk takes a new log")),
         };
     }
 
     /// Completes the recovery in progress, if any, and returns its result.
     pub(super) fn finish_recovery(&mut self) -> Option<(RecoveredState, Wal<SimFiles>)> {
         match std::mem::replace(&mut self.life, ProcessState::Down) {
-            ProcessState::Starting {
-                job,
-                opening: recovered,
-                wal,
-            } => {
-                self.disk.borrow_mut().complete(job);
-                Some((*recovered, *wal))
-            }
+            ProcessState::Starting { opening, wal, .. } => Some((*opening, *wal)),
             other @ (ProcessState::Down | ProcessState::Up(_)) => {
                 self.life = other;
                 None
@@ -383,87 +354,17 @@ impl Node {
         self.impaired && !self.process().is_some_and(is_intact)
     }
 
-    /// Crashes the process, which may lose unsynced data. Returns its open requests and watches.
-    pub fn crash(&mut self, loses_power: bool, site: FaultSite<'_>, draw: &mut Draw) -> Waiting {
+    /// Ends the process, and returns its open requests and watches.
+    pub(crate) fn stop(&mut self) -> Waiting {
         self.impaired = self.is_impaired();
-        let mut jobs = Vec::new();
-        let mut waiting = Waiting::default();
-        match std::mem::replace(&mut self.life, ProcessState::Down) {
-            ProcessState::Down => {}
-            ProcessState::Starting { job, .. } => jobs.push(job),
-            ProcessState::Up(process) => {
-                jobs.extend(process.writing.map(|writing| writing.job));
-                if let Some(checkpoint) = process.checkpoint {
-                    let written = draw.percent(50) && !checkpoint.fails;
-                    if written {
-                        // The checkpoint completed without being acknowledged.
-                        self.disk.borrow_mut().complete(checkpoint.job);
-                        self.tables.put(&checkpoint.changes);
-                    } else {
-                        jobs.push(checkpoint.job);
-                    }
-                }
-                jobs.extend(process.storing.into_iter().map(|storing| storing.job));
-                if let Some((snapshot, _)) = process.switching
-                    && draw.percent(50)
-                {
-                    self.tables = snapshot.tables.clone();
-                }
-                waiting.callers.extend(process.requests.into_values());
-                waiting.watchers.extend(process.watches);
-            }
-        }
         self.incarnation += 1;
-        // Assume that the operator frees space before the restart.
-        self.disk.borrow_mut().set_full(false);
-        self.disk.borrow_mut().crash(jobs, loses_power, site, draw);
-        waiting
-    }
-
-    /// Copies of the disk and the tables as a power cut now would leave them.
-    #[must_use]
-    pub fn after_power_cut(
-        &self,
-        site: FaultSite<'_>,
-        draw: &mut Draw,
-    ) -> (Rc<RefCell<Disk>>, Tables) {
-        let mut jobs = Vec::new();
-        let mut tables = self.tables.clone();
-        match self.state() {
-            ProcessState::Down => {}
-            ProcessState::Starting { job, .. } => jobs.push(job.clone()),
-            ProcessState::Up(process) => {
-                jobs.extend(process.writing.as_ref().map(|writing| writing.job.clone()));
-                jobs.extend(process.checkpoint.as_ref().map(|c| c.job.clone()));
-                jobs.extend(process.storing.iter().map(|storing| storing.job.clone()));
-                if let Some((snapshot, _)) = &process.switching
-                    && draw.percent(50)
-                {
-                    tables = snapshot.tables.clone();
-                }
-            }
+        match std::mem::replace(&mut self.life, ProcessState::Down) {
+            ProcessState::Down | ProcessState::Starting { .. } => Waiting::default(),
+            ProcessState::Up(process) => Waiting {
+                callers: process.requests.into_values().collect(),
+                watchers: process.watches.into_iter().collect(),
+            },
         }
-        let disk = self.disk.borrow().after_power_cut(jobs, site, draw);
-        (Rc::new(RefCell::new(disk)), tables)
-    }
-
-    /// The history slices that must stay on disk: those that the tables list now, or may list soon.
-    #[must_use]
-    pub fn kept_slices(&self) -> BTreeSet<SliceId> {
-        let mut kept = self.tables.slices.clone();
-        if let Some(process) = self.process() {
-            let storing = process.storing.iter().map(|storing| storing.received());
-            let switching = process.switching.iter().map(|(snapshot, _)| snapshot);
-            for snapshot in storing.chain(&process.received).chain(switching) {
-                kept.extend(&snapshot.tables.slices);
-            }
-            kept.extend(process.incoming.iter().flat_map(Incoming::slices));
-            kept.extend(&process.abandoned);
-            if let Some(checkpoint) = &process.checkpoint {
-                kept.extend(checkpoint.changes.slices.iter().map(|info| info.id));
-            }
-        }
-        kept
     }
 }
 
@@ -608,90 +509,13 @@ impl Process {
         self.turn_pending || !self.reading.is_empty()
     }
 
-    /// Runs all queued WAL tasks as one job, as the runtime's WAL thread does. Returns whether
-    /// there was a task.
-    pub(crate) fn begin_log_job(
-        &mut self,
-        full_disk: &mut FullDisk,
-        purge: &mut LogPurging,
-        disk: &RefCell<Disk>,
-        number: u64,
-    ) -> Result<bool, WalError> {
-        if self.backlog.is_empty() && self.retry != Retry::Now && purge.request.is_none() {
-            return Ok(false);
-        }
-        if self.retry == Retry::Now {
-            self.retry = Retry::Never;
-        }
-        // Notes that the disk is full. Returns whether that released the reserve, in which case a
-        // failed operation is worth another try.
-        let mut on_no_space = || {
-            let releases = full_disk.on_no_space();
-            if releases {
-                disk.borrow_mut().release_reserve();
-            }
-            releases
-        };
-        let (mut writes, mut trims) = (Vec::new(), Vec::new());
-        for task in std::mem::take(&mut self.backlog) {
-            match task {
-                LogTask::Append(write) => writes.push(write),
-                LogTask::Trim(index) => trims.push(index),
-                LogTask::NoRoom => _ = on_no_space(),
-            }
-        }
-        // Trim first, since that may free the space that the writes need.
-        let mut has_space = true;
-        if let Some(&below) = trims.iter().max() {
-            // On a full disk the segments stay until the next checkpoint trims again.
-            has_space = or_full(self.wal.trim(below))?;
-        }
-        let replaces = self.replaces(&writes);
-        let is_appended = or_full(self.wal.append_all(&writes))?;
-        if !is_appended && on_no_space() {
-            or_full(self.wal.append_all(&writes))?;
-        }
-        if let Some((index, below)) = purge.request.take() {
-            purge.result = Some((index, self.wal.purge(index, below)?));
-        }
-        let persisted = self.wal.persisted();
-        let unwritten = writes.split_off(writes.partition_point(|write| write.seq <= persisted));
-        // Once everything is written, prepare the next WAL segment, which also needs space.
-        let lacks_segment = unwritten.is_empty() && !or_full(self.wal.prepare())?;
-        if lacks_segment {
-            on_no_space();
-        }
-        // A job reports only its final state. If the disk filled up and recovered within one job,
-        // the replica would never learn of it. So a full disk may recover only after the replica
-        // was told (`self.disk_full`).
-        if self.disk_full || !full_disk.is_full() {
-            let allocate = || Ok::<_, WalError>(!lacks_segment && disk.borrow_mut().hold_reserve());
-            full_disk.try_recover(!unwritten.is_empty(), allocate)?;
-        }
-        let full = full_disk.is_full();
-        self.backlog
-            .extend(unwritten.into_iter().map(LogTask::Append));
-        let job = disk.borrow_mut().take_job();
-        self.writing = Some(WalJob {
-            number,
-            job,
-            writes,
-            trims: (trims.len(), has_space),
-            full,
-            replaces,
-            fails: false,
-        });
-        Ok(true)
-    }
-
-    /// Whether any of `writes` overwrites entries that are on disk.
-    fn replaces(&self, writes: &[Write]) -> bool {
-        let last = self.wal.last().index;
-        writes
+    /// The last entry of the snapshot that the WAL job in progress installs.
+    pub(super) fn installing(&self) -> Option<LogId> {
+        self.writing
+            .as_ref()?
+            .writes
             .iter()
-            .filter_map(|write| write.entries.first())
-            .map(|entry| entry.id.index)
-            .any(|index| index <= last)
+            .find_map(|it| it.install)
     }
 
     /// Whether a graceful shutdown (P10) has finished all its work.
@@ -708,18 +532,6 @@ impl Process {
     /// Checks that its watches have caught up, unless it still reads history for them.
     pub(super) fn check_idle_watches(&self, checks: &mut Checks, node_index: usize) -> Verdict {
         checks.check_idle_watches(node_index, &self.replica, self.reads_history())
-    }
-}
-
-/// Maps a full disk to `false` and success to `true`.
-///
-/// # Errors
-/// Fails with any other WAL error.
-fn or_full(outcome: Result<(), WalError>) -> Result<bool, WalError> {
-    match outcome {
-        Ok(()) => Ok(true),
-        Err(WalError::Full) => Ok(false),
-        Err(error) => Err(error),
     }
 }
 

@@ -11,7 +11,6 @@ pub(super) const CRASH_IN_WAL_WRITE: u64 = 1 << 34;
 pub(super) const CRASH_AFTER_SWITCH: u64 = 1 << 35;
 pub(super) const LONG_FULL_DISK: u64 = 1 << 36;
 pub(super) const CRASH_AFTER_OVERWRITE: u64 = 1 << 37;
-pub(super) const CRASH_IN_SWITCH: u64 = 1 << 38;
 pub(super) const SYNC_ERROR_DOWNTIME: u64 = 1 << 39;
 pub(super) const FULL_DISK_DOWNTIME: u64 = 1 << 40;
 pub(super) const CRASH_IN_SNAPSHOT_WRITE: u64 = 1 << 41;
@@ -20,7 +19,6 @@ pub(super) const KILL_DOWNTIME: u64 = 1 << 43;
 
 // With `Purpose::DiskLatency`.
 pub(super) const SYNC_ERROR: u64 = 1 << 32;
-pub(super) const DROPPED_DATA: u64 = 1 << 33;
 
 // With `Purpose::Request`.
 pub(super) const EARLY_TIMEOUT: u64 = 1 << 32;

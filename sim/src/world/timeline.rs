@@ -31,8 +31,10 @@ use super::context::Context;
 use super::heal::Heal;
 use super::nodes::Nodes;
 use super::requests::Failure;
+use super::storage::Storages;
 use super::transfers::Transfers;
 use crate::env::clock::Time;
+use crate::env::file_system::Fullness;
 use crate::env::network::{Cut, Network, Packet, kind_of};
 use crate::faults::kind::{Counters, Fault, Shown, kinds};
 use crate::trace::event::Event;
@@ -54,6 +56,7 @@ pub(super) struct Recorder<'a> {
     pub(super) nodes: &'a Nodes,
     pub(super) network: &'a Network,
     pub(super) clients: &'a Clients,
+    pub(super) storages: &'a Storages,
     pub(super) transfers: &'a Transfers,
     pub(super) heal: &'a Option<Heal>,
 }
@@ -75,7 +78,8 @@ impl Recorder<'_> {
             let cause = || crash_causes(&before, &self.ctx.faults.counters);
             recording.record_role(node_index, role_of(node, node_index_of), cause);
             record_log_indexes(recording, node_index, node);
-            record_disk_jobs(recording, node_index, node);
+            let storing = self.storages.snapshot_in_build(node_index);
+            record_disk_jobs(recording, node_index, node, storing.map(|(_, last)| last));
         }
         if self.heal.is_some() && !recording.is_healing {
             recording.is_healing = true;
@@ -133,7 +137,7 @@ impl Recorder<'_> {
                 };
                 add(fault, NO_START, node.paused_until, text);
             }
-            if node.disk.borrow().is_full() {
+            if self.storages[node_index].files.fullness() != Fullness::None {
                 add(Fault::FULL_DISK, NO_START, UNKNOWN_END, "the disk is full");
             }
             if node.is_impaired() {
@@ -525,7 +529,12 @@ fn record_log_indexes(recording: &mut Recording, node_index: usize, node: &Node)
 
 /// Records the start or end of a node's checkpoint, of storing a received snapshot, and of
 /// installing one. Each job is identified by the last entry that its state includes.
-fn record_disk_jobs(recording: &mut Recording, node_index: usize, node: &Node) {
+fn record_disk_jobs(
+    recording: &mut Recording,
+    node_index: usize,
+    node: &Node,
+    storing: Option<LogId>,
+) {
     let Some(process) = node.process() else {
         return;
     };
@@ -534,16 +543,8 @@ fn record_disk_jobs(recording: &mut Recording, node_index: usize, node: &Node) {
     let in_tables = |index| node.tables.applied.index.0 == index;
     let checkpoint = process.checkpoint.as_ref().map(|c| c.changes.applied);
     recording.track_job(node_index, Job::Checkpoint, checkpoint, in_tables);
-    let storing = process
-        .storing
-        .first()
-        .map(|write| write.received().tables.applied);
     recording.track_job(node_index, Job::Store, storing, |_| true);
-    let install = process
-        .switching
-        .as_ref()
-        .map(|(snapshot, _)| snapshot.tables.applied);
-    recording.track_job(node_index, Job::Install, install, in_tables);
+    recording.track_job(node_index, Job::Install, process.installing(), in_tables);
 }
 
 /// Describes which peers `cut` keeps `node_index` from sending to or receiving from.

@@ -3,14 +3,12 @@
 //! A transfer sends a header and then frames with slices and rows, over one or more streams. A
 //! *slice* is an immutable file that holds a part of the event history, and an *evicted* slice is
 //! one that a member has dropped to free space. *Rows* are the entries of the *tables*, which hold
-//! the store's last checkpoint. A `Framer` cuts a snapshot into frames.
+//! the store's last checkpoint.
 //!
-//! If `storages.are_used()`, members run the production storage code, which *pins* a checkpoint
-//! while it is sent. Otherwise the checkpoint is *modeled* in memory. A node's *incarnation*
-//! numbers its processes. IDs such as R15 name the properties in `docs/simulation.md`.
+//! The storage code *pins* a checkpoint while it is sent. A node's *incarnation* numbers its
+//! processes. IDs such as R15 name the properties in `docs/simulation.md`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,29 +17,23 @@ use quorate_core::codec::{
 };
 use quorate_core::replica::Input;
 use quorate_core::snapshot::{
-    Framer, Part, SendStep, Sender, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
-    TransferLimits,
+    SendStep, Sender, SnapshotFrame, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
-use quorate_core::store::{SliceId, Store};
-use quorate_core::wal::{Files, slice};
 use quorate_core::{LogId, NodeId};
 use quorate_storage::snapshot::{FrameReader, SnapshotSource};
 
 use super::context::Context;
 use super::coverage::CoverageTracker;
 use super::heal::Heal;
-use super::host::Hosts;
 use super::nodes::Nodes;
-use super::storage::{self, Storages};
-use crate::check::{Checks, Verdict, Violation};
+use super::storage::{self, Receiving, Storages};
+use crate::check::{Checks, Verdict};
 use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
-use crate::env::disk::SimFiles;
 use crate::env::network::{Network, SNAPSHOT};
-use crate::env::snapshot::{Incoming, Outgoing, SnapshotData};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
-use crate::rng::{Draw, Purpose};
+use crate::rng::Purpose;
 use crate::trace::event::Event;
 use crate::trace::timeline::ActiveTransfer;
 
@@ -65,9 +57,7 @@ pub(crate) struct Transfers {
     /// The number of snapshots installed.
     pub(crate) installed: u64,
     /// Snapshots kept for replay.
-    pub(super) replayable: Vec<Rc<SnapshotData>>,
-    /// The hash of each checkpoint that was sent as a snapshot.
-    state_hashes: BTreeMap<LogId, u128>,
+    pub(super) replayable: Vec<Receiving>,
 }
 
 /// A snapshot transfer in progress.
@@ -77,8 +67,10 @@ struct Transfer {
     /// The sender's incarnation. The transfer ends if that process does.
     incarnation: u64,
     to: usize,
-    /// Set once the sender has opened its checkpoint.
-    sending: Option<Sending>,
+    source: Arc<SnapshotSource>,
+    /// The reader of the current stream.
+    reader: Option<FrameReader>,
+    sender: Sender,
     stream: Stream,
     /// The receiver's incarnation when the current stream began.
     receiver: u64,
@@ -90,64 +82,20 @@ struct Transfer {
     steps: u64,
 }
 
-#[derive(Debug)]
-struct Sending {
-    source: Source,
-    sender: Sender,
-}
-
-/// A sender's checkpoint.
-#[derive(Debug)]
-enum Source {
-    Modeled(Rc<Outgoing>),
-    /// Pinned by the production storage code, with the reader of the current stream.
-    Pinned(Arc<SnapshotSource>, Option<FrameReader>),
-}
-
-impl Source {
-    fn header(&self) -> &SnapshotHeader {
-        match self {
-            Self::Modeled(snapshot) => &snapshot.header,
-            Self::Pinned(source, _) => source.header(),
-        }
-    }
-}
-
 /// The state of a transfer's current stream.
 #[derive(Debug)]
 enum Stream {
     /// The header is on its way.
     Header,
     /// This frame is on its way.
-    Sending(Framer, SnapshotFrame),
+    Sending(SnapshotFrame),
     /// The receiver has all frames, and is storing and verifying them.
     Complete,
 }
 
 impl Transfer {
-    /// The snapshot's last entry, once the sender has opened its checkpoint.
-    fn last(&self) -> Option<LogId> {
-        Some(self.sending.as_ref()?.source.header().last)
-    }
-
     const fn is_complete(&self) -> bool {
         matches!(self.stream, Stream::Complete)
-    }
-
-    fn sender(&mut self) -> &mut Sender {
-        &mut self
-            .sending
-            .as_mut()
-            .expect("the transfer has begun")
-            .sender
-    }
-
-    fn source(&mut self) -> &mut Source {
-        &mut self
-            .sending
-            .as_mut()
-            .expect("the transfer has begun")
-            .source
     }
 }
 
@@ -159,34 +107,14 @@ impl Transfers {
             from: transfer.from,
             to: transfer.to,
             arrived: transfer.is_complete(),
-            text: transfer.last().map_or_else(
-                || "snapshot".to_owned(),
-                |last| format!("snapshot of {last}"),
-            ),
+            text: format!("snapshot of {}", transfer.source.header().last),
         };
         self.active.iter().map(describe).collect()
     }
 
-    const fn next_number(&mut self) -> u64 {
+    pub(super) const fn next_number(&mut self) -> u64 {
         self.started += 1;
         self.started
-    }
-
-    fn add(&mut self, now: Time, nodes: &Nodes, from: usize, to: NodeId) -> u64 {
-        let transfer = Transfer {
-            from,
-            incarnation: nodes[from].incarnation,
-            to: nodes.index_of(to).expect("members send to members"),
-            sending: None,
-            stream: Stream::Header,
-            receiver: 0,
-            due: now,
-            stalled_since: None,
-            steps: 0,
-        };
-        let number = self.next_number();
-        self.active.insert(number, transfer);
-        number
     }
 
     fn numbers_where(&self, is_wanted: impl Fn(&Transfer) -> bool) -> Vec<u64> {
@@ -204,25 +132,7 @@ impl Transfers {
     pub(super) fn is_sending(&self, node_index: usize) -> bool {
         self.active
             .values()
-            .any(|it| it.from == node_index && it.sending.is_some() && !it.is_complete())
-    }
-
-    /// `data` with its header, which omits the slices that `node_index` has `evicted`.
-    fn outgoing(
-        &mut self,
-        node_index: usize,
-        data: Rc<SnapshotData>,
-        evicted: &BTreeSet<SliceId>,
-    ) -> Result<Outgoing, Violation> {
-        let last = data.tables.applied;
-        let hash = match self.state_hashes.get(&last) {
-            Some(&hash) => hash,
-            None => Store::load(data.tables.rows.iter())
-                .map_err(|error| Violation::new("E2", &[node_index], error.to_string()))?
-                .hash(),
-        };
-        self.state_hashes.insert(last, hash);
-        Ok(Outgoing::new(data, hash, evicted))
+            .any(|it| it.from == node_index && !it.is_complete())
     }
 }
 
@@ -232,7 +142,6 @@ pub(super) struct SnapshotIo<'a> {
     pub(super) transfers: &'a mut Transfers,
     pub(super) nodes: &'a mut Nodes,
     pub(super) network: &'a mut Network,
-    pub(super) hosts: &'a mut Hosts,
     pub(super) storages: &'a mut Storages,
     pub(super) checks: &'a mut Checks,
     pub(super) coverage: &'a mut CoverageTracker,
@@ -247,14 +156,6 @@ impl SnapshotIo<'_> {
         self.ctx.queue.push(at, Event::snapshot_frame(number));
     }
 
-    /// Starts a snapshot transfer that a leader has requested.
-    pub(super) fn send_snapshot(&mut self, from: usize, to: NodeId) -> Verdict {
-        let number = self.transfers.add(self.ctx.now, self.nodes, from, to);
-        let at = self.ctx.now + self.nodes.read_latency(self.ctx, from);
-        self.schedule_transfer(number, at);
-        Ok(())
-    }
-
     /// Starts the transfer of a checkpoint that the storage code has pinned, or failed to.
     pub(super) fn send_pinned_snapshot(
         &mut self,
@@ -262,38 +163,25 @@ impl SnapshotIo<'_> {
         to: NodeId,
         source: Result<Arc<SnapshotSource>, String>,
     ) {
-        let number = self.transfers.add(self.ctx.now, self.nodes, from, to);
+        let (number, incarnation) = (self.transfers.next_number(), self.nodes[from].incarnation);
+        let to_index = self.nodes.index_of(to).expect("members send to members");
         let mut draw = self.ctx.draw(Purpose::Snapshot, number, OPEN_DRAW);
-        let is_running = self.nodes[self.transfers.active[&number].to]
-            .process()
-            .is_some();
-        let Some(source) = source.ok().filter(|_| is_running) else {
+        // The sender may fail to read its own tables (D10): 25% of the time at full intensity.
+        let site = (Place::Snapshot(number), 1);
+        let fails = self.ctx.injects(Fault::READ_ERROR, 25, site, &mut draw);
+        let Some(source) = source
+            .ok()
+            .filter(|_| !fails && self.nodes.is_running(to_index))
+        else {
             let pause = draw.duration_below(self.ctx.timeout_max() / 2);
-            return self.finish_transfer(number, false, pause);
+            let result = Event::snapshot_result(from, incarnation, to_index, LogId::ZERO, false);
+            return self.report_result(result, false, pause);
         };
-        let history: u64 = source
-            .header()
-            .slices
-            .iter()
-            .filter_map(|it| it.bytes)
-            .sum();
-        let bytes = history + self.nodes.replica(from).store().row_bytes();
-        let bytes = usize::try_from(bytes).expect("snapshots are small");
-        let input = self.open_transfer(number, Source::Pinned(source, None), bytes, &mut draw);
-        self.nodes.feed(self.ctx, self.checks, from, input);
-    }
-
-    /// Sends the header of a snapshot of about `bytes`, and returns the input for its sender.
-    fn open_transfer(
-        &mut self,
-        number: u64,
-        source: Source,
-        bytes: usize,
-        draw: &mut Draw,
-    ) -> Input {
-        let to = self.transfers.active[&number].to;
+        let slices = source.header().slices.iter().filter_map(|it| it.bytes);
+        let bytes = slices.sum::<u64>() + self.nodes.replica(from).store().row_bytes();
         let mut limits = transfer_limits(self.ctx);
-        limits.frame_bytes = limits.frame_bytes.max(bytes / FRAMES);
+        let frame_bytes = usize::try_from(bytes).expect("snapshots are small") / FRAMES;
+        limits.frame_bytes = limits.frame_bytes.max(frame_bytes);
         // From 25 to 25,600 frames per second, unless the rejoin scenario of the heal phase
         // prescribes how long the whole transfer takes.
         limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
@@ -302,22 +190,34 @@ impl SnapshotIo<'_> {
             .as_mut()
             .and_then(|it| it.take_snapshot_duration())
         {
-            limits.bytes_per_second = bytes as u64 * 1_000_000_000 / nanos(duration) + 1;
+            limits.bytes_per_second = bytes * 1_000_000_000 / nanos(duration) + 1;
         }
-        let (to, last) = (self.nodes[to].id, source.header().last);
-        let sender = Sender::new(limits);
-        self.transfers.get_mut(number).sending = Some(Sending { source, sender });
+        let last = source.header().last;
+        let transfer = Transfer {
+            from,
+            incarnation,
+            to: to_index,
+            source,
+            reader: None,
+            sender: Sender::new(limits),
+            stream: Stream::Header,
+            receiver: 0,
+            due: self.ctx.now,
+            stalled_since: None,
+            steps: 0,
+        };
+        self.transfers.active.insert(number, transfer);
         self.transmit_frame(number, Duration::ZERO);
-        Input::SnapshotStarted { to, last }
+        let input = Input::SnapshotStarted { to, last };
+        self.nodes.feed(self.ctx, self.checks, from, input);
     }
 
     /// Gives up the transfers whose checkpoint `node_index` has to release.
     pub(super) fn abort_transfers(&mut self, node_index: usize) {
         let incarnation = self.nodes[node_index].incarnation;
         let is_aborted = |transfer: &Transfer| {
-            let source = transfer.sending.as_ref().map(|it| &it.source);
             (transfer.from, transfer.incarnation) == (node_index, incarnation)
-                && matches!(source, Some(Source::Pinned(source, _)) if source.check_view().is_err())
+                && transfer.source.check_view().is_err()
         };
         for number in self.transfers.numbers_where(is_aborted) {
             self.give_up_transfer(number);
@@ -353,9 +253,6 @@ impl SnapshotIo<'_> {
                 .defer_until_resumed(self.ctx, node_index, Event::snapshot_frame(number));
             return Ok(());
         }
-        if transfer.sending.is_none() {
-            return self.begin_transfer(number);
-        }
         let is_connected = match transfer.stream {
             Stream::Header => self.nodes.is_running(to),
             Stream::Sending(..) => self.nodes.is_current_process(to, transfer.receiver),
@@ -378,38 +275,9 @@ impl SnapshotIo<'_> {
         }
         transfer.stalled_since = None;
         match std::mem::replace(&mut transfer.stream, Stream::Header) {
-            Stream::Sending(framer, frame) => self.deliver_frame(number, framer, frame),
+            Stream::Sending(frame) => self.deliver_frame(number, frame),
             Stream::Header | Stream::Complete => self.deliver_header(number),
         }
-    }
-
-    /// Opens the sender's checkpoint as it is now.
-    fn begin_transfer(&mut self, number: u64) -> Verdict {
-        let mut draw = self.ctx.draw(Purpose::Snapshot, number, OPEN_DRAW);
-        let Transfer { from, to, .. } = self.transfers.active[&number];
-        let node = &self.nodes[from];
-        let data = SnapshotData::pack(&node.tables, &SimFiles::new(node.disk.clone()));
-        let data = data.map_err(|error| {
-            let description = format!("n{from} lists a missing slice: {error:?}");
-            Violation::new("R15", &[from], description)
-        })?;
-        // The sender may fail to read its own tables (D10): 25% of the time at full intensity.
-        let site = (Place::Snapshot(number), 1);
-        let fails = self.ctx.injects(Fault::READ_ERROR, 25, site, &mut draw);
-        if data.tables.rows.is_empty() || fails || !self.nodes.is_running(to) {
-            let pause = draw.duration_below(self.ctx.timeout_max() / 2);
-            self.finish_transfer(number, false, pause);
-            return Ok(());
-        }
-        let bytes = data.bytes();
-        let source = Source::Modeled(Rc::new(self.transfers.outgoing(
-            from,
-            Rc::new(data),
-            &self.hosts.markers[from].evicted,
-        )?));
-        let input = self.open_transfer(number, source, bytes, &mut draw);
-        self.feed_and_wake(from, input);
-        Ok(())
     }
 
     /// Sends the header or the next frame after `delay`.
@@ -430,91 +298,30 @@ impl SnapshotIo<'_> {
 
     fn deliver_header(&mut self, number: u64) -> Verdict {
         let transfer = self.transfers.get_mut(number);
-        let (to, header) = (transfer.to, transfer.source().header().clone());
+        let (to, header) = (transfer.to, transfer.source.header().clone());
         self.transfers.get_mut(number).receiver = self.nodes[to].incarnation;
-        let reply = if self.storages.are_used() {
-            self.offer_to_storage(to, &header)?
-        } else {
-            self.offer_snapshot(to, number, &header)
-        };
+        let reply = self.offer_to_storage(to, &header)?;
         self.deliver_reply(number, &reply, Duration::ZERO)
-    }
-
-    /// Gives a header to the receiver at `node_index`.
-    fn offer_snapshot(
-        &mut self,
-        node_index: usize,
-        number: u64,
-        header: &SnapshotHeader,
-    ) -> SnapshotReply {
-        self.expire_snapshot(node_index);
-        let (files, evicted) = (
-            SimFiles::new(self.nodes[node_index].disk.clone()),
-            &self.hosts.markers[node_index].evicted,
-        );
-        // The length of each listed slice that the receiver already has.
-        let local: Vec<_> = header
-            .slices
-            .iter()
-            .map(|file| {
-                let length = files.len(&slice::file_name(file.id)).ok();
-                length.filter(|_| !evicted.contains(&file.id))
-            })
-            .collect();
-        let bytes = header.slices.iter().filter_map(|file| file.bytes).sum();
-        let available = self
-            .nodes
-            .space_for_snapshot(self.ctx, node_index, bytes, number);
-        let receiver = &mut self.hosts[node_index].receiver;
-        let offer = receiver.on_header(header.clone(), &local, available);
-        // `From` accepts the snapshot, and says where to start. `offer.build` is set for a new
-        // snapshot; otherwise the interrupted one is resumed.
-        if matches!(offer.reply, SnapshotReply::From { .. }) {
-            let process = self.nodes[node_index].running_mut();
-            let mut incoming = offer
-                .build
-                .map(Incoming::for_header)
-                .or(process.incoming.take())
-                .expect("the transfer resumes");
-            incoming.transfer = Some(number);
-            self.coverage.on_transfer_start(incoming.has_begun());
-            process.incoming = Some(incoming);
-        }
-        offer.reply
-    }
-
-    /// Discards an interrupted snapshot whose time is up.
-    pub(super) fn expire_snapshot(&mut self, node_index: usize) {
-        if self.storages.are_used() {
-            self.storages
-                .expire_interrupted(self.ctx, self.nodes, node_index);
-            return;
-        }
-        let now = self.nodes[node_index].clock.read(self.ctx.now);
-        if self.nodes.is_running(node_index) && self.hosts[node_index].receiver.on_deadline(now) {
-            self.nodes[node_index].running_mut().incoming = None;
-            self.nodes.remove_unused_slices(node_index);
-        }
     }
 
     /// Gives the sender a reply, which takes `latency` to reach it.
     fn deliver_reply(&mut self, number: u64, reply: &SnapshotReply, latency: Duration) -> Verdict {
         let reply = decode_snapshot_reply(&encode_snapshot_reply(reply)).expect("just encoded");
         let transfer = self.transfers.get_mut(number);
-        if let Source::Pinned(source, reader) = transfer.source() {
-            *reader = None;
-            if reply == SnapshotReply::Refused(SnapshotRefusal::Damaged) {
-                source.note_corruption();
-            }
+        transfer.reader = None;
+        if reply == SnapshotReply::Refused(SnapshotRefusal::Damaged) {
+            transfer.source.note_corruption();
         }
-        let step = transfer.sender().on_reply(reply);
+        let step = transfer.sender.on_reply(reply);
         self.apply_send_step(number, step, latency)
     }
 
     /// Carries out the next step that core's sender has decided.
     fn apply_send_step(&mut self, number: u64, step: SendStep, latency: Duration) -> Verdict {
         if let SendStep::Stream(framer) = step {
-            return self.send_frame(number, framer);
+            let transfer = self.transfers.get_mut(number);
+            transfer.reader = Some(FrameReader::new(Arc::clone(&transfer.source), framer));
+            self.send_frame(number);
         } else if let SendStep::Reconnect { pause } = step {
             self.transmit_frame(number, latency + pause);
         } else if let SendStep::Finish { delivered, pause } = step {
@@ -523,79 +330,36 @@ impl SnapshotIo<'_> {
         Ok(())
     }
 
-    fn send_frame(&mut self, number: u64, mut framer: Framer) -> Verdict {
-        let from = self.transfers.get_mut(number).from;
-        let now = self.nodes[from].clock.read(self.ctx.now);
+    fn send_frame(&mut self, number: u64) {
         let transfer = self.transfers.get_mut(number);
-        let frame = match transfer.source() {
-            Source::Modeled(snapshot) => next_frame(from, snapshot, &mut framer)?,
-            Source::Pinned(source, reader) => {
-                let store = self.nodes.replica(from).store();
-                let reader = reader
-                    .get_or_insert_with(|| FrameReader::new(Arc::clone(source), framer.clone()));
-                let Some(Ok(frame)) = reader.next_frame(&storage::lookup(store)) else {
-                    // The checkpoint cannot be read. This placeholder frame is never sent. It
-                    // marks the stream as open, so that `close_stream` notifies the receiver.
-                    transfer.stream = Stream::Sending(framer, SnapshotFrame::End { rows: 0 });
-                    self.give_up_transfer(number);
-                    return Ok(());
-                };
-                frame
-            }
+        let now = self.nodes[transfer.from].clock.read(self.ctx.now);
+        let lookup = storage::lookup(self.nodes.replica(transfer.from).store());
+        let reader = transfer.reader.as_mut().expect("the stream is open");
+        let frame = reader.next_frame(&lookup);
+        drop(lookup);
+        let Some(Ok(frame)) = frame else {
+            // The checkpoint cannot be read. This placeholder frame is never sent. It marks the
+            // stream as open, so that `close_stream` notifies the receiver.
+            transfer.stream = Stream::Sending(SnapshotFrame::End { rows: 0 });
+            return self.give_up_transfer(number);
         };
         let bytes = encode_snapshot(&frame);
-        let frame = decode_snapshot(&bytes).expect("just encoded");
-        let due = transfer.sender().schedule_frame(now, bytes.len());
-        transfer.stream = Stream::Sending(framer, frame);
+        let due = transfer.sender.schedule_frame(now, bytes.len());
+        transfer.stream = Stream::Sending(decode_snapshot(&bytes).expect("just encoded"));
         self.transmit_frame(number, due.since(now));
-        Ok(())
     }
 
-    fn deliver_frame(&mut self, number: u64, framer: Framer, frame: SnapshotFrame) -> Verdict {
+    fn deliver_frame(&mut self, number: u64, frame: SnapshotFrame) -> Verdict {
         let to = self.transfers.get_mut(number).to;
-        if !self.store_frame(to, frame)? {
-            return self.send_frame(number, framer);
+        if !self.storages.receive_frame(to, frame)? {
+            self.send_frame(number);
+            return Ok(());
         }
         self.transfers.get_mut(number).stream = Stream::Complete;
         let timeout = transfer_limits(self.ctx).reply_timeout;
         self.schedule_transfer(number, self.ctx.now + timeout);
-        let Source::Modeled(sent) = self.transfers.get_mut(number).source() else {
-            self.queue_build(to, number);
-            return Ok(());
-        };
-        let sent = Rc::clone(sent);
-        self.store_snapshot(to, number, &sent, true)
-    }
-
-    /// Passes a frame to the receiver, and returns whether it was the last one.
-    fn store_frame(&mut self, node_index: usize, frame: SnapshotFrame) -> Result<bool, Violation> {
-        if self.storages.are_used() {
-            return self.storages.receive_frame(node_index, frame);
-        }
-        let part = self.hosts[node_index].receiver.on_frame(frame);
-        let part = part.map_err(|reason| {
-            let description = format!("n{node_index} rejects a valid snapshot frame: {reason}");
-            Violation::new("R15", &[node_index], description)
-        })?;
-        let is_end = part == Part::End;
-        let process = self.nodes[node_index].running_mut();
-        process
-            .incoming
-            .as_mut()
-            .expect("a snapshot is being received")
-            .store(part);
-        Ok(is_end)
-    }
-
-    /// Reports the result of a verification to the receiver, and to the sender if it still waits.
-    pub(super) fn conclude_transfer(
-        &mut self,
-        node_index: usize,
-        number: u64,
-        result: Result<LogId, SnapshotRefusal>,
-    ) -> Verdict {
-        let reply = self.hosts[node_index].receiver.on_verified(result);
-        self.send_last_reply(node_index, number, &reply)
+        self.queue_build(to, number);
+        Ok(())
     }
 
     /// Sends the reply that follows a verification, if the sender still waits.
@@ -634,17 +398,13 @@ impl SnapshotIo<'_> {
         transfer.stalled_since = None;
         let stream = std::mem::replace(&mut transfer.stream, Stream::Header);
         if matches!(stream, Stream::Sending(..)) && self.nodes.is_current_process(to, receiver) {
-            if self.storages.are_used() {
-                return self.storages.interrupt_receiver(self.ctx, self.nodes, to);
-            }
-            let now = self.nodes[to].clock.read(self.ctx.now);
-            self.hosts[to].receiver.on_interrupted(now);
+            self.storages.interrupt_receiver(self.ctx, self.nodes, to);
         }
     }
 
     fn interrupt_transfer(&mut self, number: u64) -> Verdict {
         self.close_stream(number);
-        let step = self.transfers.get_mut(number).sender().on_interrupted();
+        let step = self.transfers.get_mut(number).sender.on_interrupted();
         self.apply_send_step(number, step, Duration::ZERO)
     }
 
@@ -655,10 +415,7 @@ impl SnapshotIo<'_> {
             .active
             .remove(&number)
             .expect("the transfer is in progress");
-        let last = transfer.last().unwrap_or(LogId::ZERO);
-        if let Some(heal) = &mut self.heal {
-            heal.on_snapshot(delivered);
-        }
+        let last = transfer.source.header().last;
         let event = Event::snapshot_result(
             transfer.from,
             transfer.incarnation,
@@ -666,14 +423,21 @@ impl SnapshotIo<'_> {
             last,
             delivered,
         );
-        self.ctx.schedule(after, event);
+        self.report_result(event, delivered, after);
+    }
+
+    fn report_result(&mut self, result: Event, delivered: bool, after: Duration) {
+        if let Some(heal) = &mut self.heal {
+            heal.on_snapshot(delivered);
+        }
+        self.ctx.schedule(after, result);
     }
 
     /// Breaks the streams between two nodes whose connection was reset (N11).
     pub(super) fn reset_transfers(&mut self, one: usize, other: usize) -> Verdict {
         let is_between = |transfer: &Transfer| {
             let ends = (transfer.from, transfer.to);
-            transfer.sending.is_some() && (ends == (one, other) || ends == (other, one))
+            ends == (one, other) || ends == (other, one)
         };
         for number in self.transfers.numbers_where(is_between) {
             self.interrupt_transfer(number)?;
@@ -681,44 +445,11 @@ impl SnapshotIo<'_> {
         Ok(())
     }
 
-    /// Replays an old snapshot (N4), with all its frames in one step.
-    pub(super) fn replay_snapshot(&mut self, node_index: usize, stored_index: usize) -> Verdict {
-        if !self.nodes.is_running(node_index) {
-            return Ok(());
-        }
-        self.ctx.faults.count(Fault::MESSAGE_REPLAY);
-        let number = self.transfers.next_number();
-        let data = self.transfers.replayable[stored_index].clone();
-        let snapshot =
-            self.transfers
-                .outgoing(node_index, data, &self.hosts.markers[node_index].evicted)?;
-        let reply = self.offer_snapshot(node_index, number, &snapshot.header);
-        let SnapshotReply::From { cursor, have } = reply else {
-            return Ok(());
-        };
-        let mut framer = Framer::new(cursor, have, SnapshotFrame::BYTES);
-        // Store frames until `store_frame` reports the last one.
-        while !self.store_frame(node_index, next_frame(node_index, &snapshot, &mut framer)?)? {}
-        self.store_snapshot(node_index, number, &snapshot, false)
-    }
-
     /// Feeds `input` to a replica, which the event loop then polls.
     pub(super) fn feed_and_wake(&mut self, node_index: usize, input: Input) {
         self.nodes.feed(self.ctx, self.checks, node_index, input);
         self.needs_poll = Some(node_index);
     }
-}
-
-/// The next frame that `sender` sends. Failing to produce one violates the snapshot
-/// transfer property H1.
-fn next_frame(
-    sender: usize,
-    snapshot: &Outgoing,
-    framer: &mut Framer,
-) -> Result<SnapshotFrame, Violation> {
-    snapshot
-        .next_frame(framer)
-        .map_err(|error| Violation::new("H1", &[sender], error))
 }
 
 /// The timeouts of this run, in proportion to its election timeout.

@@ -6,7 +6,6 @@ use super::connections::Transport;
 use super::injector::Injector;
 use super::power_cuts::Auditor;
 use super::session::Tasks;
-use super::space::SpaceKeeper;
 use super::timeline::Recorder;
 use super::transfers::SnapshotIo;
 use super::watchdog::Inspection;
@@ -29,21 +28,11 @@ impl Simulation {
             transfers: &mut self.transfers,
             nodes: &mut self.nodes,
             network: &mut self.network,
-            hosts: &mut self.hosts,
             storages: &mut self.storages,
             checks: &mut self.checks,
             coverage: &mut self.coverage,
             heal: self.heal.as_mut(),
             needs_poll: None,
-        }
-    }
-
-    pub(super) const fn space_keeper(&mut self) -> SpaceKeeper<'_> {
-        SpaceKeeper {
-            ctx: &mut self.ctx,
-            nodes: &mut self.nodes,
-            hosts: &mut self.hosts,
-            checks: &mut self.checks,
         }
     }
 
@@ -61,6 +50,7 @@ impl Simulation {
             ctx: &mut self.ctx,
             nodes: &mut self.nodes,
             network: &mut self.network,
+            storages: &self.storages,
             checks: &mut self.checks,
         }
     }
@@ -93,6 +83,7 @@ impl Simulation {
             nodes: &self.nodes,
             network: &self.network,
             clients: &self.clients,
+            storages: &self.storages,
             transfers: &self.transfers,
             heal: &self.heal,
         }

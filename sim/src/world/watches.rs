@@ -262,7 +262,7 @@ impl Simulation {
             return Ok(());
         };
         let oldest = process.replica.store().oldest();
-        let slices = self.nodes[node_index].kept_slices().into_iter();
+        let slices = self.nodes[node_index].tables.slices.iter();
         // A slice's ID is the v2 index (`revision`) of its first event, and that event's position
         // within the index (`sub`). Take the slices that begin with a whole index.
         let mut start_indexes: Vec<_> = slices

@@ -1,14 +1,18 @@
 //! A file system in memory, on which members run the production storage code.
 //!
 //! It promises only what POSIX does. A power cut loses and reorders unsynced data and directory
-//! entries, and tears writes. The volume can fill up, operations on one kind of file can fail, and
-//! the process can die after any operation. Operations take no time: the caller delays whole steps.
+//! entries, and tears writes. A failed sync drops its data. The volume can fill up, operations on
+//! one kind of file can fail, and the process can die after any operation. Operations take no time:
+//! the caller delays whole steps.
 //!
 //! A *change* is any operation but a read. A *table store* is the model, in `rows.rs`, of fjall,
 //! the LSM-tree database that holds a member's checkpoints.
 
+mod corruption;
+pub(super) mod file;
+pub(super) mod power_cut;
 mod rows;
-mod tree;
+pub(super) mod tree;
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -21,11 +25,18 @@ use quorate_storage::rows::{Changes, Compaction, RowFile, Rows, TablesError};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::env::clock::Time;
+use crate::faults::kind::Fault;
+use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
+use file::Dropped;
+use power_cut::PowerCut;
 use tree::{Inode, Tree, text};
 
 /// The size of a volume that never fills up.
 pub(crate) const AMPLE_BYTES: u64 = 1 << 40;
+
+/// The directory of the log.
+const LOG: &str = "/wal";
 
 const EIO: i32 = 5;
 
@@ -99,6 +110,15 @@ pub(crate) enum Fullness {
     AllBut(u64),
 }
 
+/// A failed sync of the log (D11).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SyncError {
+    /// It happens after this many more syncs.
+    Armed(u64),
+    /// It has happened, and this many changes to the log have followed.
+    Past(u64),
+}
+
 #[derive(Clone, Debug)]
 struct State {
     tree: Tree,
@@ -109,6 +129,11 @@ struct State {
     free: u64,
     /// The log's separate free bytes under `Fullness::AllBut`.
     free_for_log: u64,
+    /// Whether the table stores find no space, although the volume reports some.
+    are_tables_full: bool,
+    /// How often the log has found no space.
+    log_refusals: u64,
+    sync_error: Option<SyncError>,
     now: Time,
     /// The number of the running process. The operations of earlier ones fail.
     process: u64,
@@ -136,12 +161,15 @@ pub(crate) struct SimFileSystem {
 impl SimFileSystem {
     pub(crate) fn new(compacts_at: usize) -> Self {
         Self::with(State {
-            tree: Tree::new(),
+            tree: Tree::default(),
             capacity: AMPLE_BYTES,
             used: 0,
             fullness: Fullness::None,
             free: 0,
             free_for_log: 0,
+            are_tables_full: false,
+            log_refusals: 0,
+            sync_error: None,
             now: Time(0),
             process: 0,
             changes_left: None,
@@ -174,14 +202,63 @@ impl SimFileSystem {
     pub(crate) fn end_process(&mut self, power_loss: Option<&mut Draw>) {
         let mut state = self.lock();
         if let Some(draw) = power_loss {
-            state.tree.lose_power(draw);
+            state.tree.lose_power(&mut PowerCut::with_all_faults(draw));
         }
         state.used = state.tree.close_all();
-        (state.changes_left, state.failure) = (None, None);
+        (state.changes_left, state.failure, state.sync_error) = (None, None, None);
+        state.are_tables_full = false;
         state.process += 1;
         let process = state.process;
         drop(state);
         self.process = process;
+    }
+
+    /// Loses unsynced changes by the faults that the run has at `site`. The process must be dead.
+    pub(crate) fn cut_power(&self, mut site: FaultSite<'_>, draw: &mut Draw) {
+        let mut cut = PowerCut::at(&mut site, draw);
+        self.lock().tree.lose_power(&mut cut);
+        cut.count_effects(&mut site);
+    }
+
+    /// Applies `fault` to the log of a stopped node, and returns whether it found a record to hit.
+    pub(crate) fn corrupt_log(
+        &self,
+        fault: Fault,
+        overwrite_percent: u64,
+        draw: &mut Draw,
+    ) -> bool {
+        (self.lock().tree).corrupt_log(LOG.as_ref(), fault, overwrite_percent, draw)
+    }
+
+    /// Notes that the newest record of the log overwrites earlier entries.
+    pub(crate) fn note_overwrite(&self) {
+        self.lock().tree.note_overwrite(LOG.as_ref());
+    }
+
+    /// Makes a sector of the log's last durable record unreadable (D10), if there is one.
+    pub(crate) fn make_log_end_unreadable(&self, draw: &mut Draw) {
+        let tree = &mut self.lock().tree;
+        if let Some((inode, sector)) = tree.end_of_log(LOG.as_ref(), draw) {
+            tree.file(inode).unreadable.push(sector);
+        }
+    }
+
+    /// A file of the log that a power cut could still change.
+    pub(crate) fn find_unsynced_log(&self) -> Option<String> {
+        self.lock().tree.find_unsynced(LOG.as_ref())
+    }
+
+    /// Makes a sync of the log fail (D11), after `syncs` more have succeeded.
+    pub(crate) fn arm_sync_error(&self, syncs: u64) {
+        self.lock().sync_error = Some(SyncError::Armed(syncs));
+    }
+
+    /// Disarms that error. If it has occurred, returns how many changes to the log followed it.
+    pub(crate) fn disarm_sync_error(&self) -> Option<u64> {
+        match self.lock().sync_error.take()? {
+            SyncError::Armed(_) => None,
+            SyncError::Past(changes) => Some(changes),
+        }
     }
 
     /// Makes all operations of this process fail after `changes` more have changed something.
@@ -205,6 +282,20 @@ impl SimFileSystem {
     pub(crate) fn fill_log(&self) {
         self.set_fullness(Fullness::AllBut(AMPLE_BYTES));
         self.lock().free_for_log = 0;
+    }
+
+    /// Sets whether the table stores find no space, although the volume reports some.
+    pub(crate) fn set_tables_full(&self, is_full: bool) {
+        self.lock().are_tables_full = is_full;
+    }
+
+    /// How often the log has found no space.
+    pub(crate) fn log_refusals(&self) -> u64 {
+        self.lock().log_refusals
+    }
+
+    pub(crate) fn fullness(&self) -> Fullness {
+        self.lock().fullness
     }
 
     pub(crate) fn set_time(&self, now: Time) {
@@ -269,8 +360,7 @@ impl SimFileSystem {
                 let Ok(inode) = found.or_else(|_| state.tree.create(path, true)) else {
                     return;
                 };
-                let file = state.tree.file(inode);
-                (file.bytes, file.durable) = (Arc::clone(&bytes), bytes);
+                state.tree.file(inode).replace(bytes);
             }
             (Err(_), None) => {}
         }
@@ -308,6 +398,9 @@ impl SimFileSystem {
             }
             state.changes_until_copy = state.changes_until_copy.map(|left| left - 1);
             state.changes_left = state.changes_left.map(|left| left - 1);
+            if let (Some(SyncError::Past(changes)), FileKind::Log) = (&mut state.sync_error, kind) {
+                *changes += 1;
+            }
         }
         let applies = |it: &Failure| it.kind == kind && it.operation == operation;
         // Hashing the operation's number gives a repeatable choice without a random stream.
@@ -341,6 +434,16 @@ impl SimFileSystem {
 }
 
 impl State {
+    /// Counts a sync of a file of `kind`, and fails if it is the one that was armed to.
+    fn count_sync(&mut self, kind: FileKind) -> io::Result<()> {
+        if let (Some(SyncError::Armed(left)), FileKind::Log) = (self.sync_error, kind) {
+            let left = left.checked_sub(1);
+            self.sync_error = Some(left.map_or(SyncError::Past(0), SyncError::Armed));
+            left.ok_or(io::Error::from_raw_os_error(EIO))?;
+        }
+        Ok(())
+    }
+
     /// The free bytes that files of `kind` draw on, if the volume is full.
     fn pool(&mut self, kind: FileKind) -> Option<&mut u64> {
         match self.fullness {
@@ -364,6 +467,7 @@ impl State {
     fn allocate(&mut self, inode: Inode, kind: FileKind, bytes: u64) -> io::Result<()> {
         let before = self.tree.file(inode).allocated;
         if bytes.saturating_sub(before) > self.available(kind) {
+            self.log_refusals += u64::from(kind == FileKind::Log);
             return Err(ErrorKind::StorageFull.into());
         }
         self.tree.file(inode).allocated = bytes;
@@ -419,7 +523,8 @@ impl FileSystem for SimFileSystem {
         };
         if mode == Mode::Truncate {
             state.allocate(inode, kind, 0)?;
-            state.tree.file(inode).bytes = Arc::default();
+            state.tree.file(inode).forget_records_after(0);
+            state.tree.file(inode).resize(0);
         }
         if creates {
             state.tree.file(inode).modified_nanos = state.now.0;
@@ -459,12 +564,16 @@ impl FileSystem for SimFileSystem {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let mut state = self.begin(FileKind::of(path), Operation::Sync)?;
+        state.count_sync(FileKind::of(path))?;
         state.tree.sync_directory(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.begin(FileKind::of(to), Operation::Name)?;
         let (inode, replaced) = (state.tree.find(from)?, state.tree.find(to));
+        if let Some(file) = state.tree.files.get_mut(&inode) {
+            file.forget_records_after(0);
+        }
         // Within one directory, a rename is one atomic change. Between two, it is an addition and a
         // removal, which a power cut can separate.
         if from.parent() == to.parent() {
@@ -550,7 +659,7 @@ impl SimFile {
         let allocated = state.tree.file(self.inode).allocated;
         let allocated = if is_hole { allocated.min(bytes) } else { bytes };
         state.allocate(self.inode, self.kind, allocated)?;
-        Arc::make_mut(&mut state.tree.file(self.inode).bytes).resize(to_usize(bytes), 0);
+        state.tree.file(self.inode).resize(to_usize(bytes));
         Ok(())
     }
 }
@@ -558,9 +667,12 @@ impl SimFile {
 impl File for SimFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.volume.begin(self.kind, Operation::Read)?;
-        let rest = state.tree.file(self.inode).bytes.get(to_usize(offset)..);
-        let part = rest.and_then(|rest| rest.get(..buffer.len()));
-        buffer.copy_from_slice(part.ok_or(ErrorKind::UnexpectedEof)?);
+        let (file, start) = (state.tree.file(self.inode), to_usize(offset));
+        let range = start..start.saturating_add(buffer.len());
+        if !file.is_readable(&range) {
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
+        buffer.copy_from_slice(file.bytes.get(range).ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
@@ -569,11 +681,12 @@ impl File for SimFile {
         let (end, now) = (offset + bytes.len() as u64, state.now.0);
         let allocated = state.tree.file(self.inode).allocated.max(end);
         state.allocate(self.inode, self.kind, allocated)?;
-        let file = state.tree.file(self.inode);
-        file.modified_nanos = now;
-        let contents = Arc::make_mut(&mut file.bytes);
-        contents.resize(contents.len().max(to_usize(end)), 0);
-        contents[to_usize(offset)..to_usize(end)].copy_from_slice(bytes);
+        state.tree.file(self.inode).modified_nanos = now;
+        if self.kind == FileKind::Log {
+            state.tree.write_record(self.inode, to_usize(offset), bytes);
+        } else {
+            state.tree.file(self.inode).write(to_usize(offset), bytes);
+        }
         Ok(())
     }
 
@@ -607,10 +720,24 @@ impl File for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.volume.begin(self.kind, Operation::Sync)?;
+        drop(self.volume.inspect()?);
+        let mut result = self.volume.begin(self.kind, Operation::Sync).map(drop);
+        let mut state = self.volume.lock();
+        // The failure to fill a new segment with zeros need not stop the member. D17 covers it.
+        if result.is_ok() && !state.tree.file(self.inode).records.is_empty() {
+            result = state.count_sync(self.kind);
+        }
+        let dropped = if state.operations.is_multiple_of(2) {
+            Dropped::UntilPowerCut
+        } else {
+            Dropped::UntilNextChange
+        };
         let file = state.tree.file(self.inode);
-        file.durable = Arc::clone(&file.bytes);
-        Ok(())
+        match result {
+            Ok(()) => file.sync(),
+            Err(_) => file.fail_sync(dropped),
+        }
+        result
     }
 
     fn sync_all(&self) -> io::Result<()> {

@@ -139,7 +139,7 @@ impl SimRows {
         let (volume, inode) = (&self.file.volume, self.file.inode);
         drop(volume.begin(FileKind::Tables, Operation::Write)?);
         let mut state = volume.begin(FileKind::Tables, Operation::Sync)?;
-        if bytes > state.available(FileKind::Tables) {
+        if bytes > state.available(FileKind::Tables) || state.are_tables_full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let mut tables = state.tree.file(inode).tables.take().unwrap_or_default();
@@ -184,7 +184,7 @@ pub(super) fn replace(
     let (bytes, file) = (new.live_bytes, state.tree.file(inode));
     let old = file.tables.replace(new).unwrap_or_default();
     assert_eq!(old.lock.strong_count(), 0, "the replaced store is open");
-    (file.bytes, file.durable) = Default::default();
+    file.replace(Arc::default());
     state.tree.sync_directory(path)?;
     Ok(state.allocate(inode, FileKind::Tables, bytes)?)
 }

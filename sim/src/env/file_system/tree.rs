@@ -4,34 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::Arc;
 
+use super::corruption::Targets;
+use super::file::FileData;
+use super::power_cut::PowerCut;
 use super::rows::TableFiles;
-use crate::env::disk::SECTOR;
-use crate::rng::Draw;
 
-pub(super) type Inode = u64;
+pub(in crate::env) type Inode = u64;
 
 const ROOT: Inode = 0;
 
 /// A change to a directory, which a power cut keeps or loses as a whole. Each name gets a new
 /// inode, or is removed by `None`.
 type NameChange = Vec<(String, Option<Inode>)>;
-
-#[derive(Clone, Debug, Default)]
-pub(super) struct FileData {
-    /// The contents that a process reads.
-    pub(super) bytes: Arc<Vec<u8>>,
-    /// The contents as of the last sync.
-    pub(super) durable: Arc<Vec<u8>>,
-    /// The disk space that it takes.
-    pub(super) allocated: u64,
-    pub(super) modified_nanos: u64,
-    /// Its names and open handles. At zero, its space is free.
-    pub(super) references: u32,
-    /// The rows, if this is the file of a simulated fjall store (see `rows.rs`).
-    pub(super) tables: Option<TableFiles>,
-}
 
 #[derive(Clone, Debug, Default)]
 struct DirectoryData {
@@ -42,22 +27,26 @@ struct DirectoryData {
 
 /// The contents of a volume. Paths are relative to its root.
 #[derive(Clone, Debug)]
-pub(super) struct Tree {
-    pub(super) files: BTreeMap<Inode, FileData>,
+pub(in crate::env) struct Tree {
+    pub(in crate::env) files: BTreeMap<Inode, FileData>,
     directories: BTreeMap<Inode, DirectoryData>,
     last_inode: Inode,
+    pub(super) targets: Targets,
 }
 
-impl Tree {
-    pub(super) fn new() -> Self {
+impl Default for Tree {
+    fn default() -> Self {
         Self {
             files: BTreeMap::new(),
             directories: [(ROOT, DirectoryData::default())].into(),
             last_inode: ROOT,
+            targets: Targets::default(),
         }
     }
+}
 
-    pub(super) fn find(&self, path: &Path) -> io::Result<Inode> {
+impl Tree {
+    pub(in crate::env) fn find(&self, path: &Path) -> io::Result<Inode> {
         let mut names = text(path).split('/').filter(|name| !name.is_empty());
         names.try_fold(ROOT, |parent, name| {
             let inode = self
@@ -68,7 +57,7 @@ impl Tree {
         })
     }
 
-    pub(super) fn file(&mut self, inode: Inode) -> &mut FileData {
+    pub(in crate::env) fn file(&mut self, inode: Inode) -> &mut FileData {
         self.files.get_mut(&inode).expect("a file in use exists")
     }
 
@@ -96,7 +85,7 @@ impl Tree {
 
     /// Makes `path` name `inode`, or nothing. The name `from` in the same directory is removed in
     /// the same change. The caller counts the references.
-    pub(super) fn change(
+    pub(in crate::env) fn change(
         &mut self,
         path: &Path,
         from: Option<&Path>,
@@ -113,7 +102,7 @@ impl Tree {
         Ok(())
     }
 
-    pub(super) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
+    pub(in crate::env) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
         let inode = self.find(path)?;
         let directory = self.directories.get_mut(&inode);
         let directory = directory.ok_or(ErrorKind::NotADirectory)?;
@@ -123,33 +112,41 @@ impl Tree {
         Ok(())
     }
 
-    /// Keeps any subset of the unsynced changes to each directory, and of the unsynced sectors of
-    /// each file, some of them torn.
-    pub(super) fn lose_power(&mut self, draw: &mut Draw) {
-        // The probability that an unsynced directory change survives this power cut.
-        let percent = *draw.pick(&[0, 0, 50, 50, 80]);
+    /// Keeps the unsynced changes to directories and files that survive `cut`.
+    pub(in crate::env) fn lose_power(&mut self, cut: &mut PowerCut<'_>) {
         for directory in self.directories.values_mut() {
-            for change in directory.unsynced.drain(..) {
-                if draw.percent(percent) {
+            if !directory.unsynced.is_empty() {
+                for change in directory.unsynced.drain(..).filter(|_| cut.keeps_name()) {
                     apply(&mut directory.durable, &change);
                 }
-            }
-            directory.names.clone_from(&directory.durable);
-        }
-        // The same for an unsynced sector.
-        let percent = *draw.pick(&[0, 50, 90]);
-        for file in self.files.values_mut() {
-            if !Arc::ptr_eq(&file.bytes, &file.durable) {
-                file.durable = Arc::new(contents_after_power_cut(
-                    &file.durable,
-                    &file.bytes,
-                    percent,
-                    draw,
-                ));
-                file.bytes = Arc::clone(&file.durable);
-                file.allocated = file.allocated.min(file.bytes.len() as u64);
+                directory.names.clone_from(&directory.durable);
             }
         }
+        self.files.values_mut().for_each(|file| cut.hit(file));
+    }
+
+    /// The files in a directory, with their names.
+    pub(in crate::env) fn files_in(
+        &self,
+        path: &Path,
+    ) -> impl Iterator<Item = (&String, &FileData)> {
+        let directory = self
+            .find(path)
+            .ok()
+            .and_then(|it| self.directories.get(&it));
+        let names = directory.into_iter().flat_map(|it| &it.names);
+        names.filter_map(|(name, inode)| Some((name, self.files.get(inode)?)))
+    }
+
+    /// A file in a directory whose name or contents a power cut could still take away.
+    pub(in crate::env) fn find_unsynced(&self, path: &Path) -> Option<String> {
+        let directory = self.directories.get(&self.find(path).ok()?)?;
+        let is_unsynced = |&(name, file): &(&String, &FileData)| {
+            !file.dirty.is_empty() || directory.durable.get(name) != directory.names.get(name)
+        };
+        // Recovery removes temporary files.
+        let mut files = self.files_in(path).filter(|it| !it.0.ends_with(".new"));
+        files.find(is_unsynced).map(|(name, _)| name.clone())
     }
 
     /// Closes all files, and forgets the unreachable ones. Returns the space that is in use.
@@ -172,7 +169,7 @@ impl Tree {
 
     /// Drops the files and directories that have no name now, and could have none after a power
     /// cut.
-    pub(super) fn forget_unreachable(&mut self, keeps_open_files: bool) {
+    pub(in crate::env) fn forget_unreachable(&mut self, keeps_open_files: bool) {
         let (mut open, mut reached) = (vec![ROOT], BTreeSet::new());
         while let Some(inode) = open.pop() {
             if reached.insert(inode)
@@ -200,28 +197,4 @@ fn apply(names: &mut BTreeMap<String, Inode>, change: &NameChange) {
             None => names.remove(name),
         };
     }
-}
-
-/// The contents after a power cut of a file that was `old` on the device and `new` in the cache.
-/// Each changed sector is written with a probability of `percent`, and one in four of those is
-/// torn.
-fn contents_after_power_cut(old: &[u8], new: &[u8], percent: u64, draw: &mut Draw) -> Vec<u8> {
-    // The file may end up with its old length, its new one, or any in between.
-    let between = draw.between(
-        old.len().min(new.len()) as u64,
-        old.len().max(new.len()) as u64,
-    );
-    let between = usize::try_from(between).expect("simulated files are small");
-    let mut bytes = old.to_vec();
-    bytes.resize(*draw.pick(&[old.len(), new.len(), between]), 0);
-    for (stored, written) in bytes.chunks_mut(SECTOR).zip(new.chunks(SECTOR)) {
-        let mut length = stored.len().min(written.len());
-        if stored[..length] != written[..length] && draw.percent(percent) {
-            if draw.one_in(4) {
-                length = draw.index(length);
-            }
-            stored[..length].copy_from_slice(&written[..length]);
-        }
-    }
-    bytes
 }

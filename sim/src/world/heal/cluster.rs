@@ -17,6 +17,7 @@ use super::rollback::DiskCopy;
 use crate::check::leadership::check_fresh;
 use crate::check::linearizability::Invocation;
 use crate::check::{Verdict, idle, space};
+use crate::env::file_system::Fullness;
 use crate::env::network::Network;
 use crate::faults::kind::Fault;
 use crate::marks::CoverageMark;
@@ -131,7 +132,8 @@ impl<'a> Cluster<'a> {
     }
 
     pub(super) fn write_checkpoint(&mut self, node_index: usize, changes: Changes) -> Verdict {
-        self.0.write_checkpoint(node_index, changes)
+        self.0.queue_checkpoint(node_index, changes);
+        Ok(())
     }
 
     pub(super) fn send_probe(&mut self, request: Invocation, node_index: usize) {
@@ -168,14 +170,17 @@ impl<'a> Cluster<'a> {
         self.0.finished = true;
     }
 
+    pub(super) fn set_fullness(&self, node_index: usize, fullness: Fullness) {
+        self.storages[node_index].files.set_fullness(fullness);
+    }
+
     /// Fills the disk of `node_index`, except for `segments` WAL segments in which it can persist
     /// votes. Without those, a two-member cluster could elect no leader, since each needs the
     /// other's vote.
     pub(super) fn fill_member_disk(&mut self, node_index: usize, segments: usize) -> Verdict {
         let capacity = self.segments_to_bytes(segments);
-        let node = &mut self.0.nodes[node_index];
-        node.disk.borrow_mut().fill(capacity);
-        if let Some(process) = node.process_mut() {
+        self.set_fullness(node_index, Fullness::AllBut(capacity));
+        if let Some(process) = self.0.nodes[node_index].process_mut() {
             // Tell the WAL thread that a checkpoint has found the disk full.
             process.backlog.push_back(LogTask::NoRoom);
         }
@@ -186,14 +191,11 @@ impl<'a> Cluster<'a> {
     pub(super) fn restore_copy(&mut self, node_index: usize) {
         let raft = self.0.nodes.replica(node_index).raft();
         let restored = DiskCopy::Restored(raft.committed());
-        let Some(DiskCopy::Taken(copy)) = self.0.disk_copies.0.insert(node_index, restored) else {
+        let Some(DiskCopy::Taken) = self.0.disk_copies.0.insert(node_index, restored) else {
             return self.finish();
         };
         self.0.restart(node_index);
-        let node = &mut self.0.nodes[node_index];
-        (*node.disk.borrow_mut(), node.tables) = *copy;
         self.0.storages.restore_volume(node_index);
-        self.0.hosts.markers[node_index].purged = None;
         self.0.ctx.faults.count(Fault::DISK_ROLLBACK);
         self.0.checks.on_disk_rollback(node_index);
         // Messages arrive in order, as on a QUIC stream.
@@ -218,10 +220,13 @@ impl<'a> Cluster<'a> {
         if healthy.contains(&node_index) {
             let staleness = nodes.staleness(self.0.ctx.now, node_index);
             check_fresh(node_index, staleness, self.0.ctx.timeout_max())?;
-            let is_full = self.0.hosts[node_index].space.full_disk.is_full();
-            idle::check_recovered(node_index, &process.replica, is_full)?;
+            idle::check_recovered(node_index, &process.replica, process.disk_full)?;
         }
         checks.check_all_paths(node_index, &process.replica)?;
-        self.0.check_files(node_index)
+        if !checks.is_enabled() {
+            return Ok(());
+        }
+        self.0.auditor().check_idle_log(node_index)?;
+        self.0.auditor().check_idle_files(node_index)
     }
 }

@@ -107,13 +107,12 @@ impl Heal {
 /// Sometimes crashes the isolated leader and corrupts the end of its log.
 fn maybe_corrupt_log_tail(cluster: &mut Cluster<'_>, node_index: usize) {
     let mut draw = cluster.draw(Choice::CorruptLogTail);
-    if draw.percent(60)
-        && cluster.roster.can_repair(&cluster.nodes, node_index)
-        && !cluster.storages.are_used()
-    {
+    if draw.percent(60) && cluster.roster.can_repair(&cluster.nodes, node_index) {
         cluster.restart(node_index);
-        let node = cluster.node_mut(node_index);
         // Flip a bit in a WAL record, if there is a suitable one. The node then needs repair.
-        node.impaired |= node.disk.borrow_mut().corrupt(Fault::BIT_ROT, 0, &mut draw);
+        let is_hit = cluster.storages[node_index]
+            .files
+            .corrupt_log(Fault::BIT_ROT, 0, &mut draw);
+        cluster.node_mut(node_index).impaired |= is_hit;
     }
 }

@@ -7,6 +7,7 @@
 
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::{Verdict, liveness};
+use crate::env::file_system::Fullness;
 
 /// The space that a full disk keeps for votes, in WAL segments: enough for a few elections.
 const FEW_ELECTIONS_SEGMENTS: usize = 4;
@@ -71,10 +72,8 @@ impl Heal {
         self.enter_stage(cluster, Stage::FullDisk(full));
         if all.len() == 1 {
             cluster.restart(node_index);
-            cluster.nodes[node_index]
-                .disk
-                .borrow_mut()
-                .fill(cluster.segments_to_bytes(FEW_ELECTIONS_SEGMENTS));
+            let free = cluster.segments_to_bytes(FEW_ELECTIONS_SEGMENTS);
+            cluster.set_fullness(node_index, Fullness::AllBut(free));
             return Ok(());
         }
         cluster.fill_member_disk(node_index, FEW_ELECTIONS_SEGMENTS)?;
@@ -121,7 +120,7 @@ impl Heal {
         let is_done = has_moved && has_read;
         liveness::check_full_disk_failover(node_index, is_done, waited, timeout_max)?;
         if is_done {
-            cluster.nodes[node_index].disk.borrow_mut().set_full(false);
+            cluster.set_fullness(node_index, Fullness::None);
             return self.maybe_shut_down(cluster);
         }
         Ok(())

@@ -63,8 +63,7 @@ impl Rejoin {
         let leader = cluster.nodes.leader()?;
         // Clients may have changed the settings with which the run began.
         let settings = cluster.nodes[leader].running().replica.store().settings();
-        let is_possible = cluster.storages.are_used()
-            && cluster.roster.voters().len() > 2
+        let is_possible = cluster.roster.voters().len() > 2
             && cluster.roster.committed.format() >= ClusterFormat::V5
             && settings.history_bytes <= HISTORY_BYTES_MAX
             && cluster.ctx.options.config.log_bytes_max <= LOG_BYTES_MAX

@@ -14,9 +14,7 @@ use quorate_core::membership::ClusterFormat;
 use super::Cluster;
 use crate::check::{Checks, Verdict, ensure, liveness};
 use crate::env::clock::Time;
-use crate::env::disk::Disk;
 use crate::env::network::Network;
-use crate::env::tables::Tables;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
 use crate::world::context::Context;
@@ -29,7 +27,7 @@ pub(crate) struct DiskCopies(pub(super) BTreeMap<usize, DiskCopy>);
 
 #[derive(Debug)]
 pub(super) enum DiskCopy {
-    Taken(Box<(Disk, Tables)>),
+    Taken,
     /// The copy has been restored. Before that, the member had acknowledged the log through this
     /// index.
     Restored(Index),
@@ -84,10 +82,8 @@ impl DiskCopies {
         storages: &mut Storages,
         node_index: usize,
     ) {
-        let node = &nodes[node_index];
-        if !node.impaired {
-            let copy = Box::new((node.disk.borrow().clone(), node.tables.clone()));
-            self.0.insert(node_index, DiskCopy::Taken(copy));
+        if !nodes[node_index].impaired {
+            self.0.insert(node_index, DiskCopy::Taken);
             storages.copy_volume(node_index);
         }
     }

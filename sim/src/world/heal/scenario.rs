@@ -89,7 +89,7 @@ impl Heal {
         };
         // Half the runs that no other scenario fits lose files.
         let mut draw = cluster.draw(Choice::LosesFiles);
-        if self.scenario.is_none() && cluster.storages.are_used() && draw.percent(50) {
+        if self.scenario.is_none() && draw.percent(20) {
             self.scenario = Some(Scenario::LostFiles(LostFiles::plan(cluster, &mut draw)));
         }
         if self.scenario.is_some() {

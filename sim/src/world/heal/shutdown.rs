@@ -13,6 +13,7 @@ use super::probe::PROBES;
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::Verdict;
 use crate::check::liveness::{self, Leader};
+use crate::env::file_system::Fullness;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 
@@ -169,15 +170,14 @@ impl Heal {
             return Ok(());
         }
         let led_term = self.transferable_term(cluster, node_index);
-        // Its disk may be full (D12). `fill` also takes away the reserve, the file that a member
-        // deletes to free space, whereas `set_full` leaves it.
-        let mut disk = cluster.nodes[node_index].disk.borrow_mut();
-        if is_full && draw.percent(50) {
-            disk.fill(0)
-        } else {
-            disk.set_full(is_full)
-        }
-        drop(disk);
+        // Its disk may be full (D12), with or without the reserve, the file that a member deletes
+        // to free space.
+        let fullness = match is_full {
+            true if draw.percent(50) => Fullness::AllBut(0),
+            true => Fullness::Full,
+            false => Fullness::None,
+        };
+        cluster.set_fullness(node_index, fullness);
         self.begin_shutdown(cluster, node_index, led_term)
     }
 

@@ -21,6 +21,7 @@ use super::full_disk::MANY_ELECTIONS_SEGMENTS;
 use crate::check::liveness::{self, Service};
 use crate::check::{Verdict, failover_of};
 use crate::env::clock::Time;
+use crate::env::file_system::Fullness;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
@@ -232,7 +233,7 @@ impl StepAside {
     fn await_victim_recovery(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let (victim, voters) = (self.victim, cluster.roster.voters());
         cluster.network_mut().heal();
-        cluster.nodes[victim].disk.borrow_mut().set_full(false);
+        cluster.set_fullness(victim, Fullness::None);
         let mut timeout = self.end.since(self.start) + cluster.ctx.timeout_max() * 20;
         let is_recovered = if let Some(backlog) = &mut self.backlog {
             timeout += CHECKPOINT_RETRY_MAX;

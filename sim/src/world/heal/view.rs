@@ -70,8 +70,8 @@ impl Cluster<'_> {
     }
 
     /// The size of this many WAL segments in bytes.
-    pub(super) fn segments_to_bytes(&self, segments: usize) -> usize {
-        segments * usize::try_from(self.ctx.options.segment_bytes).expect("a small segment")
+    pub(super) fn segments_to_bytes(&self, segments: usize) -> u64 {
+        segments as u64 * self.ctx.options.segment_bytes
     }
 
     pub(super) fn draw(&self, choice: Choice) -> Draw {

@@ -98,7 +98,7 @@ impl Storages {
         node_index: usize,
         draw: &mut Draw,
     ) {
-        if !self.are_used() || !nodes.is_running(node_index) {
+        if !nodes.is_running(node_index) {
             return;
         }
         let kind = *draw.pick(&FileKind::ALL);

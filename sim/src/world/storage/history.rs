@@ -4,8 +4,6 @@
 //! large value, and to *resolve* a locator is to read that value.
 //!
 //! A request at a past revision rebuilds the keys of that time, a *view*, which the replica caches.
-//! In runs without the production storage code, nodes have no `Storage`, and slices are read from
-//! the simulated disk instead.
 
 use std::cell::Cell;
 
@@ -16,12 +14,9 @@ use quorate_storage::history;
 
 use super::Storages;
 use crate::check::Checks;
-use crate::env::disk::SimFiles;
-use crate::env::tables::read_slice;
 use crate::marks::CoverageMark;
 use crate::rng::Purpose;
 use crate::world::context::Context;
-use crate::world::nodes::Nodes;
 
 /// The random stream that decides about abandoned requests.
 const ABANDON_STREAM: u64 = super::STREAM | 2 << 32;
@@ -72,39 +67,28 @@ impl Storages {
     pub(in crate::world) fn evaluate_outcome(
         &self,
         ctx: &Context,
-        nodes: &Nodes,
         checks: &mut Checks,
         node_index: usize,
         outcome: Outcome,
     ) -> Evaluated {
-        let mut usage = Usage::default();
-        let (reply, view) = if let Some(storage) = self.get(node_index) {
-            let files = &storage.running().shared.history;
-            let mut draw = ctx.draw(Purpose::Checkpoint, ABANDON_STREAM, ctx.now.0);
-            // Sometimes also evaluate the request for a client that gives up after a few reads. The
-            // replica then caches that partial view instead of the complete one.
-            let reads_left = Cell::new(draw.below(3));
-            // Each call counts down, so this is true `reads_left` times, and false from then on.
-            let is_wanted = || reads_left.replace(reads_left.get().saturating_sub(1)) > 0;
-            let abandoned = (outcome.reads_disk() && draw.one_in(3)).then(|| {
-                let copy = outcome.clone();
-                let (_, view) = copy.evaluate_from(&|| true, &mut files.reader(&is_wanted));
-                view
-            });
-            let mut reader = Observed {
-                reader: files.reader(&|| true),
-                usage,
-            };
-            let (reply, view) = outcome.evaluate_from(&|| true, &mut reader);
-            usage = reader.usage;
-            (reply, abandoned.unwrap_or(view))
-        } else {
-            let files = SimFiles::new(nodes[node_index].disk.clone());
-            outcome.evaluate(|slice| {
-                usage.has_read = true;
-                read_slice(&files, slice).inspect_err(|_| usage.has_failed = true)
-            })
+        let files = &self[node_index].running().shared.history;
+        let mut draw = ctx.draw(Purpose::Checkpoint, ABANDON_STREAM, ctx.now.0);
+        // Sometimes also evaluate the request for a client that gives up after a few reads. The
+        // replica then caches that partial view instead of the complete one.
+        let reads_left = Cell::new(draw.below(3));
+        // Each call counts down, so this is true `reads_left` times, and false from then on.
+        let is_wanted = || reads_left.replace(reads_left.get().saturating_sub(1)) > 0;
+        let abandoned = (outcome.reads_disk() && draw.one_in(3)).then(|| {
+            let copy = outcome.clone();
+            let (_, view) = copy.evaluate_from(&|| true, &mut files.reader(&is_wanted));
+            view
+        });
+        let mut reader = Observed {
+            reader: files.reader(&|| true),
+            usage: Usage::default(),
         };
+        let (reply, view) = outcome.evaluate_from(&|| true, &mut reader);
+        let (usage, view) = (reader.usage, abandoned.unwrap_or(view));
         let marks = &mut checks.model.marks;
         marks.add_if(usage.has_read, CoverageMark::ColdRead);
         marks.add_if(usage.has_skipped, CoverageMark::SliceSkipped);
@@ -120,15 +104,10 @@ impl Storages {
     /// Reads a slice for the watches of a running node. Returns `None` if that fails.
     pub(in crate::world) fn read_history(
         &self,
-        nodes: &Nodes,
         node_index: usize,
         slice: SliceId,
     ) -> Option<Input> {
-        let Some(storage) = self.get(node_index) else {
-            let files = SimFiles::new(nodes[node_index].disk.clone());
-            let events = Ok(read_slice(&files, slice).ok()?);
-            return Some(Input::HistoryRead { slice, events });
-        };
+        let storage = &self[node_index];
         let files = &storage.running().shared.history;
         Some(match storage.running().watched_keys.get(&slice).cloned() {
             Some(keys) => Input::HistoryReadFor {

@@ -59,15 +59,20 @@ impl Simulation {
     /// Gives the idle WAL thread its mail, as job `number`. Returns whether it has a job now, whose
     /// end the caller must then schedule.
     pub(in crate::world) fn begin_log_step(&mut self, node_index: usize, number: u64) -> bool {
-        let purge = self.hosts[node_index].log_purge.request.take();
         let is_fault_phase = self.ctx.is_fault_phase();
         let process = self.nodes[node_index].running_mut();
         let running = self.storages[node_index].running_mut();
-        let (batch, mut trims) = (&mut running.log_batch, 0);
+        let (batch, mut trims, mut replaces) = (&mut running.log_batch, 0, false);
         batch.append(&mut running.log_mail);
         for task in process.backlog.drain(..) {
             batch.push(match task {
                 LogTask::Append(write) => {
+                    running.last_logged = write.install.map_or(running.last_logged, |it| it.index);
+                    if let (Some(first), Some(last)) = (write.entries.first(), write.entries.last())
+                    {
+                        replaces |= first.id.index <= running.last_logged;
+                        running.last_logged = last.id.index;
+                    }
                     running.unsynced.push_back(write.clone());
                     LogMail::Write(write)
                 }
@@ -78,7 +83,6 @@ impl Simulation {
                 LogTask::NoRoom => LogMail::CheckpointOutOfSpace,
             });
         }
-        batch.extend(purge.map(|(index, below)| LogMail::Purge { index, below }));
         // Without mail, there is a job only if a retry after a full disk is due.
         if batch.is_empty() && process.retry != Retry::Now {
             return false;
@@ -92,15 +96,13 @@ impl Simulation {
         if process.retry == Retry::Now {
             process.retry = Retry::Never;
         }
-        // Only `number`, `writes` and the count in `trims` are meaningful here. The other fields
-        // are for runs that model the disk instead of running the production storage code.
         process.writing = Some(WalJob {
             number,
             job: Vec::new(),
             writes: running.unsynced.iter().cloned().collect(),
             trims: (trims, true),
             full: false,
-            replaces: false,
+            replaces,
             fails: false,
         });
         true
@@ -114,29 +116,54 @@ impl Simulation {
         let mut draw = self
             .ctx
             .draw(Purpose::Fault, FILL_LOG_STREAM, self.ctx.now.0);
-        let is_filled = job.writes.iter().any(|write| write.install.is_some())
+        let installs = job.writes.iter().any(|write| write.install.is_some());
+        let is_filled = installs
             && self.ctx.is_fault_phase()
             && draw.percent(self.ctx.faults.scale(Fault::FULL_DISK, 60));
-        let storage = self.storages.current(&self.ctx, &self.nodes, node_index);
+        let mut draw = self.auditor().plan_log_audit(node_index, job);
+        let storage = self.storages.current(&self.ctx, node_index);
+        let files = storage.files.clone();
+        let (fullness, failures, refusals) =
+            (files.fullness(), files.failures(), files.log_refusals());
         if is_filled {
-            storage.files.fill_log();
+            files.fill_log();
         }
-        let failures = storage.files.failures();
+        storage.arm_sync_error(&self.ctx, node_index, job.number);
         let running = storage.running_mut();
-        if let Err(error) = running.workers.log.step(&mut running.log_batch) {
-            let is_injected = storage.files.failures() > failures;
+        let result = running.workers.log.step(&mut running.log_batch);
+        let log_bytes = running.workers.log.disk_bytes();
+        files.set_fullness(fullness);
+        let has_sync_failed =
+            storage.has_sync_failed(&mut self.ctx, node_index, job.number, result.is_err())?;
+        if let Some(midway) = files.take_copy() {
+            self.auditor().audit_log(node_index, &midway, &mut draw)?;
+            if installs {
+                self.auditor().audit(node_index, &midway, &mut draw)?;
+            }
+        }
+        if let Err(error) = result {
+            let is_injected = has_sync_failed || files.failures() > failures;
             ensure(is_injected, "D11", &[node_index], || {
                 format!("n{node_index} stops although no operation has failed: {error}")
             })?;
             self.exit_on_sync_error(node_index);
             return Ok(());
         }
-        let (trim_requests, _) = job.trims;
-        let was_full = self.nodes[node_index].running().disk_full;
         self.deliver_reports(node_index)?;
-        let is_full = self.nodes[node_index].running().disk_full;
+        let ((trim_requests, _), lacked_space) = (job.trims, files.log_refusals() > refusals);
         self.checks
-            .on_trimmed(node_index, trim_requests, was_full || is_full);
+            .on_trimmed(node_index, trim_requests, lacked_space);
+        if !self.nodes[node_index].running().disk_full {
+            self.checks
+                .check_wal_size(node_index, log_bytes, self.ctx.limits.segment_bytes)?;
+        }
+        if job.replaces {
+            files.note_overwrite();
+            // Crash soon (P2), to check that overwritten entries do not come back.
+            let (within, stream) = (self.ctx.timeout_max() / 4, streams::CRASH_AFTER_OVERWRITE);
+            self.nodes
+                .arm_crash_within(&mut self.ctx, node_index, within, 50, stream);
+        }
         self.request_poll(node_index)?;
         if self.nodes.is_current_process(node_index, incarnation) {
             self.start_wal_job(node_index)?;
@@ -268,10 +295,10 @@ impl Simulation {
     pub(in crate::world) fn step_checkpointer(&mut self, node_index: usize) -> Verdict {
         let now = self.nodes[node_index].clock.read(self.ctx.now);
         let mut draw = self.auditor().plan_midway_audit(node_index);
-        let running = self
-            .storages
-            .current(&self.ctx, &self.nodes, node_index)
-            .running_mut();
+        let storage = self.storages.current(&self.ctx, node_index);
+        let files = storage.files.clone();
+        let running = storage.running_mut();
+        let space = running.measure_space();
         // The WAL thread wakes as often for this, and is between two of its steps.
         running.workers.log.verify(now);
         let (checkpointer, repairs) = (
@@ -280,12 +307,14 @@ impl Simulation {
         );
         let repaired = repairs.get();
         checkpointer.step(now, &mut running.checkpoint_mail);
+        files.set_tables_full(false);
         checkpointer.check_invariants();
         let (interval, has_repaired) = (checkpointer.check_interval(), repairs.get() > repaired);
         if checkpointer.has_collection_work() && !running.is_collection_scheduled {
             running.is_collection_scheduled = true;
             self.schedule_storage(node_index, None, Duration::ZERO);
         }
+        self.auditor().check_reclaiming(node_index, space)?;
         self.checks
             .cover_if(has_repaired, CoverageMark::ValuesRepaired);
         // The volume has copied itself in the middle of this step, if `plan_midway_audit` chose to.
@@ -308,7 +337,7 @@ impl Simulation {
     }
 
     fn step_collection(&mut self, node_index: usize) -> Verdict {
-        self.storages.current(&self.ctx, &self.nodes, node_index);
+        self.storages.current(&self.ctx, node_index);
         let store = self.nodes.replica(node_index).store();
         let storage = &mut self.storages[node_index];
         let used = storage.files.used();
@@ -464,6 +493,11 @@ impl Simulation {
                 }
                 CheckpointMail::Purge(index)
             }
+            Output::PurgeLog { index, below } => {
+                let running = self.storages[node_index].running_mut();
+                running.log_mail.push(LogMail::Purge { index, below });
+                return self.start_wal_job(node_index).map(|()| None);
+            }
             other => return Ok(Some(other)),
         };
         self.mail_checkpointer(node_index, mail);
@@ -472,6 +506,14 @@ impl Simulation {
 }
 
 impl super::Running {
+    /// Whether a WAL step has switched to the tables of a snapshot, and not finished its write.
+    pub(super) fn is_installing(&self) -> bool {
+        let reports = self.reports();
+        let is_switch = |it: &Report| matches!(it, Report::Checkpoint(CheckpointMail::Replace(_)));
+        let is_durable = |it: &Report| matches!(it, Report::Input(Input::Persisted { .. }));
+        reports.iter().any(is_switch) && !reports.iter().any(is_durable)
+    }
+
     fn reports(&self) -> MutexGuard<'_, Vec<Report>> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }

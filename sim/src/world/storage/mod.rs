@@ -1,12 +1,9 @@
-//! Runs the production storage code of each member on a simulated file system (D16).
+//! Runs the production storage code of each member on a simulated file system.
 //!
 //! Production runs the storage *workers* on threads: the WAL writer, the checkpointer, and the
 //! *collections*, which remove garbage from value files. Their input messages are called *mail*.
 //! Here, the event loop runs each step of a worker at once, when its simulated latency has passed.
 //! If the process crashes earlier, only some of the step's file operations happen.
-//!
-//! Runs without D16 do not use this module's volumes. They have the production WAL on a simulated
-//! disk of sectors, which can corrupt the log, and a model of the other files.
 //!
 //! A *volume* is one node's simulated file system, and a *slice* is one file of history.
 
@@ -14,8 +11,11 @@ mod audit;
 mod faults;
 mod history;
 mod jobs;
+mod log;
 mod repair;
+mod replay;
 mod snapshots;
+mod space;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut};
@@ -26,8 +26,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_core::store::SliceId;
 use quorate_core::store::v3::KeyRange;
-use quorate_core::wal::{Wal, WalLimits};
-use quorate_core::{BootstrapRecord, NodeId, RecoveredState, Write};
+use quorate_core::wal::WalLimits;
+use quorate_core::{BootstrapRecord, Index, LogId, NodeId, RecoveredState, Write};
 use quorate_storage::backup_log::Cursor;
 use quorate_storage::disk::{Disk, Limits};
 use quorate_storage::error::StartError;
@@ -39,23 +39,22 @@ use quorate_storage::workers::{Policies, Workers};
 
 use super::transfers::transfer_limits;
 use crate::check::{Checks, Violation};
-use crate::env::disk::SimFiles;
-use crate::env::file_system::{AMPLE_BYTES, SimFileSystem};
-use crate::env::recovery::Refusal;
+use crate::env::file_system::{AMPLE_BYTES, Fullness, SimFileSystem};
 use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
+use crate::faults::schedule::Place;
 use crate::marks::CoverageMark;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
 use crate::world::context::Context;
-use crate::world::host::Hosts;
 use crate::world::nodes::Nodes;
 use faults::{Damage, FileFault};
-use snapshots::Receiving;
 
 pub(super) use history::Evaluated;
 pub(crate) use jobs::StorageEvent;
 pub(super) use jobs::lookup;
+pub(super) use log::check_repair_is_due;
+pub(super) use snapshots::Receiving;
 
 /// The base of this module's random streams. Each use adds its own lower bits.
 const STREAM: u64 = 1 << 54;
@@ -64,7 +63,7 @@ const STREAM: u64 = 1 << 54;
 /// for a few small WAL segments or for most checkpoints.
 const RESERVE_BYTES: u64 = 20_000;
 
-/// The storage of all nodes, and what it takes to recover one. Without D16, it has no volumes.
+/// The storage of all nodes, and what it takes to recover one.
 #[derive(Debug)]
 pub(super) struct Storages {
     volumes: Vec<Storage>,
@@ -106,6 +105,8 @@ struct Running {
     log_batch: Vec<LogMail>,
     /// The writes that the WAL has been given, and that are not durable yet.
     unsynced: VecDeque<Write>,
+    /// The index of the last entry that the WAL has been given.
+    last_logged: Index,
     checkpoint_mail: Vec<CheckpointMail>,
     /// The number of the checkpointer's latest scheduled wake-up. Earlier ones are ignored.
     wake_up: u64,
@@ -126,6 +127,15 @@ struct Running {
     watched_keys: BTreeMap<SliceId, Arc<[KeyRange]>>,
 }
 
+/// How a recovery has ended.
+pub(super) enum Recovery {
+    Done(Box<RecoveredState>),
+    SyncFailed,
+    DiskFull,
+    /// The member refuses to start, for this reason.
+    Refused(String),
+}
+
 /// The kinds of storage work that a crash can interrupt.
 #[derive(Clone, Copy)]
 enum Job {
@@ -140,7 +150,7 @@ impl Storage {
         Layout::new(PathBuf::from("/"), Disk::new(files.clone(), self.limits))
     }
 
-    fn layout(&self) -> Layout {
+    pub(super) fn layout(&self) -> Layout {
         self.layout_of(&self.files)
     }
 
@@ -156,7 +166,7 @@ impl Storage {
 }
 
 impl Storages {
-    /// Formats the volumes of all nodes, if the run has them.
+    /// Formats the volumes of all nodes.
     pub(super) fn format(
         options: &Options,
         seed: Seed,
@@ -180,7 +190,7 @@ impl Storages {
             (created.and_then(|_| layout.finish_formatting()))
                 .expect("an empty volume takes a member");
             // Some volumes are small enough for the run to fill them.
-            if draw.percent(options.intensities().level(FaultId::REAL_STORAGE) * 2 / 3) {
+            if draw.percent(options.intensities().level(FaultId::SMALL_VOLUME) * 2 / 3) {
                 let fixed = 5 * wal.segment_bytes + 2 * RESERVE_BYTES;
                 storage
                     .files
@@ -188,23 +198,14 @@ impl Storages {
             }
             storage
         };
-        let volumes = (0..ids.len())
-            .filter(|_| options.has_real_storage())
-            .map(format)
-            .collect();
         Self {
-            volumes,
+            volumes: (0..ids.len()).map(format).collect(),
             may_lose_history: false,
             unrepaired: None,
             bootstrap: bootstrap.clone(),
             limits: wal,
             ids: ids.to_vec(),
         }
-    }
-
-    /// Whether the members run the production storage code.
-    pub(super) const fn are_used(&self) -> bool {
-        !self.volumes.is_empty()
     }
 
     /// Recovers a node from `files`, which may be a copy of its volume.
@@ -222,26 +223,21 @@ impl Storages {
     }
 
     /// The size of the log that a starting node has recovered.
-    pub(super) fn recovered_log_bytes(&self, node_index: usize) -> Option<u64> {
-        Some(self.get(node_index)?.recovered.as_ref()?.log.disk_bytes())
+    pub(super) fn recovered_log_bytes(&self, node_index: usize) -> u64 {
+        let recovered = self[node_index].recovered.as_ref();
+        recovered.expect("the node has recovered").log.disk_bytes()
     }
 
-    /// The number of the snapshot that a node is building, if any.
-    pub(super) fn snapshot_in_build(&self, node_index: usize) -> Option<u64> {
-        Some(self.get(node_index)?.running.as_ref()?.building.as_ref()?.0)
+    /// The transfer's number and the last entry of the snapshot that a node is building, if any.
+    pub(super) fn snapshot_in_build(&self, node_index: usize) -> Option<(u64, LogId)> {
+        let (number, snapshot) = self[node_index].running.as_ref()?.building.as_ref()?;
+        Some((*number, snapshot.header.last))
     }
 
     /// Brings a node's volume up to date with the time and the injected faults.
-    pub(super) fn current(
-        &mut self,
-        ctx: &Context,
-        nodes: &Nodes,
-        node_index: usize,
-    ) -> &mut Storage {
+    pub(super) fn current(&mut self, ctx: &Context, node_index: usize) -> &mut Storage {
         let storage = &mut self[node_index];
         storage.files.set_time(ctx.now);
-        let fullness = nodes[node_index].disk.borrow_mut().fullness();
-        storage.files.set_fullness(fullness);
         if storage.fault.is_some_and(|fault| fault.until <= ctx.now) {
             storage.fault = None;
             storage.files.set_failure(None);
@@ -250,21 +246,19 @@ impl Storages {
     }
 
     /// Recovers a starting node, sometimes after a first attempt that crashes.
-    ///
-    /// The outer error is a violated property, and the inner one is the node's refusal to start.
-    /// The returned `Wal` is an empty placeholder, since the storage code writes the real log.
     pub(super) fn recover(
         &mut self,
         ctx: &mut Context,
         nodes: &mut Nodes,
-        hosts: &mut Hosts,
         checks: &mut Checks,
         node_index: usize,
         draw: &mut Draw,
         seed: u64,
-    ) -> Result<Result<(RecoveredState, Wal<SimFiles>), Refusal>, Violation> {
-        ctx.faults.counters.record(FaultId::REAL_STORAGE);
-        self.current(ctx, nodes, node_index);
+    ) -> Result<Recovery, Violation> {
+        if ctx.faults.intensity(FaultId::SMALL_VOLUME) > 0 {
+            ctx.faults.counters.record(FaultId::SMALL_VOLUME);
+        }
+        self.current(ctx, node_index);
         if draw.percent(ctx.faults.scale(Fault::CRASH_IN_RECOVERY, 60)) {
             self[node_index].files.die_after(draw.skewed(5));
             drop(self.recover_from(node_index, &self[node_index].files, seed));
@@ -277,25 +271,31 @@ impl Storages {
             checks.cover_if(has_lost, CoverageMark::StartedWithoutHistory);
         }
         let full = std::io::ErrorKind::StorageFull;
-        let (state, files) = match self.recover_from(node_index, &self[node_index].files, seed) {
+        let (storage, count) = (
+            &self[node_index],
+            log::RECOVERY_BIT | nodes[node_index].incarnation,
+        );
+        storage.arm_sync_error(ctx, node_index, count);
+        let recovered = self.recover_from(node_index, &storage.files, seed);
+        if storage.has_sync_failed(ctx, node_index, count, recovered.is_err())? {
+            return Ok(Recovery::SyncFailed);
+        }
+        let (state, files) = match recovered {
             Ok(recovered) => recovered,
             Err(error) if error.to_string().ends_with(&full.to_string()) => {
                 // The operator enlarges the volume.
                 self[node_index].files.set_capacity(AMPLE_BYTES);
-                return Ok(Err(Refusal::Full));
+                return Ok(Recovery::DiskFull);
             }
-            Err(error) => return Ok(Err(Refusal::Broken(error.to_string()))),
+            Err(error) => return Ok(Recovery::Refused(error.to_string())),
         };
         self.check_nothing_lost(node_index, &files)?;
         let (storage, node) = (&mut self[node_index], &mut nodes[node_index]);
         storage.recovered = Some(files);
-        hosts.markers[node_index].purged = storage.layout().purged();
-        node.tables = Default::default();
+        check_repair_is_due(node_index, node, &state)?;
         node.tables.applied = state.store.applied();
         node.tables.slices = state.store.slices().map(|slice| slice.id).collect();
-        let unused = SimFiles::new(Default::default());
-        let unused = Wal::create(unused, ctx.limits, 0).expect("an empty disk takes a new log");
-        Ok(Ok((state, unused)))
+        Ok(Recovery::Done(Box::new(state)))
     }
 
     /// Starts the workers of a process whose replica has just been created.
@@ -339,6 +339,7 @@ impl Storages {
         shared
             .row_bytes
             .store(replica.store().row_bytes(), Ordering::Relaxed);
+        let last_logged = files.log.last().index;
         let mut workers = Workers::new(files, replica.store(), &shared, policies);
         workers.log.start();
         storage.running = Some(Running {
@@ -349,6 +350,7 @@ impl Storages {
             log_mail: Vec::new(),
             log_batch: Vec::new(),
             unsynced: VecDeque::new(),
+            last_logged,
             checkpoint_mail: Vec::new(),
             wake_up: 0,
             is_collection_scheduled: false,
@@ -362,24 +364,37 @@ impl Storages {
         });
     }
 
-    /// Ends a node's process in the middle of one of its jobs, if it has any.
+    /// Ends a node's process in the middle of one of its jobs, if it has any. Returns whether that
+    /// has left it with the tables of a snapshot, and the log from before.
     pub(super) fn end_process(
         &mut self,
-        ctx: &Context,
+        ctx: &mut Context,
         nodes: &mut Nodes,
         node_index: usize,
         loses_power: bool,
         draw: &mut Draw,
-    ) {
-        self.current(ctx, nodes, node_index);
-        self[node_index].files.die_after(draw.skewed(8));
+    ) -> bool {
+        // Most WAL jobs are one write and one sync, so often die between the two.
+        let changes = draw.skewed(8);
+        let files = &self.current(ctx, node_index).files;
+        files.die_after(*draw.pick(&[1, changes, changes]));
         self.run_unfinished_job(ctx, nodes, node_index, draw);
         let storage = &mut self[node_index];
+        let is_installing = storage.running.as_ref().is_some_and(Running::is_installing);
         // Make all further file operations fail before the workers are dropped. Their destructors
         // must not change any file, since those of a crashed process would not run.
         storage.files.die_after(0);
         (storage.running, storage.recovered, storage.fault) = (None, None, None);
-        storage.files.end_process(loses_power.then_some(draw));
+        if loses_power {
+            let (place, incarnation) = (Place::Node(node_index), nodes[node_index].incarnation);
+            storage
+                .files
+                .cut_power(ctx.faults.site(place, incarnation), draw);
+        }
+        storage.files.end_process(None);
+        // Assume that the operator frees space before the restart.
+        storage.files.set_fullness(Fullness::None);
+        is_installing
     }
 
     /// Steps the workers in random order. The caller has arranged for the process to die after a
@@ -416,7 +431,7 @@ impl Storages {
 
     /// Queues the applied entries for the log that a continuous backup reads.
     pub(super) fn retain_applied(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) {
-        let running = self.get_mut(node_index).and_then(|it| it.running.as_mut());
+        let running = self[node_index].running.as_mut();
         let node = &nodes[node_index];
         if let (Some(running), Some(process)) = (running, node.process()) {
             let (log, now) = (&running.shared.backup_log, node.clock.read(ctx.now));
@@ -427,10 +442,8 @@ impl Storages {
     }
 
     /// The number of received snapshots that a node's replica has neither installed nor dropped.
-    pub(super) fn held_snapshots(&self, nodes: &Nodes, node_index: usize) -> usize {
-        let running = self.get(node_index).and_then(|it| it.running.as_ref());
-        let modeled = nodes[node_index].running().received.len();
-        running.map_or(modeled, |it| it.has_snapshot.into())
+    pub(super) fn held_snapshots(&self, node_index: usize) -> usize {
+        self[node_index].running().has_snapshot.into()
     }
 }
 

@@ -32,10 +32,10 @@ use crate::world::streams;
 use crate::world::transfers::SnapshotIo;
 
 /// The parts of a snapshot that have arrived. The builder takes them all in one step.
-#[derive(Debug)]
-pub(super) struct Receiving {
-    header: SnapshotHeader,
-    parts: Vec<Part>,
+#[derive(Clone, Debug)]
+pub(in crate::world) struct Receiving {
+    pub(super) header: SnapshotHeader,
+    pub(super) parts: Vec<Part>,
     /// Whether a part was corrupted in transit (D14).
     is_corrupt: bool,
 }
@@ -145,10 +145,7 @@ impl SnapshotIo<'_> {
     ) -> Result<SnapshotReply, Violation> {
         self.storages
             .expire_interrupted(self.ctx, self.nodes, node_index);
-        let running = self
-            .storages
-            .current(self.ctx, self.nodes, node_index)
-            .running_mut();
+        let running = self.storages.current(self.ctx, node_index).running_mut();
         let (reply, next) = running.workers.incoming.on_header(header.clone());
         let is_new = matches!(next, Next::Build(_));
         let receiving = match next {
@@ -220,13 +217,14 @@ impl SnapshotIo<'_> {
             .receiving
             .take()
             .expect("a snapshot is being received");
+        self.maybe_keep_for_replay(node_index, number, &receiving);
         let mut draw = self.ctx.draw(Purpose::Snapshot, number, 1);
         let (fault, site) = (Fault::CORRUPT_SNAPSHOT, (Place::Snapshot(number), 0));
         // 80 is the probability in percent, at the fault's full intensity.
         if self.ctx.injects(fault, 80, site, &mut draw) {
             receiving.corrupt(&mut draw);
         }
-        running.building = Some((number, receiving));
+        self.storages[node_index].running_mut().building = Some((number, receiving));
         let latency = self.nodes.sync_latency(self.ctx, node_index) * 4
             + self.storages.hang_left(
                 self.ctx.now,
@@ -250,10 +248,7 @@ impl SnapshotIo<'_> {
 
     /// Builds and verifies a snapshot, and passes it to the replica.
     pub(in crate::world) fn build_snapshot(&mut self, node_index: usize, number: u64) -> Verdict {
-        let running = self
-            .storages
-            .current(self.ctx, self.nodes, node_index)
-            .running_mut();
+        let running = self.storages.current(self.ctx, node_index).running_mut();
         let Some((_, receiving)) = running.building.take_if(|(it, _)| *it == number) else {
             return Ok(());
         };
@@ -261,7 +256,7 @@ impl SnapshotIo<'_> {
         let mut result = None;
         incoming.build(
             &receiving.header,
-            || Some(receiving.parts.into_iter()),
+            || Some(receiving.parts.iter().cloned()),
             |built| {
                 result = Some(incoming.on_built(built));
                 true
@@ -284,6 +279,9 @@ impl SnapshotIo<'_> {
         };
         self.checks
             .on_snapshot_received(node_index, &store, &rows)?;
+        if self.checks.is_enabled() && !receiving.is_corrupt {
+            receiving.check_verification(node_index, &store)?;
+        }
         // Check the watches now, before the snapshot replaces the history.
         let process = self.nodes[node_index].running();
         process.check_idle_watches(self.checks, node_index)?;

@@ -1,7 +1,4 @@
-//! Recovers a member's state from its simulated disk with the production WAL code.
-//!
-//! The *tables* hold the last checkpoint of the store. A *slice* is an immutable file that holds a
-//! part of the event history.
+//! Recovers a member from the released `Disk` and `Tables`.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,14 +12,9 @@ use quorate_core::{BootstrapRecord, HardState, NodeId, RecoveredState};
 use crate::env::disk::{Disk, SimFiles};
 use crate::env::tables::{Tables, read_slice, remove_slices};
 
-/// Why recovery failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The disk is too full to open the WAL (fault D12). Recovery can be retried when space is
-    /// free.
     Full,
-    /// The disk is unrecoverable. That fails the run, unless it injects faults that quorate does
-    /// not promise to survive.
     Broken(String),
 }
 
@@ -36,22 +28,13 @@ impl Refusal {
     }
 }
 
-/// A recovered WAL, ready for writing.
 #[derive(Debug)]
 pub struct Log {
-    /// Its term and vote.
     pub hard_state: HardState,
-    /// Its valid entries.
     pub tail: Tail,
-    /// The open WAL.
     pub wal: Wal<SimFiles>,
 }
 
-/// Recovers a disk as a starting member does, repairing what it can. `is_corrupted` says whether an
-/// injected fault has corrupted its log; if not, any corruption is a bug, and fails the recovery.
-///
-/// # Errors
-/// Fails if the disk is full or unrecoverable.
 pub fn recover(
     bootstrap: &BootstrapRecord,
     node: NodeId,
@@ -93,10 +76,6 @@ pub fn recover(
     Ok((recovered, log.wal))
 }
 
-/// As [`recover`], without loading the tables. Only for clusters whose members never change.
-///
-/// # Errors
-/// Fails like [`recover`].
 pub fn recover_log(
     bootstrap: &BootstrapRecord,
     disk: &Rc<RefCell<Disk>>,

@@ -1,10 +1,19 @@
-//! Tests of crash and corruption behavior.
+//! Tests of power cuts and corruption in the simulated file system, through the released `Disk`.
 
+use std::cell::RefCell;
+
+use super::disk::{Disk, to_usize};
+use super::snapshot::{Incoming, SnapshotData, Source};
 use super::*;
-use crate::faults::kind::Fault;
+use crate::env::disk::SECTOR;
 use crate::faults::kind::Intensities;
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::rng::{Purpose, Seed};
+
+fn complete(disk: &RefCell<Disk>) {
+    let job = disk.borrow_mut().take_job();
+    disk.borrow_mut().complete(job);
+}
 
 fn read(files: &SimFiles, name: &str) -> Result<Vec<u8>, FileError> {
     let mut bytes = vec![0; to_usize(files.len(name)?)];
@@ -28,14 +37,14 @@ fn contents_after_crash(seed: u64, intensities: &Intensities) -> Vec<u8> {
     write(&mut files, 1);
     files.sync("f").expect("the file exists");
     files.sync_dir().expect("the file exists");
-    disk.borrow_mut().complete_now();
+    complete(&disk);
     write(&mut files, 2);
     assert_eq!(
         read(&files, "f"),
         Ok(vec![2; 4 * SECTOR]),
         "a process reads its own unsynced writes"
     );
-    disk.borrow_mut().complete_now();
+    complete(&disk);
     let mut draw = Seed::new(seed).draw(Purpose::DiskCrash, 0, 0);
     disk.borrow_mut()
         .crash(Vec::new(), true, faults.site(Place::Node(0), 0), &mut draw);
@@ -119,7 +128,7 @@ fn rewriting_an_unreadable_sector_makes_it_readable() {
     }
     files.sync("wal.1").expect("the file exists");
     files.sync_dir().expect("the file exists");
-    disk.borrow_mut().complete_now();
+    complete(&disk);
     let mut draw = Seed::new(1).draw(Purpose::DISK_CORRUPTION, 0, 0);
     assert!(disk.borrow_mut().corrupt(Fault::READ_ERROR, 0, &mut draw));
     let readable_sectors = |files: &SimFiles| -> Vec<bool> {
@@ -155,7 +164,7 @@ fn corruption_hits_overwritten_log_entries() {
                 .write_at("wal.1", at, &[7; SECTOR])
                 .expect("the file is allocated");
             files.sync("wal.1").expect("the file exists");
-            disk.borrow_mut().complete_now();
+            complete(&disk);
             if sector == 3 {
                 disk.borrow_mut().note_overwrite();
             }
@@ -205,7 +214,7 @@ fn old_contents_of_a_recycled_segment_are_not_corrupted() {
     files.sync(old).expect("the file exists");
     files.sync_dir().expect("the file exists");
     let try_corrupt = || {
-        disk.borrow_mut().complete_now();
+        complete(&disk);
         let mut draw = Seed::new(1).draw(Purpose::DISK_CORRUPTION, 0, 0);
         disk.borrow_mut().corrupt(Fault::BIT_ROT, 0, &mut draw)
     };
@@ -213,4 +222,44 @@ fn old_contents_of_a_recycled_segment_are_not_corrupted() {
     files.rename(old, new).expect("the file exists");
     files.sync_dir().expect("the file exists");
     assert!(!try_corrupt(), "a recycled segment has no records yet");
+}
+
+#[test]
+fn a_later_sync_does_not_write_what_a_failed_one_has_dropped() {
+    for seed in 0..8 {
+        let disk = Rc::new(RefCell::new(Disk::default()));
+        let mut files = SimFiles::new(disk.clone());
+        let mut draw = Seed::new(seed).draw(Purpose::DiskCrash, 0, 0);
+        let mut faults = FaultSchedule::random(Intensities::off());
+        assert_eq!(files.allocate("f", 2 * SECTOR as u64), Ok(()));
+        assert_eq!(files.sync("f").and(files.sync_dir()), Ok(()));
+        assert_eq!(files.write_at("f", 0, &[1]).and(files.sync("f")), Ok(()));
+        let job = disk.borrow_mut().take_job();
+        disk.borrow_mut().fail_sync(job, &mut draw);
+        let written = files.write_at("f", SECTOR as u64, &[2]);
+        assert_eq!(written.and(files.sync("f")), Ok(()));
+        complete(&disk);
+        let site = faults.site(Place::Node(0), 0);
+        disk.borrow_mut().crash(Vec::new(), true, site, &mut draw);
+        assert_eq!(read(&files, "f").map(|it| (it[0], it[SECTOR])), Ok((0, 2)));
+    }
+}
+
+#[test]
+fn a_snapshot_arrives_after_its_stream_has_broken() {
+    let rows = (0..200_u8).map(|key| (vec![key], vec![key; 100]));
+    let tables = Tables {
+        rows: Rc::new(rows.collect()),
+        ..Tables::default()
+    };
+    let files = SimFiles::new(Rc::default());
+    let sent = Rc::new(SnapshotData::pack(&tables, &files).expect("it lists no slice"));
+    let mut source = Source::new(sent.clone());
+    let mut incoming = Incoming::new(source.header().clone(), &files).expect("a valid header");
+    assert_eq!(incoming.accept(source.frame()), Ok(false));
+    let _lost = source.frame();
+    assert!(incoming.clone().accept(source.frame()).is_err());
+    source.resume(incoming.assembly().resume());
+    while !incoming.accept(source.frame()).expect("the next frame") {}
+    assert_eq!(incoming.into_data(), *sent);
 }

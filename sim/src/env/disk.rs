@@ -1,13 +1,27 @@
-//! Draws the latencies of a simulated disk's reads and syncs, including stalls.
+//! A simulated disk's sectors, and the latencies of its reads and syncs, including stalls.
 //!
 //! A `FaultSite` decides which faults apply to one job, and a `Draw` is a seeded random stream.
 //! `scale(fault, n)` is `n` at the fault's full intensity, and proportionally less below it.
 
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use super::compat::disk::{Disk, Job, Operation, SimFiles};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
+
+/// The unit of atomic writes, unless writes are torn (D4).
+pub const SECTOR: usize = 512;
+
+/// A sector of a file: the file's inode, and the sector's number in it.
+pub type Sector = (u64, usize);
+
+/// Whether `name` is the file name of a WAL segment.
+pub fn is_segment(name: &str) -> bool {
+    let number = name.strip_prefix("wal.");
+    number.is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
+}
 
 /// How long jobs on one node's disk take.
 #[derive(Clone, Copy, Debug)]
