@@ -10,7 +10,7 @@ use crate::membership::{ClusterFormat, MembershipChange};
 use crate::protocol::RequestError;
 use crate::replica::{self, Policy, Replica, Reply, ReplyBody};
 use crate::store::v3::{Call, Notification, Outcome, View, Watch};
-use crate::store::{Body, Listing, Response, SliceEvents};
+use crate::store::{Body, Listing, Response, SliceEvents, Store};
 use crate::time::Instant;
 
 impl Replica {
@@ -180,5 +180,14 @@ impl Replica {
             header: reply.header,
             body,
         }
+    }
+}
+
+impl Store {
+    /// The last v2 index of the history that a defragmentation deletes: zero, since it keeps all.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn compacted_index(&self) -> V2Index {
+        V2Index::ZERO
     }
 }

@@ -22,12 +22,6 @@ use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, Value, Wh
 /// The length of a slash and the name of an in-order key.
 const APPENDED_NAME_BYTES: u64 = 21;
 
-/// A defragmentation keeps compacted history of up to this many full slices.
-const KEPT_SLICES: u64 = 8;
-
-/// The key through which Kubernetes API servers agree on which of them compacts next.
-const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
-
 /// The keys and bytes under a prefix, as its quota counts them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -214,26 +208,6 @@ impl Store {
     /// Notes that this member no longer has the files of the slices through this v2 index.
     pub fn history_evicted(&mut self, through: V2Index) {
         self.history.evicted = self.history.evicted.max(through);
-    }
-
-    /// The last v2 index of the slices that a defragmentation evicts, or zero for none. These are
-    /// the slices that v3 compaction has hidden, up to and including the compacted revision. That
-    /// revision is included because an operator who deletes keys and then compacts at once expects
-    /// to get the space back, and the delete's events hold the deleted values.
-    ///
-    /// `quoratectl undo` can still use hidden history. So nothing is evicted if that history is
-    /// small, or if Kubernetes uses the store, because it compacts routinely.
-    #[must_use]
-    pub fn compacted_index(&self) -> V2Index {
-        let last = self.history.last_index_through(self.v3_compacted());
-        let slices = self.slices().take_while(|slice| slice.last_index <= last);
-        let bytes: u64 = slices.map(|slice| slice.bytes).sum();
-        let small = self.settings().slice_bytes.saturating_mul(KEPT_SLICES);
-        let is_used_by_kubernetes = self.keyspace.all().get(KUBERNETES_COMPACTION_KEY).is_some();
-        match is_used_by_kubernetes || bytes <= small.max(self.live_bytes()) {
-            true => V2Index::ZERO,
-            false => last,
-        }
     }
 
     /// The oldest v2 index from which this member can serve a watch: [`oldest`](Self::oldest),

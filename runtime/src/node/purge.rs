@@ -26,25 +26,15 @@ pub enum DefragmentError {
 }
 
 impl Node {
-    /// Deletes this member's copy of the history that v3 compaction has hidden, and gives back the
-    /// disk space of overwritten and deleted data. Requests continue meanwhile. Once it has begun,
-    /// it continues even if this future is dropped.
+    /// Frees the disk space of data that neither the store nor its history needs. Requests continue
+    /// meanwhile. Once it has begun, it continues even if this future is dropped.
     ///
     /// # Errors
     /// See [`DefragmentError`].
     pub async fn defragment(&self) -> Result<(), DefragmentError> {
-        let number = loop {
-            let shared = Arc::clone(&self.shared);
-            // Wait while a large delete is still being added to history.
-            let request = self.inspect(move |replica, _| {
-                let store = replica.store();
-                (!store.has_backlog()).then(|| shared.storage.defragment(store))
-            });
-            match request.await? {
-                Some(number) => break number,
-                None => sleep(POLL_INTERVAL).await,
-            }
-        };
+        let storage = Arc::clone(&self.shared.storage);
+        let request = self.inspect(move |replica, _| storage.defragment(replica.store()));
+        let number = request.await?;
         self.offer(Mail::Input(Input::CheckpointNow))?;
         while !self.shared.inbox.is_closed() {
             let (ended, result) = (**self.shared.storage.defragmented.load()).clone();

@@ -92,45 +92,45 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
 }
 
 #[tokio::test]
-async fn defragmenting_frees_the_compacted_history_unless_kubernetes_has_compacted_it() {
-    for is_kubernetes in [false, true] {
-        let directory = Scratch::new();
-        let (node, running) = open(directory.path()).await;
-        use_small_slices(&node).await;
-        let key = if is_kubernetes {
-            "compact_rev_key"
-        } else {
-            "kept"
-        };
-        let kept = quorate_core::store::v3::Put {
-            key: key.into(),
-            ..Default::default()
-        };
-        node.v3(Request::Kv(Op::Put(kept)).into(), None)
+async fn compacting_and_defragmenting_keep_history_and_a_purge_frees_it() {
+    let directory = Scratch::new();
+    let (node, running) = open(directory.path()).await;
+    use_small_slices(&node).await;
+    for n in 0..20 {
+        put(&node, &format!("/{}", n % 2), &large("x"))
             .await
             .expect("written");
-        for n in 0..20 {
-            put(&node, &format!("/{}", n % 2), &large("x"))
-                .await
-                .expect("written");
-        }
-        let (before, disk) = (contents(&node).await, DiskSpace::default().disk());
-        for is_compacted in [false, true] {
-            if is_compacted {
-                let compaction = Request::Compact(node.v3_header().revision);
-                node.v3(compaction.into(), None).await.expect("compacted");
-            }
-            node.defragment().await.expect("defragmented");
-            let bytes = disk.usage(&directory.path().join("tables.1/values"));
-            assert_eq!(
-                bytes < 50_000,
-                is_compacted && !is_kubernetes,
-                "{bytes} bytes"
-            );
-        }
-        running.stop().await.expect("stopped");
-        assert_eq!(contents(&open(directory.path()).await.0).await, before);
     }
+    let (before, revision) = (contents(&node).await, node.v3_header().revision);
+    put(&node, "/later", "").await.expect("written");
+    let compaction = Request::Compact(revision);
+    node.v3(compaction.into(), None).await.expect("compacted");
+    node.defragment().await.expect("defragmented");
+    running.stop().await.expect("stopped");
+
+    let (node, _running) = open(directory.path()).await;
+    let range = Range {
+        revision,
+        ..KeyRange::all().into()
+    };
+    let response = node.v3(Request::Kv(Op::Range(range)).into(), None).await;
+    let Reply::Kv(OpResult::Range { kvs, .. }) = response.expect("read").reply else {
+        panic!("not a range")
+    };
+    assert_eq!(kvs.len(), before.len());
+    // `undo` reads these pages.
+    let query = HistoryQuery::new(KeyRange::all(), HistoryPosition::new(2, 0));
+    let page = node.read_history(move |history| history.page(&query)).await;
+    let page = page.expect("running").expect("retained");
+    assert_eq!(page.events[0].change.kv.mod_revision, 2);
+
+    node.v3(Request::Purge(revision).into(), None)
+        .await
+        .expect("purged");
+    node.defragment().await.expect("defragmented");
+    let values = directory.path().join("tables.1/values");
+    let bytes = DiskSpace::default().disk().usage(&values);
+    assert!(bytes < 50_000, "{bytes} bytes");
 }
 
 #[tokio::test]

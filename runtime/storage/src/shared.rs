@@ -12,7 +12,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::replica::Input;
 use quorate_core::store::v3::View;
 use quorate_core::store::{Changes, SliceEvents, Store};
-use quorate_core::{Index, LogId, NodeId, V2Index, Write};
+use quorate_core::{Index, LogId, NodeId, Write};
 use tracing::{error, info};
 
 use crate::backup_log::BackupLog;
@@ -64,7 +64,7 @@ pub enum CheckpointMail {
     FreeViews(Vec<View>),
     /// Erase what the last checkpoint does not contain, for the purge at this entry.
     Purge(Index),
-    /// Free as much disk space as possible.
+    /// Free the space of data that neither the store nor its history needs.
     Defragment(Defragmentation),
 }
 
@@ -75,8 +75,6 @@ pub struct Defragmentation {
     pub(crate) number: u64,
     /// The defragmentation begins once a checkpoint includes this log entry.
     pub(crate) applied: Index,
-    /// The history through this v2 index has been compacted, and is to be deleted.
-    pub(crate) compacted: V2Index,
 }
 
 /// A message from a worker.
@@ -192,7 +190,6 @@ impl Shared {
             Defragmentation {
                 number,
                 applied: store.applied().index,
-                compacted: store.compacted_index(),
             },
         )));
         number

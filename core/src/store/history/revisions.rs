@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::{Closed, EventLocation, History, Open, SliceEvents, SliceId, SliceInfo};
-use crate::ids::{V2Index, V3Revision};
+use crate::ids::V3Revision;
 use crate::store::SystemTable;
 use crate::store::{Row, RowKey, Settings, reserved};
 use crate::time::ClusterTime;
@@ -131,13 +131,6 @@ impl History {
     /// The revision at the end of the closed slice `id`.
     pub(in crate::store) fn last_revision_of(&self, id: SliceId) -> V3Revision {
         self.closed[self.closed.partition_point(|it| it.info.id < id)].revision
-    }
-
-    /// The last v2 index in the closed slices that have no revision after `revision`.
-    pub(in crate::store) fn last_index_through(&self, revision: V3Revision) -> V2Index {
-        let count = self.closed.partition_point(|it| it.revision <= revision);
-        let last = self.closed.range(..count).next_back();
-        last.map_or(V2Index::ZERO, |slice| slice.info.last_index)
     }
 
     /// Segments that include the revisions in `(after, through]`, oldest first.

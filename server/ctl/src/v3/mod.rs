@@ -62,7 +62,7 @@ enum Command {
     /// List and disarm alarms
     #[command(subcommand)]
     Alarm(endpoint::Alarm),
-    /// Free disk space at each endpoint, and delete its compacted history
+    /// Free unused disk space at each endpoint; history stays until `purge` or its limits
     Defrag(endpoint::Defrag),
     /// Manage users
     #[command(subcommand)]

@@ -47,8 +47,8 @@ pub(super) fn check(survey: &Survey, report: &Report) -> Vec<Finding> {
 
 fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
     let fix = Advice::FreeDisk.with(
-        "enlarge the volume, or delete files outside the data directory; deleting keys or \
-         lowering --history-bytes also helps",
+        "enlarge the volume, or delete files outside the data directory; deleting keys, lowering \
+         --history-bytes or erasing history with `quoratectl purge` also helps",
     );
     // Nearly full means below `free_min`, by default a tenth of the disk, but 128 MiB to 4 GiB.
     let threshold = |total: u64| free_min.unwrap_or((total / 10).clamp(128 << 20, 4 << 30));

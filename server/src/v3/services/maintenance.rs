@@ -28,8 +28,6 @@ use crate::version::Versions;
 
 /// The timeout of a defragmentation whose client has set none.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest that a defragmentation first waits for this member to catch up with the leader.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn status(
     call: &Call,
@@ -131,9 +129,9 @@ fn alarms(node: &Node, diagnostics: &Diagnostics) -> Vec<pb::AlarmMember> {
         .collect()
 }
 
-/// Frees disk space. If that takes longer than the client's timeout, the call still succeeds and
-/// the work continues. Otherwise a routine defragmentation job would start to fail as the store
-/// grows.
+/// Frees the disk space of garbage, and keeps all history. If that takes longer than the client's
+/// timeout, the call still succeeds and the work continues. Otherwise a routine defragmentation job
+/// would start to fail as the store grows.
 pub(crate) async fn defragment(
     call: &Call,
     _: pb::DefragmentRequest,
@@ -142,14 +140,8 @@ pub(crate) async fn defragment(
     call.caller.authorize_root(node).await?;
     let limit = grpc::timeout(&call.head.headers).ok().flatten();
     let limit = limit.unwrap_or(DEFRAGMENT_TIMEOUT);
-    let defragmentation = async {
-        // The client has probably just compacted, so try to apply that compaction first. A failure
-        // is ignored because, as in etcd, this call must work without a quorum.
-        let _ = timeout(CATCH_UP_TIMEOUT.min(limit / 4), node.catch_up()).await;
-        node.defragment().await
-    };
     // Respond after three quarters of the client's timeout, so that the response arrives in time.
-    match timeout(limit / 4 * 3, defragmentation).await {
+    match timeout(limit / 4 * 3, node.defragment()).await {
         Ok(Ok(())) | Err(_) => {}
         Ok(Err(DefragmentError::Request(error))) => return Err(from_request(error)),
         Ok(Err(error)) => return Err(Status::internal(error.to_string())),

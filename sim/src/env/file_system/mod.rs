@@ -315,6 +315,12 @@ impl SimFileSystem {
         self.lock().capacity = bytes;
     }
 
+    /// Whether the volume is neither small nor full.
+    pub(crate) fn is_ample(&self) -> bool {
+        let state = self.lock();
+        state.capacity == AMPLE_BYTES && state.fullness == Fullness::None
+    }
+
     pub(crate) fn used(&self) -> u64 {
         self.lock().used
     }

@@ -414,7 +414,19 @@ impl Simulation {
                     return self.auditor().maybe_audit(node_index, 100);
                 }
             }
-            Input::DiskFull(is_full) => node.running_mut().disk_full = *is_full,
+            Input::DiskFull(is_full) => {
+                node.running_mut().disk_full = *is_full;
+                self.storages.was_short_of_space |= *is_full;
+            }
+            Input::HistoryEvicted { through } => {
+                let has_cause = self.storages.was_short_of_space || self.storages.may_lose_history;
+                return ensure(has_cause, "A3", &[node_index], || {
+                    format!(
+                        "n{node_index} deletes the history through v2 index {through}, although no \
+                         disk has been short of space or corrupt"
+                    )
+                });
+            }
             Input::LogPurged {
                 result: LogPurge::Awaits(last),
                 ..

@@ -71,6 +71,8 @@ pub(super) struct Storages {
     pub(super) may_lose_history: bool,
     /// The node that has lost a file that it needs for a start.
     pub(super) unrepaired: Option<usize>,
+    /// Whether some volume has been small or full. Snapshots pass the resulting evictions on.
+    was_short_of_space: bool,
     bootstrap: BootstrapRecord,
     limits: WalLimits,
     ids: Vec<NodeId>,
@@ -202,6 +204,7 @@ impl Storages {
             volumes: (0..ids.len()).map(format).collect(),
             may_lose_history: false,
             unrepaired: None,
+            was_short_of_space: false,
             bootstrap: bootstrap.clone(),
             limits: wal,
             ids: ids.to_vec(),
@@ -236,8 +239,9 @@ impl Storages {
 
     /// Brings a node's volume up to date with the time and the injected faults.
     pub(super) fn current(&mut self, ctx: &Context, node_index: usize) -> &mut Storage {
-        let storage = &mut self[node_index];
+        let storage = &mut self.volumes[node_index];
         storage.files.set_time(ctx.now);
+        self.was_short_of_space |= !storage.files.is_ample();
         if storage.fault.is_some_and(|fault| fault.until <= ctx.now) {
             storage.fault = None;
             storage.files.set_failure(None);

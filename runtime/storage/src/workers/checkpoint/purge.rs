@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use quorate_core::replica::Input;
 use quorate_core::space::Collection;
-use quorate_core::{Index, Instant, V2Index};
+use quorate_core::{Index, Instant};
 use tracing::{info, warn};
 
 use super::Checkpointer;
@@ -62,13 +62,10 @@ impl Checkpointer {
         let (goal, step) = (Goal::Erase(index), Step::Draining);
         let before = self.purge.replace(Purge { goal, step });
         if let Some(Goal::Shrink(number)) = before.map(|it| it.goal) {
-            // Repeat the interrupted defragmentation after the purge. It has already deleted the
-            // compacted history, so the new request has zero indexes: it is due at once, and
-            // deletes no history.
+            // Repeat the interrupted defragmentation after the purge, without another checkpoint.
             self.defragmentation.get_or_insert(Defragmentation {
                 number,
                 applied: Index::ZERO,
-                compacted: V2Index::ZERO,
             });
         }
     }
@@ -80,18 +77,7 @@ impl Checkpointer {
         let Some(request) = self.defragmentation.take_if(is_due) else {
             return;
         };
-        info!(compacted_index = %request.compacted, "defragmenting");
-        let slices = self.summary.slices();
-        // The newest history file (slice) whose events all precede the v3 compaction, or are at it.
-        let compacted = slices.iter().rfind(|it| it.last_index <= request.compacted);
-        let is_deleted = match compacted {
-            Some(last) => self.reclaimer.evict_through(slices, last.id),
-            None => true,
-        };
-        if !is_deleted {
-            let what = "cannot delete the compacted history".to_owned();
-            return self.end_defragmentation(request.number, Err(what));
-        }
+        info!("defragmenting");
         let (goal, step) = (Goal::Shrink(request.number), Step::Waiting { until: now });
         self.purge = Some(Purge { goal, step });
     }
