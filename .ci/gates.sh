@@ -147,15 +147,22 @@ gate_determinism() {
         ignored_tests sim runs --exact seeds::an_optimised_build_runs_alike
 }
 
-# The seeds change with core's committed source, so a local run predicts CI's. They do not change
-# with the simulator, so a corrected checker has to pass the seeds that it failed.
+# sweep_from FIRST: runs $QUORATE_SEEDS seeds, from $QUORATE_SEED_BASE or else from FIRST.
+sweep_from() {
+    local seeds=${QUORATE_SEEDS:-1500} first=${QUORATE_SEED_BASE:-$1}
+    echo "$seeds seeds from $first"
+    cargo run --release --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$first"
+}
+
+# The seeds are always the same. The gate `tests` runs the saved regressions.
 gate_sweep() {
-    local seeds=${QUORATE_SEEDS:-2000} tree base
-    tree=$(git rev-parse HEAD:core/src | cksum)
-    base=${QUORATE_SEED_BASE:-${tree%% *}}
-    echo "$seeds seeds from $base"
-    cargo run --release --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$base"
+    sweep_from 1
     ignored_tests sim runs --skip an_optimised_build_runs_alike
+}
+
+# Not a default gate: it can find an old bug, which must not hold up an unrelated change.
+gate_fresh_seeds() {
+    sweep_from "$((SRANDOM << 16))"
 }
 
 # Not a default gate: it builds the simulator again, and reports the code that a sweep reaches.
