@@ -901,7 +901,7 @@ impl Replica {
         if self.raft.is_trimming() {
             return None;
         }
-        let first = self.raft.first_stored();
+        let first = self.raft.first_stored(self.schedule.is_under_pressure());
         assert!(
             first <= self.checkpointed.index.next(),
             "the log lost what no checkpoint holds"

@@ -6,6 +6,9 @@
 //! zero, so the log for a peer that makes no progress exceeds the limit in the end. It is then
 //! trimmed, and writes return to full speed.
 
+use alloc::collections::BTreeMap;
+
+use crate::ids::NodeId;
 use crate::raft::role::RoleState;
 use crate::raft::{Payload, Raft};
 use crate::store::Command;
@@ -16,46 +19,59 @@ use crate::time::{Duration, Instant};
 /// maximum rate at 50 MB, a quarter of it at 75 MB, and 1/64 of it from about 94 MB on.
 const RATE_RANGE: u64 = 64;
 
-/// The longest pause after one write, so that clients with large values do not time out.
-const SPACING_MAX: Duration = Duration::from_millis(25);
+/// The most forwarded writes whose slots are remembered. A forgotten one gets a later slot.
+const RESERVED_MAX: usize = 1 << 16;
 
-/// When the next write of each origin may be appended. A local write that comes too early waits for
-/// a reserved future time, whereas a forwarded one is refused. With one shared schedule, local
-/// writes would reserve all times and starve the forwarded ones.
-#[derive(Clone, Copy, Debug, Default)]
+/// The times at which writes may be appended, given out in the order of arrival.
+#[derive(Clone, Debug, Default)]
 pub(super) struct WriteSlots {
-    local: Instant,
-    forwarded: Instant,
+    next: Instant,
+    /// The slots of forwarded writes, by sender and ticket. Such a write is refused until its slot
+    /// has come, and its sender retries.
+    reserved: BTreeMap<(NodeId, u64), Instant>,
 }
 
 impl Raft {
-    /// Returns when a write of this member's own client is to be proposed, unless that is now. The
-    /// delay is well below the timeout of a request.
+    /// Returns when a write of this member's own client is to be proposed, unless that is now.
     pub(crate) fn delay_write(&mut self, now: Instant, command: &Command) -> Option<Instant> {
         let spacing = self.write_spacing(now, command)?;
-        let latest = now + 2 * self.config.election_timeout;
-        let due = self.write_slots.local.clamp(now, latest);
-        self.write_slots.local = due + spacing;
-        (due > now).then_some(due)
+        Some(self.take_write_slot(now, spacing)).filter(|&due| due > now)
     }
 
-    /// Whether a forwarded write may be proposed now. Its sender retries after a refusal.
-    pub(super) fn admit_forwarded(&mut self, now: Instant, payload: &Payload) -> bool {
+    /// Whether a forwarded write may be proposed now.
+    pub(super) fn admit_forwarded(
+        &mut self,
+        now: Instant,
+        origin: (NodeId, u64),
+        payload: &Payload,
+    ) -> bool {
         let Payload::Command(command) = payload else {
             return true;
         };
-        let spacing = self.write_spacing(now, command);
-        let Some(spacing) = spacing.filter(|_| payload.is_refused_when_full()) else {
+        let Some(spacing) = self.write_spacing(now, command) else {
+            self.write_slots.reserved.clear();
             return true;
         };
-        // Retries arrive in bursts, a heartbeat interval apart, so admit a whole interval's worth
-        // of writes at once.
-        let due = self.write_slots.forwarded.max(now);
+        if !payload.is_refused_when_full() {
+            return true;
+        }
+        let reserved = self.write_slots.reserved.remove(&origin);
+        let due = reserved.unwrap_or_else(|| self.take_write_slot(now, spacing));
+        // The sender's next attempt would come a heartbeat interval later, after the slot.
         let is_admitted = due <= now + self.config.heartbeat_interval;
-        if is_admitted {
-            self.write_slots.forwarded = due + spacing;
+        if !is_admitted && self.write_slots.reserved.len() < RESERVED_MAX {
+            self.write_slots.reserved.insert(origin, due);
         }
         is_admitted
+    }
+
+    /// Returns the next slot. It is at most two election timeouts away, which is well below the
+    /// timeout of a request, so each client keeps writing at least that often.
+    fn take_write_slot(&mut self, now: Instant, spacing: Duration) -> Instant {
+        let latest = now + 2 * self.config.election_timeout;
+        let due = self.write_slots.next.clamp(now, latest);
+        self.write_slots.next = due + spacing;
+        due
     }
 
     /// The time that must pass after `command`, or `None` if writes need not slow down.
@@ -70,7 +86,7 @@ impl Raft {
         let rate = (rate_max * percent_left.pow(2) / 10_000).max(rate_max / RATE_RANGE);
         // `rate` is in bytes per second, and a command's weight is its size in bytes.
         let nanos = (command.weight() as u64).saturating_mul(1_000_000_000) / rate;
-        Some(Duration::from_nanos(nanos).min(SPACING_MAX))
+        Some(Duration::from_nanos(nanos))
     }
 
     /// The log bytes that count against the limit for the peer that is furthest behind: those that

@@ -202,7 +202,8 @@ impl Raft {
         let mut tickets = Vec::new();
         for Forwarded { ticket, command } in requests {
             let payload = Payload::Command(command);
-            if !self.admit_forwarded(now, &payload) || self.propose(now, payload).is_err() {
+            let is_admitted = self.admit_forwarded(now, (from, ticket), &payload);
+            if !is_admitted || self.propose(now, payload).is_err() {
                 tickets.push(ticket);
             }
         }

@@ -44,16 +44,6 @@ impl Raft {
         self.maybe_trim();
     }
 
-    pub(crate) const fn log_bytes_max(&self) -> usize {
-        self.config.log_bytes_max
-    }
-
-    /// Changes how much log is kept for lagging peers.
-    pub(crate) fn set_log_bytes_max(&mut self, bytes: usize) {
-        self.config.log_bytes_max = bytes;
-        self.maybe_trim();
-    }
-
     /// Lets the log grow by the size of a snapshot while one is in transit.
     pub(crate) const fn set_snapshot_bytes(&mut self, bytes: usize) {
         self.trimming.snapshot_bytes = bytes;
@@ -123,13 +113,14 @@ impl Raft {
         self.configurations.trim(self.log.start().index);
     }
 
-    /// The first entry that the WAL must keep. Log that is kept for peers beyond the usual limit
-    /// stays in memory only: it can grow as large as the store, and the snapshot needs the disk
-    /// too.
-    pub(crate) fn first_stored(&self) -> Index {
-        match self.log.bytes() <= self.config.log_bytes_max {
-            true => self.log.first(),
-            false => self.log.first().max(self.first_needed_here()),
+    /// The first entry that the WAL must keep. Log for peers stays in memory only if the disk is
+    /// short, or if it exceeds the usual limit: it can grow as large as the store, and the snapshot
+    /// needs the disk too.
+    pub(crate) fn first_stored(&self, is_disk_short: bool) -> Index {
+        if is_disk_short || self.log.bytes() > self.config.log_bytes_max {
+            self.log.first().max(self.first_needed_here())
+        } else {
+            self.log.first()
         }
     }
 

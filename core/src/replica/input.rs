@@ -218,7 +218,7 @@ pub enum Input {
         through: V2Index,
     },
     /// Whether the disk is short of space even without history. Meanwhile the member checkpoints
-    /// sooner and keeps less log.
+    /// sooner, and keeps the log for its peers in memory only.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DiskPressure(bool),
     /// Makes the next checkpoint due at once, to free disk space.

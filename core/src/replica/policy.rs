@@ -22,9 +22,6 @@ use crate::thresholds::Thresholds;
 use crate::time::Instant;
 use crate::work;
 
-/// Under disk pressure, the log kept for lagging peers shrinks by this factor.
-const PRESSURE_LOG_DIVISOR: usize = 8;
-
 /// A follower with a full disk accepts new data up to 1/8 of its reserved space. The data
 /// is stored in the WAL, the tables and history, and votes, deletes and compaction need the
 /// remaining space.
@@ -173,11 +170,8 @@ impl Replica {
         self.store.work.begin_step(self.step_budget());
     }
 
-    pub(crate) fn on_disk_pressure(&mut self, is_short: bool) {
-        let divisor = if is_short { PRESSURE_LOG_DIVISOR } else { 1 };
+    pub(crate) const fn on_disk_pressure(&mut self, is_short: bool) {
         self.schedule.set_disk_pressure(is_short);
-        self.raft
-            .set_log_bytes_max(self.config.log_bytes_max / divisor);
     }
 
     /// Throttles writes that arrive faster than this member can apply and checkpoint them, because

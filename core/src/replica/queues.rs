@@ -72,8 +72,7 @@ impl Replica {
             cached_views: self.v3.views.len(),
             full_disk_bytes: self.raft.used_full_disk_allowance(),
             is_throttled: self.raft.throttle != Throttle::Off,
-            is_saving_space: self.schedule.is_under_pressure()
-                || self.raft.log_bytes_max() < self.config.log_bytes_max,
+            is_saving_space: self.schedule.is_under_pressure(),
         }
     }
 

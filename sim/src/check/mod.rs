@@ -240,8 +240,6 @@ struct NodeRecord {
     is_lagging: bool,
     /// Whether it was notified that disk space is short.
     is_under_pressure: bool,
-    /// Whether disk pressure began in this step, even if it has ended again.
-    just_had_pressure: bool,
     /// Whether a snapshot is replacing its tables.
     is_installing: bool,
     v3: v3::Member,
@@ -504,10 +502,7 @@ impl Checks {
             Input::SnapshotReceived { store } => {
                 self.has_evicted |= store.oldest_available() > store.oldest();
             }
-            Input::DiskPressure(is_short) => {
-                record.is_under_pressure = *is_short;
-                record.just_had_pressure |= is_short;
-            }
+            Input::DiskPressure(is_short) => record.is_under_pressure = *is_short,
             Input::Propose { request, command } => {
                 if self.enabled {
                     record.quota.admit(*request, command, replica, &self.model);

@@ -5,7 +5,7 @@
 //! of consecutive watch events, stored in one file once it is closed.
 //!
 //! To *trim* the log is to drop its oldest entries once a checkpoint covers them. The WAL is stored
-//! in *segment* files. A member is *under pressure* while its next writes may not fit on its disk.
+//! in *segment* files.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -259,7 +259,6 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
             .retain(|(leader, _), _| *leader != node_index);
     }
     let is_new_transfer = std::mem::take(&mut checks.records[node_index].just_began_transfer);
-    let had_pressure = std::mem::take(&mut checks.records[node_index].just_had_pressure);
     let (record, start) = (&checks.records[node_index], raft.log_start().index);
     let has_trimmed = record.log_start != start && !record.just_loaded && !record.just_installed;
     if !has_trimmed || step.leader_term != step.previous_leader_term {
@@ -287,9 +286,7 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let trimmed = trimmed.map(|entry| entry.entry().weight()).sum();
     // More is retained for a peer that is receiving a snapshot.
     let is_sending_snapshot = raft.sending().values().any(|last| last.next() >= start);
-    // A member that is short of space may keep only an eighth of the usual limit.
-    let is_short = record.is_under_pressure || had_pressure;
-    let limit = checks.config.log_bytes_max / if is_short { 8 } else { 1 };
+    let limit = checks.config.log_bytes_max;
     // The log size up to which such a trim is a violation. For a limit of 16 MB, that is 7 MB, or
     // 18 MB during a snapshot transfer that began before this step.
     let retention_min = if is_sending_snapshot && !is_new_transfer {

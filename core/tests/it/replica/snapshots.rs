@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_core::raft::{AppendOutcome, MessageBody};
+use quorate_core::raft::{AppendOutcome, Forwarded, MessageBody};
 use quorate_core::replica::Input;
 use quorate_core::store::{Operation, Settings, Store};
 use quorate_core::{Config, EndReason, Index, LogId, RequestError, Term, V2Index, WatchId};
@@ -478,6 +478,71 @@ fn the_log_retained_for_a_snapshot_grows_with_the_store_but_not_on_disk() {
 
         overwrite(&mut leader, 4 * KEYS);
         assert!(leader.replica.status().first > last.index.next());
+    }
+}
+
+/// The pressure may last for one step only, but trimmed entries would be gone for good.
+#[test]
+fn disk_pressure_trims_the_wal_but_not_the_log_that_a_snapshot_needs() {
+    const VALUE_BYTES: usize = 8 << 10;
+    let mut leader = configured_leader_with_lagging_follower(Config {
+        log_bytes_max: 64 * VALUE_BYTES,
+        checkpoint_bytes: 4 * VALUE_BYTES,
+        ..Config::default()
+    });
+    start_transfer(&mut leader);
+    for _ in 0..48 {
+        leader.propose(set_sized("/a", VALUE_BYTES));
+        leader.acknowledge_all(CURRENT);
+    }
+    assert!(leader.outputs.trimmed_below <= Some(CHECKPOINT.index.next()));
+    leader.input(Input::DiskPressure(true));
+    leader.poll();
+    let status = leader.replica.status();
+    assert_eq!(status.first, CHECKPOINT.index.next());
+    assert!(leader.outputs.trimmed_below > Some(Index(status.last.index.0 - 10)));
+}
+
+/// Two clients of the leader and two of a follower write values of 256 KiB for 3 s. At 40 writes a
+/// second, they would exceed the log that is kept for the snapshot.
+#[test]
+fn large_writes_slow_down_for_a_snapshot_and_take_turns_with_forwarded_ones() {
+    let mut leader = configured_leader_with_lagging_follower(Config {
+        log_bytes_max: 16 << 20,
+        checkpoint_bytes: 1 << 20,
+        ..Config::default()
+    });
+    start_transfer(&mut leader);
+    let write = set_sized("/a", 256 << 10);
+    // The number of each forwarding client's write, and the step in which it was first sent.
+    let mut forwarded = [(0, 0), (1, 0)];
+    for step in 0..150 {
+        leader.advance_clock(Duration::from_millis(20));
+        leader.input(Input::Deadline);
+        report_lag(&mut leader);
+        for _ in leader.pending_requests()..2 {
+            leader.propose(write.clone());
+        }
+        for (ticket, since) in &mut forwarded {
+            let command = with_id(&ticket.to_string(), write.clone()).into();
+            let requests = vec![Forwarded {
+                ticket: *ticket,
+                command,
+            }];
+            leader.outputs.clear();
+            leader.deliver(CURRENT, 2, MessageBody::Propose { requests });
+            let tickets = vec![*ticket];
+            if leader
+                .outputs
+                .count_sent(&MessageBody::ProposeRefused { tickets })
+                == 0
+            {
+                (*ticket, *since) = (*ticket + 2, step);
+            }
+            assert!(step - *since <= 50, "a write waits for the three others");
+        }
+        leader.acknowledge_all(CURRENT);
+        assert_eq!(leader.replica.status().first, CHECKPOINT.index.next());
     }
 }
 

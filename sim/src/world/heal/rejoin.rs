@@ -1,8 +1,9 @@
-//! Scenario: a member needs a snapshot while all keys keep being overwritten, and the leader's disk
-//! is too small to keep all the values that are overwritten during the transfer (V13).
+//! Scenario: a member needs a snapshot while keys keep being overwritten (V13). The writes would
+//! exceed the log that the leader keeps for it, and the values that they replace would fill the
+//! leader's disk.
 //!
-//! The first snapshot must arrive, the leader must keep accepting writes, and the member must catch
-//! up with at most one more snapshot once the writes have ended.
+//! One snapshot must be enough. The leader must keep accepting writes, which continue until the
+//! member has caught up.
 
 use std::time::Duration;
 
@@ -14,43 +15,47 @@ use super::Cluster;
 use super::holder::write;
 use crate::check::linearizability::Invocation;
 use crate::check::{Verdict, ensure};
-use crate::env::clock::Time;
-use crate::env::file_system::AMPLE_BYTES;
+use crate::env::clock::{Time, nanos};
 use crate::env::network::Direction;
 use crate::marks::CoverageMark;
 use crate::rng::Draw;
 
-const KEYS: u64 = 16;
-const VALUE_BYTES: u64 = 12_000;
+const KEYS: u64 = 64;
+const VALUE_BYTES_MAX: u64 = 4_000;
 
 /// The scenario needs a short history, so that live data takes most of the disk, and a short log,
 /// so that the member needs a snapshot.
 const HISTORY_BYTES_MAX: u64 = 100_000;
 const LOG_BYTES_MAX: usize = 10_000;
 
-/// The transfer takes this many of the longest election timeouts, each with four writes.
+/// The transfer takes this many of the longest election timeouts. Unless the leader slows them
+/// down, the writes in that time are half as many again as the keys.
 const TRANSFER_TIMEOUTS: u32 = 24;
+const WRITES_PER_TIMEOUT: u64 = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct Rejoin {
     leader: usize,
     member: usize,
     since: Time,
+    value_bytes: u64,
+    /// How many of the keys are overwritten.
+    busy_keys: u64,
+    /// The free space that the leader has when the member returns.
+    spare_bytes: u64,
     writes: u64,
     /// How long the next snapshot is to take.
     duration: Option<Duration>,
     /// For each snapshot transfer that has ended since the member's return, whether it was
     /// delivered.
     snapshots: Vec<bool>,
-    /// Whether the member's partition has ended.
-    has_returned: bool,
     /// Whether to slow down the garbage collection of value files.
     pub(super) starves_collections: bool,
 }
 
 impl Rejoin {
     pub(super) fn on_snapshot(&mut self, is_delivered: bool) {
-        if self.has_returned {
+        if self.has_returned() {
             self.snapshots.push(is_delivered);
         }
     }
@@ -60,97 +65,111 @@ impl Rejoin {
     }
 
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
-        let leader = cluster.nodes.leader()?;
+        let (leader, config) = (cluster.nodes.leader()?, &cluster.ctx.options.config);
         // Clients may have changed the settings with which the run began.
         let settings = cluster.nodes[leader].running().replica.store().settings();
         let is_possible = cluster.roster.voters().len() > 2
             && cluster.roster.committed.format() >= ClusterFormat::V5
             && settings.history_bytes <= HISTORY_BYTES_MAX
-            && cluster.ctx.options.config.log_bytes_max <= LOG_BYTES_MAX
+            && config.log_bytes_max <= LOG_BYTES_MAX
             && cluster
                 .roster
                 .voters()
                 .iter()
                 .all(|&it| cluster.checks.has_checkpoints(it));
+        // As in production, the space that a member keeps free holds several writes.
+        let headroom = SpaceLimits::new(config, &cluster.ctx.limits, 0).headroom_bytes;
+        let value_bytes = VALUE_BYTES_MAX.min(headroom / 4);
+        let busy_keys = *draw.pick(&[4, KEYS]);
+        // The snapshot needs the old values of the busy keys, and the open slice cannot be evicted.
+        let open_slice = settings.slice_bytes.min(settings.history_bytes / 8);
         is_possible.then(|| Self {
             leader,
             member: cluster.roster.other_voter(leader, draw),
             since: cluster.ctx.now,
+            value_bytes,
+            busy_keys,
+            spare_bytes: 3 * headroom + busy_keys * value_bytes + 2 * open_slice,
             writes: 0,
             duration: None,
             snapshots: Vec::new(),
-            has_returned: false,
             starves_collections: draw.percent(50),
         })
     }
 
-    /// Isolates the member, writes each key twice, shrinks the leader's disk and reconnects the
-    /// member. Writes continue until the first snapshot transfer ends.
+    /// Isolates the member, writes each key, shrinks the leader's disk and reconnects the member.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let (leader, member, voters) = (self.leader, self.member, cluster.roster.voters());
         let timeout_max = cluster.ctx.timeout_max();
-        let is_full = cluster.nodes[leader].running().disk_full;
-        // Two snapshots may be delivered. One more may fail between them, since the member refuses
-        // a snapshot while it is installing the first.
-        let has_few_snapshots = [&[true, true][..], &[true, false, true]]
-            .iter()
-            .any(|allowed| allowed.starts_with(&self.snapshots));
-        // History may fill the disk except for the *headroom*, the space that a member keeps free
-        // for new writes. In production that holds several writes. If this seed's headroom holds
-        // fewer than two, the disk may fill up without a bug, so only convergence is checked.
-        let headroom =
-            SpaceLimits::new(&cluster.ctx.options.config, &cluster.ctx.limits, 0).headroom_bytes;
-        let is_right = has_few_snapshots && !is_full || headroom < 2 * VALUE_BYTES;
+        let process = cluster.nodes[leader].running();
+        let is_right = matches!(self.snapshots[..], [] | [true]) && !process.disk_full;
         ensure(is_right, "V13", &[leader, member], || {
             format!(
                 "n{member} does not catch up under writes: snapshots delivered: {:?}; the disk of \
-                 the leader n{leader} is full: {is_full}",
-                self.snapshots
+                 the leader n{leader} is full: {}",
+                self.snapshots, process.disk_full
             )
         })?;
         let is_in_time =
             cluster.ctx.now.since(self.since) < timeout_max * (100 + TRANSFER_TIMEOUTS);
         cluster.check_converged("V13", &voters, is_in_time)?;
-        // The load ends once the first transfer has ended, or the member has caught up without one.
-        if self.has_returned && cluster.nodes.have_converged(&voters) || !self.snapshots.is_empty()
-        {
-            cluster.storages[leader].files.set_capacity(AMPLE_BYTES);
-            let has_arrived = !self.snapshots.is_empty();
-            cluster.mark_if(has_arrived, CoverageMark::RejoinedUnderLoad);
-            if cluster.nodes.have_converged(&voters) {
-                cluster.finish();
-            }
+        let has_snapshot = !self.snapshots.is_empty();
+        if self.has_returned() && cluster.nodes.have_converged(&voters) {
+            cluster.mark_if(has_snapshot, CoverageMark::RejoinedUnderLoad);
+            cluster.finish();
             return Ok(());
         }
-        if cluster.is_probe_pending() {
+        let has_all_entries = has_snapshot && process.replica.raft().sending().is_empty();
+        if has_all_entries || cluster.is_probe_pending() {
             return Ok(());
         }
         if self.writes == 0 {
+            // A transfer from before the partition would not be the member's first for its return.
+            if !cluster.transfers.active.is_empty() || !cluster.nodes.have_converged(&voters) {
+                return Ok(());
+            }
             cluster.network_mut().block(member, Direction::Both);
-        } else if self.writes == 2 * KEYS {
-            // Leave space for three more copies of the data. The transfer lasts for 24 * 4 writes,
-            // which are six copies of the 16 keys, so the leader must free overwritten values
-            // meanwhile.
-            let spare = KEYS * VALUE_BYTES * 3 + 4 * cluster.ctx.limits.segment_bytes;
-            let files = &cluster.storages[leader].files;
-            files.set_capacity(files.used() + spare);
-            self.duration = Some(timeout_max * TRANSFER_TIMEOUTS);
-            self.has_returned = true;
-            cluster.network_mut().heal();
+        } else if self.writes == KEYS {
+            self.reconnect(cluster);
         }
-        self.writes += 1;
-        cluster.send_probe(overwrite(self.writes), leader);
+        cluster.send_probe(self.next_write(), leader);
         Ok(())
     }
-}
 
-fn overwrite(number: u64) -> Invocation {
-    let width = usize::try_from(VALUE_BYTES).expect("a small value");
-    let put = Put {
-        path: Path::root().child(format!("_load{}", number % KEYS).as_bytes()),
-        content: Content::Value(Value::from(format!("{number:>width$}").as_str())),
-        when: When::Always,
-        ttl: None,
-    };
-    write(Operation::Put(put))
+    const fn has_returned(&self) -> bool {
+        self.writes > KEYS
+    }
+
+    fn reconnect(&mut self, cluster: &mut Cluster<'_>) {
+        let (files, timeout_max) = (
+            &cluster.storages[self.leader].files,
+            cluster.ctx.timeout_max(),
+        );
+        files.set_capacity(files.used() + self.spare_bytes);
+        // Production begins to slow writes down at about the highest rate that clients reach.
+        let rate = self.value_bytes * WRITES_PER_TIMEOUT * 1_000_000_000 / nanos(timeout_max);
+        cluster.change_policy(self.leader, |policy| {
+            policy.thresholds.catch_up_bytes_min = 0;
+            policy.thresholds.catch_up_rate_max = rate;
+        });
+        self.duration = Some(timeout_max * TRANSFER_TIMEOUTS);
+        cluster.network_mut().heal();
+    }
+
+    fn next_write(&mut self) -> Invocation {
+        let number = self.writes;
+        self.writes += 1;
+        let key = if self.has_returned() {
+            number % self.busy_keys
+        } else {
+            number
+        };
+        let width = usize::try_from(self.value_bytes).expect("a small value");
+        write(Operation::Put(Put {
+            path: Path::root().child(format!("_load{key}").as_bytes()),
+            content: Content::Value(Value::from(format!("{number:>width$}").as_str())),
+            when: When::Always,
+            ttl: None,
+        }))
+    }
 }
