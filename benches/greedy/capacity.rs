@@ -1,8 +1,11 @@
 //! Fills a cluster, overwrites random keys, restarts a member, and replaces one under load. The
 //! server may be etcd.
 
-use std::fs;
+use std::fs::{self, File};
 use std::hash::RandomState;
+use std::hint::black_box;
+use std::io::{BufReader, Read as _};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate::load::{Api, Plan};
@@ -34,7 +37,7 @@ pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
 
     plan.random = Some(RandomState::new());
     let mut overwritten = overwrite(rig, plan.clone(), duration).await?;
-    overwritten.outcome += &restart(rig.follower(), (keys * value_bytes) as f64)?;
+    overwritten.outcome += &restart(rig.follower(), keys, value_bytes)?;
     if rig.cluster.members.len() == 1 {
         return Ok(overwritten);
     }
@@ -58,21 +61,45 @@ async fn overwrite(rig: &Rig, mut plan: Plan, duration: Duration) -> Result<Meas
     Ok(measured)
 }
 
-/// Kills and restarts `member`, and describes the time and the reading until it serves a range.
-/// `values_bytes` is the size of all stored values.
-fn restart(member: &mut Server, values_bytes: f64) -> Result<String> {
+/// Kills and restarts `member`, and describes its CPU time and reading until it serves a range.
+fn restart(member: &mut Server, keys: usize, value_bytes: usize) -> Result<String> {
     member.kill()?;
-    let began = Instant::now();
+    let least = read_and_copy(&member.member.data_dir, keys, value_bytes)?;
     member.revive()?;
     let read = || Ok(member.call("kv/range", r#"{"key":"YQ=="}"#).is_ok());
     member.until(Wait::up_to(TIMEOUT), "a read", read)?;
-    let took = began.elapsed().as_secs_f64();
-    let per_gib = took / values_bytes * f64::from(1 << 30);
-    let read = io_counter(member.process(), "rchar: ")? as f64 / values_bytes;
+    let cpu = member.processor_time()?.div_duration_f64(least);
+    let read = io_counter(member.process(), "rchar: ")? as f64 / (keys * value_bytes) as f64;
     Ok(format!(
-        "; restart after kill -9: {took:.1} s, {per_gib:.2} s per GiB, \
+        "; restart after kill -9: {cpu:.2} times the CPU time of reading and copying the values, \
          read {read:.2} times the values"
     ))
+}
+
+/// The CPU time of the least that a restart does: reading `count` values from the files below
+/// `directory`, each into an allocation of its own.
+fn read_and_copy(directory: &Path, count: usize, value_bytes: usize) -> Result<Duration> {
+    let cpu_time = || -> Result<Duration> {
+        let text = fs::read_to_string("/proc/thread-self/schedstat")?;
+        let nanos = text.split(' ').next().unwrap_or_default();
+        Ok(Duration::from_nanos(nanos.parse()?))
+    };
+    let (began, mut paths) = (cpu_time()?, vec![directory.to_owned()]);
+    let (mut values, mut value) = (Vec::new(), vec![0; value_bytes]);
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            for entry in fs::read_dir(path)? {
+                paths.push(entry?.path());
+            }
+            continue;
+        }
+        let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
+        while values.len() < count && file.read_exact(&mut value).is_ok() {
+            values.push(value.clone());
+        }
+    }
+    black_box(&values);
+    Ok(cpu_time()? - began)
 }
 
 /// Replaces a follower with an empty member, which must then keep up for `keep_up`.

@@ -12,7 +12,7 @@ use super::rig::{Measured, Rig};
 const VALUE_BYTES: usize = 100;
 const CLIENTS: usize = 64;
 
-/// How long the load is measured before and after the snapshot.
+/// How long the load is measured after the snapshot.
 const PHASE_SECONDS: f64 = 10.0;
 
 /// The load during the catch-up runs at least this long, so that its p99 has enough samples.
@@ -27,10 +27,11 @@ const LAG_MAX: f64 = 2000.0;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A follower is down while `keys` keys are written, and then restarts. Puts at a fixed rate are
-/// measured before, during and after its catch-up.
+/// measured during its catch-up, and afterwards for comparison.
+///
+/// The peak rate and the comparison need all members: two of them have CPU time to spare, so half
+/// of their peak would saturate three even without a snapshot.
 pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
-    rig.follower().kill()?;
-    let filled = load::fill(rig.leader().address, keys, VALUE_BYTES)?;
     let mut endless = load::puts(CLIENTS, keys, VALUE_BYTES);
     let mut limited = endless.clone();
     let rate = match rig.arguments.rate {
@@ -46,11 +47,8 @@ pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
     let requests = (rate * PHASE_SECONDS) as u64;
     limited.requests = requests;
 
-    let phase = format!("load: {}; before", summary(&filled));
-    let mut before = rig.measure_load(&phase, Api::V2, limited.clone()).await?;
-    before.outcome += &format!(": {}", summary(&before.puts));
-    rig.record(&before);
-
+    rig.follower().kill()?;
+    load::fill(rig.leader().address, keys, VALUE_BYTES)?;
     let resident = rig.leader().reset_peak()? >> 20;
     let began = Instant::now();
     rig.follower().revive()?;
@@ -63,18 +61,16 @@ pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
     let mut during = rig
         .measure_beside(rig.heavy_bystander(Api::V2, endless), case)
         .await?;
-    let growth = (during.puts.quantile(0.99)).div_duration_f64(before.puts.quantile(0.99));
     let (puts, peak) = (summary(&during.puts), rig.leader().peak()? >> 20);
-    during.outcome += &format!(
-        ": {puts}; p99 grew {growth:.2} times; \
-         leader resident {resident} MiB before, {peak} at most"
-    );
+    during.outcome += &format!(": {puts}; leader resident {resident} MiB before, {peak} at most");
     rig.record(&during);
-    rig.require(growth <= GROWTH_MAX, "the 99th percentile grew too much");
 
     let mut after = rig.measure_load("after", Api::V2, limited).await?;
+    let growth = (during.puts.quantile(0.99)).div_duration_f64(after.puts.quantile(0.99));
+    rig.require(growth <= GROWTH_MAX, "the 99th percentile grew too much");
     after.outcome += &format!(
-        ": {}; leader resident {} MiB; follower resident {} MiB, {} at most",
+        ": {}; the p99 was {growth:.2} times this during the catch-up; \
+         leader resident {} MiB; follower resident {} MiB, {} at most",
         summary(&after.puts),
         rig.leader().resident()? >> 20,
         rig.follower().resident()? >> 20,
