@@ -316,6 +316,12 @@ gate_small_disks() {
     ignored_tests server it ctl::doctor
 }
 
+# Not a default gate, because it needs a kernel with btrfs.
+gate_btrfs() {
+    PATH=$PATH:/usr/sbin need mkfs.btrfs btrfs-progs
+    as_root timeout 600 unshare --mount server/tests/faults/btrfs.py "$quorate"
+}
+
 gate_etcdctl() {
     need etcd etcd-server
     need etcdctl etcd-client

@@ -285,7 +285,10 @@ fn prepare(
         clock,
         port: Cell::new(port),
     };
-    let initialized = cluster::initialize_and_recover(&context, state)?;
+    let initialized = cluster::initialize_and_recover(&context, state).inspect_err(|error| {
+        // The next start then has space.
+        data_dir.release_reserve_for(error);
+    })?;
     Ok(initialized.map(|(recovered, peers)| (data_dir, recovered, peers)))
 }
 

@@ -8,8 +8,8 @@ use super::files::FileError;
 /// Why the log, a history slice or a metadata file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WalError {
-    /// There is no disk space for another segment. The log is unchanged, so the driver notifies the
-    /// replica and retries when space is available.
+    /// There is no disk space for a segment or a record. The log is unchanged, so the driver
+    /// notifies the replica and retries when space is available.
     Full,
     /// An I/O error. A failed write or sync must not be retried, so the driver stops the replica
     /// (fault D11).

@@ -52,18 +52,18 @@ const SUFFIX: &str = ".new";
 /// Atomically and durably replaces the file `name` with exactly `bytes`.
 pub(super) fn replace<F: Files>(files: &mut F, name: &str, bytes: &[u8]) -> Result<(), WalError> {
     let new: String = format!("{name}{SUFFIX}");
-    let failed = |error| WalError::File {
-        file: new.clone(),
-        error,
+    let mut put_in_place = || {
+        files.allocate(&new, bytes.len() as u64)?;
+        files.write_at(&new, 0, bytes)?;
+        files.sync(&new)?;
+        files.rename(&new, name)
     };
-    match files.allocate(&new, bytes.len() as u64) {
+    match put_in_place() {
         Ok(()) => {}
+        // The old file is untouched, and a retry starts a new one.
         Err(FileError::Full) => return Err(WalError::Full),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(WalError::File { file: new, error }),
     }
-    files.write_at(&new, 0, bytes).map_err(failed)?;
-    files.sync(&new).map_err(failed)?;
-    files.rename(&new, name).map_err(failed)?;
     files.sync_dir().map_err(|error| WalError::File {
         file: String::new(),
         error,

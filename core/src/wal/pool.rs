@@ -287,7 +287,9 @@ impl Pool {
         // Spare files have the standard size, so only such a segment can take one.
         let spare = self.spare.pop_if(|_| bytes == self.limits.segment_bytes);
         match spare {
-            Some(spare) if disk.files.len(&spare) == Ok(bytes) => disk.rename(&spare, &name)?,
+            Some(spare) if disk.files.len(&spare) == Ok(bytes) => disk
+                .rename(&spare, &name)
+                .inspect_err(|_| self.spare.push(spare))?,
             Some(corrupt) => disk
                 .remove(&corrupt)
                 .and_then(|()| disk.allocate(&name, bytes))?,

@@ -5,8 +5,9 @@
 
 use alloc::vec;
 
+use super::disk::Disk;
 use super::error::WalError;
-use super::files::{FileError, Files};
+use super::files::Files;
 use super::record::{self, Kind, Position, Record};
 use super::{frame, metadata_file};
 
@@ -24,6 +25,8 @@ pub(super) struct Seals {
     next_slot: u64,
     /// Whether the file may be corrupt, so that [`create`](Self::create) replaces it.
     pub(super) is_suspect: bool,
+    /// The seal to write. It stays here while the disk is too full for it.
+    pub(super) due: Option<Position>,
 }
 
 impl Seals {
@@ -68,16 +71,15 @@ impl Seals {
         Ok(())
     }
 
-    /// Durably records that the log is durable up to `position`.
-    pub(super) fn write<F: Files>(
-        &mut self,
-        files: &mut F,
-        position: &Position,
-    ) -> Result<(), FileError> {
+    /// Durably writes the seal that is due, if any.
+    pub(super) fn write_due<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
+        let Some(position) = &self.due else {
+            return Ok(());
+        };
         let bytes = record::empty(Kind::Seal, position, owner_of_slot(self.next_slot), 0);
-        files.write_at(SEALS, self.next_slot * SPACING, &bytes)?;
-        files.sync(SEALS)?;
-        self.newest = Some(*position);
+        disk.write(SEALS, self.next_slot * SPACING, &bytes)?;
+        disk.sync(SEALS)?;
+        self.newest = self.due.take();
         self.next_slot = 1 - self.next_slot;
         Ok(())
     }

@@ -21,7 +21,7 @@ use super::pool::Pool;
 use super::record::{self, EMPTY_BYTES, Kind, Position};
 use super::recover::{Recovered, Replayed, UnsyncedRecord, replay};
 use super::scrub::{Scrub, verify_small_files};
-use super::seals::{SEALS, Seals};
+use super::seals::Seals;
 use super::segment::{Cut, generation_of, segment_name};
 use crate::ids::{Index, LogId, WriteSeq};
 use crate::protocol::{HardState, Write};
@@ -267,6 +267,7 @@ impl<F: Files> Wal<F> {
     /// If the sequence numbers are not consecutive, or the entries leave a gap.
     pub fn append_all(&mut self, writes: &[Write]) -> Result<(), WalError> {
         self.resume()?;
+        self.seals.write_due(&mut self.disk)?;
         let done = self.position.seq;
         let mut rest = writes.iter().skip_while(|w| w.seq <= done).peekable();
         while rest.peek().is_some() {
@@ -493,15 +494,8 @@ impl<F: Files> Wal<F> {
             self.offset + EMPTY_BYTES as u64 <= tail.bytes,
             "no room to close {name}"
         );
-        if seals {
-            let sealed = self.seals.write(&mut self.disk.files, &self.position);
-            self.disk
-                .record_failure(sealed.map_err(|error| WalError::File {
-                    file: SEALS.into(),
-                    error,
-                }))?;
-        }
-        Ok(())
+        self.seals.due = seals.then_some(after);
+        self.seals.write_due(&mut self.disk)
     }
 
     /// Closes the active segment and continues in one with space for a record of `bytes`.

@@ -11,6 +11,10 @@ use std::time::{Duration, SystemTime};
 use crate::error::StartError;
 use crate::rows::{Changes, Compaction, RowFile, Rows, TablesError};
 
+/// WAL files are filled in pieces of this size. Linux sizes page cache folios by the write that
+/// creates them, and every later write and sync walks all blocks of its folio.
+pub(crate) const BLOCK_BYTES: usize = 16 << 10;
+
 /// A file system with POSIX's guarantees: data is durable once its file is synced, and a name once
 /// its directory is. All methods block, and fail as their system calls do.
 pub trait FileSystem: Debug + Send + Sync {
@@ -30,6 +34,12 @@ pub trait FileSystem: Debug + Send + Sync {
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     /// Removes a directory with all its contents.
     fn remove_directory(&self, path: &Path) -> io::Result<()>;
+    /// Asks that a file, or the files later created in a directory, be overwritten in place, as
+    /// `chattr +C` does. Returns whether `path` now has that attribute. Only btrfs has it, and sets
+    /// it on no file that holds data.
+    fn disable_copy_on_write(&self, _path: &Path) -> bool {
+        false
+    }
     /// The volume that holds `path`; `None` if it does not report its size.
     fn volume(&self, path: &Path) -> Option<Volume>;
     /// The time by which files are dated.
@@ -314,6 +324,16 @@ impl Disk {
     /// The free space of the volume that holds `path`, which is unlimited if it is unknown.
     pub(crate) fn available(&self, path: &Path) -> u64 {
         self.volume(path).map_or(u64::MAX, |it| it.available)
+    }
+
+    /// Copies a WAL file, and syncs the copy. `fs::copy` may share blocks with the original.
+    /// Overwriting those would allocate space, which defeats preallocation, so this copies bytes.
+    pub fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut copy = self.open(to, Mode::Truncate)?;
+        for piece in self.read(from)?.chunks(BLOCK_BYTES) {
+            copy.append(piece)?;
+        }
+        copy.sync_all()
     }
 
     pub(crate) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {

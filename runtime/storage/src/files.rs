@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use quorate_core::wal::{FileError, Files};
+use tracing::warn;
 
 use crate::disk::{Disk, File, Mode, Volume, is_displaced};
 use crate::error::is_full;
@@ -109,6 +110,30 @@ impl Directory {
     /// Frees the disk space of a file that was filled ahead.
     pub(crate) fn discard_prefill(&mut self) {
         self.prefill = None;
+    }
+
+    /// Lets the WAL's files be overwritten on a full btrfs volume. New files inherit the attribute
+    /// from the directory, and older ones get it by being copied. No file may be open yet.
+    pub(crate) fn disable_copy_on_write(&self) -> io::Result<()> {
+        if !self.disk.disable_copy_on_write(&self.path) {
+            return Ok(());
+        }
+        let temporary = self.path.join(PREFILLED);
+        for name in self.disk.names(&self.path)? {
+            let path = self.path.join(&name);
+            if !name.starts_with("wal.") || self.disk.disable_copy_on_write(&path) {
+                continue;
+            }
+            // A leftover would be reused, and may lack the attribute.
+            let _ = self.disk.remove_file(&temporary);
+            let copied = self.disk.copy(&path, &temporary);
+            if let Err(error) = copied.and_then(|()| self.disk.rename(&temporary, &path)) {
+                warn!(path = %path.display(), %error, "cannot turn off copy-on-write");
+                let _ = self.disk.remove_file(&temporary);
+            }
+        }
+        // A write to a copy is durable only if the copy's name is.
+        self.disk.sync_directory(&self.path)
     }
 
     /// Replaces the file `name` atomically and durably. Each piece is synced on its own, so that

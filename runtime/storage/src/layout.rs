@@ -167,6 +167,24 @@ impl Layout {
         self.path.join(RESERVE)
     }
 
+    /// Deletes the reserve if `error` is a lack of disk space, and returns whether it did. For use
+    /// during startup, after which the WAL's worker owns the reserve.
+    pub fn release_reserve_for(&self, error: &StartError) -> bool {
+        error.is_full() && self.disk.remove_file(&self.reserve()).is_ok()
+    }
+
+    /// Runs a step of startup that is safe to repeat. If the disk is full, repeats it in the space
+    /// of the reserve.
+    pub fn with_reserve<T>(
+        &self,
+        step: impl Fn() -> Result<T, StartError>,
+    ) -> Result<T, StartError> {
+        match step() {
+            Err(error) if self.release_reserve_for(&error) => step(),
+            result => result,
+        }
+    }
+
     /// The file system.
     #[must_use]
     pub const fn disk(&self) -> &Disk {
@@ -281,6 +299,7 @@ impl Layout {
         for directory in [self.path.join(WAL), self.path.join(HISTORY)] {
             self.make_directory(&directory)?;
         }
+        self.disk.disable_copy_on_write(&self.path.join(WAL));
         let wal = Wal::create(self.wal(), limits, secret);
         let wal = wal.map_err(|e| wal_error(&self.path.join(WAL), e))?;
         let tables = self.create_tables(1)?;
@@ -293,10 +312,7 @@ impl Layout {
         let path = self.tables(generation);
         self.make_directory(&path)?;
         let tables = Tables::open(&self.disk, &path);
-        let tables = tables.map_err(|it| StartError::Tables {
-            path,
-            what: it.what,
-        })?;
+        let tables = tables.map_err(|error| error.at_startup(&path))?;
         // Their name must be durable before `CURRENT` refers to it.
         self.sync()?;
         Ok(tables)

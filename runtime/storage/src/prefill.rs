@@ -7,11 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::{Builder, JoinHandle};
 
-use crate::disk::{Disk, File};
-
-/// Zeros are written in pieces of this size. Linux sizes page cache folios by the write that
-/// creates them, and every later write and sync walks all blocks of its folio.
-const BLOCK_BYTES: usize = 16 << 10;
+use crate::disk::{BLOCK_BYTES, Disk, File};
 
 /// The background thread syncs after this many bytes, so that the WAL's syncs queue behind little.
 const SYNC_BYTES: u64 = 1 << 20;

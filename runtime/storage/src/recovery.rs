@@ -51,6 +51,17 @@ pub fn recover(
     node: NodeId,
     seed: u64,
 ) -> Result<(RecoveredState, OpenFiles), StartError> {
+    // As after a restart, a second attempt writes the WAL's last record again before it syncs.
+    layout.with_reserve(|| try_recover(layout, limits, bootstrap.clone(), node, seed))
+}
+
+fn try_recover(
+    layout: &Layout,
+    limits: WalLimits,
+    bootstrap: BootstrapRecord,
+    node: NodeId,
+    seed: u64,
+) -> Result<(RecoveredState, OpenFiles), StartError> {
     let (generation, slices) = (layout.generation()?, layout.history());
     let tables = || open_tables(layout.disk(), &layout.tables(generation));
     let log = || Wal::recover(layout.wal(), limits);
@@ -84,6 +95,8 @@ pub fn recover(
     let tail = reconcile_log(layout, is_alone, applied, recovered)?;
 
     // Verification is complete, so files may now be modified.
+    let converted = log.files().disable_copy_on_write();
+    converted.map_err(|error| StartError::io("sync", layout.wal().path(), error))?;
     log.resume_with(&tail)
         .map_err(|error: WalError| wal_error(layout.wal().path(), error))?;
     layout.remove_other_tables(generation)?;
@@ -135,10 +148,7 @@ fn open_tables(disk: &Disk, directory: &Path) -> Result<(Store, Tables), StartEr
     let values = Values::open(disk, directory);
     let values = values.map_err(|it| StartError::io("open the value files in", directory, it))?;
     let tables = Tables::open_existing(directory, Compaction::Background, Arc::new(values));
-    let tables = tables.map_err(|error| StartError::Tables {
-        path: directory.to_owned(),
-        what: error.what,
-    })?;
+    let tables = tables.map_err(|error| error.at_startup(directory))?;
     let store = load_with(&tables, tables.values());
     let store = store.map_err(|what| Damage::new(directory, None, what))?;
     Ok((store, tables))

@@ -5,10 +5,10 @@
 
 use std::io;
 use std::ops::Deref;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::is_full;
+use crate::error::{StartError, is_full};
 
 /// An open table store. Its methods block. After any error it must be reopened, which fails while a
 /// [`RowView`] exists.
@@ -127,6 +127,19 @@ pub struct TablesError {
     pub full: bool,
     /// The store's error message.
     pub what: String,
+}
+
+impl TablesError {
+    /// The error of a start that cannot open the tables at `path`.
+    pub(crate) fn at_startup(self, path: &Path) -> StartError {
+        if self.full {
+            return StartError::io("open", path, io::ErrorKind::StorageFull.into());
+        }
+        StartError::Tables {
+            path: path.to_owned(),
+            what: self.what,
+        }
+    }
 }
 
 impl From<io::Error> for TablesError {

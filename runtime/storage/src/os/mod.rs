@@ -86,6 +86,22 @@ impl FileSystem for Os {
         fs::remove_dir_all(path)
     }
 
+    #[cfg(target_os = "linux")]
+    fn disable_copy_on_write(&self, path: &Path) -> bool {
+        use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+
+        let disable = || -> io::Result<bool> {
+            let file = fs::File::open(path)?;
+            let flags = ioctl_getflags(&file)?;
+            if !flags.contains(IFlags::NOCOW) {
+                ioctl_setflags(&file, flags | IFlags::NOCOW)?;
+            }
+            // The request can succeed without effect.
+            Ok(ioctl_getflags(&file)?.contains(IFlags::NOCOW))
+        };
+        disable().unwrap_or(false)
+    }
+
     fn volume(&self, path: &Path) -> Option<Volume> {
         let stats = rustix::fs::statvfs(path).ok()?;
         let total = stats.f_blocks.saturating_mul(stats.f_frsize);

@@ -104,7 +104,8 @@ impl WalWriter {
         match self.handle(batch) {
             // The member keeps running, because its memory may be the only copy of the data.
             Err(_) if self.has_lost_directory() => Ok(()),
-            result => result,
+            // A sync can fail for lack of space too, which the next start must not run into.
+            result => result.inspect_err(|_| self.reserve.release()),
         }
     }
 

@@ -125,6 +125,8 @@ struct State {
     capacity: u64,
     used: u64,
     fullness: Fullness,
+    /// Whether overwriting data needs free space too, as on ZFS.
+    copies_on_write: bool,
     /// The free bytes of a full volume.
     free: u64,
     /// The log's separate free bytes under `Fullness::AllBut`.
@@ -165,6 +167,7 @@ impl SimFileSystem {
             capacity: AMPLE_BYTES,
             used: 0,
             fullness: Fullness::None,
+            copies_on_write: false,
             free: 0,
             free_for_log: 0,
             are_tables_full: false,
@@ -313,6 +316,10 @@ impl SimFileSystem {
 
     pub(crate) fn set_capacity(&self, bytes: u64) {
         self.lock().capacity = bytes;
+    }
+
+    pub(crate) fn set_copy_on_write(&self, copies_on_write: bool) {
+        self.lock().copies_on_write = copies_on_write;
     }
 
     /// Whether the volume is neither small nor full.
@@ -684,6 +691,13 @@ impl File for SimFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.volume.begin(self.kind, Operation::Write)?;
+        let available = state.available(self.kind);
+        if state.copies_on_write && bytes.len() as u64 > available {
+            // A short write stores what fits.
+            drop(state);
+            self.write_at(&bytes[..to_usize(available)], offset)?;
+            return Err(ErrorKind::StorageFull.into());
+        }
         let (end, now) = (offset + bytes.len() as u64, state.now.0);
         let allocated = state.tree.file(self.inode).allocated.max(end);
         state.allocate(self.inode, self.kind, allocated)?;

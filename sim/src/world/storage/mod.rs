@@ -38,8 +38,8 @@ use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report, Shared};
 use quorate_storage::workers::{Policies, Workers};
 
 use super::transfers::transfer_limits;
-use crate::check::{Checks, Violation};
-use crate::env::file_system::{AMPLE_BYTES, Fullness, SimFileSystem};
+use crate::check::{Checks, Violation, ensure};
+use crate::env::file_system::{AMPLE_BYTES, FileKind, Fullness, SimFileSystem};
 use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
@@ -198,6 +198,7 @@ impl Storages {
                     .files
                     .set_capacity(fixed + draw.between(40_000, 400_000));
             }
+            storage.files.set_copy_on_write(draw.one_in(3));
             storage
         };
         Self {
@@ -287,6 +288,13 @@ impl Storages {
         let (state, files) = match recovered {
             Ok(recovered) => recovered,
             Err(error) if error.to_string().ends_with(&full.to_string()) => {
+                let is_released = self[node_index]
+                    .files
+                    .contents(FileKind::Reserve)
+                    .is_empty();
+                ensure(is_released, "D12", &[node_index], || {
+                    format!("n{node_index} keeps its reserve, and does not start: {error}")
+                })?;
                 // The operator enlarges the volume.
                 self[node_index].files.set_capacity(AMPLE_BYTES);
                 return Ok(Recovery::DiskFull);
