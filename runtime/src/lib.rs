@@ -97,6 +97,7 @@ pub use storage::directory::restore::{RestoreOptions, is_restored, restore, rest
 pub use storage::directory::state::{
     DirectoryState, bootstrap_token, is_formatted, is_initialized,
 };
+pub use storage::directory::wal_dir::MisplacedLog;
 #[doc(hidden)]
 pub use storage::force_new::{forced_from, skip_log_entries};
 pub use storage::local_state::LocalState;

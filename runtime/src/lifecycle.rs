@@ -45,6 +45,7 @@ use crate::node::Node;
 use crate::snapshot::{Receiver, Snapshots};
 use crate::storage::backup_ages::BackupAges;
 use crate::storage::directory::DataDir;
+use crate::storage::directory::wal_dir::MisplacedLog;
 use crate::storage::local_state::last_write;
 use crate::storage::recovery::RecoveredState;
 use crate::storage::times;
@@ -200,7 +201,7 @@ fn member_main(
     let prepared = prepare(
         options, extended, disk, port, inbox, &metrics, runtime, clock,
     );
-    let (data_dir, recovered, peers) = match prepared {
+    let (data_dir, misplaced_log, recovered, peers) = match prepared {
         Ok(Some(prepared)) => prepared,
         Ok(None) => {
             info!("stopped before this member was initialized");
@@ -249,6 +250,7 @@ fn member_main(
         backup_ages,
         data_dir: options.data_dir.clone(),
         last_write_before_start,
+        misplaced_log,
     });
     let _ = started.send(Ok(Node::new(Arc::clone(&shared))));
     run(
@@ -267,13 +269,13 @@ fn prepare(
     metrics: &Metrics,
     runtime: &Handle,
     clock: Clock,
-) -> Result<Option<(DataDir, RecoveredState, Peers)>, StartError> {
+) -> Result<Option<(DataDir, Option<MisplacedLog>, RecoveredState, Peers)>, StartError> {
     let mut options = options.clone();
     // A member that joins a cluster may format a new data directory.
     options.format |= extended.join && cluster::can_join(&options);
     let mut data_dir = DataDir::open(&options, disk)?;
     let (identity, state) = data_dir.identity()?;
-    data_dir.place_log(extended.wal_dir.as_deref(), identity.disk)?;
+    let misplaced = data_dir.place_log(extended.wal_dir.as_deref(), identity.disk, !state.born)?;
     let context = StartContext {
         data_dir: &data_dir,
         options: &data_dir.bootstrap_options(&options)?,
@@ -289,7 +291,7 @@ fn prepare(
         // The next start then has space.
         data_dir.release_reserve_for(error);
     })?;
-    Ok(initialized.map(|(recovered, peers)| (data_dir, recovered, peers)))
+    Ok(initialized.map(|(recovered, peers)| (data_dir, misplaced, recovered, peers)))
 }
 
 /// Spawns the workers, and runs the driver until it stops.

@@ -29,6 +29,7 @@ use crate::metrics::Metrics;
 use crate::status::diagnostics::Diagnostics;
 use crate::status::view::View;
 use crate::storage::backup_ages::BackupAges;
+use crate::storage::directory::wal_dir::MisplacedLog;
 use crate::transport::Arrival;
 use inbox::Inbox;
 use recovered_auth::RecoveredAuth;
@@ -72,6 +73,7 @@ pub(crate) struct Shared {
     pub(crate) data_dir: PathBuf,
     /// When the previous run last wrote the WAL.
     pub(crate) last_write_before_start: std::time::SystemTime,
+    pub(crate) misplaced_log: Option<MisplacedLog>,
     /// Signaled after `auth` is replaced.
     pub(crate) auth_changes: watch::Sender<()>,
 }

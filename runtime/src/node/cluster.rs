@@ -19,6 +19,7 @@ use super::{Node, request_error};
 use crate::identity::seed;
 use crate::mailbox::{Mail, Reply};
 use crate::status::diagnostics::Diagnostics;
+use crate::storage::directory::wal_dir::MisplacedLog;
 
 /// Diagnostics must arrive even if the file system hangs.
 const STATVFS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -143,6 +144,12 @@ impl Node {
     /// Makes [`Node::is_quota_exceeded`] disregard the refusals so far.
     pub fn clear_quota_refusal(&self) {
         self.shared.space.alarm().disarm();
+    }
+
+    /// Why the log is not where `--wal-dir` says, if it is not.
+    #[must_use]
+    pub fn misplaced_log(&self) -> Option<&MisplacedLog> {
+        self.shared.misplaced_log.as_ref()
     }
 
     /// Reports on this member's peers, formats and disk. Needs no leader.

@@ -3,7 +3,7 @@
 pub(crate) mod offline;
 pub(crate) mod restore;
 pub(crate) mod state;
-mod wal_dir;
+pub(crate) mod wal_dir;
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -259,6 +259,7 @@ fn is_reserved_name(name: &str) -> bool {
         RESTORED,
         TIMES,
         wal_dir::OLD,
+        wal_dir::INHERITED,
     ];
     let name = name.strip_suffix(".new").unwrap_or(name);
     known.contains(&name) || is_storage_name(name)

@@ -19,8 +19,10 @@ pub struct LocalState {
     /// The time since the member last heard from a leader or, if it has heard from none since it
     /// started, since it last wrote its log.
     pub age: Duration,
-    /// Whether the state ends early because the rest of the log is corrupt.
+    /// Whether the state may end early, because the log is corrupt or missing.
     pub is_truncated: bool,
+    /// Why the log could not be used at all, so that the state is that of the last checkpoint.
+    pub log_error: Option<String>,
 }
 
 impl LocalState {
@@ -37,6 +39,7 @@ impl LocalState {
             cluster_id,
             age,
             is_truncated: false,
+            log_error: None,
         })
     }
 }
@@ -44,10 +47,18 @@ impl LocalState {
 /// When the WAL in `data_dir` was last written, or now if that is unknown. Recovery writes to the
 /// WAL, so call this before it.
 pub(crate) fn last_write(data_dir: &Path) -> SystemTime {
-    let files = fs::read_dir(data_dir.join(WAL))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let times = files.filter_map(|file| file.metadata().ok()?.modified().ok());
-    times.max().unwrap_or_else(SystemTime::now)
+    last_modified(&data_dir.join(WAL)).unwrap_or_else(SystemTime::now)
+}
+
+/// When a file below `directory` was last written.
+pub(crate) fn last_modified(directory: &Path) -> Option<SystemTime> {
+    let times = fs::read_dir(directory).ok()?.flatten().filter_map(|entry| {
+        let found = entry.metadata().ok()?;
+        if found.is_dir() {
+            last_modified(&entry.path())
+        } else {
+            found.modified().ok()
+        }
+    });
+    times.max()
 }

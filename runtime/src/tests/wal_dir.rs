@@ -1,4 +1,4 @@
-//! `--wal-dir`: the log moves there, and a missing or ambiguous log is refused.
+//! `--wal-dir`: the log moves there on request, and a missing or ambiguous log is refused.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -78,16 +78,58 @@ async fn a_path_in_the_data_directory_brings_the_log_back() {
     }
 }
 
+#[tokio::test]
+async fn an_upgrade_moves_the_log_only_if_the_flag_is_known_to_be_new() {
+    // The file that shows the last release, its contents, and whether the flag moves the log.
+    for (file, text, is_moved) in [
+        ("file-of-no-release", "", false),
+        ("default-quota", "1000000000", true),
+        ("inherited-wal-dir", "corrupt", false),
+    ] {
+        let ((data, mut expected), disks) = (member().await, Scratch::new());
+        let [first, second] = ["first", "second"].map(|it| disks.path().join(it));
+        fs::remove_file(data.path().join("inherited-wal-dir")).expect("removed");
+        fs::write(data.path().join(file), text).expect("written");
+        for _ in 0..2 {
+            let log = restart(&data, &first, &mut expected).await;
+            assert_eq!(
+                (log.starts_with(&first), first.exists()),
+                (is_moved, is_moved)
+            );
+            // The server writes this after each first start.
+            fs::write(data.path().join("default-quota"), "1000000000").expect("written");
+        }
+        let log = restart(&data, &second, &mut expected).await;
+        assert!(log.starts_with(&second));
+    }
+}
+
+#[tokio::test]
+async fn the_log_of_a_new_directory_goes_to_the_flag() {
+    let (data, disk) = (Scratch::new(), Scratch::new());
+    let log = restart(&data, disk.path(), &mut Contents::new()).await;
+    assert!(log.starts_with(disk.path()));
+}
+
 /// Recreates the files that a crash leaves in each of the four steps in `directory::wal_dir`.
 #[tokio::test]
-async fn an_interrupted_move_is_repeated_or_finished() {
-    for step in 1..=4 {
-        let ((data, mut expected), disk) = (member().await, Scratch::new());
+async fn an_interrupted_move_loses_nothing_and_blocks_no_other() {
+    #[derive(Clone, Copy, PartialEq)]
+    enum Then {
+        Repeat,
+        MoveElsewhere,
+        /// The same, while the disk of the first move is not mounted.
+        Unmount,
+    }
+    let cases = [Then::Repeat, Then::MoveElsewhere, Then::Unmount];
+    for (step, then) in (1..=4).flat_map(|step| cases.map(|then| (step, then))) {
+        let ((data, mut expected), disks) = (member().await, Scratch::new());
         let [link, new, old] = ["wal", "wal.new", "wal.old"].map(|it| data.path().join(it));
+        let [disk, other, away] = ["disk", "other", "away"].map(|it| disks.path().join(it));
         let original = Scratch::copy_of(&link);
         // Move the log of a throwaway copy, only to learn the target's path.
         let probe = Scratch::copy_of(data.path());
-        let target = restart(&probe, disk.path(), &mut expected.clone()).await;
+        let target = restart(&probe, &disk, &mut expected.clone()).await;
         fs::remove_dir_all(&target).expect("removed");
 
         symlink(&target, &new).expect("linked");
@@ -96,14 +138,26 @@ async fn an_interrupted_move_is_repeated_or_finished() {
         }
         match step {
             // The copy is incomplete.
-            2 => fs::remove_file(target.join("wal.seals")).expect("removed"),
+            2 => fs::remove_file(target.join("wal.segments")).expect("removed"),
             3.. => fs::rename(&link, &old).expect("renamed"),
             _ => {}
         }
         if step == 4 {
             fs::rename(&new, &link).expect("renamed");
         }
-        assert_eq!(restart(&data, disk.path(), &mut expected).await, target);
+        let offline = crate::read_stopped(data.path(), Scratch::new().path()).expect("read");
+        assert!(!offline.is_truncated, "{:?}", offline.log_error);
+        if then == Then::Unmount {
+            fs::rename(&disk, &away).expect("moved");
+        }
+        if then != Then::Repeat {
+            let log = restart(&data, &other, &mut expected).await;
+            assert!(log.starts_with(&other) && !target.exists());
+        }
+        if then == Then::Unmount {
+            fs::rename(&away, &disk).expect("moved");
+        }
+        assert_eq!(restart(&data, &disk, &mut expected).await, target);
     }
 }
 

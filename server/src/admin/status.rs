@@ -96,6 +96,8 @@ pub struct MemberStatus {
     pub load: Option<Report>,
     /// The free and the total bytes of the file system of `--wal-dir`, if that is another one.
     pub wal_disk_bytes: Option<(u64, u64)>,
+    /// The problem and its remedy, if the log is not where `--wal-dir` says.
+    pub misplaced_log: Option<(String, String)>,
     /// After a forced recovery: the ID of the replaced cluster, and the v2 index of the last write
     /// that was kept.
     pub forced_from: Option<(String, u64)>,
@@ -194,6 +196,7 @@ pub(super) async fn describe(
         disk_total_bytes: disk.total_bytes,
         disk_full: disk.is_full,
         wal_disk_bytes: disk.wal_space,
+        misplaced_log: (node.misplaced_log()).map(|it| (it.problem.clone(), it.remedy.clone())),
         forced_from: inputs.forced_from().cloned(),
         quota_exceeded: node.is_quota_exceeded(),
         backup_expected: retention != Ok(Duration::ZERO),

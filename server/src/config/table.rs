@@ -133,7 +133,7 @@ const MEMBER: &[Flag] = &[
     flag(Supported, "name", "NAME", "default", "Name of this member."),
     flag(Supported, "data-dir", "DIR", "", "Data directory [NAME.quorate]."),
     flag(Supported, "wal-dir", "DIR", "",
-        "Directory for the log, usually on a faster disk. An existing log is moved there."),
+        "Directory for the log, usually on a faster disk. Adding or changing it moves the log."),
     flag(Supported, "listen-client-urls", "URLS", "http://127.0.0.1:2379",
         "Comma-separated URLs to listen on for client traffic."),
     flag(Supported, "listen-client-http-urls", "URLS", "",

@@ -6,26 +6,27 @@ use std::io;
 use std::path::Path;
 
 use quorate_core::store::Store;
-use quorate_core::wal::{Wal, WalLimits};
 use quorate_core::{BootstrapState, LogId};
 use quorate_storage::disk::FileSystem as _;
-use quorate_storage::layout::wal_error;
+use quorate_storage::layout::WAL;
 use quorate_storage::load::load_with;
 use quorate_storage::os::Os;
 use quorate_storage::tables::Tables;
 use quorate_storage::values::{self, Values};
 
+use super::wal_dir::{OLD, log_in, read_log};
 use super::{BOOTSTRAP, DataDir, DirectoryContents, LOCK, classify, layout};
 use crate::error::StartError;
-use crate::storage::local_state::{LocalState, last_write};
+use crate::storage::local_state::{LocalState, last_modified};
 
-/// Loads the state in the data directory at `path`, which may be read-only. Blocks.
+/// Loads the state in the data directory at `path`, which may be read-only. Without a usable log,
+/// that is the last checkpoint. Blocks.
 ///
 /// The table store writes to its files when it opens them, so they are first copied into the empty
 /// directory `scratch`, which the caller removes.
 ///
 /// # Errors
-/// The member is running, or the directory holds no data or is corrupt.
+/// The member is running, the directory holds no data, or its checkpoint is corrupt.
 pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn Error>> {
     if !matches!(classify(path)?, DirectoryContents::Formatted) {
         return Err(format!("{} is not a quorate data directory", path.display()).into());
@@ -38,25 +39,41 @@ pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn E
     if !data_dir.is_restored()? {
         data_dir.check_version()?;
     }
-    let age = last_write(path).elapsed();
-    let (_, log) = Wal::recover(data_dir.wal(), WalLimits::default())
-        .map_err(|error| wal_error(data_dir.wal().path(), error))?;
+    // During a move of the log, only the old one may be there.
+    let mut logs = [WAL, OLD].into_iter().map(|name| path.join(name));
+    let log_path = (logs.find(|it| log_in(it).is_some())).unwrap_or_else(|| path.join(WAL));
+    let log = read_log(&log_path).map_err(|error| error.to_string());
+    let is_log_complete = (log.as_ref())
+        .is_ok_and(|log| log.start == LogId::ZERO && log.damage.is_none() && log.held.is_none());
     let tables = data_dir.tables(data_dir.generation()?);
     let store = match load_copy(&tables, &scratch.join("tables")) {
         Ok(store) => store,
         // A log that reaches back to the beginning replaces corrupt tables.
-        Err(_) if log.start == LogId::ZERO && log.damage.is_none() && log.held.is_none() => {
-            Store::new()
-        }
+        Err(_) if is_log_complete => Store::new(),
         Err(error) => return Err(error.into()),
     };
-    let tail = log.beside(store.applied(), false);
-    let tail = tail.map_err(|mismatch| format!("{}: {mismatch}", path.display()))?;
+    let tail = log.and_then(|log| {
+        log.beside(store.applied(), false)
+            .map_err(|it| it.to_string())
+    });
+    let (entries, written) = match &tail {
+        Ok(tail) => (&tail.entries[..], last_modified(&log_path)),
+        Err(_) => (&[][..], last_modified(&tables)),
+    };
+    let age = written.and_then(|it| it.elapsed().ok()).unwrap_or_default();
+    let log_error = (tail.as_ref().err()).map(|it| format!("{}: {it}", log_path.display()));
     let record = data_dir.load::<BootstrapState>(BOOTSTRAP)?.record;
     let cluster_id = record.map_or(0, |record| record.cluster_id());
-    let mut state = LocalState::new(store, &tail.entries, cluster_id, age.unwrap_or_default())
-        .ok_or_else(|| format!("{} holds no data; use another member", path.display()))?;
-    state.is_truncated = tail.held.is_some();
+    let Some(mut state) = LocalState::new(store, entries, cluster_id, age) else {
+        let cause = log_error.map_or_else(String::new, |it| format!(" without its log ({it})"));
+        return Err(format!(
+            "{} holds no data{cause}; use another member",
+            path.display()
+        )
+        .into());
+    };
+    state.is_truncated = !tail.is_ok_and(|tail| tail.held.is_none());
+    state.log_error = log_error;
     Ok(state)
 }
 

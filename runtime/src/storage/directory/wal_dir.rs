@@ -5,25 +5,32 @@
 //! `wal` is a symbolic link to it, which tools and earlier releases follow without knowing the
 //! flag.
 //!
-//! A move survives a crash at any step, because `wal` always names a complete log, if it exists:
+//! Releases up to 0.2.0 ignored the flag, so it may name a directory that does not outlive the
+//! process. A flag that an upgrade may have *inherited* from them therefore moves nothing, until
+//! the operator changes it or starts once without it.
 //!
-//! 1. The link `wal.new` is created, pointing at the subdirectory. This *claims* it: a later start
-//!    knows that a log there is an unfinished copy, and may overwrite it.
-//! 2. The log is copied there.
-//! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move.
-//! 4. `wal.new` becomes `wal`, and the old log is deleted.
+//! A move survives a crash at any step:
 //!
-//! For a move back into the data directory, `wal.new` is the copy itself.
+//! 1. The link `wal.new` is created, pointing at the subdirectory.
+//! 2. The log is copied there. A start after a crash up to here deletes the copy.
+//! 3. `wal` becomes `wal.old`. From here on, the next start finishes the move, or returns to the
+//!    old log if the copy is gone.
+//! 4. `wal.new` becomes `wal`, the copy gets its file `owner`, and the old log is deleted.
+//!
+//! So no member has used a log without `owner`, and it never blocks a move. For a move back into
+//! the data directory, `wal.new` is the copy itself.
 
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStringExt;
+use std::io;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{MetadataExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 
 use quorate_core::DiskId;
-use quorate_storage::disk::{FileSystem as _, Mode, unless_missing};
+use quorate_core::wal::{Recovered, Wal, WalError, WalLimits};
+use quorate_storage::disk::{FileSystem as _, unless_missing};
+use quorate_storage::files::Directory;
 use quorate_storage::layout::WAL;
 use quorate_storage::os::Os;
 use tracing::{info, warn};
@@ -35,21 +42,33 @@ const NEW: &str = "wal.new";
 pub(super) const OLD: &str = "wal.old";
 /// A new link, just before it is renamed to `wal`.
 const STAGED: &str = "wal.link";
+/// The inherited `--wal-dir`, or `None` once the flag is known to be the operator's request.
+pub(super) const INHERITED: &str = "inherited-wal-dir";
+/// The server has written this file since 0.3.0, the first release that followed the flag.
+const DEFAULT_QUOTA: &str = "default-quota";
 /// The log's subdirectory is named with this prefix and the disk ID.
 const PREFIX: &str = "quorate-";
 /// In the log's subdirectory: the path of the data directory that used it last.
 const OWNER: &str = "owner";
 
-/// The log is copied in pieces of this size. Linux sizes page cache folios by the write that
-/// creates them, and large ones would slow down every later sync of the segment.
-const COPY_BYTES: usize = 16 << 10;
-
 const MISSING: &str = "Nothing was changed. Check that the log's disk is mounted, and that \
     --wal-dir names the directory that holds it. If the log is lost, remove this member and add it \
-    again with an empty directory, or restore a backup";
+    again with an empty directory, or restore a backup. `quoratectl snapshot save --data-dir` \
+    makes one from the last checkpoint";
+
+/// Says that the log is not where `--wal-dir` says.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct MisplacedLog {
+    /// Where the log is, and why.
+    pub problem: String,
+    /// What the operator can do.
+    pub remedy: String,
+}
 
 impl DataDir {
-    /// Moves the log into `wal_dir`, if it is given, and locks a log outside this directory.
+    /// Moves the log into `wal_dir`, if the operator has asked for that, and locks a log outside
+    /// this directory. `is_new` means that the member has never served.
     ///
     /// # Errors
     /// The log is missing or in use, or `wal_dir` has another log of this member.
@@ -57,39 +76,21 @@ impl DataDir {
         &mut self,
         wal_dir: Option<&Path>,
         disk: DiskId,
-    ) -> Result<(), StartError> {
+        is_new: bool,
+    ) -> Result<Option<MisplacedLog>, StartError> {
         let link = self.path().join(WAL);
-        let failed = |error| StartError::io("move the log of", self.path(), error);
-        self.finish_move().map_err(failed)?;
+        self.finish_move().map_err(|it| self.move_error(it))?;
         // A copy of a data directory still links to the original's log, which it must not use.
         let is_copy = self.other_owner().is_some();
-        let mut lock = if is_copy { None } else { lock_log(&link)? };
-        if let Some(wal_dir) = wal_dir {
-            let wal_dir = std::path::absolute(wal_dir).map_err(failed)?;
-            let target = wal_dir.join(format!("{PREFIX}{:032x}", disk.0));
-            // A `--wal-dir` inside the data directory means the default place. So does one inside
-            // `member`, which holds the files of a converted etcd member and will be deleted.
-            let own = std::path::absolute(self.path()).map_err(failed)?;
-            let default_places = [own.with_file_name("member"), own];
-            let is_default_place = default_places.iter().any(|it| wal_dir.starts_with(it));
-            let is_prepared = if is_default_place {
-                !is_copy && self.prepare_return()
-            } else {
-                self.prepare_move(&wal_dir, &target, is_copy)?
-            };
-            if is_prepared {
-                let place = if is_default_place {
-                    self.path()
-                } else {
-                    &wal_dir
-                };
-                self.switch_to_copy(place).map_err(failed)?;
-                drop(lock);
-                lock = lock_log(&link)?;
-            }
-        }
+        let lock = if is_copy { None } else { lock_log(&link)? };
+        self.discard_unfinished_copy();
+        let is_inherited = self.record_flag(wal_dir, is_new)?;
+        let misplaced = match wal_dir {
+            Some(wal_dir) => self.follow_flag(wal_dir, disk, is_copy, is_inherited)?,
+            None => self.describe_moved_log(),
+        };
         if let Ok(target) = fs::read_link(&link)
-            && !link.exists()
+            && log_in(&link).is_none()
         {
             let mut damage = Damage::new(&target, None, "the log is missing");
             damage.advice = MISSING;
@@ -103,163 +104,271 @@ impl DataDir {
             );
             return Err(StartError::io("use", &link, io::Error::other(problem)));
         }
-        // Record this directory as the log's owner, so that a copy of it can be recognized.
-        if is_placed(&link) {
-            let own = std::path::absolute(self.path()).map_err(failed)?;
-            // A full disk must not stop the start.
-            let _ = fs::write(link.join(OWNER), own.into_os_string().into_vec());
+        // `link` may name another log now.
+        drop(lock);
+        self._log_lock = lock_log(&link)?;
+        self.record_owner();
+        if let Some(MisplacedLog { problem, remedy }) = &misplaced {
+            warn!("{problem}; {remedy}");
         }
-        self._log_lock = lock;
-        Ok(())
+        Ok(misplaced)
     }
 
-    /// The data directory that used the log last, if that is another one and still links to it.
-    fn other_owner(&self) -> Option<PathBuf> {
-        let link = self.path().join(WAL);
-        let owner = PathBuf::from(OsString::from_vec(fs::read(link.join(OWNER)).ok()?));
-        let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-        let is_shared = inode(&owner.join(WAL)) == inode(&link);
-        (is_shared && inode(&owner) != inode(self.path())).then_some(owner)
-    }
-
-    /// Copies a log that an earlier start has moved away back into the data directory. Returns
-    /// whether `wal.new` now holds it.
-    fn prepare_return(&self) -> bool {
-        let (link, new) = (self.path().join(WAL), self.path().join(NEW));
-        if !is_placed(&link) || !link.exists() {
-            return false;
+    /// Returns whether `wal_dir` is inherited, and records that for the next start.
+    fn record_flag(&self, wal_dir: Option<&Path>, is_new: bool) -> Result<bool, StartError> {
+        let stored = self.load::<Option<Vec<u8>>>(INHERITED).ok();
+        let is_inherited = match &stored {
+            Some(Some(path)) => wal_dir == Some(Path::new(&OsString::from_vec(path.clone()))),
+            Some(None) => false,
+            None if is_new || is_placed(&self.path().join(WAL)) => false,
+            // The file is corrupt, or an earlier release ran last. 0.3.0 would have moved the log
+            // if it had had the flag. Below format 5, this start may have written `DEFAULT_QUOTA`.
+            None => {
+                self.has(INHERITED)? || !(self.has(DEFAULT_QUOTA)? && self.allows_value_files())
+            }
+        };
+        let inherited = wal_dir.filter(|_| is_inherited);
+        let record = inherited.map(|path| path.as_os_str().as_bytes().to_vec());
+        if stored.as_ref() != Some(&record) {
+            if record.is_some() {
+                self.with_reserve(|| self.store(INHERITED, &record))?;
+            } else {
+                // A full disk must not stop the start, and a failure here moves nothing.
+                let _ = self.store(INHERITED, &record);
+            }
         }
-        let copied = copy_log(&link, &new).inspect_err(|error| {
-            warn!(%error, "cannot move the log back into the data directory");
-            let _ = fs::remove_dir_all(&new);
-        });
-        copied.is_ok()
+        Ok(inherited.is_some())
     }
 
-    /// Steps 1 and 2 of a move to `target`, the subdirectory of `wal_dir`. If the only log is
-    /// already there, this just points `wal` at it. Returns whether to call `switch_to_copy`.
-    fn prepare_move(
+    /// Moves the log to `wal_dir`, or links to it if it is only there.
+    fn follow_flag(
         &self,
         wal_dir: &Path,
-        target: &Path,
+        disk: DiskId,
         is_copy: bool,
-    ) -> Result<bool, StartError> {
-        let (link, new) = (self.path().join(WAL), self.path().join(NEW));
-        // The real path of a directory, unless it is missing or has no log.
-        let log_in = |path: &Path| {
-            let is_empty = log_files(path).is_ok_and(|names| names.is_empty());
-            path.canonicalize().ok().filter(|_| !is_empty)
+        is_inherited: bool,
+    ) -> Result<Option<MisplacedLog>, StartError> {
+        let failed = |error| self.move_error(error);
+        let wal_dir = absolute(wal_dir).map_err(failed)?;
+        let (link, own) = (
+            self.path().join(WAL),
+            absolute(self.path()).map_err(failed)?,
+        );
+        // A `--wal-dir` inside the data directory means the default place. So does one inside
+        // `member`, which holds the files of a converted etcd member and will be deleted.
+        let default_places = [own.with_file_name("member"), own];
+        let is_away = !default_places.iter().any(|it| wal_dir.starts_with(it));
+        let target = is_away.then(|| wal_dir.join(format!("{PREFIX}{:032x}", disk.0)));
+        // `current` is the log that `wal` names, and `found` the one already in `target`.
+        let found = target.as_deref().and_then(log_in);
+        let Some(current) = log_in(&link).filter(|_| !is_copy) else {
+            // The operator has moved the log, or mounted its disk elsewhere. The copy of an
+            // unfinished move is no substitute, because it may be incomplete or out of date.
+            let unfinished = self.path().join(NEW).canonicalize().ok();
+            if let Some(target) = target.filter(|_| found.is_some() && found != unfinished) {
+                let linked = self.link_to(&target);
+                linked.map_err(|error| StartError::io("link the log to", &target, error))?;
+            }
+            return Ok(None);
         };
-        // `current` is the log that `wal` names, and `wanted` the one already in `target`.
-        let current = if is_copy { None } else { log_in(&link) };
-        let wanted = log_in(target);
-        let is_in_place = current == wanted || current == wal_dir.canonicalize().ok();
-        let needs_no_move = current.is_some() && is_in_place;
-        let has_no_log = current.is_none() && wanted.is_none();
-        if needs_no_move || has_no_log {
-            return Ok(false);
+        let is_there = [&found, &wal_dir.canonicalize().ok()].contains(&&Some(current.clone()));
+        if is_away && is_there || !is_away && !is_placed(&link) {
+            return Ok(None);
         }
-        let is_claimed = fs::read_link(&new).is_ok_and(|it| it == target);
-        if wanted.is_some() && current.is_some() && !is_claimed {
+        let misplaced = |cause: &str, remedy: &str| MisplacedLog {
+            problem: format!(
+                "the log is in {}, not in --wal-dir {}, because {cause}",
+                current.display(),
+                wal_dir.display()
+            ),
+            remedy: remedy.to_owned(),
+        };
+        if is_inherited {
+            return Ok(Some(misplaced(
+                "an upgrade does not move it",
+                "if that directory outlives the process, restart the member once without \
+                 --wal-dir and then with it, which moves the log; otherwise remove the flag",
+            )));
+        }
+        if let Some(found) = &found
+            && (found.join(OWNER).exists() || !is_intact(&link))
+        {
             let problem = format!(
                 "it holds another log of this member than {}, so one of them is a copy; move the \
                  older one away",
                 link.display()
             );
-            return Err(StartError::io("use", target, io::Error::other(problem)));
+            return Err(StartError::io("use", found, io::Error::other(problem)));
         }
-        if current.is_none() && is_claimed {
-            // The copy there is incomplete, and the original is missing.
-            return Ok(false);
+        if let Err(error) = self.begin_move(target.as_deref()) {
+            self.remove_copy(&target.unwrap_or_else(|| self.path().join(NEW)));
+            return Ok(Some(misplaced(
+                &format!("moving it failed: {error}"),
+                "remove the cause and restart the member, or change the flag",
+            )));
         }
-        let prepare = || {
-            unless_missing(fs::remove_dir_all(&new))?;
-            if current.is_none() {
-                // The operator has moved the log, or mounted its disk elsewhere.
-                return Ok(());
-            }
-            symlink(target, &new)?;
-            Os.sync_directory(self.path())?;
-            copy_log(&link, target)
-        };
-        // Earlier releases ignored the flag, so a member may have run with a directory that cannot
-        // be used. It must still start after an upgrade, so only warn, and leave the log in place.
-        let prepared = prepare().inspect_err(|error| {
-            warn!(wal_dir = %wal_dir.display(), %error, "cannot move the log to --wal-dir");
-            if current.is_some() {
-                // Remove the partial copy.
-                let _ = fs::remove_dir_all(target);
-            }
-            if !target.exists() {
-                let _ = fs::remove_file(&new);
-            }
-        });
-        if prepared.is_ok() && current.is_none() {
-            // There is no old log to keep until the switch, so one rename replaces the link.
-            let staged = self.path().join(STAGED);
-            let relink = unless_missing(fs::remove_file(&staged))
-                .and_then(|_| symlink(target, &staged))
-                .and_then(|()| fs::rename(&staged, &link))
-                .and_then(|()| Os.sync_directory(self.path()));
-            relink.map_err(|error| StartError::io("link the log to", target, error))?;
-        }
-        Ok(prepared.is_ok())
-    }
-
-    /// Steps 3 and 4 of a move: makes the copy the member's log.
-    fn switch_to_copy(&self, wal_dir: &Path) -> io::Result<()> {
-        // There is no `wal.new` if `prepare_move` only had to replace the link.
-        if self.path().join(NEW).symlink_metadata().is_ok() {
-            match fs::rename(self.path().join(WAL), self.path().join(OLD)) {
-                Err(error) if error.kind() == ErrorKind::ResourceBusy => {
-                    warn!("the log stays where it is, because its directory is a mount point");
-                    fs::remove_dir_all(fs::read_link(self.path().join(NEW))?)?;
-                    return fs::remove_file(self.path().join(NEW));
-                }
-                renamed => renamed?,
-            }
-            Os.sync_directory(self.path())?;
-            self.finish_move()?;
-        }
+        self.finish_move().map_err(failed)?;
         info!(wal_dir = %wal_dir.display(), "moved the log");
-        let logs = Os::disk().names(wal_dir)?;
+        let logs = Os::disk().names(&wal_dir).unwrap_or_default();
         if logs.iter().filter(|name| name.starts_with(PREFIX)).count() > 1 {
             warn!(
                 wal_dir = %wal_dir.display(),
                 "--wal-dir also holds the log of another data directory; delete it if that is gone"
             );
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Step 4 of a move, if step 3 is done: renames `wal.new`, and deletes the old log.
+    /// Describes a log that an earlier start has moved, for a start without the flag.
+    fn describe_moved_log(&self) -> Option<MisplacedLog> {
+        let link = self.path().join(WAL);
+        let target = fs::read_link(&link).ok().filter(|_| is_placed(&link))?;
+        Some(MisplacedLog {
+            problem: format!(
+                "the log is in {}, although --wal-dir is not set",
+                target.display()
+            ),
+            remedy: format!(
+                "restart the member with --wal-dir={} to keep it there, or with --wal-dir={} to \
+                 move it back",
+                target.parent()?.display(),
+                absolute(self.path()).ok()?.display()
+            ),
+        })
+    }
+
+    /// The data directory that used the log last, if that is another one and still links to it.
+    fn other_owner(&self) -> Option<PathBuf> {
+        let link = self.path().join(WAL);
+        let owner = owner_of(&link)?;
+        let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+        let is_shared = inode(&owner.join(WAL)) == inode(&link);
+        (is_shared && inode(&owner) != inode(self.path())).then_some(owner)
+    }
+
+    /// Records this directory as the owner of a moved log, so that a copy of it can be recognized.
+    fn record_owner(&self) {
+        let link = self.path().join(WAL);
+        if let Ok(own) = absolute(self.path())
+            && is_placed(&link)
+            && owner_of(&link).as_ref() != Some(&own)
+        {
+            // A full disk must not stop the start.
+            let _ = fs::write(link.join(OWNER), own.as_os_str().as_bytes());
+        }
+    }
+
+    /// Points `wal` at `target`. There is no old log to keep, so one rename replaces the link.
+    fn link_to(&self, target: &Path) -> io::Result<()> {
+        let staged = self.path().join(STAGED);
+        unless_missing(fs::remove_file(&staged))?;
+        symlink(target, &staged)?;
+        fs::rename(&staged, self.path().join(WAL))?;
+        Os.sync_directory(self.path())
+    }
+
+    /// Steps 1 to 3 of a move to `target`, or back into the data directory. After an error, `wal`
+    /// is unchanged.
+    fn begin_move(&self, target: Option<&Path>) -> io::Result<()> {
+        let [link, new, old] = [WAL, NEW, OLD].map(|name| self.path().join(name));
+        unless_missing(fs::remove_dir_all(&new))?;
+        if let Some(target) = target {
+            symlink(target, &new)?;
+            Os.sync_directory(self.path())?;
+        }
+        copy_log(&link, target.unwrap_or(&new))?;
+        // This fails if `wal` is a mount point.
+        fs::rename(link, old)
+    }
+
+    /// Step 4 of a move, if step 3 is done.
     fn finish_move(&self) -> io::Result<()> {
         let [link, new, old] = [WAL, NEW, OLD].map(|name| self.path().join(name));
         let exists =
             |path: &PathBuf| unless_missing(path.symlink_metadata()).map(|it| it.is_some());
+        let rename = |from: &Path, to: &Path| {
+            Os.sync_directory(self.path())?;
+            unless_missing(fs::rename(from, to))?;
+            Os.sync_directory(self.path())
+        };
         if !exists(&old)? {
             return Ok(());
         }
         if !exists(&link)? {
-            fs::rename(&new, &link)?;
-            Os.sync_directory(self.path())?;
+            rename(&new, &link)?;
         }
-        if old.is_symlink() {
-            // Delete the log that the old link points to, unless it is also the current one.
-            if link.exists() && old.exists() && link.canonicalize()? != old.canonicalize()? {
-                for name in log_files(&old)? {
-                    fs::remove_file(old.join(name))?;
-                }
-                if is_placed(&old) {
-                    let _ = fs::remove_dir_all(old.canonicalize()?);
-                }
+        let Some(current) = log_in(&link) else {
+            // The copy's disk is gone. No member has used the copy, so the old log is up to date,
+            // unless its deletion had begun.
+            if is_intact(&old) {
+                rename(&link, &new)?;
+                rename(&old, &link)?;
             }
-            fs::remove_file(&old)?;
-        } else {
-            fs::remove_dir_all(&old)?;
+            return Ok(());
+        };
+        if self.other_owner().is_none() {
+            self.record_owner();
         }
+        // An old link's log is deleted too, unless it is also the current one.
+        if old.is_symlink()
+            && let Some(log) = old.canonicalize().ok().filter(|it| *it != current)
+        {
+            unless_missing(fs::remove_file(log.join(OWNER)))?;
+            for name in log_files(&log)? {
+                fs::remove_file(log.join(name))?;
+            }
+            if is_placed(&old) {
+                let _ = fs::remove_dir_all(log);
+            }
+        }
+        fs::remove_dir_all(&old)?;
         Os.sync_directory(self.path())
     }
+
+    /// Deletes the copy that a crash before step 3 has left, unless it may be needed.
+    fn discard_unfinished_copy(&self) {
+        let link = self.path().join(WAL);
+        if let Ok(copy) = self.path().join(NEW).canonicalize()
+            && owner_of(&copy).is_none_or(|owner| absolute(self.path()).is_ok_and(|it| it == owner))
+            && log_in(&link).is_some_and(|current| current != copy)
+            && is_intact(&link)
+        {
+            self.remove_copy(&copy);
+        }
+    }
+
+    /// Deletes the copy of an unfinished move, and then `wal.new`, which marks it as one.
+    fn remove_copy(&self, copy: &Path) {
+        let _ = fs::remove_dir_all(copy);
+        if !copy.exists() {
+            let _ = fs::remove_file(self.path().join(NEW));
+        }
+    }
+
+    fn move_error(&self, error: io::Error) -> StartError {
+        StartError::io("move the log of", self.path(), error)
+    }
+}
+
+/// The real path of a directory, unless it is missing or has no log.
+pub(super) fn log_in(path: &Path) -> Option<PathBuf> {
+    let is_empty = log_files(path).is_ok_and(|names| names.is_empty());
+    path.canonicalize().ok().filter(|_| !is_empty)
+}
+
+/// Reads the log in `directory` without changing it.
+pub(super) fn read_log(directory: &Path) -> Result<Recovered, WalError> {
+    let files = Directory::new(directory.to_owned(), Os::disk());
+    Ok(Wal::recover(files, WalLimits::default())?.1)
+}
+
+fn is_intact(directory: &Path) -> bool {
+    read_log(directory).is_ok_and(|log| log.damage.is_none())
+}
+
+fn owner_of(log: &Path) -> Option<PathBuf> {
+    let bytes = fs::read(log.join(OWNER)).ok().filter(|it| !it.is_empty())?;
+    Some(OsString::from_vec(bytes).into())
 }
 
 /// Whether `link` names a subdirectory that a move has created.
@@ -272,14 +381,9 @@ fn is_placed(link: &Path) -> bool {
 fn copy_log(from: &Path, to: &Path) -> io::Result<()> {
     unless_missing(fs::remove_dir_all(to))?;
     Os.make_directory(to)?;
+    Os.disable_copy_on_write(to);
     for name in log_files(from)? {
-        // `fs::copy` may share blocks with the original. Overwriting those would allocate space,
-        // which defeats the preallocation of WAL segments, so copy the bytes.
-        let mut copy = Os.open(&to.join(&name), Mode::CreateNew)?;
-        for piece in fs::read(from.join(&name))?.chunks(COPY_BYTES) {
-            copy.append(piece)?;
-        }
-        copy.sync_all()?;
+        Os::disk().copy(&from.join(&name), &to.join(&name))?;
     }
     Os.sync_directory(to)?;
     sync_ancestors(to)

@@ -135,7 +135,12 @@ async fn read_directory(
     }
     let work = spawn_blocking(move || {
         let state = quorate_runtime::read_stopped(&data_dir, &tables).map_err(Error::new)?;
-        if state.is_truncated {
+        if let Some(error) = &state.log_error {
+            errln!(
+                "Warning: cannot use the log ({error}), so this is the last checkpoint, and the \
+                 last writes may be missing"
+            );
+        } else if state.is_truncated {
             errln!("Warning: the end of the log is corrupt, so the backup lacks the last writes");
         }
         let header = format::Header::of(&state.snapshot, state.cluster_id, state.age);

@@ -28,6 +28,7 @@ pub(super) fn check(survey: &Survey, report: &Report) -> Vec<Finding> {
     };
     let name = report.member.label();
     let mut findings = vec![disk(name, status, survey.free_bytes_min)];
+    findings.extend(misplaced_log(name, status));
     findings.extend(quota(name, status, report.metrics().unwrap_or_default()));
     match metrics {
         Ok(metrics) => {
@@ -76,6 +77,17 @@ fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
     } else {
         Finding::ok("disk", format!("{name} has {space}"))
     }
+}
+
+fn misplaced_log(name: &str, status: &MemberStatus) -> Option<Finding> {
+    let (problem, remedy) = status.misplaced_log.as_ref()?;
+    let mut fix = Advice::ChangeDisk.with(remedy);
+    fix.runbook = "docs/operations.md#a-separate-disk-for-the-log";
+    Some(Finding::warning(
+        "log",
+        format!("on {name}, {problem}"),
+        fix,
+    ))
 }
 
 fn quota(name: &str, status: &MemberStatus, metrics: &str) -> Option<Finding> {

@@ -126,6 +126,34 @@ fn a_stopped_members_directory_is_read_without_a_change() {
     assert_eq!(keys(restored.address, "GET", "/b").field("value"), "logged");
 }
 
+#[test]
+fn a_checkpoint_is_saved_without_its_log() {
+    let ctl = Ctl::new();
+    let server = ctl.serve("data");
+    put(&server, &["/a?value=first", "/b?value=last"]);
+    server.signal_and_wait(Signal::TERM);
+    let (log, segments) = (ctl.path("data/wal"), ctl.path("data/wal/wal.segments"));
+    let losses: [&dyn Fn() -> std::io::Result<()>; 3] = [
+        &|| fs::write(&segments, "corrupt"),
+        &|| fs::remove_dir_all(&log),
+        &|| std::os::unix::fs::symlink(ctl.path("unmounted"), &log),
+    ];
+    for lose in losses {
+        lose().unwrap();
+        let before = files(&ctl.path("data/tables.1"));
+        let names = ctl.path("data").read_dir().unwrap().count();
+        let (_, warning) = ctl.run("snapshot save --data-dir=data backup");
+        assert!(warning.contains("last writes may be missing"), "{warning}");
+        let backup = fs::read(ctl.path("backup")).unwrap();
+        assert_eq!(values(&backup), ["first", "last"]);
+        assert!(files(&ctl.path("data/tables.1")) == before);
+        assert_eq!(ctl.path("data").read_dir().unwrap().count(), names);
+    }
+    ctl.run("snapshot restore backup --data-dir=restored");
+    let restored = ctl.serve("restored");
+    assert_eq!(keys(restored.address, "GET", "/b").field("value"), "last");
+}
+
 #[tokio::test]
 async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
     let mut cluster = Cluster::start(3, &[]).await;

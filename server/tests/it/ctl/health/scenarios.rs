@@ -570,6 +570,42 @@ async fn the_disk_is_slow() {
 }
 
 #[tokio::test]
+async fn the_log_is_not_where_its_flag_says() {
+    let mut lab = Lab::start(1, UNPROTECTED).await;
+    let data_dir = lab.cluster.data_dir(0).to_owned();
+    let flag = format!("--wal-dir={}", lab.path("disk"));
+    let restart = async |lab: &mut Lab, flags: &[&str], state: &str| {
+        lab.stop(0).await;
+        lab.run(0, flags);
+        (lab.expect(state).await, data_dir.join("wal").is_symlink())
+    };
+    // 0.2.0 wrote neither file, and ignored the flag.
+    lab.stop(0).await;
+    for name in ["inherited-wal-dir", "default-quota"] {
+        fs::remove_file(data_dir.join(name)).expect("a file");
+    }
+    lab.run(0, &[&flag]);
+    lab.expect("the log is misplaced").await;
+    let (findings, is_moved) = restart(&mut lab, &[&flag], "the log is misplaced").await;
+    let fix = &findings.with(Advice::ChangeDisk).fix;
+    assert!(
+        fix.contains("once without --wal-dir and then with it") && !is_moved,
+        "{fix}"
+    );
+    restart(&mut lab, &[], "healthy").await;
+    assert!(restart(&mut lab, &[&flag], "healthy").await.1);
+
+    // Without the flag, the advice has one that keeps the log there, and one that moves it back.
+    for (nth, stays) in [(0, true), (1, false)] {
+        let (findings, _) = restart(&mut lab, &[], "the log is misplaced").await;
+        let words = findings.with(Advice::ChangeDisk).fix.split(' ');
+        let flag = words.filter(|it| it.starts_with("--wal-dir=")).nth(nth);
+        let (_, is_moved) = restart(&mut lab, &[flag.expect("a flag")], "healthy").await;
+        assert_eq!(is_moved, stays);
+    }
+}
+
+#[tokio::test]
 async fn the_quota_fills() {
     let mut lab = Lab::start(1, UNPROTECTED).await;
     let form = format!("value={}", "x".repeat(1_000_000));

@@ -132,6 +132,7 @@ pub(super) const STATES: &[State] = &[
 
     state("the disk is full", Service::None, &[("disk", Failure, FreeDisk)]),
     state("the disk of the log is full", Service::None, &[("disk", Failure, FreeDisk)]),
+    state("the log is misplaced", Service::Full, &[("log", Warning, ChangeDisk)]),
     state("the disk is slow", Service::Full, &[("fsync", Warning, ChangeDisk)]),
     state("the audit log is full", Service::None, &[("audit", Failure, RepairAuditLog)])
         .seen(&["audit"]),
