@@ -51,7 +51,7 @@ const FRAME_DRAWS: u64 = 8;
 /// The snapshots of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
-    active: BTreeMap<u64, Transfer>,
+    pub(super) active: BTreeMap<u64, Transfer>,
     /// The number of snapshots sent or replayed.
     started: u64,
     /// The number of snapshots installed.
