@@ -24,6 +24,7 @@ mod input;
 mod join;
 mod keepalive;
 mod leader;
+mod lost_slice;
 mod member_requests;
 mod outage;
 mod output;
@@ -139,6 +140,7 @@ pub struct Replica {
     /// Decides when to checkpoint.
     schedule: Schedule,
     purger: Purger,
+    closer: lost_slice::SliceCloser,
     /// A received snapshot, until it is installed or dropped.
     received_snapshot: Option<Box<Store>>,
     /// The last entry in a durable checkpoint.
@@ -237,6 +239,7 @@ impl Replica {
             expiry: Expiry::new(&config, now),
             schedule: Schedule::new(&config, now),
             purger: Purger::default(),
+            closer: lost_slice::SliceCloser::default(),
             watches: Watches::new(
                 config.watches_max,
                 config.watch_scan_max,
@@ -377,6 +380,7 @@ impl Replica {
                 last,
                 delivered,
             } => self.raft.snapshot_sent(to, last, delivered),
+            Input::SnapshotUnreadable => self.raft.snapshot_unreadable(now),
             Input::SnapshotReceived { store } => self.on_snapshot(store),
             Input::PeerConnected {
                 peer,
@@ -508,6 +512,7 @@ impl Replica {
     pub fn status(&self) -> Status {
         let (raft, store) = (&self.raft, &self.store);
         let HardState { term, vote } = raft.hard_state();
+        let has_hash = !store.has_backlog() && store.is_hash_comparable();
         Status {
             id: raft.id(),
             term,
@@ -524,8 +529,8 @@ impl Replica {
             matched: raft.matched(),
             revision: store.revision(),
             clock: store.clock(),
-            // 0 stands for "not available" until the store has finished its backlog.
-            state_hash: if store.has_backlog() { 0 } else { store.hash() },
+            // 0 stands for "not available".
+            state_hash: if has_hash { store.hash() } else { 0 },
             pending: (self.writes(), self.reads(), self.watches.len()),
             repairing: raft.repairing(),
         }
@@ -834,6 +839,7 @@ impl Replica {
         self.maybe_compact(now);
         self.v3.views.trim(now, &self.store);
         self.advance_purge(now);
+        self.close_lost_slice(now);
         self.expiry
             .remove_finished_holds(self.raft.cluster_time(now));
         if self.expiry_deadline().is_some_and(|at| at <= now) {

@@ -258,6 +258,8 @@ fn member_main(
     )
 }
 
+type Prepared = (DataDir, Option<MisplacedLog>, RecoveredState, Peers);
+
 /// Opens the directory, then initializes and recovers the member. Returns `None` if it is asked to
 /// stop first.
 fn prepare(
@@ -269,7 +271,7 @@ fn prepare(
     metrics: &Metrics,
     runtime: &Handle,
     clock: Clock,
-) -> Result<Option<(DataDir, Option<MisplacedLog>, RecoveredState, Peers)>, StartError> {
+) -> Result<Option<Prepared>, StartError> {
     let mut options = options.clone();
     // A member that joins a cluster may format a new data directory.
     options.format |= extended.join && cluster::can_join(&options);

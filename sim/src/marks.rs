@@ -88,6 +88,7 @@ marks! {
     CollectedWhileSending "collected-while-sending" "it does so while a snapshot is being sent",
     ValuesRepaired "values-repaired" "a running member replaces a corrupt value file",
     StartedWithoutHistory "started-without-history" "a start drops history that is corrupt",
+    OperatedAfterFault "operated-after-fault" "routine operations follow a disk fault",
     PackedSliceReused "packed-slice-reused" "a snapshot leaves out a slice with large values",
     RejoinedUnderLoad "rejoined-under-load" "a slow snapshot from a small disk outlasts writes",
     SliceSkipped "slice-skipped" "a read skips a slice that changes only other keys",

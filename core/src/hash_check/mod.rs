@@ -7,6 +7,8 @@
 //! no result, so delays, losses and restarts cannot raise an alarm; the request is repeated. For
 //! example, if A has sampled the indexes 10, 14 and 20, and B 12, 14 and 17, they compare at 14.
 //!
+//! A member without any sample abstains: it asks no peer, and replies with an empty list.
+//!
 //! Every member draws its own conclusion, since the leader may be the corrupt one. Nothing enters
 //! the log, so members of older versions are unaffected. They do not respond. A mismatch is
 //! *attributed* once a majority of the voters shows which side is corrupt.
@@ -269,7 +271,7 @@ impl HashCheck {
                 continue;
             }
             let peer = self.peers.entry(id).or_default();
-            peer.is_due |= begins;
+            peer.is_due = (peer.is_due || begins) && !recent.is_empty();
             if peer.is_due || has_mismatch {
                 self.send_samples(id, recent, false);
                 self.next_retry = Some(now + RETRY_INTERVAL);
@@ -299,6 +301,7 @@ impl HashCheck {
     fn compare(&mut self, now: Instant, from: NodeId, samples: Samples, recent: &VecDeque<Sample>) {
         let (Some(&(first, _)), Some(&(last, _))) = (samples.list.first(), samples.list.last())
         else {
+            self.peers.entry(from).or_default().is_due = false;
             return;
         };
         let applied = recent.back().map_or(Index::ZERO, |&(index, _)| index);
@@ -317,7 +320,7 @@ impl HashCheck {
             };
             self.send(from, result);
             self.record(now, from, index, own_hash, peer_hash);
-        } else if applied < last {
+        } else if applied < last && !recent.is_empty() {
             // If samples are already waiting, keep the list that starts at the lower index. If
             // newer ones always replaced them, a member that lags by seconds would never reach any.
             let pending_samples = &mut self.peers.entry(from).or_default().pending_samples;

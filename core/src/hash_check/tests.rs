@@ -317,3 +317,24 @@ fn states_from_before_the_start_are_not_compared() {
     assert_eq!(cluster.members[0].compared.len(), 1);
     cluster.assert_alarms(&[0, 1], &[]);
 }
+
+#[test]
+fn a_member_without_samples_holds_up_no_check() {
+    let members = Configuration::of([0, 1].map(NodeId));
+    let (now, samples) = (
+        Instant(0),
+        [VecDeque::from([(Index(1), 7)]), VecDeque::new()],
+    );
+    let mut checks = [0, 1].map(|id| HashCheck::new(NodeId(id)));
+    for (check, recent) in checks.iter_mut().zip(&samples) {
+        check.start(Index(1));
+        check.schedule(now, None);
+        check.step(now, &members, recent);
+    }
+    for (from, to) in [(0, 1), (1, 0)] {
+        while let Some(Output::Send { message, .. }) = checks[from].poll_output() {
+            checks[to].receive(now, NodeId(from as u64), message, &samples[to]);
+        }
+    }
+    assert!(checks.iter().all(|check| check.is_settled(|_| true)));
+}

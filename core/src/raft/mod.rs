@@ -124,6 +124,7 @@ pub struct Raft {
     throttled_since: Option<Instant>,
     write_slots: catch_up::WriteSlots,
     priority_backoff: priority::Backoff,
+    unreadable: snapshot::Unreadable,
     applied: LogId,
     /// The repair target: the highest index that the log held before entries were lost. The member
     /// is under repair while this is set. Cleared when the log is durable through it again.

@@ -129,6 +129,7 @@ impl Raft {
             throttle: Throttle::Off,
             throttled_since: None,
             priority_backoff: Default::default(),
+            unreadable: Default::default(),
             write_slots: Default::default(),
             applied: opening.applied,
             held: opening.held.filter(|&held| held > persisted),

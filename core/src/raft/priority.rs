@@ -28,7 +28,7 @@ pub(super) struct Candidacy {
     valid_until: Instant,
 }
 
-/// Counts the transfers that this member recently started because of priorities. It is kept across
+/// Counts the transfers that this member recently started for one reason. It is kept across
 /// terms, so that the wait is longer if leadership comes back.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Backoff {
@@ -45,11 +45,11 @@ impl Backoff {
         }
     }
 
-    fn wait(&self, now: Instant, timeout: Duration) -> Duration {
+    pub(super) fn wait(&self, now: Instant, timeout: Duration) -> Duration {
         timeout * (READY_TIMEOUTS << self.doublings(now))
     }
 
-    fn on_transfer(&mut self, now: Instant, timeout: Duration) {
+    pub(super) fn on_transfer(&mut self, now: Instant, timeout: Duration) {
         self.doublings = DOUBLINGS_MAX.min(self.doublings(now) + 1);
         self.reset_at = now + timeout * RESET_TIMEOUTS;
     }

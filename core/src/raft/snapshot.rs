@@ -6,9 +6,27 @@ use crate::ids::{Index, LogId, NodeId};
 use crate::membership::Membership;
 use crate::raft::clock::Anchor;
 use crate::raft::membership::Configurations;
+use crate::raft::priority::Backoff;
 use crate::raft::role::{PendingReply, RoleState};
 use crate::raft::{Configuration, Raft};
 use crate::time::{ClusterTime, Instant};
+
+/// A member acts once this many snapshots in a row were unreadable. After the first, storage drops
+/// or repairs what is corrupt, and the receiver stops reusing its own history.
+const UNREADABLE_MIN: u32 = 2;
+
+/// It reports them for this many election timeouts after the last one.
+const REPORT_TIMEOUTS: u32 = 60;
+
+/// The snapshots that this member has failed to read since it last delivered one. They are counted
+/// across terms, so that leadership does not bounce between members that all have this problem.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Unreadable {
+    count: u32,
+    reported_until: Instant,
+    backoff: Backoff,
+    next_transfer: Instant,
+}
 
 /// The metadata that Raft needs from a received snapshot.
 #[derive(Clone, Debug)]
@@ -105,11 +123,41 @@ impl Raft {
     /// another when the peer next responds.
     pub fn snapshot_sent(&mut self, to: NodeId, last: LogId, delivered: bool) {
         let start = self.log.start().index;
+        if delivered {
+            self.unreadable.count = 0;
+        }
         if let RoleState::Leader(leadership) = &mut self.role
             && let Some(progress) = leadership.progress.get_mut(&to)
         {
             progress.on_snapshot_sent(last.index, delivered, start);
         }
         self.maybe_trim();
+    }
+
+    /// Handles a snapshot that this member could not read. A leader that keeps failing transfers
+    /// leadership, if a voter is up to date and so could send the snapshot instead.
+    pub(crate) fn snapshot_unreadable(&mut self, now: Instant) {
+        let timeout = self.config.election_timeout;
+        let mut voters = self.configurations.in_force().voters.iter();
+        let has_successor = voters.any(|&voter| {
+            let progress = self.member_progress(now, voter);
+            self.could_lead(now, voter) && progress.is_some_and(|it| it.is_caught_up)
+        });
+        let unreadable = &mut self.unreadable;
+        unreadable.count = unreadable.count.saturating_add(1);
+        unreadable.reported_until = now + timeout * REPORT_TIMEOUTS;
+        if has_successor && unreadable.count >= UNREADABLE_MIN && now >= unreadable.next_transfer {
+            unreadable.next_transfer = now + unreadable.backoff.wait(now, timeout);
+            unreadable.backoff.on_transfer(now, timeout);
+            self.transfer_to_best_voter(now);
+        }
+    }
+
+    /// Whether this member has repeatedly failed to read its snapshot, and either did so recently
+    /// or is trying again.
+    #[must_use]
+    pub fn is_snapshot_unreadable(&self, now: Instant) -> bool {
+        self.unreadable.count >= UNREADABLE_MIN
+            && (now < self.unreadable.reported_until || self.is_sending_snapshot())
     }
 }

@@ -304,6 +304,11 @@ impl Forwards {
         self.bytes
     }
 
+    /// The commands of the queued writes.
+    pub(super) fn commands(&self) -> impl Iterator<Item = &Command> {
+        self.open.values().map(|open| &*open.command)
+    }
+
     /// Prepares a write that is sent only once, and whose result no request waits for.
     pub(super) fn unawaited(&mut self, mut command: Command) -> Forwarded {
         command.client = Some(self.next_request_id());

@@ -293,6 +293,10 @@ pub enum Input {
     /// [withdraws](super::Impairment::DirectoryLost) from the cluster until its process ends.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DirectoryLost,
+    /// A snapshot could not be read from this member's disk, or its receiver found it corrupt. If
+    /// that happens again before one is delivered, a leader transfers leadership.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    SnapshotUnreadable,
 }
 
 impl Input {

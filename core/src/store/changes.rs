@@ -35,7 +35,8 @@ pub struct Changes {
     /// The new events of the open history slice, in order.
     pub history: Vec<Arc<Event>>,
     /// The slices closed since the last checkpoint, oldest first. Each becomes an immutable file,
-    /// which must be synced before the rows are written.
+    /// which must be synced before the rows are written. A [lost slice](Store::lost_slice) is left
+    /// out, so it appears in `slices` without ever having a file.
     pub closed: Vec<ClosedSlice>,
     /// All retained slices, oldest first. Other slice files can be deleted once the rows are
     /// durable.
@@ -177,15 +178,23 @@ impl Store {
         nodes.filter_map(|node| node.value.clone()).collect()
     }
 
-    /// The history slice that was open when this store was loaded, if it had
-    /// [lost events](super::Loader::add_lost). It must not be saved when it closes.
+    /// The open history slice, while it has events that [lost their
+    /// values](super::Loader::add_without_values). Until it closes, the store cannot be copied:
+    /// its encoded rows would not load. A replica has it closed as soon as possible.
     #[must_use]
     pub fn lost_slice(&self) -> Option<SliceId> {
-        self.history.lost.map(|lost| lost.slice)
+        self.history.lost_slice()
+    }
+
+    /// Whether other members have the same [`hash`](Self::hash) at the same index. That is not so
+    /// after a purge of only a part of the lost events, until the rest of their slice is dropped.
+    #[must_use]
+    pub fn is_hash_comparable(&self) -> bool {
+        !self.history.has_unhashed_slice()
     }
 
     /// The hash of the state: equal on all replicas at one applied index, unless there is a
-    /// [backlog](Self::has_backlog).
+    /// [backlog](Self::has_backlog) or it is [not comparable](Self::is_hash_comparable).
     #[must_use]
     pub fn hash(&self) -> u128 {
         let head = Row::Head(Arc::new(self.head(0)));
@@ -237,7 +246,8 @@ impl Store {
         }
     }
 
-    /// All rows except the events of closed slices, with `hash` as the state hash in the head row.
+    /// All rows except lost events and those of closed slices, with `hash` as the state hash in the
+    /// head row.
     pub(super) fn rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
         self.other_rows(hash).chain(self.key_rows())
     }

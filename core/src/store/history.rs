@@ -15,6 +15,7 @@
 //! dropped from memory once it is on disk, and is read back for watches that need it.
 
 mod cut;
+mod lost;
 mod reader;
 mod revisions;
 
@@ -27,6 +28,8 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 pub(super) use cut::Cut;
+use lost::LostRows;
+pub(super) use lost::UNHASHED;
 pub(super) use reader::WholeSlices;
 pub use reader::{Outline, SliceReader};
 pub(super) use revisions::{Segment, SegmentRows};
@@ -182,7 +185,7 @@ struct Closed {
     info: Arc<SliceInfo>,
     /// The v3 revision at its end; 0 before cluster format 3.
     revision: V3Revision,
-    /// `None` if the events are only on disk.
+    /// `None` if the events are only on disk. It omits lost rows.
     events: Option<SliceEvents>,
     /// How many of its first rows a checkpoint may have saved as table rows while it was open.
     /// Those must be deleted when its file is written, or when it is dropped.
@@ -198,11 +201,14 @@ struct Closed {
 /// The slice that receives new events.
 #[derive(Clone, Debug, Default)]
 struct Open {
+    /// The rows before `events`, which this member cannot serve.
+    lost: LostRows,
     events: Vec<Arc<Event>>,
     /// Immutable copies of the first `rows_in_parts` events, which reads can share.
     parts: Vec<Segment>,
     rows_in_parts: usize,
     bytes: u64,
+    /// The sum of the rows' hashes, as far as they are known.
     hash: u128,
     /// Rows from here on have not been taken by a checkpoint.
     first_unsaved: usize,
@@ -242,16 +248,6 @@ impl<'a> Slice<'a> {
     }
 }
 
-/// The events that a member does not serve, because some had lost their values when it started.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Lost {
-    /// The slice that was open then.
-    pub(super) slice: SliceId,
-    /// The first v2 index and v3 revision after them.
-    oldest: V2Index,
-    v3_floor: V3Revision,
-}
-
 /// The retained events.
 ///
 /// Invariants:
@@ -269,8 +265,10 @@ pub(super) struct History {
     pub(super) v3_floor: V3Revision,
     /// This member has deleted the files of the slices through this v2 index. Not replicated.
     pub(super) evicted: V2Index,
-    /// Set if this member found corrupt values in the open slice when it loaded. Not replicated.
-    pub(super) lost: Option<Lost>,
+    /// The first v2 index and v3 revision after the lost rows, or zeros. Not replicated.
+    after_lost: (V2Index, V3Revision),
+    /// The newest closed slice that was unhashed; see `lost`.
+    last_unhashed: Option<SliceId>,
     /// Slices that have left memory, if the caller wants to free them on another thread.
     pub(super) garbage: Option<Vec<SliceEvents>>,
 }
@@ -284,7 +282,8 @@ impl History {
             oldest: V2Index(1),
             v3_floor: 0,
             evicted: V2Index::ZERO,
-            lost: None,
+            after_lost: (V2Index::ZERO, 0),
+            last_unhashed: None,
             garbage: None,
         }
     }
@@ -303,6 +302,9 @@ impl History {
         };
         for info in slices {
             tracker.add(info.hash);
+            if info.hash == UNHASHED {
+                history.last_unhashed = Some(info.id);
+            }
             history.closed_bytes = history.closed_bytes.saturating_add(info.bytes);
             history.closed.push_back(Closed {
                 info,
@@ -321,24 +323,6 @@ impl History {
         history.open.first_unsaved = history.open.events.len();
         history.open.stored = history.open.first_unsaved;
         history
-    }
-
-    /// Stops serving all events so far, because the open slice was loaded with placeholders for
-    /// corrupt values. `correction` is the difference that this makes to the state hash. Adding it
-    /// gives the slice the same hash as on the other members.
-    pub(super) fn lose(&mut self, tracker: &mut ChangeTracker, correction: u128, index: V2Index) {
-        let Some((first, last)) = self.open.events.first().zip(self.open.events.last()) else {
-            return;
-        };
-        // The revision is 0 while the cluster has no v3 state, and the v3 floor then stays 0.
-        let revision = last.v3_revision();
-        self.lost = Some(Lost {
-            slice: first.id,
-            oldest: index.next(),
-            v3_floor: if revision > 0 { revision + 1 } else { 0 },
-        });
-        tracker.add(correction);
-        self.open.hash = self.open.hash.wrapping_add(correction);
     }
 
     /// Checks the invariants that loaded rows could violate. `v2_index` is the store's.
@@ -399,7 +383,9 @@ impl History {
     pub(super) fn push(&mut self, tracker: &mut ChangeTracker, event: Arc<Event>) {
         let row = Row::Event(event.clone());
         let (hash, bytes) = tracker.hash_and_size(&RowKey::Event(event.id), &row);
-        tracker.add(hash);
+        if !self.open.lost.is_unhashed {
+            tracker.add(hash);
+        }
         self.open.hash = self.open.hash.wrapping_add(hash);
         self.open.bytes += bytes;
         self.open.events.push(event);
@@ -424,9 +410,9 @@ impl History {
             .min(settings.history_bytes / u64::from(SLICES_MIN));
         // Only closed slices are dropped, and in an idle cluster one could stay open for months.
         let slice_age = settings.history_age / SLICES_MIN;
-        let is_old = |first: &Arc<Event>| clock.since(first.at) > slice_age;
-        let is_due = self.open.bytes >= slice_bytes || self.open.events.first().is_some_and(is_old);
-        if !self.open.events.is_empty() && is_due {
+        if let Some(first) = self.open.first()
+            && (self.open.bytes >= slice_bytes || clock.since(first.at) > slice_age)
+        {
             self.close(tracker, end, at);
         }
         if settings.history_events > 0 {
@@ -452,9 +438,7 @@ impl History {
 
     /// Drops all events, because the entry `at` advances the v2 index over `gap` without any.
     pub(super) fn skip(&mut self, tracker: &mut ChangeTracker, gap: Range<V2Index>, at: Index) {
-        if !self.open.events.is_empty() {
-            self.close(tracker, gap.start, at);
-        }
+        self.close(tracker, gap.start, at);
         while !self.closed.is_empty() {
             self.drop_first(tracker);
         }
@@ -469,9 +453,8 @@ impl History {
     /// The oldest v2 index that is retained and either in memory or on this member's disk.
     pub(super) fn oldest_available(&self) -> V2Index {
         let evicted = self.last_evicted().map(|it| it.info.last_index.next());
-        // `None` is less than any index, so this is the later of those that exist.
-        let missing = evicted.max(self.lost.map(|lost| lost.oldest));
-        missing.map_or(self.oldest, |index| self.oldest.max(index))
+        let (after_lost, _) = self.after_lost;
+        self.oldest.max(after_lost).max(evicted.unwrap_or_default())
     }
 
     /// The newest slice that this member has neither in memory nor on disk.
@@ -484,7 +467,7 @@ impl History {
     /// The first stored change, if any. It is never above the floor.
     pub(super) fn first_row(&self) -> Option<ChangeId> {
         let closed = self.closed.front().map(|slice| slice.info.id);
-        closed.or_else(|| self.open.events.first().map(|row| row.id))
+        closed.or_else(|| self.open.first().map(|row| row.id))
     }
 
     /// Locates the event of `index`. Returns `None` if there is none to read yet.
@@ -596,28 +579,42 @@ impl History {
         self.closed_bytes + self.open.bytes
     }
 
-    /// Closes the open slice, which ends at the v2 index `last_index`, in the entry `at`.
+    /// Closes the open slice, if it has rows. It ends at the v2 index `last_index`, in the entry
+    /// `at`.
     fn close(&mut self, tracker: &mut ChangeTracker, last_index: V2Index, at: Index) {
-        let open = mem::take(&mut self.open);
-        let (first, last) = (&open.events[0], &open.events[open.events.len() - 1]);
+        let Some((first, last)) = self.open.first().zip(self.open.last()) else {
+            return;
+        };
+        let mut open = mem::take(&mut self.open);
         let info = Arc::new(SliceInfo {
             id: first.id,
             last: last.id,
             last_index,
-            rows: open.events.len() as u64,
+            rows: (open.lost.rows.len() + open.events.len()) as u64,
             bytes: open.bytes,
-            hash: open.hash,
+            hash: open.state_hash(),
             at: last.at,
         });
         tracker.change(RowKey::Slice(info.id), None, Some(Row::Slice(info.clone())));
         self.closed_bytes += info.bytes;
+        if open.lost.is_unhashed {
+            self.last_unhashed = Some(info.id);
+        }
+        // A slice with lost rows gets no file, so the next checkpoint only deletes its rows.
+        let is_complete = open.lost.rows.is_empty();
+        if !is_complete {
+            open.cut_lost(tracker, open.lost.rows.len());
+            for row in &open.events[..mem::take(&mut open.stored)] {
+                tracker.erase(RowKey::Event(row.id));
+            }
+        }
         let slice = Closed {
             info,
-            revision: last.v3_revision(),
+            revision: last.revision,
             events: Some(open.events.into()),
             stored: open.stored,
             closed_at: at,
-            is_unsaved: true,
+            is_unsaved: is_complete,
             durable: false,
         };
         if let Some((key, row)) = slice.revision_row() {

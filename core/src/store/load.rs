@@ -22,7 +22,7 @@ use super::auth::Auth;
 use super::backlog::Backlog;
 use super::cluster::ClusterRow;
 use super::event::Event;
-use super::history::{History, SliceInfo};
+use super::history::{History, SliceInfo, UNHASHED};
 use super::key::Key;
 use super::keyspace::{DirectoryRow, KeyRow, Keyspace};
 use super::lease::{LeaseRow, Leases};
@@ -195,18 +195,32 @@ impl Loader {
         }
     }
 
-    /// Adds an event of the open history slice in which a placeholder of the same length replaces a
-    /// corrupt value. The store then serves no history from before it was loaded. Its state hash
-    /// cannot be verified, so the caller must have verified the checksums of all other rows.
+    /// Adds an event of the open history slice that has lost a value. Its values in `row` are
+    /// ignored, and `row_bytes` is the length of the original row.
+    ///
+    /// The store then keeps no event from before it was loaded: see [`Store::lost_slice`]. Its
+    /// state hash cannot be verified, so the caller must have verified the checksums of all other
+    /// rows.
     ///
     /// # Errors
     /// The row is not an event, or was added before.
-    pub fn add_lost(&mut self, row: DecodedRow) -> Result<(), LoadError> {
-        if !matches!(row.0, Decoded::Other(RowKey::Event(_), _)) {
+    pub fn add_without_values(&mut self, row: DecodedRow, row_bytes: u64) -> Result<(), LoadError> {
+        let Decoded::Other(key @ RowKey::Event(id), _) = &row.0 else {
             return Err(inconsistent("history", "only an event can be lost"));
-        }
-        self.0.has_lost_events = true;
+        };
+        let key_bytes = key.encode().len() as u64;
+        self.0.lost_sizes.insert(*id, key_bytes + row_bytes);
         self.add(row)
+    }
+
+    /// Like [`add_without_values`](Self::add_without_values), for a row of the original length.
+    #[doc(hidden)]
+    pub fn add_lost(&mut self, row: DecodedRow) -> Result<(), LoadError> {
+        let row_bytes = match &row.0 {
+            Decoded::Key { .. } => 0,
+            Decoded::Other(_, row) => row.encode().len(),
+        };
+        self.add_without_values(row, row_bytes as u64)
     }
 
     /// Builds and verifies the store.
@@ -245,8 +259,8 @@ struct LoadedRows {
     leases: Vec<(LeaseId, LeaseRow)>,
     slices: Vec<Arc<SliceInfo>>,
     events: Vec<Arc<Event>>,
-    /// Whether any event has a placeholder for a corrupt value; see [`Loader::add_lost`].
-    has_lost_events: bool,
+    /// The original size of each event that was added without its values.
+    lost_sizes: BTreeMap<ChangeId, u64>,
 }
 
 impl LoadedRows {
@@ -407,16 +421,13 @@ impl LoadedRows {
             lease_stats: super::LeaseStats::default(),
         };
         store.v3.purge = self.purge;
-        // Placeholders hash differently from the values that they replace, yet this member must
-        // keep the same state hash as the others. So add the difference from the saved hash. The
-        // comparison below then always passes: in this case, the only protection is the row
-        // checksums, which the caller of `add_lost` must have verified.
-        if self.has_lost_events {
-            let correction = head.hash.wrapping_sub(store.hash());
-            (store.history).lose(&mut store.tracker, correction, v2_index);
-        }
+        // What the open slice must have added to the saved hash, if all other rows are intact.
+        let other_rows = store.hash().wrapping_sub(store.history.open_hash());
+        let saved_hash = head.hash.wrapping_sub(other_rows);
+        let is_unhashed = saved_hash == UNHASHED && !store.history.open_rows().is_empty();
+        let is_lost = is_unhashed || !self.lost_sizes.is_empty();
         // Verify the hash first, so that corruption is not reported as an inconsistency.
-        if store.hash() != head.hash {
+        if !is_lost && store.hash() != head.hash {
             return Err(LoadError::Hash {
                 expected: head.hash,
                 found: store.hash(),
@@ -445,6 +456,9 @@ impl LoadedRows {
             return Err(inconsistent(key, "a key has a tombstone"));
         }
         store.attach(self.leases)?;
+        if is_lost {
+            (store.history).lose(&mut store.tracker, &self.lost_sizes, saved_hash, v2_index);
+        }
         Ok(store)
     }
 }

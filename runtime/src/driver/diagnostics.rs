@@ -17,6 +17,10 @@ impl Driver {
     /// Remembers the state hash at the applied index. Runs after each round of the event loop.
     pub(super) fn record_hash(&mut self) {
         let store = self.replica.store();
+        if !store.is_hash_comparable() {
+            // The hash check then abstains.
+            return self.recent_hashes.clear();
+        }
         if store.has_backlog() {
             // The hash is not final until history has caught up with a large operation.
             return;
@@ -75,6 +79,7 @@ impl Driver {
                 wal_space: None,
             },
             is_quorum_full: replica.is_quorum_full(),
+            is_snapshot_unreadable: replica.raft().is_snapshot_unreadable(now),
             recent_hashes: self.recent_hashes.iter().copied().collect(),
             purge: replica.store().last_purge().map(|purge| PurgeStatus {
                 purge,

@@ -113,7 +113,7 @@ impl Node {
         Ok(LogPage { frames, applied })
     }
 
-    /// A copy of the applied state, for [`Store::encode_redacted`]. It shares the keys and values.
+    /// A copy of the applied state, for [`Store::try_encode_redacted`]. It shares keys and values.
     ///
     /// # Errors
     /// The member is overloaded or stopping.
@@ -166,7 +166,8 @@ fn batch_from_raft_log(replica: &Replica, now: Instant, after: LogPosition) -> O
     };
     let mut batch = LogBatch::applied(replica, now, SystemTime::now(), after)?;
     // While a large removal is still being recorded in history, the hash describes no log index.
-    batch.hash = (!store.has_backlog()).then(|| store.redacted_hash());
+    let has_hash = !store.has_backlog() && store.is_hash_comparable();
+    batch.hash = has_hash.then(|| store.redacted_hash());
     let bytes: usize = batch.entries.iter().map(|(_, entry)| entry.weight()).sum();
     (bytes <= RECENT_BYTES_MAX).then_some(batch)
 }

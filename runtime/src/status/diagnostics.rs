@@ -24,6 +24,8 @@ pub struct Diagnostics {
     pub disk: DiskStatus,
     /// Whether writes are refused because too many voters have full disks.
     pub is_quorum_full: bool,
+    /// Whether this member has recently been unable to read the snapshot that a peer needs.
+    pub is_snapshot_unreadable: bool,
     /// The state hash after each recently applied batch, oldest first. Members must agree at every
     /// index that they both list.
     pub recent_hashes: Vec<(Index, u128)>,

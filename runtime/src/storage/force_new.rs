@@ -238,9 +238,7 @@ fn fits_32_bits(store: &Store) -> bool {
 fn checkpoint(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartError> {
     let changes = state.opening.store.take_changes();
     let slices = data_dir.history();
-    // Write the newly closed history files (slices), except one whose values were corrupt.
-    let lost = state.opening.store.lost_slice();
-    for closed in changes.closed.iter().filter(|it| Some(it.info.id) != lost) {
+    for closed in &changes.closed {
         history::write(&slices, closed, None).map_err(|error| wal_error(slices.path(), error))?;
     }
     let ingested = state.files.tables.ingest(changes.encode());

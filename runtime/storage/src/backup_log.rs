@@ -102,7 +102,7 @@ impl Cursor {
         });
         // While the store is partway through a large entry, or through recording one in history,
         // the hash describes no applied index.
-        if now >= self.next_hash && !store.has_backlog() {
+        if now >= self.next_hash && !store.has_backlog() && store.is_hash_comparable() {
             self.next_hash = now + HASH_INTERVAL;
             batch.hash = Some(store.redacted_hash());
         }

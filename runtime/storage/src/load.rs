@@ -28,8 +28,8 @@ type Row = (Bytes, Bytes);
 /// A packed row after decoding.
 enum Unpacked {
     Intact(DecodedRow),
-    /// An event in which zeros replace a corrupt value.
-    Lost(DecodedRow),
+    /// An event that has lost a value, without its values, and the length of its original row.
+    Lost(DecodedRow, u64),
 }
 
 /// Loads and verifies the store.
@@ -69,7 +69,7 @@ pub fn load_with(tables: &Tables, values: &Values) -> Result<Store, String> {
     for row in decoded.into_iter().filter_map(OnceLock::into_inner) {
         let added = match row {
             Unpacked::Intact(row) => loader.add(row),
-            Unpacked::Lost(row) => loader.add_lost(row),
+            Unpacked::Lost(row, bytes) => loader.add_without_values(row, bytes),
         };
         added.map_err(|error| error.to_string())?;
     }
@@ -125,24 +125,24 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, Stri
         for (_, position) in part {
             let (key, packed) = &rows[*position];
             let packed = Packed::parse(packed).ok_or("a packed row is malformed")?;
-            let (mut is_lost, mut count) = (false, 0);
+            let mut count = 0;
             let unpacked = packed.unpack(&mut row, |reference, row| {
-                let reader = &mut readers[count];
+                row.extend_from_slice(readers[count].read(reference)?);
                 count += 1;
-                match reader.read(reference) {
-                    Ok(value) => row.extend_from_slice(value),
-                    Err(error) if is_corruption(&error) && Kind::of(key) == Some(Kind::Event) => {
-                        row.resize(row.len() + reference.length as usize, 0);
-                        is_lost = true;
-                    }
-                    Err(error) => return Err(error),
-                }
                 Ok(())
             });
-            unpacked.map_err(|error| error.to_string())?;
+            let is_lost = match unpacked {
+                Ok(()) => false,
+                Err(error) if is_corruption(&error) && Kind::of(key) == Some(Kind::Event) => true,
+                Err(error) => return Err(error.to_string()),
+            };
+            if is_lost {
+                let stripped = packed.substitute(&mut row, &[Vec::new(), Vec::new()]);
+                stripped.ok_or("a packed row is malformed")?;
+            }
             let row = DecodedRow::new(key, &row, &mut scratch).map_err(|it| it.to_string())?;
             decoded[*position].get_or_init(|| match is_lost {
-                true => Unpacked::Lost(row),
+                true => Unpacked::Lost(row, packed.unpacked_bytes()),
                 false => Unpacked::Intact(row),
             });
         }

@@ -199,7 +199,8 @@ impl Shared {
     pub fn before_checkpoint(&self, store: &Store) {
         self.row_bytes.store(store.row_bytes(), Ordering::Relaxed);
         let mut rewrite = self.rewrite();
-        if !matches!(*rewrite, Rewrite::Idle) {
+        // The rows of a store with a lost slice would not load. The rewrite waits until it closes.
+        if !matches!(*rewrite, Rewrite::Idle) && store.lost_slice().is_none() {
             // The copy shares the keys and values.
             *rewrite = Rewrite::Ready(Box::new(store.clone()));
         }

@@ -49,6 +49,12 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     app.node.catch_up().await.map_err(unavailable)?;
     let displaced_at_start = app.node.displaced_bytes();
     let mut store = app.node.copy_store().await.map_err(unavailable)?;
+    if store.lost_slice().is_some() {
+        return Err(Failure::busy(
+            "this member has dropped corrupt history, and can send a full backup again once the \
+             cluster accepts writes; retry, or use another member",
+        ));
+    }
     // Use the leader's clock if it is later, so that the image is never dated before its changes.
     let leader_time_ms = app.node.history_time_ms().await.unwrap_or(0);
     let mark = Mark::of(&store, now_ms().max(leader_time_ms.try_into().unwrap_or(0)));

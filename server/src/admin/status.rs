@@ -103,6 +103,8 @@ pub struct MemberStatus {
     pub forced_from: Option<(String, u64)>,
     /// The quotas and rates of prefixes and users, as in `/admin/limits`.
     pub limits: Vec<RuleUse>,
+    /// Whether the member has recently been unable to read the snapshot that a peer needs.
+    pub snapshot_unreadable: bool,
 }
 
 /// The state of the connection to one peer.
@@ -188,6 +190,7 @@ pub(super) async fn describe(
         last_voters: Vec::from_iter(raft.configuration.voters.iter().map(ToString::to_string)),
         repairing: raft.repairing.is_some(),
         directory_lost: node.impairment() == Some(Impairment::DirectoryLost),
+        snapshot_unreadable: diagnostics.is_snapshot_unreadable,
         format: format.0,
         format_max: diagnostics.format_max.automatic().max(format).0,
         keys: view.counts.0,

@@ -95,6 +95,23 @@ impl Checks {
         })
     }
 
+    /// O1: a member refuses a full backup only while it has lost history, and the rows of any other
+    /// load as the same state.
+    pub(crate) fn check_image(&self, node_index: usize, store: &Store) -> Verdict {
+        if !self.enabled {
+            return Ok(());
+        }
+        let mut copy = store.clone();
+        copy.finish_backlog();
+        let (expected, may_refuse) = (copy.redacted_hash(), copy.lost_slice().is_some());
+        let restored = copy.try_encode_redacted().map(Store::load);
+        let restored = restored.map(|it| it.map(|store| store.redacted_hash()));
+        let is_right = restored == Ok(Ok(expected)) || restored.is_err() && may_refuse;
+        ensure(is_right, "O1", &[node_index], || {
+            format!("a full backup of n{node_index} is restored as {restored:x?}, not {expected:x}")
+        })
+    }
+
     /// O3: recovery applies the whole log, and then skips beyond every index and revision that the
     /// cluster has issued. The model knows only committed entries, so the log is cut to those.
     pub(crate) fn check_recovery(

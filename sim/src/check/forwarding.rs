@@ -262,10 +262,8 @@ fn forwarded_writes_are_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     {
         let forwarding = &mut checks.forwarding;
         // No client waits for a write with the ticket `UNAWAITED`, so it is not tracked as pending.
-        if let [only] = requests.as_slice()
-            && only.ticket == Forwarded::UNAWAITED
-        {
-            return forwarding.check_release(&only.command);
+        if requests.iter().all(|it| it.ticket == Forwarded::UNAWAITED) {
+            return (requests.iter()).try_for_each(|it| forwarding.check_release(&it.command));
         }
         forwarding.on_forward(sent.node_index, requests)?;
         // Resends closer together than `pause` count as early. It is far below the real resend

@@ -130,7 +130,9 @@ impl HashChecks {
             check.receive(now, from, message, recent);
         }
         // Take one sample per applied index, once the store has no unfinished work on that entry.
-        if !store.has_backlog() && recent.back().is_none_or(|&(index, _)| index != applied) {
+        if !store.is_hash_comparable() {
+            recent.clear();
+        } else if !store.has_backlog() && recent.back().is_none_or(|&(index, _)| index != applied) {
             if recent.len() == self.samples_max {
                 recent.pop_front();
             }

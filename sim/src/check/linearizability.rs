@@ -489,6 +489,13 @@ fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
     if matches!(payload, Payload::Command(command) if is_internal(command)) {
         return Ok(());
     }
+    // A member closes a slice with lost values by changing the settings, and changing them back.
+    if let Payload::Command(command) = payload
+        && matches!(command.operation, Operation::Configure(_))
+        && checks.has_lost_open_slice()
+    {
+        return Ok(());
+    }
     let was_executed = checks.model.was_executed(commit.index);
     checks.witness.on_commit(payload, was_executed)?;
     if checks.model.was_id_expired(commit.index) {

@@ -215,6 +215,8 @@ struct NodeRecord {
     read_quorum: read_quorum::Member,
     /// Its oldest retained event when a history read last completed or failed.
     oldest_event: V2Index,
+    /// Whether its open history slice had lost values at its start or its last checkpoint.
+    had_lost_slice: bool,
     /// The checkpoints and WAL seals that it still has to write.
     maintenance: Maintenance,
     /// The size of its forward queue before the write that it just received.
@@ -264,6 +266,8 @@ struct Machine {
     highest_written: Index,
     /// The size in bytes of its largest WAL write.
     largest_write: u64,
+    /// Whether it has ever started with corrupt values in its open history slice.
+    has_lost_open_slice: bool,
     messages_sent: u64,
 }
 

@@ -67,15 +67,15 @@ impl Checks {
             .on_rotation(last, segment);
     }
 
-    /// Records that `node_index` starts a checkpoint, which a purge may have requested early.
+    /// Records that `node_index` starts a checkpoint, which may come early for a purge, or to
+    /// replace the events of a lost slice.
     pub(crate) fn before_checkpoint(&mut self, node_index: usize, replica: &Replica) {
-        if matches!(
-            replica.purge_stage(),
-            PurgeStage::Log | PurgeStage::DiskFull
-        ) {
-            self.records[node_index]
-                .maintenance
-                .allow_early_checkpoint();
+        let record = &mut self.records[node_index];
+        let is_lost = replica.store().lost_slice().is_some();
+        let has_closed = std::mem::replace(&mut record.had_lost_slice, is_lost) && !is_lost;
+        let stage = replica.purge_stage();
+        if has_closed || matches!(stage, PurgeStage::Log | PurgeStage::DiskFull) {
+            record.maintenance.allow_early_checkpoint();
         }
     }
 

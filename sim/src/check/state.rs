@@ -41,6 +41,7 @@ pub struct StoreSummary {
     /// The last entry applied.
     pub applied: LogId,
     /// Its state hash, which covers the keys, the order of TTLs, the clock, sessions and history.
+    /// It is 0 while the store's hash is not comparable.
     pub hash: u128,
     /// Its v2 index.
     pub revision: V2Index,
@@ -67,7 +68,11 @@ impl StoreSummary {
     pub fn of(store: &Store) -> Self {
         Self {
             applied: store.applied(),
-            hash: store.hash(),
+            hash: if store.is_hash_comparable() {
+                store.hash()
+            } else {
+                0
+            },
             revision: store.revision(),
             clock: store.clock(),
             oldest: store.oldest(),
@@ -182,6 +187,18 @@ pub struct States {
 }
 
 impl States {
+    /// The first store that was seen at the index of `summary`, and its node. If either hash is not
+    /// comparable, the result has that of `summary`.
+    fn first(&mut self, node_index: usize, summary: StoreSummary) -> (usize, StoreSummary) {
+        let entry = self.first.entry(summary.applied.index);
+        let (other, first) = entry.or_insert((node_index, summary));
+        if first.hash == 0 {
+            first.hash = summary.hash;
+        }
+        let hash = if summary.hash == 0 { 0 } else { first.hash };
+        (*other, StoreSummary { hash, ..*first })
+    }
+
     /// Compares the store of `node_index` with other stores at the same index and with the model.
     ///
     /// # Errors
@@ -195,7 +212,7 @@ impl States {
         model: &Model,
     ) -> Verdict {
         let index = summary.applied.index;
-        let &mut (other, first) = self.first.entry(index).or_insert((node_index, summary));
+        let (other, first) = self.first(node_index, summary);
         let id = match origin {
             Origin::Log => "E1",
             Origin::Disk => "E4",
@@ -227,7 +244,7 @@ impl States {
             let last = summary.applied;
             format!("n{node_index} is sent a snapshot of {last}, where the ledger has {entry:?}")
         })?;
-        let (other, first) = *self.first.entry(index).or_insert((node_index, summary));
+        let (other, first) = self.first(node_index, summary);
         ensure(first == summary, "R15", &[other, node_index], || {
             format!(
                 "at index {index}, n{other} had {first:?}, and n{node_index} is sent {summary:?}"
@@ -440,7 +457,16 @@ fn check_stats_offset(
 }
 
 fn stores_agree(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let summary = StoreSummary::of(apply.replica.store());
+    let (node_index, store) = (apply.node_index, apply.replica.store());
+    checks.records[node_index].had_lost_slice |= store.lost_slice().is_some();
+    let is_justified = || checks.has_lost_open_slice() && store.last_purge().is_some();
+    ensure(
+        store.is_hash_comparable() || is_justified(),
+        "E1",
+        &[node_index],
+        || format!("n{node_index} has no state hash, although no purge has divided lost events"),
+    )?;
+    let summary = StoreSummary::of(store);
     checks
         .states
         .check_store(apply.node_index, summary, apply.origin, &checks.model)

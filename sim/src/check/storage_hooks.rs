@@ -174,6 +174,17 @@ impl Checks {
         (self.states).check_snapshot(node_index, StoreSummary::of(store), &self.ledger)
     }
 
+    /// Records that `node_index` starts with corrupt values in its open slice.
+    pub(crate) fn on_open_slice_lost(&mut self, node_index: usize, store: &Store) -> Verdict {
+        self.machines[node_index].has_lost_open_slice = true;
+        self.check_image(node_index, store)
+    }
+
+    /// Whether any member has ever started with corrupt values in its open slice.
+    pub(super) fn has_lost_open_slice(&self) -> bool {
+        self.machines.iter().any(|it| it.has_lost_open_slice)
+    }
+
     /// Allows the next checkpoint of `node_index` to come early.
     pub(crate) fn allow_early_checkpoint(&mut self, node_index: usize) {
         self.records[node_index]

@@ -76,6 +76,7 @@ impl Backup {
         let store = nodes[node_index].process().map(|it| it.replica.store());
         if let Some(store) = store.filter(|store| !store.is_mid_entry()) {
             checks.check_export(node_index, store)?;
+            checks.check_image(node_index, store)?;
             let backup = Self {
                 node_index,
                 snapshot: store.snapshot(),

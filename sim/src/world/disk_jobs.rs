@@ -140,7 +140,7 @@ impl Simulation {
         let read = (!fails)
             .then(|| self.storages.read_history(node_index, slice))
             .flatten();
-        if fails || read.is_none() && self.storages.may_lose_history {
+        if fails || read.is_none() && self.storages.is_slice_hit(node_index, slice) {
             self.checks.on_history_unreadable(node_index);
         }
         let events = Err(HistoryLost);

@@ -51,7 +51,7 @@ const FRAME_DRAWS: u64 = 8;
 /// The snapshots of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
-    pub(super) active: BTreeMap<u64, Transfer>,
+    active: BTreeMap<u64, Transfer>,
     /// The number of snapshots sent or replayed.
     started: u64,
     /// The number of snapshots installed.
@@ -100,6 +100,10 @@ impl Transfer {
 }
 
 impl Transfers {
+    pub(super) fn are_idle(&self) -> bool {
+        self.active.is_empty()
+    }
+
     /// Describes the transfers in progress for the timeline.
     pub(super) fn describe(&self) -> Vec<ActiveTransfer> {
         let describe = |(&number, transfer): (&u64, &Transfer)| ActiveTransfer {
@@ -300,7 +304,9 @@ impl SnapshotIo<'_> {
         let transfer = self.transfers.get_mut(number);
         let (to, header) = (transfer.to, transfer.source.header().clone());
         self.transfers.get_mut(number).receiver = self.nodes[to].incarnation;
-        let reply = self.offer_to_storage(to, &header)?;
+        let from = self.transfers.active[&number].from;
+        let is_corrupt = self.storages.sends_hit_slice(from, &header);
+        let reply = self.offer_to_storage(to, &header, is_corrupt)?;
         self.deliver_reply(number, &reply, Duration::ZERO)
     }
 

@@ -9,11 +9,27 @@ use alloc::vec::Vec;
 use super::export::TOKEN_SECRET;
 use crate::protocol::{Entry, Payload};
 use crate::store::cluster::ClusterRow;
-use crate::store::{AuthEdit, Operation, Store, SystemTable, Value, reserved, row};
+use crate::store::{AuthEdit, HistoryLost, Operation, Store, SystemTable, Value, reserved, row};
 
 impl Store {
     /// Removes the secrets, and encodes every row for [`Store::load`], lazily and in no particular
     /// order. The store must not be mid-entry, and must not rejoin its cluster.
+    ///
+    /// # Errors
+    /// The store has a [lost slice](Self::lost_slice).
+    pub fn try_encode_redacted(
+        &mut self,
+    ) -> Result<impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_, HistoryLost> {
+        self.finish_backlog();
+        match self.lost_slice() {
+            Some(_) => Err(HistoryLost),
+            None => Ok(self.encode_redacted()),
+        }
+    }
+
+    /// Like [`try_encode_redacted`](Self::try_encode_redacted), but leaves out lost events, so the
+    /// rows may not load.
+    #[doc(hidden)]
     pub fn encode_redacted(&mut self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_ {
         self.finish_backlog();
         self.replace_cluster(ClusterRow::detached(self.cluster_format()));

@@ -5,6 +5,7 @@
 //! exactly.
 
 use super::History;
+use super::lost::RowPosition;
 use crate::ids::{V2Index, V3Revision};
 use crate::store::backlog::BYTES_PER_UNIT;
 use crate::store::row::{Row, RowKey};
@@ -17,9 +18,11 @@ pub(in crate::store) struct Cut {
     pub(in crate::store) through: V3Revision,
     /// The number of closed slices to remove.
     slices: usize,
-    /// The number of leading rows to remove from the open slice.
+    /// The number of lost rows to remove from the open slice.
+    lost_rows: usize,
+    /// The number of leading events to remove from it.
     rows: usize,
-    /// How many of those rows `hash` and `bytes` cover.
+    /// How many of those events `hash` and `bytes` cover.
     measured: usize,
     hash: u128,
     bytes: u64,
@@ -44,18 +47,14 @@ impl History {
                 ..Cut::nothing(slice.revision)
             };
         }
-        let events = &self.open.events;
-        let mut rows = events.partition_point(|row| row.v3_revision() <= revision);
-        let mut through = revision;
-        if let Some(last) = events[..rows].last() {
-            // A slice must begin with the first row of a command.
-            rows = events.partition_point(|row| row.id.revision <= last.id.revision);
-            through = through.max(events[rows - 1].v3_revision());
-        }
+        let (lost_rows, lost_through) =
+            rows_through(&self.open.lost.rows, revision, |it| it.position);
+        let (rows, through) = rows_through(&self.open.events, revision, |it| RowPosition::of(it));
         Cut {
             slices: older,
+            lost_rows,
             rows,
-            ..Cut::nothing(through)
+            ..Cut::nothing(lost_through.max(through))
         }
     }
 
@@ -91,8 +90,10 @@ impl History {
         for _ in 0..cut.slices {
             self.drop_first(tracker);
         }
-        if cut.rows > 0 {
+        if cut.lost_rows + cut.rows > 0 {
             let open = &mut self.open;
+            tracker.subtract(open.state_hash());
+            open.cut_lost(tracker, cut.lost_rows);
             let removed = open.events.drain(..cut.rows).collect();
             open.parts.clear();
             open.rows_in_parts = 0;
@@ -100,7 +101,7 @@ impl History {
             open.stored = open.stored.saturating_sub(cut.rows);
             open.hash = open.hash.wrapping_sub(cut.hash);
             open.bytes -= cut.bytes;
-            tracker.subtract(cut.hash);
+            tracker.add(open.state_hash());
             if let Some(garbage) = &mut self.garbage {
                 garbage.push(removed);
             }
@@ -110,4 +111,20 @@ impl History {
         self.oldest = self.oldest.max(first);
         self.v3_floor = self.v3_floor.max(cut.through + 1);
     }
+}
+
+/// The number of leading `rows` that a cut through `revision` removes, and the revision that the
+/// cut then reaches.
+fn rows_through<T>(
+    rows: &[T],
+    revision: V3Revision,
+    position: impl Fn(&T) -> RowPosition,
+) -> (usize, V3Revision) {
+    let count = rows.partition_point(|row| position(row).revision <= revision);
+    let Some(last) = rows[..count].last().map(&position) else {
+        return (0, revision);
+    };
+    // A slice must begin with the first row of a command.
+    let count = rows.partition_point(|row| position(row).id.revision <= last.id.revision);
+    (count, revision.max(position(&rows[count - 1]).revision))
 }

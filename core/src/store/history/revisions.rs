@@ -109,7 +109,8 @@ impl History {
     /// its disk and the events that it has lost to corruption. 0 if there are none.
     pub(in crate::store) fn evicted_floor(&self) -> i64 {
         let evicted = self.last_evicted().map_or(0, Closed::floor_after);
-        evicted.max(self.lost.map_or(0, |lost| lost.v3_floor))
+        let (_, after_lost) = self.after_lost;
+        evicted.max(after_lost)
     }
 
     /// The rows from `revision` to the end of their slice.
@@ -139,6 +140,11 @@ impl History {
         after: V3Revision,
         through: V3Revision,
     ) -> Vec<Segment> {
+        let (_, after_lost) = self.after_lost;
+        assert!(
+            after >= through || after + 1 >= after_lost,
+            "revision {after} is followed by lost rows"
+        );
         let mut segments = Vec::new();
         let mut reached = after;
         for slice in self

@@ -339,6 +339,50 @@ fn overflow_retained_log(leader: &mut Member) {
 }
 
 #[test]
+fn a_leader_that_cannot_read_its_snapshot_transfers_leadership_ever_more_rarely() {
+    let mut leader = leader_with_lagging_follower();
+    let (timeout, start) = (Config::default().election_timeout, leader.now);
+    heartbeat(&mut leader);
+    leader.input(Input::SnapshotUnreadable);
+    assert!(!leader.replica.raft().is_handing_over());
+    // The target never takes over, which is as if leadership came back at once.
+    let mut transfers = Vec::new();
+    while leader.now.since(start) < timeout * 100 {
+        let was_handing_over = leader.replica.raft().is_handing_over();
+        leader.input(Input::SnapshotUnreadable);
+        if leader.replica.raft().is_handing_over() && !was_handing_over {
+            transfers.push(leader.now.since(start).div_duration_f64(timeout).floor());
+        }
+        heartbeat(&mut leader);
+    }
+    assert_eq!(transfers, [0.0, 10.0, 30.0, 70.0]);
+    assert_eq!(leader.outputs.count_sent(&MessageBody::TimeoutNow), 4);
+    assert!(leader.replica.raft().is_snapshot_unreadable(leader.now));
+    complete_transfer(&mut leader);
+    assert!(!leader.replica.raft().is_snapshot_unreadable(leader.now));
+}
+
+#[test]
+fn the_size_of_slices_is_restored_if_only_the_entry_that_closes_one_commits() {
+    let mut member = Member::single(Config::default());
+    let settings = Settings {
+        slice_bytes: 1_000,
+        ..Settings::default()
+    };
+    for slice_bytes in [settings.slice_bytes, 7] {
+        let changed = Settings {
+            slice_bytes,
+            ..settings.clone()
+        };
+        member
+            .write(command(Operation::Configure(changed)))
+            .unwrap();
+    }
+    member.run_for(Duration::from_secs(1));
+    assert_eq!(*member.store().settings(), settings);
+}
+
+#[test]
 fn a_lagging_follower_gets_a_second_snapshot_only_after_a_failure() {
     let mut leader = leader_with_lagging_follower();
     assert_eq!(snapshots_requested(&leader), 1);

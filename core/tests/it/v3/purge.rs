@@ -9,7 +9,7 @@ use quorate_core::codec::encode_frame;
 use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
 use quorate_core::raft::Payload;
 use quorate_core::store::v3::{Error, KeyRange, Request};
-use quorate_core::store::{Refusal, Row, Store};
+use quorate_core::store::{DecodedRow, Loader, Refusal, Row, RowKey, Store};
 use quorate_core::{Duration, Index, NodeId, WatchId};
 
 use super::requests::{format_kvs, keys, put, read_all_at, v3_command};
@@ -32,6 +32,25 @@ impl TestStore {
             cluster.replica(leader).membership().clone(),
         ));
         db
+    }
+
+    /// Takes a checkpoint and loads it, without the events that have the value `lost`.
+    fn restart_without(&mut self, lost: &[u8]) {
+        self.tables.write(&self.store.take_changes());
+        let mut loader = Loader::default();
+        for (key, bytes) in &self.tables.rows {
+            let row = DecodedRow::new(key, bytes, &mut Vec::new()).unwrap();
+            let is_event = matches!(RowKey::decode(key), Some(RowKey::Event(_)));
+            if is_event && bytes.windows(lost.len()).any(|window| window == lost) {
+                loader.add_lost(row).unwrap();
+            } else {
+                loader.add(row).unwrap();
+            }
+        }
+        *self = Self {
+            tables: self.tables.clone(),
+            ..Self::from_store(loader.finish().unwrap())
+        };
     }
 
     /// Restarts, and returns whether the checkpoint or a slice that it lists contains `text`.
@@ -208,4 +227,56 @@ fn the_stored_encodings_of_a_purge_do_not_change() {
     db.write(purge);
     assert_eq!(db.store.last_purge().unwrap().index, Index(4));
     assert_golden(&testdata("purge.txt"), &(text + &db.format_rows()));
+}
+
+/// The lost value is written at revision 3 and overwritten at 5, so only a purge through 3 or 4
+/// divides its events.
+#[test]
+fn a_member_with_lost_events_purges_like_the_others() {
+    for (revision, lost_again) in (1..=7).flat_map(|it| [(it, &b"LOST"[..]), (it, b"none")]) {
+        let [mut intact, mut db] = [(); 2].map(|()| TestStore::at_format_4());
+        for it in [&mut intact, &mut db] {
+            for (key, value) in [
+                ("a", "1"),
+                ("b", "LOST"),
+                ("a", "2"),
+                ("b", "3"),
+                ("a", "4"),
+            ] {
+                it.run(put(key, value)).unwrap();
+            }
+        }
+        db.restart_without(b"LOST");
+        assert!(db.store.try_encode_redacted().is_err());
+        assert_eq!(db.run(read_all_at(4)), Err(Error::Compacted));
+        for it in [&mut intact, &mut db] {
+            it.run(put("a", "5")).unwrap();
+            it.call(Request::Purge(revision)).unwrap();
+            it.run(put("a", "6")).unwrap();
+        }
+        let check = |db: &TestStore, intact: &TestStore, is_comparable| {
+            let (store, expected) = (&db.store, &intact.store);
+            assert_eq!(store.is_hash_comparable(), is_comparable, "{revision}");
+            assert_eq!(store.hash() == expected.hash(), is_comparable, "{revision}");
+            assert_eq!(store.history_bytes(), expected.history_bytes());
+            assert_eq!(store.oldest(), expected.oldest());
+            assert_eq!(store.last_purge(), expected.last_purge());
+        };
+        let is_comparable = !(3..=4).contains(&revision);
+        check(&db, &intact, is_comparable);
+        db.restart_without(lost_again);
+        check(&db, &intact, is_comparable);
+
+        for it in [&mut intact, &mut db] {
+            it.configure(|settings| settings.slice_bytes = 1);
+        }
+        let image = Vec::from_iter(db.store.clone().try_encode_redacted().unwrap());
+        Store::load(image).unwrap();
+        db.restart_without(b"LOST");
+        check(&db, &intact, is_comparable);
+        for it in [&mut intact, &mut db] {
+            it.call(Request::Purge(8)).unwrap();
+        }
+        check(&db, &intact, true);
+    }
 }

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use quorate_core::LogId;
@@ -79,6 +80,8 @@ pub struct SnapshotSource {
     pub(crate) files: Vec<Option<OpenSlice>>,
     pub(crate) view: View,
     sent: Mutex<Sent>,
+    /// Set when reading fails, or the receiver finds the snapshot corrupt.
+    pub(crate) is_unreadable: Arc<AtomicBool>,
 }
 
 /// How far a snapshot has been read. A garbage collection may free the values before this point.
@@ -163,12 +166,14 @@ impl SnapshotSource {
             files,
             view,
             sent: Mutex::default(),
+            is_unreadable: Arc::default(),
         })
     }
 
     /// Makes the next collection check the history, so that a later snapshot leaves out what is
-    /// corrupt.
+    /// corrupt. The replica learns that this one was unreadable.
     pub fn note_corruption(&self) {
+        self.is_unreadable.store(true, Ordering::Relaxed);
         self.view.values().suspect_history();
     }
 
@@ -244,6 +249,9 @@ impl FrameReader {
             lookup,
         };
         let frame = self.framer.next_frame(&source.header, &mut reader)?;
+        if frame.is_err() && source.check_view().is_ok() {
+            source.note_corruption();
+        }
         let mut sent = lock(&source.sent);
         // Slices are sent in order, and then the rows. So a frame of the slice at position `place`
         // means that `place` slices are complete, and a frame of rows means that all are.
@@ -346,7 +354,6 @@ impl CheckpointReader for Reader<'_> {
                 read.map(|()| chunk).map_err(|error| error.to_string())
             }
         };
-        let chunk = chunk.inspect_err(|_| self.source.note_corruption());
         let chunk = chunk.map_err(|error| format!("slice {position}: {error}"))?;
         Ok(Value::new(&chunk))
     }

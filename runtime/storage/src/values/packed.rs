@@ -169,6 +169,12 @@ impl<'a> Packed<'a> {
         self.references.iter().map(|(_, reference)| *reference)
     }
 
+    /// The length of the original row.
+    pub(crate) fn unpacked_bytes(&self) -> u64 {
+        let values: u64 = self.references().map(|it| u64::from(it.length)).sum();
+        self.rest.len() as u64 + values
+    }
+
     /// The references of an event, each with `true` if it is for the key's previous value.
     pub(crate) fn event_references(&self) -> impl Iterator<Item = (ValueRef, bool)> {
         // With its values cut out, the event decodes only up to the length of the new value. A

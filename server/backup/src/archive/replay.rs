@@ -362,8 +362,7 @@ impl Replay {
             }
             let mark = self.mark();
             if (mark.revision, mark.v2_index) != (batch.revision, batch.v2_index)
-                || batch
-                    .hash
+                || (batch.hash.filter(|_| self.store.is_hash_comparable()))
                     .is_some_and(|it| it != self.store.redacted_hash())
             {
                 return Err("replaying it gives another state than the member had");

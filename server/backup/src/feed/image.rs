@@ -14,9 +14,13 @@ const CHUNK_BYTES: usize = 120 << 10;
 /// Well above the largest row. Bounds what a corrupt length can allocate.
 const FIELD_BYTES_MAX: u32 = 256 << 20;
 
-/// Encodes `store` lazily and without its secrets, in chunks of about 120 KiB.
+/// Encodes `store` lazily and without its secrets, in chunks of about 120 KiB. A store with a
+/// [lost slice](Store::lost_slice) gives no chunk, which is not a complete image.
 pub fn encode(store: &mut Store) -> impl Iterator<Item = Vec<u8>> + '_ {
-    let mut rows = store.encode_redacted().chain([Default::default()]).fuse();
+    let rows = store
+        .try_encode_redacted()
+        .map(|it| it.chain([Default::default()]));
+    let mut rows = rows.into_iter().flatten();
     iter::from_fn(move || {
         let mut chunk = Vec::new();
         while chunk.len() < CHUNK_BYTES

@@ -78,12 +78,22 @@ fn stop_one_cluster() -> Fix {
 
 fn member(survey: &Survey, report: &Report) -> Option<Finding> {
     let (name, id) = (report.member.label(), &report.member.id);
-    let lag = survey.lag(&report.member).filter(|&lag| lag > LAG_MAX);
-    let lagging = lag.map(|lag| {
-        let fix = "if the lag does not shrink, check its disk and its bandwidth to the leader";
-        let cause = format!("{name} is {lag} log entries behind the leader");
-        Finding::warning("member", cause, Advice::Wait.with(fix))
-    });
+    let lag = survey.lag(&report.member);
+    let is_unreadable = |it: &&Report| it.status().is_some_and(|it| it.snapshot_unreadable);
+    let is_stuck = report.status().is_some() && !report.has_read();
+    let lagging = match (lag, survey.leader().filter(is_unreadable)) {
+        (Some(lag @ 1..), Some(leader)) if lag > LAG_MAX || is_stuck => {
+            let leader = leader.member.label();
+            let cause = format!("{name} waits for a snapshot that {leader} cannot read");
+            let fix = format!("see the finding about {leader}");
+            Some(Finding::warning("member", cause, Advice::Wait.with(fix)))
+        }
+        _ => lag.filter(|&lag| lag > LAG_MAX).map(|lag| {
+            let fix = "if the lag does not shrink, check its disk and its bandwidth to the leader";
+            let cause = format!("{name} is {lag} log entries behind the leader");
+            Finding::warning("member", cause, Advice::Wait.with(fix))
+        }),
+    };
     let problem = match &report.state {
         State::Unreachable { error, tls_fix } => {
             unreachable_member(survey, &report.member, error, *tls_fix)
@@ -116,6 +126,14 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
                  save --allow-stale` against it has succeeded; then restore that snapshot"
                     .to_owned()
             }),
+        ),
+        State::Running { status, .. } if status.snapshot_unreadable => Finding::failure(
+            "member",
+            format!("{name} cannot read its own snapshot, which another member needs"),
+            Advice::RestartOrReplace.with(
+                "check its disk and its log, and start all other voters so that one can take \
+                 over; if this persists, save a snapshot and replace it",
+            ),
         ),
         State::Running { status, .. } if status.repairing => Finding::warning(
             "member",
@@ -419,6 +437,32 @@ mod tests {
             let found: Vec<_> = survey.reports.iter().map(is_healthy).collect();
             assert_eq!(found, [true, expected], "{lag} {free} {not_ready:?}");
         }
+    }
+
+    #[test]
+    fn a_leader_that_cannot_read_its_snapshot_is_named_as_the_cause_of_a_lag() {
+        let running = |id: &str, status| Report {
+            member: from_value(json!({ "id": id, "name": id })).expect("a member"),
+            state: State::Running {
+                status: from_value(status).expect("a status"),
+                not_ready: None,
+                metrics: Ok(String::new()),
+            },
+        };
+        let peers = json!([{ "id": "b", "lag": LAG_MAX + 1 }]);
+        let leader = json!({ "leader": "a", "snapshotUnreadable": true, "peers": peers });
+        let survey = Survey {
+            reports: vec![running("a", leader), running("b", json!({ "leader": "a" }))],
+            ..Survey::default()
+        };
+        let findings = survey.reports.iter().filter_map(|it| member(&survey, it));
+        assert_eq!(
+            Vec::from_iter(findings.map(|it| it.message)),
+            [
+                "a cannot read its own snapshot, which another member needs",
+                "b waits for a snapshot that a cannot read"
+            ]
+        );
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub(super) mod power_cut;
 mod rows;
 pub(super) mod tree;
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -149,6 +150,8 @@ struct State {
     /// The operations so far, and those that failed with `EIO`.
     operations: u64,
     failures: u64,
+    /// The files of which a read has failed, with their contents then.
+    failed_reads: BTreeMap<PathBuf, Arc<Vec<u8>>>,
     /// Background compaction runs once this many checkpoints are unmerged.
     compacts_at: usize,
 }
@@ -181,6 +184,7 @@ impl SimFileSystem {
             failure: None,
             operations: 0,
             failures: 0,
+            failed_reads: BTreeMap::new(),
             compacts_at,
         })
     }
@@ -314,6 +318,11 @@ impl SimFileSystem {
         self.lock().failures
     }
 
+    /// The files of which a read has failed, with their contents then.
+    pub(crate) fn failed_reads(&self) -> BTreeMap<PathBuf, Arc<Vec<u8>>> {
+        self.lock().failed_reads.clone()
+    }
+
     pub(crate) fn set_capacity(&self, bytes: u64) {
         self.lock().capacity = bytes;
     }
@@ -435,12 +444,13 @@ impl SimFileSystem {
         Ok(state)
     }
 
-    fn handle(&self, state: &mut State, inode: Inode, kind: FileKind) -> SimFile {
+    fn handle(&self, state: &mut State, inode: Inode, path: &Path) -> SimFile {
         state.tree.file(inode).references += 1;
         SimFile {
             volume: self.clone(),
             inode,
-            kind,
+            kind: FileKind::of(path),
+            path: path.to_owned(),
             position: 0,
         }
     }
@@ -542,7 +552,7 @@ impl FileSystem for SimFileSystem {
         if creates {
             state.tree.file(inode).modified_nanos = state.now.0;
         }
-        Ok(Box::new(self.handle(&mut state, inode, kind)))
+        Ok(Box::new(self.handle(&mut state, inode, path)))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
@@ -661,6 +671,8 @@ struct SimFile {
     volume: SimFileSystem,
     inode: Inode,
     kind: FileKind,
+    /// The name under which it was opened.
+    path: PathBuf,
     /// Where the next append goes.
     position: u64,
 }
@@ -679,7 +691,12 @@ impl SimFile {
 
 impl File for SimFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let mut state = self.volume.begin(self.kind, Operation::Read)?;
+        let mut state = (self.volume.begin(self.kind, Operation::Read)).inspect_err(|_| {
+            if let Ok(mut state) = self.volume.inspect() {
+                let bytes = Arc::clone(&state.tree.file(self.inode).bytes);
+                state.failed_reads.insert(self.path.clone(), bytes);
+            }
+        })?;
         let (file, start) = (state.tree.file(self.inode), to_usize(offset));
         let range = start..start.saturating_add(buffer.len());
         if !file.is_readable(&range) {

@@ -119,7 +119,7 @@ impl SimRows {
         let bytes = tables.bytes();
         state.allocate(inode, FileKind::Tables, bytes)?;
         Ok(Self {
-            file: volume.handle(&mut state, inode, FileKind::Tables),
+            file: volume.handle(&mut state, inode, &path.join(FILE_NAME)),
             mode,
             lock,
             merge: None,
@@ -224,6 +224,7 @@ impl Rows for SimRows {
     fn view(&self) -> Box<dyn RowView> {
         Box::new(View {
             rows: self.read(|it| Arc::clone(&it.rows)),
+            volume: self.file.volume.clone(),
             _lock: Arc::clone(&self.lock),
         })
     }
@@ -265,6 +266,7 @@ impl Rows for SimRows {
 #[derive(Clone)]
 struct View {
     rows: Arc<Map>,
+    volume: SimFileSystem,
     _lock: Arc<()>,
 }
 
@@ -277,6 +279,9 @@ impl View {
 
 impl RowView for View {
     fn rows_after(&self, after: Option<&[u8]>) -> RowIterator {
+        if let Err(error) = self.volume.begin(FileKind::Tables, Operation::Read) {
+            return Box::new(std::iter::once(Err(error.into())));
+        }
         let (view, mut after) = (self.clone(), after.map(Arc::<[u8]>::from));
         Box::new(std::iter::from_fn(move || {
             let (key, row) = view.next(after.as_deref())?;

@@ -25,6 +25,7 @@ use crate::rng::Draw;
 use crate::trace::event::Event;
 use crate::world::Simulation;
 use crate::world::coverage::CoverageTracker;
+use crate::world::deferred::Backup;
 use crate::world::node::{LogTask, Node};
 
 /// The cluster as a scenario sees it. A scenario can read the whole run. Apart from the simulated
@@ -125,6 +126,27 @@ impl<'a> Cluster<'a> {
 
     pub(super) fn step_replica(&mut self, node_index: usize, input: Input) -> Verdict {
         self.0.step_replica(node_index, input)
+    }
+
+    /// Makes a member's next checkpoint due at once.
+    pub(super) fn checkpoint_now(&mut self, node_index: usize) -> Verdict {
+        self.0.checks.allow_early_checkpoint(node_index);
+        self.0.step_replica(node_index, Input::CheckpointNow)
+    }
+
+    pub(super) fn defragment(&mut self, node_index: usize) -> Verdict {
+        self.0.defragment(node_index)
+    }
+
+    pub(super) fn back_up(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {
+        let Simulation {
+            ctx, nodes, checks, ..
+        } = &mut *self.0;
+        Backup::start(ctx, nodes, checks, node_index, draw)
+    }
+
+    pub(super) fn corrupt_value(&mut self, node_index: usize, value: &[u8]) -> Verdict {
+        (self.0.storages).corrupt_value(&mut self.0.ctx, node_index, value)
     }
 
     pub(super) fn request_poll(&mut self, node_index: usize) -> Verdict {

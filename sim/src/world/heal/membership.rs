@@ -54,7 +54,10 @@ impl Heal {
         let isolated = cluster
             .nodes
             .indexes_where(|node_index| !self.healthy.contains(&node_index));
-        if !is_done && cluster.can_progress_without(&isolated) {
+        if !is_done
+            && cluster.can_progress_without(&isolated)
+            && !cluster.is_blocked_by_lost_slice(&self.healthy)
+        {
             return self.await_progress(cluster, "the change in progress to finish");
         }
         cluster.network_mut().heal();
@@ -120,7 +123,8 @@ impl Heal {
         }
         // The only excuse for the delay is a lost quorum. That can happen without a bug, since a
         // disk can fail between the leader's health check and the change that relies on that check.
-        let lacks_quorum = !cluster.can_progress_without(&[]);
+        let lacks_quorum =
+            !cluster.can_progress_without(&[]) || cluster.is_blocked_by_lost_slice(&node_indexes);
         ensure(lacks_quorum, "V7", &node_indexes, || {
             format!(
                 "waited {waited:?} for {awaited} in {:?} with {:?} pending: {}",

@@ -11,6 +11,7 @@
 //! A node's *incarnation* is the number of its process. IDs in parentheses name properties and
 //! faults; see `docs/simulation.md`.
 
+mod aftermath;
 mod begin;
 mod checkpoints;
 mod cluster;
@@ -168,6 +169,7 @@ enum Choice {
     FinishChange = 9,
     SlowLink = 10,
     Scenario = 11,
+    Aftermath = 12,
     LosesFiles = 20,
     LostFile = 21,
 }
@@ -245,6 +247,11 @@ impl Heal {
         let timeout_max = cluster.ctx.timeout_max();
         let waited = self.waited(cluster);
         match self.stage {
+            // Corruption at the leader and a lagging member leave no intact majority.
+            Stage::Probe if cluster.is_blocked_by_lost_slice(&self.healthy) => {
+                self.enter_stage(cluster, Stage::NoQuorum);
+                Ok(())
+            }
             Stage::FinishChange => self.finish_change(cluster),
             Stage::Replace(node_index) => self.replace(cluster, node_index),
             Stage::SlowLink(link) => self.check_slow_link(cluster, link),

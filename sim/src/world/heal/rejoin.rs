@@ -125,7 +125,7 @@ impl Rejoin {
         }
         if self.writes == 0 {
             // A transfer from before the partition would not be the member's first for its return.
-            if !cluster.transfers.active.is_empty() || !cluster.nodes.have_converged(&voters) {
+            if !cluster.transfers.are_idle() || !cluster.nodes.have_converged(&voters) {
                 return Ok(());
             }
             cluster.network_mut().block(member, Direction::Both);

@@ -12,7 +12,7 @@ use quorate_core::Index;
 use quorate_core::membership::ClusterFormat;
 
 use super::Cluster;
-use crate::check::{Checks, Verdict, ensure, liveness};
+use crate::check::{Checks, Violation, ensure, liveness};
 use crate::env::clock::Time;
 use crate::env::network::Network;
 use crate::faults::kind::Fault;
@@ -128,8 +128,9 @@ impl Rollback {
         })
     }
 
-    /// Carries out the current phase once the cluster has converged and is idle.
-    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+    /// Carries out the current phase once the cluster has converged and is idle. Returns the member
+    /// once it is repaired.
+    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<Option<usize>, Violation> {
         let (node_index, voters) = (self.node_index, cluster.roster.voters());
         let timeout = cluster.ctx.timeout_max() * 20 + cluster.backlog_time(&voters);
         let is_in_time = cluster.ctx.now.since(self.since) <= timeout;
@@ -138,11 +139,11 @@ impl Rollback {
             cluster.nodes.have_converged(&voters) && cluster.find_unanswered(&voters).is_none();
         let leader = cluster.nodes.leader_of(&voters).filter(|_| is_settled);
         let Some((_, leader)) = leader else {
-            return Ok(());
+            return Ok(None);
         };
         let raft = cluster.nodes.replica(node_index).raft();
         if raft.persisted_index() < raft.last().index {
-            return Ok(());
+            return Ok(None);
         }
         let is_ready = match self.phase {
             Phase::Copy if self.is_same_term => cluster.nodes.is_disk_idle(node_index),
@@ -154,7 +155,7 @@ impl Rollback {
             Phase::Copy | Phase::Write | Phase::Restore | Phase::Repair => true,
         };
         if !is_ready {
-            return Ok(());
+            return Ok(None);
         }
         self.since = cluster.ctx.now;
         self.phase = match self.phase {
@@ -182,11 +183,10 @@ impl Rollback {
                     format!("n{node_index} did not notice that it started on an older disk")
                 })?;
                 liveness::check_repaired(node_index, raft.repairing())?;
-                cluster.finish();
-                Phase::Repair
+                return Ok(Some(node_index));
             }
         };
-        Ok(())
+        Ok(None)
     }
 }
 

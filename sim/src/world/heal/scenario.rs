@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::aftermath::Aftermath;
 use super::lost_files::LostFiles;
 use super::outage::Outage;
 use super::rejoin::Rejoin;
@@ -15,6 +16,7 @@ use crate::env::clock::Time;
 
 #[derive(Clone, Debug)]
 pub(super) enum Scenario {
+    Aftermath(Aftermath),
     LostFiles(LostFiles),
     Outage(Outage),
     Rejoin(Rejoin),
@@ -29,7 +31,7 @@ impl Scenario {
         match self {
             Self::Outage(outage) => outage.disk_stalled_until(node_index),
             Self::StepAside(scenario) => scenario.disk_stalled_until(node_index),
-            Self::LostFiles(_) | Self::Rejoin(_) | Self::Rollback(_) => None,
+            Self::Aftermath(_) | Self::LostFiles(_) | Self::Rejoin(_) | Self::Rollback(_) => None,
         }
     }
 }
@@ -40,7 +42,13 @@ impl Heal {
         match &mut self.scenario {
             Some(Scenario::Outage(outage)) => outage.on_success(client),
             Some(Scenario::StepAside(scenario)) => scenario.on_success(client),
-            Some(Scenario::LostFiles(_) | Scenario::Rejoin(_) | Scenario::Rollback(_)) | None => {}
+            Some(
+                Scenario::Aftermath(_)
+                | Scenario::LostFiles(_)
+                | Scenario::Rejoin(_)
+                | Scenario::Rollback(_),
+            )
+            | None => {}
         }
     }
 
@@ -87,9 +95,12 @@ impl Heal {
             28..56 => StepAside::plan(cluster, &mut draw).map(Scenario::StepAside),
             _ => Rejoin::plan(cluster, &mut draw).map(Scenario::Rejoin),
         };
-        // Half the runs that no other scenario fits lose files.
+        if self.scenario.is_none() && draw.percent(40) {
+            self.scenario = Aftermath::plan(cluster, &mut draw).map(Scenario::Aftermath);
+        }
+        // Some of the remaining runs lose files.
         let mut draw = cluster.draw(Choice::LosesFiles);
-        if self.scenario.is_none() && draw.percent(20) {
+        if self.scenario.is_none() && draw.percent(30) {
             self.scenario = Some(Scenario::LostFiles(LostFiles::plan(cluster, &mut draw)));
         }
         if self.scenario.is_some() {
@@ -100,10 +111,20 @@ impl Heal {
 
     pub(super) fn continue_scenario(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         match self.scenario.as_mut().expect("the stage has a scenario") {
+            Scenario::Aftermath(aftermath) => aftermath.step(cluster),
             Scenario::LostFiles(scenario) => scenario.step(cluster),
             Scenario::Outage(outage) => outage.step(cluster),
             Scenario::Rejoin(rejoin) => rejoin.step(cluster),
-            Scenario::Rollback(rollback) => rollback.step(cluster),
+            Scenario::Rollback(rollback) => {
+                if let Some(repaired) = rollback.step(cluster)? {
+                    let mut draw = cluster.draw(Choice::Aftermath);
+                    match Aftermath::after_fault(cluster, repaired, &mut draw) {
+                        Some(aftermath) => self.scenario = Some(Scenario::Aftermath(aftermath)),
+                        None => cluster.finish(),
+                    }
+                }
+                Ok(())
+            }
             Scenario::StepAside(scenario) => scenario.step(cluster),
         }
     }

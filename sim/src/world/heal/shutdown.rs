@@ -66,8 +66,10 @@ impl Heal {
             // A watch that needs corrupt history (D18) ends when the read fails, and its client
             // keeps reopening it. It is therefore behind whenever that read is in flight.
             let may_fail_again = |node_index: usize| {
-                cluster.storages.may_lose_history
-                    && cluster.nodes[node_index].running().reads_history()
+                let process = cluster.nodes[node_index].running();
+                let mut slices = process.replica.store().slices();
+                process.reads_history()
+                    && slices.any(|it| cluster.storages.is_slice_hit(node_index, it.id))
             };
             let (streams, model) = (&cluster.checks.streams, &cluster.checks.model);
             let lagging = streams.find_lagging_unless(model, may_fail_again);

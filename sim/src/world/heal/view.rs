@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use quorate_core::Term;
 use quorate_core::raft::Raft;
+use quorate_core::{LogId, Term};
 
 use super::{Choice, Cluster};
 use crate::check::{Verdict, liveness, without_backlog};
@@ -94,6 +94,26 @@ impl Cluster<'_> {
         })
     }
 
+    /// Whether the leader has lost values in its open slice, so that it can send no snapshot, and
+    /// cannot close that slice either, because the `healthy` members that need no snapshot are no
+    /// quorum. Only another leader could help.
+    pub(super) fn is_blocked_by_lost_slice(&self, healthy: &[usize]) -> bool {
+        let Some(replica) = self.nodes.leader().map(|it| self.nodes.replica(it)) else {
+            return false;
+        };
+        let is_needy = |node_index: usize| {
+            let raft = self.nodes.raft(node_index);
+            raft.is_some_and(|raft| lacks_entry(raft, replica.raft().log_start()))
+        };
+        replica.store().lost_slice().is_some()
+            && healthy.iter().any(|&it| is_needy(it))
+            && !self.can_progress_without(
+                &self
+                    .nodes
+                    .indexes_where(|it| is_needy(it) || !healthy.contains(&it)),
+            )
+    }
+
     pub(super) fn can_progress_without(&self, excluded: &[usize]) -> bool {
         self.roster.can_progress_without(&self.nodes, excluded)
     }
@@ -112,6 +132,8 @@ impl Nodes {
 
     /// Whether the `healthy` members have the same store and the same last entry.
     pub(super) fn have_converged(&self, healthy: &[usize]) -> bool {
+        let mut processes = healthy.iter().filter_map(|&it| self[it].process());
+        let has_hashes = processes.all(|it| it.replica.store().is_hash_comparable());
         let state_of = |&node_index: &usize| {
             let replica = &self[node_index].process()?.replica;
             let raft = replica.raft();
@@ -119,7 +141,8 @@ impl Nodes {
             // so finish that work on a copy.
             let settled = without_backlog(replica);
             let store = settled.store();
-            Some((store.applied(), store.hash(), raft.last()))
+            let hash = if has_hashes { store.hash() } else { 0 };
+            Some((store.applied(), hash, raft.last()))
         };
         let states: Vec<_> = healthy.iter().map(state_of).collect();
         liveness::are_equal(&states)
@@ -139,13 +162,7 @@ impl Nodes {
         let starts = rafts().flatten().map(Raft::log_start);
         let start = starts.max_by_key(|start| start.index).unwrap_or_default();
         // A member needs a snapshot if it lacks the entry at which the most compacted log starts.
-        // Compare IDs, since its log may reach that index with a conflicting entry.
-        let is_behind = |raft: &Raft| {
-            let first = raft.log_start();
-            let entry = raft.entry(start.index).map(|entry| entry.id);
-            first.index <= start.index && first != start && entry != Some(start)
-        };
-        if rafts().any(|raft| raft.is_none_or(is_behind)) {
+        if rafts().any(|raft| raft.is_none_or(|raft| lacks_entry(raft, start))) {
             Duration::from_secs(5) + options.election_timeout_max() * 8
         } else {
             Duration::ZERO
@@ -165,4 +182,10 @@ impl Nodes {
     pub(super) fn are_running(&self, node_indexes: &[usize]) -> bool {
         node_indexes.iter().all(|&it| self.is_running(it))
     }
+}
+
+/// Whether a member's log ends before the entry `id`, or reaches its index with a conflicting one.
+fn lacks_entry(raft: &Raft, id: LogId) -> bool {
+    let (first, entry) = (raft.log_start(), raft.entry(id.index));
+    first.index <= id.index && first != id && entry.is_none_or(|entry| entry.id != id)
 }

@@ -13,7 +13,6 @@
 //! checkers' `ledger` is the committed log.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -30,6 +29,7 @@ use quorate_storage::recovery::OpenFiles;
 use quorate_storage::shared::{Links, Shared};
 
 use super::faults::Damage;
+use super::hits::{values_hit, values_in, values_of_row, values_of_stored_slice};
 use super::{STREAM, Storages};
 use crate::check::{Verdict, Violation, ensure};
 use crate::env::file_system::{FileKind, SimFileSystem};
@@ -85,7 +85,7 @@ impl Storages {
             let description = format!("n{node_index} could not start after a power cut: {error}");
             Violation::new("R11", &[node_index], description)
         })?;
-        self.check_nothing_lost(node_index, &files)?;
+        self.check_losses(node_index, &volume, &state.store, &files)?;
         let links = Links {
             send: Box::new(drop),
             lookup: None,
@@ -162,19 +162,34 @@ impl Storages {
         )
     }
 
-    /// Checks that recovery has found all slices, unless an injected fault may have destroyed some.
-    pub(super) fn check_nothing_lost(&self, node_index: usize, files: &OpenFiles) -> Verdict {
-        ensure(
-            files.lost_slices == 0 || self.may_lose_history,
-            "F5",
-            &[node_index],
-            || {
-                format!(
-                    "n{node_index} starts without {} history slices",
-                    files.lost_slices
-                )
-            },
-        )
+    /// Checks that a start on `volume` has dropped only history that a fault has hit.
+    pub(super) fn check_losses(
+        &self,
+        node_index: usize,
+        volume: &SimFileSystem,
+        store: &Store,
+        files: &OpenFiles,
+    ) -> Verdict {
+        if files.lost_slices == 0 {
+            return Ok(());
+        }
+        let storage = &self[node_index];
+        let (directory, hit) = (storage.layout_of(volume).history(), storage.hits().values);
+        let is_lost =
+            |id| history::is_marked(&directory, id) && !history::is_evicted(&directory, id);
+        let mut ids = store.slices().map(|info| info.id);
+        let closed = ids.find(|&id| is_lost(id) && !storage.is_slice_hit_in(volume, id));
+        let is_open_hit = || values_of_open_slice(files).any(|it| hit.contains(&it));
+        let lost = closed.or(store.lost_slice().filter(|_| !is_open_hit()));
+        ensure(lost.is_none(), "F5", &[node_index], || {
+            format!("n{node_index} starts without the slice {lost:?}, which no fault has hit")
+        })
+    }
+
+    /// Whether a start now would find corrupt values in the open slice.
+    pub(in crate::world) fn would_lose_open_slice(&self, node_index: usize) -> bool {
+        let started = self.recover_from(node_index, &self[node_index].files.copy(), 0);
+        started.is_ok_and(|(state, _)| state.store.lost_slice().is_some())
     }
 
     /// Checks a start right after the newest corruption, before the member can repair it.
@@ -190,8 +205,7 @@ impl Storages {
     /// Makes sure that the simulation can continue from `volume` despite the injected `damage`.
     ///
     /// 1. Tries a start on a copy. If that gives a usable store, `volume` stays as it is.
-    /// 2. Otherwise restores the corrupt files on `volume`, as an operator would. That includes a
-    ///    start that loses events of the newest (open) slice, which the checkers cannot model.
+    /// 2. Otherwise restores the corrupt files on `volume`, as an operator would.
     /// 3. Checks that the damage justifies the result of the first start (F6).
     ///
     /// Returns whether the first start dropped history.
@@ -204,12 +218,11 @@ impl Storages {
         if damage.is_empty() {
             return Ok(false);
         }
-        // The store is usable unless it has lost the open slice, or is empty because its tables
-        // were dropped.
-        let tried = match self.recover_from(node_index, &volume.copy(), 0) {
-            Ok((state, files))
-                if state.store.lost_slice().is_none() && state.store.applied().index > Index(0) =>
-            {
+        // The store is empty if its tables were dropped.
+        let copy = volume.copy();
+        let tried = match self.recover_from(node_index, &copy, 0) {
+            Ok((state, files)) if state.store.applied().index > Index(0) => {
+                self.check_losses(node_index, &copy, &state.store, &files)?;
                 return Ok(files.lost_slices > 0);
             }
             tried => tried.map(|(state, _)| state.store),
@@ -229,30 +242,29 @@ impl Storages {
                 Vec::from_iter(paths)
             )
         })?;
-        Ok(tried.is_ok_and(|store| store.lost_slice().is_some()))
+        Ok(false)
     }
 
     /// Checks that each slice of the store can be read and has the right events. Only the oldest
-    /// slices may have been evicted.
+    /// slices may have been evicted. One that a fault has hit may be marked as lost or, unless
+    /// `must_be_known`, be unreadable.
     fn check_history_files(
         &self,
         node_index: usize,
         copy: &Recovered,
-        may_be_corrupt: bool,
+        must_be_known: bool,
     ) -> Verdict {
         let (files, mut is_past_evicted) = (&copy.shared.history, false);
         for info in copy.state.store.slices() {
-            // Skip the evicted slices at the start and, if faults may have cost history, those that
-            // the member has marked as lost.
+            let is_hit = || self[node_index].is_slice_hit_in(&copy.volume, info.id);
             let is_evicted = !is_past_evicted && history::is_evicted(&files.directory, info.id);
-            if is_evicted || self.may_lose_history && history::is_marked(&files.directory, info.id)
-            {
+            if is_evicted || history::is_marked(&files.directory, info.id) && is_hit() {
                 continue;
             }
             is_past_evicted = true;
             let read = history::read(files, info.id).map(|events| info.describes(&events));
             ensure(
-                read == Ok(true) || read.is_err() && may_be_corrupt,
+                read == Ok(true) || read.is_err() && !must_be_known && is_hit(),
                 "F5",
                 &[node_index],
                 || format!("n{node_index} has lost the slice {}: {read:?}", info.id),
@@ -266,7 +278,12 @@ impl Storages {
         let copy = self.recover_copy(node_index, None)?;
         let store = &copy.state.store;
         let mut needed = BTreeSet::from_iter(rows(store).flat_map(|(row, _)| written_at(&row)));
+        // The store lacks the events of a lost slice, and a corrupt slice cannot be read.
+        needed.extend(values_of_open_slice(&copy.files));
+        let hits = self[node_index].hits();
         for info in store.slices() {
+            needed.extend(values_of_stored_slice(&copy.volume, info.id));
+            needed.extend(hits.slices.get(&info.id).into_iter().flatten());
             let events = history::read(&copy.shared.history, info.id).unwrap_or_default();
             needed.extend(events.iter().flat_map(|event| nodes_written_at(event)));
         }
@@ -340,7 +357,7 @@ impl Auditor<'_> {
             )
         })?;
         self.storages
-            .check_history_files(node_index, &copy, self.storages.may_lose_history)?;
+            .check_history_files(node_index, &copy, false)?;
         Ok(copy)
     }
 
@@ -430,8 +447,7 @@ impl Auditor<'_> {
             },
         )?;
         let copy = self.storages.recover_copy(node_index, None)?;
-        self.storages
-            .check_history_files(node_index, &copy, false)?;
+        self.storages.check_history_files(node_index, &copy, true)?;
         // Work in progress has temporary files, and a failed operation may have left one behind. So
         // stray files count only if there is neither.
         let is_busy = running.workers.checkpoints.has_collection_work()
@@ -477,8 +493,6 @@ impl Auditor<'_> {
             .is_some_and(|it| it <= start.change_number);
         let stray = find_stray(&volume, &copy)
             .filter(|path| !path.contains("/values/") && !survives_purge(path, start.index, &copy));
-        // A slice that could not be read is missing from `needed`, so its values would be reported.
-        let value = value.filter(|_| !self.storages.may_lose_history);
         ensure(
             value.is_none() && !has_dead_rows && stray.is_none(),
             "A8",
@@ -510,13 +524,6 @@ impl Auditor<'_> {
 /// gives without the damage.
 fn is_justified_by(damage: &[Damage], tried: &Result<Store, StartError>, intact: &Store) -> bool {
     match tried {
-        // The member may lose its history, but no live data. So the state must be the same, and it
-        // must offer no past event.
-        Ok(store) if store.lost_slice().is_some() => {
-            store.hash() == intact.hash()
-                && store.oldest_available() > store.revision()
-                && live_rows(store).eq(live_rows(intact))
-        }
         // The store is empty, and the member will rebuild it from its log.
         Ok(_) => true,
         Err(StartError::Damaged(_)) => hits_live_value(damage, intact),
@@ -604,39 +611,18 @@ fn nodes_written_at(event: &Event) -> Vec<u64> {
         .collect()
 }
 
-/// The v2 index and the byte range of each value in a value file. The file ends with a list of its
-/// values, and a 16-byte trailer that starts with the list's length. A corrupt list gives nothing.
-fn values_in(file: &[u8]) -> Vec<(u64, Range<usize>)> {
-    let contents = || {
-        let (rest, trailer) = file.split_last_chunk::<16>()?;
-        let length = u32::from_le_bytes(*trailer.first_chunk()?) as usize;
-        postcard::from_bytes::<Vec<(u64, [u8; 8], usize)>>(&rest[rest.len().checked_sub(length)?..])
-            .ok()
-    };
-    let mut end = 0_usize;
-    let locate = |(index, _, length): (u64, _, usize)| {
-        let start = end;
-        end = end.saturating_add(length);
-        (index, start..end)
-    };
-    contents().into_iter().flatten().map(locate).collect()
+/// The v2 indexes of the values that the events in the tables refer to.
+fn values_of_open_slice(files: &OpenFiles) -> impl Iterator<Item = u64> {
+    (files.tables.rows().flatten())
+        .filter(|(key, _)| matches!(RowKey::decode(key), Some(RowKey::Event(_))))
+        .flat_map(|(_, row)| values_of_row(&row))
 }
 
 /// Whether any of the corruption affects a value of a key or of a stored response.
 fn hits_live_value(damage: &[Damage], store: &Store) -> bool {
     let live = BTreeSet::from_iter(live_rows(store).flat_map(|row| written_at(&row)));
-    let mut files = damage
-        .iter()
-        .filter(|it| FileKind::of(&it.path) == FileKind::Values);
-    files.any(|damage| {
-        let values = values_in(&damage.intact);
-        let hit = values
-            .iter()
-            .find(|(_, range)| damage.offset.is_some_and(|at| range.contains(&at)));
-        match hit {
-            Some((index, _)) => live.contains(index),
-            // The file was deleted or its list of values is corrupt, so all its values are lost.
-            None => values.iter().any(|(index, _)| live.contains(index)),
-        }
-    })
+    (damage.iter())
+        .filter(|it| FileKind::of(&it.path) == FileKind::Values)
+        .flat_map(|it| values_hit(&it.intact, it.offset))
+        .any(|index| live.contains(&index))
 }

@@ -86,6 +86,7 @@ impl Storages {
         if let Some(storage) = self.get_mut(node_index)
             && let Some(copy) = storage.older_copy.take()
         {
+            storage.hits = storage.hits();
             (storage.files, storage.damage) = copy;
         }
     }
@@ -113,7 +114,7 @@ impl Storages {
         // corruption.
         let may_corrupt = ctx.options.intensities().level(FaultId::CORRUPT_FILE) > 0;
         if may_corrupt && draw.one_in(4) {
-            (failure.operation, self.may_lose_history) = (Operation::Read, true);
+            failure.operation = Operation::Read;
         }
         let hangs = draw.one_in(4);
         let storage = &mut self[node_index];
@@ -151,10 +152,39 @@ impl Storages {
             return Ok(());
         }
         let (path, intact) = files.swap_remove(files.len() - 1 - draw.index(newest));
-        let offset = (!draw.one_in(4)).then(|| draw.index(intact.len()));
-        let corrupt = offset.map(|offset| {
+        let flip = (!draw.one_in(4)).then(|| (draw.index(intact.len()), 1 << draw.below(8)));
+        self.damage_file(ctx, node_index, path, intact, flip)
+    }
+
+    /// Flips a bit in each copy of `value` in a node's value files.
+    pub(in crate::world) fn corrupt_value(
+        &mut self,
+        ctx: &mut Context,
+        node_index: usize,
+        value: &[u8],
+    ) -> Verdict {
+        for (path, intact) in self[node_index].files.contents(FileKind::Values) {
+            if let Some(offset) = intact.windows(value.len()).position(|it| it == value) {
+                self.damage_file(ctx, node_index, path, intact, Some((offset, 1)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Flips the bits of a mask at an offset of a file, or else deletes the file.
+    fn damage_file(
+        &mut self,
+        ctx: &mut Context,
+        node_index: usize,
+        path: PathBuf,
+        intact: Arc<Vec<u8>>,
+        flip: Option<(usize, u8)>,
+    ) -> Verdict {
+        let (storage, offset) = (&mut self[node_index], flip.map(|(offset, _)| offset));
+        storage.hits.add(&path, &intact, offset);
+        let corrupt = flip.map(|(offset, mask)| {
             let mut bytes = intact.to_vec();
-            bytes[offset] ^= 1 << draw.below(8);
+            bytes[offset] ^= mask;
             Arc::new(bytes)
         });
         ctx.log(&[node_index], || {
@@ -167,7 +197,6 @@ impl Storages {
             corrupt,
             offset,
         });
-        self.may_lose_history = true;
         self.check_start_after_damage(node_index)
     }
 }

@@ -26,7 +26,7 @@ pub(in crate::world) struct Evaluated {
     pub(in crate::world) reply: Result<Reply, Error>,
     /// The keys at a past revision that the evaluation has built, for the replica to cache.
     pub(in crate::world) view: Option<View>,
-    /// Whether a read of history failed, in a run whose injected faults can explain that.
+    /// Whether a read failed on history that an injected fault has hit.
     pub(in crate::world) is_lost: bool,
 }
 
@@ -41,7 +41,8 @@ struct Usage {
     has_read: bool,
     has_skipped: bool,
     has_resolved: bool,
-    has_failed: bool,
+    failed_slice: Option<SliceId>,
+    has_failed_value: bool,
 }
 
 impl<R: SliceReader> SliceReader for Observed<R> {
@@ -53,12 +54,12 @@ impl<R: SliceReader> SliceReader for Observed<R> {
 
     fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
         self.usage.has_read = true;
-        (self.reader.outline(slice)).inspect_err(|_| self.usage.has_failed = true)
+        (self.reader.outline(slice)).inspect_err(|_| self.usage.failed_slice = Some(slice))
     }
 
     fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
         self.usage.has_resolved |= !locators.is_empty();
-        (self.reader.resolve(locators)).inspect_err(|_| self.usage.has_failed = true)
+        (self.reader.resolve(locators)).inspect_err(|_| self.usage.has_failed_value = true)
     }
 }
 
@@ -93,12 +94,21 @@ impl Storages {
         marks.add_if(usage.has_read, CoverageMark::ColdRead);
         marks.add_if(usage.has_skipped, CoverageMark::SliceSkipped);
         marks.add_if(usage.has_resolved, CoverageMark::ValueResolved);
-        let is_lost = usage.has_failed && self.may_lose_history;
+        let storage = &self[node_index];
+        let is_lost = usage
+            .failed_slice
+            .is_some_and(|id| storage.is_slice_hit(id))
+            || usage.has_failed_value && !storage.hits().values.is_empty();
         Evaluated {
             reply,
             view,
             is_lost,
         }
+    }
+
+    /// Whether an injected fault has hit a node's copy of a slice.
+    pub(in crate::world) fn is_slice_hit(&self, node_index: usize, slice: SliceId) -> bool {
+        self[node_index].is_slice_hit(slice)
     }
 
     /// Reads a slice for the watches of a running node. Returns `None` if that fails.

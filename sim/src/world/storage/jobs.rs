@@ -276,6 +276,10 @@ impl Simulation {
         {
             return Ok(());
         }
+        self.defragment(node_index)
+    }
+
+    pub(in crate::world) fn defragment(&mut self, node_index: usize) -> Verdict {
         let (store, running) = (
             self.nodes.replica(node_index).store(),
             self.storages[node_index].running(),
@@ -419,7 +423,7 @@ impl Simulation {
                 self.storages.was_short_of_space |= *is_full;
             }
             Input::HistoryEvicted { through } => {
-                let has_cause = self.storages.was_short_of_space || self.storages.may_lose_history;
+                let has_cause = self.storages.was_short_of_space || self.storages.has_hit_history();
                 return ensure(has_cause, "A3", &[node_index], || {
                     format!(
                         "n{node_index} deletes the history through v2 index {through}, although no \

@@ -10,6 +10,7 @@
 mod audit;
 mod faults;
 mod history;
+mod hits;
 mod jobs;
 mod log;
 mod repair;
@@ -67,8 +68,6 @@ const RESERVE_BYTES: u64 = 20_000;
 #[derive(Debug)]
 pub(super) struct Storages {
     volumes: Vec<Storage>,
-    /// Whether an injected fault may have cost some member history.
-    pub(super) may_lose_history: bool,
     /// The node that has lost a file that it needs for a start.
     pub(super) unrepaired: Option<usize>,
     /// Whether some volume has been small or full. Snapshots pass the resulting evictions on.
@@ -85,6 +84,8 @@ pub(super) struct Storage {
     limits: Limits,
     /// The injected corruption that the member may not have noticed yet.
     damage: Vec<Damage>,
+    /// What all injected corruption so far has hit.
+    hits: hits::Hits,
     /// The current period of failing or hanging file operations.
     fault: Option<FileFault>,
     /// A copy of the volume, for a later rollback (P8).
@@ -182,6 +183,7 @@ impl Storages {
                 files: SimFileSystem::new(*draw.pick(&[2, 8, 8, 100])),
                 limits: limits(options, seed, &mut draw),
                 damage: Vec::new(),
+                hits: hits::Hits::default(),
                 fault: None,
                 older_copy: None,
                 recovered: None,
@@ -203,7 +205,6 @@ impl Storages {
         };
         Self {
             volumes: (0..ids.len()).map(format).collect(),
-            may_lose_history: false,
             unrepaired: None,
             was_short_of_space: false,
             bootstrap: bootstrap.clone(),
@@ -301,7 +302,10 @@ impl Storages {
             }
             Err(error) => return Ok(Recovery::Refused(error.to_string())),
         };
-        self.check_nothing_lost(node_index, &files)?;
+        self.check_losses(node_index, &self[node_index].files, &state.store, &files)?;
+        if state.store.lost_slice().is_some() {
+            checks.on_open_slice_lost(node_index, &state.store)?;
+        }
         let (storage, node) = (&mut self[node_index], &mut nodes[node_index]);
         storage.recovered = Some(files);
         check_repair_is_due(node_index, node, &state)?;
@@ -497,7 +501,7 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
         purge_grace: usual.purge_grace.min(timeout_max),
         index_page_keys: *draw.pick(&[2, 3, usual.index_page_keys]),
         cached_history_bytes: *draw.pick(&[0, 8_000, usual.cached_history_bytes]),
-        scrub_step_bytes: usual.scrub_step_bytes,
+        scrub_step_bytes: *draw.pick(&[200_000, usual.scrub_step_bytes]),
         scrub_interval: timeout_max * if has_damage { 6 } else { 100 },
     }
 }

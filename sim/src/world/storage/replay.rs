@@ -28,7 +28,11 @@ impl Receiving {
     pub(super) fn check_verification(&self, node_index: usize, store: &Store) -> Verdict {
         let (mut header, mut files) = (self.header.clone(), MemoryFiles::new());
         for (age, file) in header.slices.iter_mut().rev().enumerate() {
-            let bytes = (age < 3).then(|| self.slice(file.id)).unwrap_or_default();
+            let bytes = if age < 3 {
+                self.slice(file.id)
+            } else {
+                Vec::new()
+            };
             file.bytes = file.bytes.filter(|_| !bytes.is_empty());
             let name = slice::file_name(file.id);
             let allocated = files.allocate(&name, bytes.len() as u64);
@@ -86,7 +90,7 @@ impl SnapshotIo<'_> {
         }
         self.ctx.faults.count(Fault::MESSAGE_REPLAY);
         let snapshot = self.transfers.replayable[position].clone();
-        let reply = self.offer_to_storage(node_index, &snapshot.header)?;
+        let reply = self.offer_to_storage(node_index, &snapshot.header, false)?;
         let SnapshotReply::From { cursor, have } = reply else {
             return Ok(());
         };

@@ -36,7 +36,7 @@ use crate::world::transfers::SnapshotIo;
 pub(in crate::world) struct Receiving {
     pub(super) header: SnapshotHeader,
     pub(super) parts: Vec<Part>,
-    /// Whether a part was corrupted in transit (D14).
+    /// Whether a part was corrupted in transit (D14), or comes from a corrupt file.
     is_corrupt: bool,
 }
 
@@ -142,7 +142,9 @@ impl SnapshotIo<'_> {
         &mut self,
         node_index: usize,
         header: &SnapshotHeader,
+        is_corrupt: bool,
     ) -> Result<SnapshotReply, Violation> {
+        self.storages[node_index].hits.inherit(header);
         self.storages
             .expire_interrupted(self.ctx, self.nodes, node_index);
         let running = self.storages.current(self.ctx, node_index).running_mut();
@@ -153,7 +155,7 @@ impl SnapshotIo<'_> {
             Next::Build(header) => Receiving {
                 header,
                 parts: Vec::new(),
-                is_corrupt: false,
+                is_corrupt,
             },
             Next::Resume(job) => *job
                 .and_then(|it| it.downcast().ok())
@@ -180,15 +182,11 @@ impl SnapshotIo<'_> {
     ) -> Verdict {
         let storage = &self.storages[node_index];
         let total: u64 = header.slices.iter().filter_map(|file| file.bytes).sum();
-        // The receiver must reuse its slices only if it has ample space, no fault may have cost it
-        // history, and no snapshot has failed verification.
+        // The receiver must reuse its slices only if it has ample space, and no snapshot has failed
+        // verification.
         let has_space =
             (storage.files.volume("/history".as_ref())).is_some_and(|it| it.available / 2 > total);
-        if !self.checks.is_enabled()
-            || !has_space
-            || self.storages.may_lose_history
-            || storage.running().has_refused_snapshot
-        {
+        if !self.checks.is_enabled() || !has_space || storage.running().has_refused_snapshot {
             return Ok(());
         }
         let files = storage.layout_of(&storage.files.copy()).history();
@@ -200,9 +198,13 @@ impl SnapshotIo<'_> {
             // `bytes` is `None` if the sender has evicted the slice. A *marked* slice is one that
             // the receiver has recorded as lost or evicted.
             if file.bytes.is_some() && is_stored && !history::is_marked(&files, file.id) {
-                ensure(skipped.contains(&position), "H2", &[node_index], || {
-                    format!("n{node_index} is sent the slice {}, which it has", file.id)
-                })?;
+                let is_reused = skipped.contains(&position);
+                ensure(
+                    is_reused || storage.is_slice_hit(file.id),
+                    "H2",
+                    &[node_index],
+                    || format!("n{node_index} is sent the slice {}, which it has", file.id),
+                )?;
                 self.checks
                     .cover_if(length != file.bytes, CoverageMark::PackedSliceReused);
             }
@@ -248,7 +250,9 @@ impl SnapshotIo<'_> {
 
     /// Builds and verifies a snapshot, and passes it to the replica.
     pub(in crate::world) fn build_snapshot(&mut self, node_index: usize, number: u64) -> Verdict {
-        let running = self.storages.current(self.ctx, node_index).running_mut();
+        let storage = self.storages.current(self.ctx, node_index);
+        let failures = storage.files.failures();
+        let running = storage.running_mut();
         let Some((_, receiving)) = running.building.take_if(|(it, _)| *it == number) else {
             return Ok(());
         };
@@ -266,8 +270,14 @@ impl SnapshotIo<'_> {
         let is_refused = reply == SnapshotReply::Refused(SnapshotRefusal::Damaged);
         running.has_refused_snapshot |= is_refused;
         running.has_snapshot = store.is_ok();
-        let is_justified = receiving.is_corrupt || self.storages.may_lose_history;
-        ensure(!is_refused || is_justified, "R15", &[node_index], || {
+        // The builder also reads what it has written, and the slices that it reuses.
+        let storage = &self.storages[node_index];
+        let is_justified = || {
+            receiving.is_corrupt
+                || storage.files.failures() > failures
+                || (receiving.header.slices.iter()).any(|it| storage.is_slice_hit(it.id))
+        };
+        ensure(!is_refused || is_justified(), "R15", &[node_index], || {
             format!(
                 "n{node_index} rejects an intact snapshot: {:?}",
                 store.as_ref().err()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::*;
-use crate::rows::Rows as _;
+use crate::rows::{Change, Rows as _};
 use crate::tables::Tables;
 use crate::testing::{Scratch, files_below};
 

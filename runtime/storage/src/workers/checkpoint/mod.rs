@@ -18,10 +18,10 @@ use std::io;
 use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_core::replica::Input;
-use quorate_core::store::{Changes, SliceId, Store};
+use quorate_core::store::{Changes, Store};
 use quorate_core::wal::WalError;
 use quorate_core::{Instant, LogId, NodeId};
 use tracing::{debug, error, info, warn};
@@ -51,9 +51,10 @@ pub struct Checkpointer {
     /// Describes the checkpoint that is in the tables.
     summary: Summary,
     history: Directory,
-    /// The slice that was open at startup, if some of its values were corrupt. When it closes, it
-    /// must be evicted instead of being written: see [`Store::lost_slice`].
-    lost_slice: Option<SliceId>,
+    /// Whether the tables may have events that the store has lost: see [`Store::lost_slice`].
+    has_lost_events: bool,
+    /// Set by an outgoing snapshot that cannot be read, until the replica is notified.
+    is_snapshot_unreadable: Arc<AtomicBool>,
     incoming: Arc<Incoming>,
     shared: Arc<Shared>,
     pins: Pins,
@@ -103,7 +104,8 @@ impl Checkpointer {
             directory,
             summary,
             history: shared.layout.history(),
-            lost_slice: store.lost_slice(),
+            has_lost_events: store.lost_slice().is_some(),
+            is_snapshot_unreadable: Arc::default(),
             incoming: Arc::clone(incoming),
             shared: Arc::clone(shared),
             pins: Pins::default(),
@@ -152,6 +154,9 @@ impl Checkpointer {
         self.begin_defragmentation(now);
         self.advance_purge(now);
         self.pin_pending_snapshots();
+        if self.is_snapshot_unreadable.swap(false, Ordering::Relaxed) {
+            self.shared.notify(Input::SnapshotUnreadable);
+        }
         self.reclaim();
         self.maintain_values(now);
         self.request_rewrite(now);
@@ -318,8 +323,15 @@ impl Checkpointer {
         if self.summary.last() == LogId::ZERO {
             return Err("there is no checkpoint yet".to_owned());
         }
-        let view = self.tables().map_err(|error| error.what)?.view();
-        let source = Arc::new(SnapshotSource::open(&self.summary, view, &self.history)?);
+        let view = self
+            .tables()
+            .map(|it| it.view())
+            .map_err(|error| error.what);
+        let source = view.and_then(|view| SnapshotSource::open(&self.summary, view, &self.history));
+        let is_unreadable = Arc::clone(&self.is_snapshot_unreadable);
+        let mut source = source.inspect_err(|_| is_unreadable.store(true, Ordering::Relaxed))?;
+        source.is_unreadable = is_unreadable;
+        let source = Arc::new(source);
         self.pins.add(&source);
         Ok(source)
     }
@@ -348,7 +360,7 @@ impl Checkpointer {
         self.pins = Pins::default();
         self.scrubber.forget_tables();
         (self.lacks_values, *self.shared.rewrite()) = (false, Rewrite::Idle);
-        self.lost_slice = None;
+        self.has_lost_events = false;
         (self.shared.history.values).store(Arc::clone(tables.values()));
         // Closes the previous tables.
         self.tables = Some(tables);
@@ -370,12 +382,17 @@ impl Checkpointer {
     /// listed.
     fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
         let begun = std::time::Instant::now();
-        // Free space first. Then, if the slice with corrupt values has closed, evict it along with
-        // all older history.
         self.make_room_for(changes);
-        if let Some(lost) = self.lost_slice
-            && changes.slices.last().is_some_and(|slice| slice.id >= lost)
-            && !self.reclaimer.evict_through(&changes.slices, lost)
+        // A new slice that comes without its events is the lost one. Evict it along with all older
+        // history.
+        let saved = self.summary.slices().last().map(|slice| slice.id);
+        let first_new = changes.slices.iter().find(|slice| Some(slice.id) > saved);
+        if let Some(lost) = first_new
+            && changes
+                .closed
+                .first()
+                .is_none_or(|it| it.info.id != lost.id)
+            && !self.reclaimer.evict_through(&changes.slices, lost.id)
         {
             return Err(io::Error::other("cannot discard the corrupt history").into());
         }
@@ -415,12 +432,7 @@ impl Checkpointer {
         };
         let is_behind = self.tables()?.is_compaction_behind();
         history::remove_others(&mut self.history, &changes.slices);
-        if let Some(lost) = self.lost_slice
-            && changes.closed.iter().any(|it| it.info.id >= lost)
-        {
-            // The slice has closed, and was evicted above.
-            self.lost_slice = None;
-        }
+        self.has_lost_events &= first_new.is_none();
 
         let took = begun.elapsed();
         metrics.count(bytes, took);

@@ -48,7 +48,7 @@ impl Checkpointer {
         let mut rewrite = self.shared.rewrite();
         let store = match mem::take(&mut *rewrite) {
             Rewrite::Ready(store) if store.applied() == applied => store,
-            other => {
+            other @ (Rewrite::Idle | Rewrite::Requested | Rewrite::Ready(_)) => {
                 *rewrite = other;
                 return Ok(None);
             }

@@ -195,7 +195,7 @@ impl Checkpointer {
             // The copies take extra space until their originals are deleted. Allow them a quarter
             // of the free space.
             batch_bytes: batch_bytes_max.min(self.available_bytes() / 4),
-            has_lost_events: self.lost_slice.is_some(),
+            has_lost_events: self.has_lost_events,
         };
         let lookup = self.shared.links.lookup.clone();
         let tables = self.tables().map_err(|error| error.what)?;

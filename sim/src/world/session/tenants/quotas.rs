@@ -47,6 +47,7 @@ impl Reservations {
         wanted: Operation,
     ) -> Result<Option<Operation>, Violation> {
         let (rules, mut write) = (store.auth().rules(), command(wanted.clone()));
+        #[expect(clippy::wildcard_enum_match_arm, reason = "only v3 calls differ")]
         let reservation = match &mut write.operation {
             Operation::V3(call) if Quotas::apply_to_call(rules, &call.request) => {
                 self.quotas.reserve_call(store, &mut call.request)

@@ -172,7 +172,11 @@ impl Limiter {
         draw: &mut Draw,
     ) -> Result<Vec<(usize, bool)>, Violation> {
         let is_due = self.rates.deadline().is_some_and(|at| at <= now);
-        let outputs = is_due.then(|| self.rates.poll(now)).unwrap_or_default();
+        let outputs = if is_due {
+            self.rates.poll(now)
+        } else {
+            Vec::new()
+        };
         let mut verdicts = Vec::new();
         for (tenant, verdict) in outputs {
             let mut claim = self.claims.remove(&tenant).expect("it waits");

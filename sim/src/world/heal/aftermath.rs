@@ -1,0 +1,332 @@
+//! Scenario: a disk fault at one member is followed by an operator's routine work, in random order:
+//! purges, a defragmentation, backups, restarts, a new member, and reads at old revisions.
+//!
+//! * **V15.** Each of these finishes, and a member that needs a snapshot catches up even if the
+//!   leader cannot read its own. A member that has lost its newest history soon has a checkpoint
+//!   without that history.
+//!
+//! The usual checkers judge the results.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use quorate_core::membership::ClusterFormat;
+use quorate_core::store::v3::{KeyRange, Op, Range, Request};
+use quorate_core::store::{Content, Operation, Path, Put, Settings, Value, When};
+
+use super::holder::{call, write};
+use super::{Choice, Cluster};
+use crate::check::{Verdict, Violation, ensure};
+use crate::env::clock::Time;
+use crate::env::file_system::{self, Failure, FileKind};
+use crate::env::network::Direction;
+use crate::marks::CoverageMark;
+use crate::rng::Draw;
+
+/// Large enough for a value file in every run.
+const VALUE_BYTES: usize = 1_100;
+
+/// The time allowed for one step, in longest election timeouts, on top of catching up.
+const TIMEOUTS_MAX: u32 = 60;
+
+#[derive(Clone, Debug)]
+pub(super) struct Aftermath {
+    /// The member with the fault.
+    victim: usize,
+    /// The voter that is cut off or down.
+    absent: Option<usize>,
+    steps: VecDeque<Step>,
+    /// When the last step ended.
+    since: Time,
+    /// The number of steps done, which makes requests unique.
+    serial: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// Raises the history limits, so that the newest slice stays open.
+    KeepHistory,
+    /// Overwrites one key with the value of this number.
+    Write(u8),
+    /// Waits until the victim's checkpoint has all writes.
+    Checkpoint,
+    /// Flips a bit in the victim's copy of the value of this number.
+    Corrupt(u8),
+    /// Makes these operations fail on these files of the victim.
+    Fail(FileKind, file_system::Operation),
+    /// Waits for an election timeout, while the victim checkpoints.
+    Endure,
+    EndFailures,
+    Stop,
+    Restart,
+    Isolate(usize),
+    /// Waits until the isolated member needs a snapshot from each of the others.
+    AwaitTrim,
+    Reconnect,
+    /// Makes the victim the leader.
+    Lead,
+    /// Purges all but this many revisions.
+    Purge(i64),
+    /// Reads all keys at the victim, this many revisions back.
+    Read(i64),
+    Defragment,
+    Backup,
+    /// Adds this machine to the cluster.
+    Join(usize),
+    /// Waits until the victim would start without losing history again.
+    AwaitRecovery,
+}
+
+impl Aftermath {
+    /// Plans a fault and the operations after it.
+    pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
+        use Step::{Checkpoint, Corrupt, EndFailures, Fail, Purge, Restart, Write};
+        let victim = *draw.pick(&cluster.roster.voters());
+        let mut scenario = Self::after_fault(cluster, victim, draw)?;
+        let has_spare_voter = cluster.roster.voters().len() > 2;
+        let mut steps = vec![Step::KeepHistory];
+        let needs_snapshot = has_spare_voter && draw.percent(50);
+        if needs_snapshot {
+            // A purge makes the others discard their logs.
+            let lagging = cluster.roster.other_voter(victim, draw);
+            steps.extend([Step::Isolate(lagging), Write(0), Purge(0), Step::AwaitTrim]);
+        }
+        steps.extend([Write(1), Write(2), Write(3), Write(4), Checkpoint]);
+        let corrupt = Corrupt(*draw.pick(&[1, 2, 3]));
+        match draw.below(6) {
+            0 => steps.push(corrupt),
+            1 => {
+                let kind = *draw.pick(&[FileKind::Log, FileKind::Tables, FileKind::Values]);
+                let fail = Fail(kind, file_system::Operation::Sync);
+                steps.extend([fail, Write(5), Step::Endure, EndFailures]);
+            }
+            2 | 3 if needs_snapshot => {
+                let fail = Fail(FileKind::Tables, file_system::Operation::Read);
+                steps.extend([
+                    Step::Lead,
+                    fail,
+                    Step::Reconnect,
+                    Step::Read(0),
+                    EndFailures,
+                ]);
+            }
+            // The victim finds a purge in its log, before any entry could close its slice.
+            2..=4 if has_spare_voter && !needs_snapshot => {
+                steps.extend([
+                    Step::Stop,
+                    corrupt,
+                    Purge(draw.below(4).cast_signed()),
+                    Restart,
+                ]);
+            }
+            _ => steps.extend([Step::Stop, corrupt, Restart]),
+        }
+        if needs_snapshot && !steps.contains(&Step::Reconnect) {
+            steps.extend([Step::Lead, Step::Reconnect]);
+        }
+        scenario.steps = steps.into_iter().chain(scenario.steps).collect();
+        Some(scenario)
+    }
+
+    /// Plans the operations after a fault that `victim` has had.
+    pub(super) fn after_fault(
+        cluster: &Cluster<'_>,
+        victim: usize,
+        draw: &mut Draw,
+    ) -> Option<Self> {
+        let roster = &cluster.roster;
+        let is_possible = cluster.ctx.options.run.has_v3()
+            && roster.committed.format() >= ClusterFormat::V5
+            && (roster.voters().iter()).all(|&it| cluster.checks.has_checkpoints(it));
+        let mut recent = || draw.below(5).cast_signed();
+        let mut steps = vec![
+            Step::Purge(recent()),
+            Step::Read(recent()),
+            Step::Read(recent()),
+            Step::Defragment,
+            Step::Backup,
+            Step::Restart,
+            Step::Write(6),
+        ];
+        let is_unused = |it: usize| {
+            let is_known = roster.is_member(it) || roster.has_joined(it) || roster.is_removed(it);
+            cluster.ctx.options.has_churn() && cluster.nodes[it].dead && !is_known
+        };
+        steps.extend(
+            (0..cluster.nodes.len())
+                .find(|&it| is_unused(it))
+                .map(Step::Join),
+        );
+        draw.shuffle(&mut steps);
+        steps.extend([Step::Restart, Step::Read(2), Step::AwaitRecovery]);
+        is_possible.then(|| Self {
+            victim,
+            absent: None,
+            steps: steps.into(),
+            since: cluster.ctx.now,
+            serial: 0,
+        })
+    }
+
+    /// Works on the next step, once the members have settled after the previous one.
+    pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        let mut voters = cluster.roster.voters();
+        voters.retain(|&it| Some(it) != self.absent);
+        let Some(&step) = self.steps.front() else {
+            cluster.mark_if(true, CoverageMark::OperatedAfterFault);
+            cluster.finish();
+            return Ok(());
+        };
+        // A checkpoint that keeps failing is retried after up to 32 seconds.
+        let timeout = cluster.ctx.timeout_max() * TIMEOUTS_MAX
+            + cluster.backlog_time(&voters)
+            + Duration::from_secs(32);
+        let is_in_time = cluster.ctx.now.since(self.since) <= timeout;
+        ensure(is_in_time, "V15", &voters, || {
+            let (victim, states) = (self.victim, cluster.nodes.describe(&voters));
+            format!("after a fault at n{victim}, the cluster does not get to {step:?}: {states}")
+        })?;
+        if matches!(step, Step::Join(_)) {
+            cluster.run_operator()?;
+        }
+        let is_settled = cluster.nodes.have_converged(&voters) && !cluster.is_probe_pending();
+        let leader = cluster.nodes.leader_of(&voters).filter(|_| is_settled);
+        let is_done = match (step, leader) {
+            (Step::Corrupt(number), _) => {
+                cluster.corrupt_value(self.victim, &value(number))?;
+                true
+            }
+            (Step::Endure, _) => self.endure(cluster)?,
+            (Step::EndFailures, _) => {
+                cluster.storages[self.victim].files.set_failure(None);
+                cluster.abandon(cluster.ctx.probe_client())?;
+                cluster.start(self.victim);
+                true
+            }
+            (Step::Restart, _)
+                if self.absent == Some(self.victim) && !cluster.is_probe_pending() =>
+            {
+                self.absent = None;
+                cluster.start(self.victim);
+                true
+            }
+            (_, Some((_, leader))) => self.run_settled(cluster, step, leader)?,
+            (_, None) => false,
+        };
+        if is_done {
+            self.steps.pop_front();
+            (self.since, self.serial) = (cluster.ctx.now, self.serial + 1);
+        }
+        Ok(())
+    }
+
+    fn endure(&self, cluster: &mut Cluster<'_>) -> Result<bool, Violation> {
+        if cluster.nodes.is_running(self.victim) {
+            cluster.checkpoint_now(self.victim)?;
+        }
+        Ok(cluster.ctx.now.since(self.since) >= cluster.ctx.timeout_max())
+    }
+
+    /// Runs a step that needs a leader and an idle cluster. Returns whether it is done.
+    fn run_settled(
+        &mut self,
+        cluster: &mut Cluster<'_>,
+        step: Step,
+        leader: usize,
+    ) -> Result<bool, Violation> {
+        let (victim, store) = (self.victim, cluster.nodes.replica(leader).store());
+        let revision = |back: i64| (store.v3_revision() - back).max(1);
+        let mut draw = cluster.draw(Choice::Aftermath);
+        match step {
+            Step::KeepHistory => {
+                let defaults = Settings::default();
+                let settings = Settings {
+                    history_age: defaults.history_age,
+                    history_bytes: defaults.history_bytes,
+                    history_events: defaults.history_events,
+                    slice_bytes: defaults.slice_bytes,
+                    ..store.settings().clone()
+                };
+                cluster.send_probe(write(Operation::Configure(settings)), leader);
+            }
+            Step::Write(number) => {
+                let put = Put {
+                    path: Path::root().child(b"_aftermath"),
+                    content: Content::Value(value(number)),
+                    when: When::Always,
+                    ttl: None,
+                };
+                cluster.send_probe(write(Operation::Put(put)), leader);
+            }
+            Step::Purge(back) => {
+                let purge = call(Some(self.serial), Request::Purge(revision(back)));
+                cluster.send_probe(purge, leader);
+            }
+            Step::Read(back) => {
+                let range = Range {
+                    revision: revision(back),
+                    ..KeyRange::of_prefix(b"/").into()
+                };
+                cluster.send_probe(call(None, Request::Kv(Op::Range(range))), victim);
+            }
+            Step::Checkpoint => {
+                let saved = cluster.nodes.replica(victim).checkpointed().index;
+                if saved < store.applied().index {
+                    cluster.checkpoint_now(victim)?;
+                    return Ok(false);
+                }
+            }
+            Step::Fail(kind, operation) => {
+                let failure = Failure {
+                    kind,
+                    operation,
+                    percent: 100,
+                };
+                cluster.storages[victim].files.set_failure(Some(failure));
+            }
+            Step::Stop => {
+                self.absent = self.absent.or(Some(victim));
+                // Beside an isolated member, the victim is needed again at once.
+                let downtime = (self.absent != Some(victim)).then(|| cluster.ctx.timeout_max());
+                cluster.crash(victim, downtime);
+            }
+            Step::Restart => cluster.restart(victim),
+            Step::Isolate(node_index) => {
+                self.absent = Some(node_index);
+                cluster.network_mut().block(node_index, Direction::Both);
+            }
+            Step::AwaitTrim => {
+                let raft = |it: usize| cluster.nodes.replica(it).raft();
+                let needed = self.absent.map(|it| raft(it).last().index);
+                let mut others = cluster.roster.voters().into_iter();
+                let is_trimmed = |it| Some(raft(it).log_start().index) > needed;
+                return Ok(others.all(|it| Some(it) == self.absent || is_trimmed(it)));
+            }
+            Step::Reconnect => {
+                self.absent = None;
+                cluster.network_mut().heal();
+            }
+            Step::Lead if leader != victim => {
+                if !cluster.nodes.replica(leader).raft().is_handing_over() {
+                    cluster.transfer_leadership(leader, victim)?;
+                }
+                return Ok(false);
+            }
+            Step::Defragment => cluster.defragment(victim)?,
+            Step::Backup => cluster.back_up(victim, &mut draw)?,
+            Step::Join(node_index) => {
+                if !cluster.roster.is_member(node_index) {
+                    cluster.add_member(node_index, false, &mut draw)?;
+                }
+                return Ok(cluster.roster.voters().contains(&node_index));
+            }
+            Step::AwaitRecovery => return Ok(!cluster.storages.would_lose_open_slice(victim)),
+            Step::Lead | Step::Corrupt(_) | Step::Endure | Step::EndFailures => {}
+        }
+        Ok(true)
+    }
+}
+
+fn value(number: u8) -> Value {
+    Value::new(&[b'A' + number; VALUE_BYTES])
+}
