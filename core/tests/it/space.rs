@@ -3,12 +3,14 @@
 //! The *reserve* is a file that a member releases when its disk is full, so that deletes still
 //! work.
 
+use std::sync::Arc;
+
 use quorate_core::space::{FullDisk, QuotaAlarm, Reclaimer, SpaceLimits, Usage};
-use quorate_core::store::Store;
+use quorate_core::store::{Operation, Settings, SliceInfo, Store};
 use quorate_core::wal::WalLimits;
 use quorate_core::{ClusterTime, Config};
 
-use crate::fixtures::{id, set};
+use crate::fixtures::{command, id, set};
 
 #[test]
 fn a_disk_counts_as_full_until_nothing_waits_and_the_reserve_fits() {
@@ -65,6 +67,74 @@ fn the_default_limits_leave_space_for_the_log_and_the_reserve() {
     let growth = 2 * (wal.segment_bytes + config.checkpoint_bytes as u64);
     assert!(limits.headroom_bytes >= growth, "{limits:?}");
     assert_eq!(limits.reserve_bytes, 1 << 20);
+}
+
+/// A reclaimer that keeps 100 bytes free, and a measurement with 50 bytes of tables.
+fn small_disk(available_bytes: u64) -> (Reclaimer, Usage) {
+    let mut limits = SpaceLimits::new(&Config::default(), &WalLimits::default(), 0);
+    (limits.headroom_bytes, limits.dead_bytes_min) = (100, 0);
+    let mut usage = Usage::default();
+    (usage.total_bytes, usage.table_bytes) = (1000, 50);
+    usage.available_bytes = available_bytes;
+    (Reclaimer::new(limits), usage)
+}
+
+#[test]
+fn a_short_disk_loses_its_oldest_history_before_compaction_pauses() {
+    let settings = Settings {
+        slice_bytes: 1,
+        ..Settings::default()
+    };
+    let (mut store, configure) = (Store::new(), command(Operation::Configure(settings)));
+    for (index, write) in (1..).zip([configure, set("/a"), set("/b"), set("/c")]) {
+        store
+            .apply(id(index, 1), ClusterTime(index), &write)
+            .unwrap();
+    }
+    let slices: Vec<Arc<SliceInfo>> = store.slices().cloned().collect();
+    // The free space, how many slices of 20 bytes are evicted, whether the disk is then under
+    // pressure, and whether a paused compaction stays paused.
+    for (available, count, has_pressure, stays_paused) in [
+        (150, 0, false, false),
+        (149, 1, false, false),
+        (130, 1, false, false),
+        (129, 2, false, false),
+        (90, 3, false, false),
+        (89, 3, false, true),
+        (40, 3, false, true),
+        (39, 3, true, true),
+    ] {
+        let (mut reclaimer, usage) = small_disk(available);
+        let sized = slices.iter().map(|it| SliceInfo { bytes: 20, ..**it });
+        let stored = Vec::from_iter(sized.map(Arc::new));
+        let eviction = reclaimer.make_room(usage, &stored, None);
+        let evicted = eviction.map_or(Vec::new(), |it| it.slices);
+        assert_eq!(evicted, stored[..count], "{available}");
+        assert_eq!(reclaimer.is_under_pressure(), has_pressure, "{available}");
+        let pauses = [false, true].map(|is_paused| reclaimer.pauses_compaction(is_paused));
+        assert_eq!(pauses, [has_pressure, stays_paused], "{available}");
+    }
+}
+
+#[test]
+fn short_tables_are_rewritten_once_if_a_copy_fits_and_frees_enough() {
+    // The free space, the live rows among the 50 bytes of tables, and whether to rewrite.
+    for (available, live, rewrites) in [
+        (150, 1, false),
+        (149, 24, true),
+        (149, 25, false),
+        (99, 39, true),
+        (99, 40, false),
+        (21, 20, true),
+        (20, 20, false),
+    ] {
+        let (mut reclaimer, usage) = small_disk(available);
+        for expected in [rewrites, false] {
+            reclaimer.make_room(usage, &[], None);
+            let decision = reclaimer.should_rewrite(live, || Some(usage));
+            assert_eq!(decision, expected, "{live} live bytes, {available} free");
+        }
+    }
 }
 
 #[test]

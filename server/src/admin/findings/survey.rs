@@ -194,7 +194,7 @@ impl Report {
 
     /// Whether the member runs, and neither the check `read` (a linearizable read) nor the check
     /// `member` of `/readyz` is listed as failed.
-    fn has_read(&self) -> bool {
+    pub(super) fn has_read(&self) -> bool {
         matches!(&self.state, State::Running { not_ready, .. }
         if not_ready.as_ref().is_none_or(|checks| {
             !checks.contains("read failed") && !checks.contains("member failed")
