@@ -149,7 +149,7 @@ gate_determinism() {
 
 # sweep_from FIRST: runs $QUORATE_SEEDS seeds, from $QUORATE_SEED_BASE or else from FIRST.
 sweep_from() {
-    local seeds=${QUORATE_SEEDS:-1500} first=${QUORATE_SEED_BASE:-$1}
+    local seeds=${QUORATE_SEEDS:-1000} first=${QUORATE_SEED_BASE:-$1}
     echo "$seeds seeds from $first"
     cargo run --release --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$first"
 }

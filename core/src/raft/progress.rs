@@ -46,8 +46,11 @@ pub(super) struct Progress {
     pace: Pace,
     /// When a send slot was last used.
     slot_used: Instant,
-    /// The last index of a delivered snapshot, until all later entries have been sent.
+    /// The last index of a delivered snapshot, until the peer has caught up after it.
     catching_up: Option<Index>,
+    /// The log's end when all of it had first been sent after that snapshot. The peer has caught up
+    /// once it acknowledges this entry: until then an append may be lost, and be needed again.
+    catch_up_end: Option<Index>,
     /// For this many more heartbeats, a rejection may predate the installation of that snapshot.
     install_heartbeats: u8,
     /// The bytes of log that the peer has acknowledged since its last snapshot began.
@@ -128,6 +131,7 @@ impl Progress {
             pace: Pace::default(),
             slot_used: last_contact,
             catching_up: None,
+            catch_up_end: None,
             install_heartbeats: 0,
             replayed_bytes: 0,
             repairing: false,
@@ -161,6 +165,7 @@ impl Progress {
     pub(super) fn on_matched(&mut self, through: Index) {
         self.repairing = false;
         self.matched = self.matched.max(through);
+        self.maybe_end_catch_up();
         self.continue_after(through);
     }
 
@@ -274,7 +279,14 @@ impl Progress {
 
     /// Records that the entire log has been sent.
     pub(super) fn on_sent_all(&mut self) {
-        self.catching_up = None;
+        self.catch_up_end.get_or_insert(Index(self.next.0 - 1));
+        self.maybe_end_catch_up();
+    }
+
+    fn maybe_end_catch_up(&mut self) {
+        if self.catch_up_end.is_some_and(|end| self.matched >= end) {
+            self.catching_up = None;
+        }
     }
 
     /// Records that a snapshot through `last` is in transit.
@@ -294,7 +306,7 @@ impl Progress {
             // A probe for the following entry shows whether the peer installed it.
             self.next = last.next();
             self.state = State::Probe { sent: false };
-            self.catching_up = Some(last);
+            (self.catching_up, self.catch_up_end) = (Some(last), None);
             self.install_heartbeats = INSTALL_HEARTBEATS;
         } else {
             self.state = State::Snapshot(Sending::Due);

@@ -455,7 +455,7 @@ fn replication_continues_after_a_snapshot() {
 
 /// Under heavy writes, a snapshot transfer outlasts the log normally retained for lagging peers.
 #[test]
-fn entries_after_a_snapshot_are_retained_until_sent() {
+fn entries_after_a_snapshot_are_retained_until_acknowledged() {
     let mut leader = leader_with_lagging_follower();
     start_transfer(&mut leader);
     overflow_retained_log(&mut leader);
