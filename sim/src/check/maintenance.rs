@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use quorate_core::replica::Impairment;
 use quorate_core::store::{ClosedSlice, Row, RowKey};
 use quorate_core::{Config, HardState, Index, Write};
 
@@ -272,7 +273,8 @@ fn track_applied_entries(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
 }
 
 fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
-    if checks.clocks_drift {
+    // A member without a directory must write nothing (F6).
+    if checks.clocks_drift || idle.replica.impairment() == Some(Impairment::DirectoryLost) {
         return Ok(());
     }
     // A member that knows of its removal writes no more checkpoints.

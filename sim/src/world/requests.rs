@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_core::replica::{Input, Reply, ReplyBody};
+use quorate_core::replica::{Impairment, Input, Reply, ReplyBody};
 use quorate_core::store::{Body, Refusal, Response, v3};
 use quorate_core::{RequestError, RequestId};
 
@@ -489,7 +489,8 @@ impl Simulation {
     }
 
     /// Checks a report of an unknown outcome. It is justified if the request was cancelled, the
-    /// member is shutting down, or a snapshot may hide a write without a request ID.
+    /// member is shutting down or has lost its directory, or a snapshot may hide a write without a
+    /// request ID.
     fn check_unknown_outcome(
         &self,
         node_index: usize,
@@ -500,7 +501,9 @@ impl Simulation {
         let witness = &self.checks.witness;
         let gives_up =
             process.stopping && self.checks.is_shutdown_overdue(node_index, self.ctx.now);
-        let is_cancelled_or_stopping = gives_up || process.cancelled.contains(&request);
+        let has_withdrawn = process.replica.impairment() == Some(Impairment::DirectoryLost);
+        let is_cancelled_or_stopping =
+            gives_up || has_withdrawn || process.cancelled.contains(&request);
         let is_installing = process.replica.raft().is_installing();
         let may_hide = is_installing || process.may_hide_outcome(request);
         let is_hidden = may_hide && !witness.has_request_id(submission);

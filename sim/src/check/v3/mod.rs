@@ -113,12 +113,13 @@ fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     // The revision of an activation or import may have no v2 event.
     floor_max = floor_max.max(model.v3.revision_at_v2_index(last_dropped_v2_index + 1));
     // The newest revision must stay available if the entry of the last v2 event (`by`) made it,
-    // unless history was evicted for disk space or purged.
+    // unless history was evicted for disk space, lost at this member, or purged.
     let last_change = model.change_at(store.revision().0);
     let last_event_has_newest_revision = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());
     let purged = model.v3.purge(apply.index).revision;
-    if last_event_has_newest_revision && !checks.has_evicted && purged == 0 {
+    let has_dropped = checks.has_evicted || checks.machines[node_index].has_lost_open_slice;
+    if last_event_has_newest_revision && !has_dropped && purged == 0 {
         floor_max = floor_max.min(store.v3_revision());
     }
     floor_max = floor_max.max(purged + 1);
