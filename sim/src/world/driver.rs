@@ -14,7 +14,7 @@ use quorate_core::codec::{decode_message, encode_message};
 use quorate_core::membership::MembershipMessage;
 use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{Message, MessageBody};
-use quorate_core::replica::{Input, Output, Reply};
+use quorate_core::replica::{Impairment, Input, Output, Reply};
 use quorate_core::store::Consistency;
 use quorate_core::{Config, LogId, NodeId, PeerFault, Term};
 use xxhash_rust::xxh3::xxh3_64;
@@ -108,7 +108,9 @@ impl Simulation {
         let replica = &process.replica;
         // Capture the replica's state, to check afterwards that a message which must be ignored
         // has changed nothing.
-        let before = if replica.membership().is_removed(from_id) {
+        let before = if replica.impairment() == Some(Impairment::DirectoryLost) {
+            (Term::ZERO, self.checks.capture_state(local, replica))
+        } else if replica.membership().is_removed(from_id) {
             // A removed member that keeps running (M7) must have no influence, even with a higher
             // term. Membership messages are exempt from this check.
             let is_notice = matches!(message.body, MessageBody::Membership(_));

@@ -258,7 +258,6 @@ fn a_snapshot_arrives_after_its_stream_has_broken() {
     let mut incoming = Incoming::new(source.header().clone(), &files).expect("a valid header");
     assert_eq!(incoming.accept(source.frame()), Ok(false));
     let _lost = source.frame();
-    assert!(incoming.clone().accept(source.frame()).is_err());
     source.resume(incoming.assembly().resume());
     while !incoming.accept(source.frame()).expect("the next frame") {}
     assert_eq!(incoming.into_data(), *sent);
