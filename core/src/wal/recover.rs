@@ -127,11 +127,15 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     let newest_in_last_segment = later_writes.newest;
     let mut ready = Vec::new();
     let mut stale = false;
+    let mut unreadable_start = None;
     later_writes.skip(list.segments[segments_read - 1].cut);
     for listed in &list.segments[segments_read..] {
         let image = SegmentImage::read(files, listed)?;
         later_writes.search(&image, 0, log.position)?;
         later_writes.skip(listed.cut);
+        if let Some(at) = image.unread_at(0) {
+            unreadable_start = Some(image.damaged(at, "read error"));
+        }
         if image.is_intact() {
             ready.push(*listed);
         } else {
@@ -164,6 +168,13 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     if let Some(seal) = seals.newest
         && seal.seq > log.position.seq
     {
+        // No readable record shows where the sealed write is. It may be at the unreadable start of
+        // a later segment, followed by acknowledged writes.
+        if let Some(error) = unreadable_start
+            && newest.is_none_or(|newest| newest.seq < seal.seq)
+        {
+            return Err(error);
+        }
         newest = newer(newest, seal);
     }
 
