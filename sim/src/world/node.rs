@@ -221,8 +221,9 @@ pub struct WalJob {
     pub fails: bool,
 }
 
-#[doc(hidden)]
+/// A received snapshot on the disk of earlier releases. Runs no longer use it.
 #[derive(Debug)]
+#[expect(missing_docs, reason = "only released programs use the fields")]
 pub struct SnapshotWrite {
     pub number: u64,
     pub job: Job,

@@ -305,8 +305,8 @@ impl SnapshotIo<'_> {
         let (to, header) = (transfer.to, transfer.source.header().clone());
         self.transfers.get_mut(number).receiver = self.nodes[to].incarnation;
         let from = self.transfers.active[&number].from;
-        let is_corrupt = self.storages.sends_hit_slice(from, &header);
-        let reply = self.offer_to_storage(to, &header, is_corrupt)?;
+        let hit = self.storages.hit_slices_in(from, &header);
+        let reply = self.offer_to_storage(to, &header, &hit)?;
         self.deliver_reply(number, &reply, Duration::ZERO)
     }
 

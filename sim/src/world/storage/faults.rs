@@ -182,6 +182,7 @@ impl Storages {
     ) -> Verdict {
         let (storage, offset) = (&mut self[node_index], flip.map(|(offset, _)| offset));
         storage.hits.add(&path, &intact, offset);
+        storage.hits.add_slices_of_values(&storage.files);
         let corrupt = flip.map(|(offset, mask)| {
             let mut bytes = intact.to_vec();
             bytes[offset] ^= mask;

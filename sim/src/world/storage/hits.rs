@@ -35,6 +35,18 @@ impl Hits {
         }
     }
 
+    /// Records the slices that refer to a value that was hit. A snapshot may replace their files
+    /// before it removes their markers.
+    pub(super) fn add_slices_of_values(&mut self, volume: &SimFileSystem) {
+        for (path, bytes) in volume.contents(FileKind::History) {
+            let id = path.file_name().and_then(|it| slice::id_of(it.to_str()?));
+            let values = id.map_or(Vec::new(), |id| values_of_slice(id, &bytes));
+            if values.iter().any(|it| self.values.contains(it)) {
+                self.add(&path, &bytes, None);
+            }
+        }
+    }
+
     /// Records the gaps in the history of a snapshot, which its sender's faults have caused. The
     /// oldest slices are no gap, since a sender may evict those.
     pub(super) fn inherit(&mut self, header: &SnapshotHeader) {
@@ -46,11 +58,17 @@ impl Hits {
 }
 
 impl Storages {
-    /// Whether the snapshot with this `header` includes a slice whose file a fault has hit.
-    pub(in crate::world) fn sends_hit_slice(&self, sender: usize, header: &SnapshotHeader) -> bool {
+    /// The slices in the snapshot with this `header` that a fault has hit at its sender.
+    pub(in crate::world) fn hit_slices_in(
+        &self,
+        sender: usize,
+        header: &SnapshotHeader,
+    ) -> Vec<SliceId> {
         let hit = self[sender].hits().slices;
-        let mut sent = header.slices.iter().filter(|it| it.bytes.is_some());
-        sent.any(|it| hit.contains_key(&it.id))
+        let sent = header.slices.iter().filter(|it| it.bytes.is_some());
+        sent.map(|it| it.id)
+            .filter(|id| hit.contains_key(id))
+            .collect()
     }
 
     /// Whether a fault has hit the history of any member. Snapshots pass the resulting gaps on.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use quorate_core::replica::Input;
 use quorate_core::snapshot::{Part, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply};
-use quorate_core::store::Value;
+use quorate_core::store::{SliceId, Value};
 use quorate_core::wal::{Files as _, slice};
 use quorate_storage::disk::FileSystem as _;
 use quorate_storage::history;
@@ -142,7 +142,7 @@ impl SnapshotIo<'_> {
         &mut self,
         node_index: usize,
         header: &SnapshotHeader,
-        is_corrupt: bool,
+        hit_at_sender: &[SliceId],
     ) -> Result<SnapshotReply, Violation> {
         self.storages[node_index].hits.inherit(header);
         self.storages
@@ -155,7 +155,7 @@ impl SnapshotIo<'_> {
             Next::Build(header) => Receiving {
                 header,
                 parts: Vec::new(),
-                is_corrupt,
+                is_corrupt: !hit_at_sender.is_empty(),
             },
             Next::Resume(job) => *job
                 .and_then(|it| it.downcast().ok())
@@ -167,7 +167,7 @@ impl SnapshotIo<'_> {
         if let SnapshotReply::From { have, .. } = &reply
             && is_new
         {
-            self.check_reuse(node_index, header, have)?;
+            self.check_reuse(node_index, header, have, hit_at_sender)?;
         }
         Ok(reply)
     }
@@ -179,6 +179,7 @@ impl SnapshotIo<'_> {
         node_index: usize,
         header: &SnapshotHeader,
         skipped: &[u32],
+        hit_at_sender: &[SliceId],
     ) -> Verdict {
         let storage = &self.storages[node_index];
         let total: u64 = header.slices.iter().filter_map(|file| file.bytes).sum();
@@ -200,7 +201,7 @@ impl SnapshotIo<'_> {
             if file.bytes.is_some() && is_stored && !history::is_marked(&files, file.id) {
                 let is_reused = skipped.contains(&position);
                 ensure(
-                    is_reused || storage.is_slice_hit(file.id),
+                    is_reused || storage.is_slice_hit(file.id) || hit_at_sender.contains(&file.id),
                     "H2",
                     &[node_index],
                     || format!("n{node_index} is sent the slice {}, which it has", file.id),
