@@ -1,8 +1,7 @@
 //! Binds listen URLs and accepts connections within the limits on their number and memory.
-//!
-//! A [`Budget`] enforces those limits, and may evict a connection for a new one. A *slot* is its
-//! permit for one open connection.
 
+use std::collections::VecDeque;
+use std::future::ready;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use tracing::{info, warn};
 use super::connection::{Handler, Service, connection};
 use super::handle::Connection;
 use super::http3;
+use super::meter::COVERED_BYTES;
 use crate::admission::Budget;
 use crate::config::{Http2Options, Listen};
 use crate::net::socket::{Acceptor, Stream};
@@ -314,62 +314,76 @@ fn get_or_bind<'a>(
     Ok(listeners.last_mut().expect("just added"))
 }
 
+/// While memory is short, a connection that has already sent much goes into `backlog`, and others
+/// overtake it. Reading its input costs ten times as much as accepting it, so a probe or a login
+/// would otherwise wait for every such connection of a flood.
 async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<Budget>) {
     let throttle = LogThrottle::default();
     let mut stop = service.stop.clone();
+    let mut backlog = VecDeque::new();
     loop {
+        // The backlog's connections cannot be evicted, so none waits for a slot while they do.
+        let may_accept = backlog.is_empty() || budget.free_slots() > 0;
         let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+            biased;
             _ = stop.wait_for(|&stop| stop) => break,
+            accepted = listener.accept(), if may_accept => Some(accepted),
+            () = ready(()), if !backlog.is_empty() => None,
         };
         match accepted {
-            Ok(stream) => {
+            Some(Ok(stream)) => {
                 // Drop a connection that is already reset: it has no address to count or log it
                 // under.
                 if let Ok(client) = stream.remote()
                     && let Some(slot) = budget.acquire_slot(client).await
                 {
-                    start(stream, client, slot, &service, &budget);
-                }
-                // Let the new connection read its request before a later one can evict it.
-                if !budget.is_plentiful() {
-                    yield_now().await;
+                    if !budget.is_plentiful() && stream.unread_bytes() > COVERED_BYTES as u64 {
+                        backlog.push_back((stream, slot));
+                        continue;
+                    }
+                    start(stream, slot, &service, &budget);
                 }
             }
-            Err(error) => {
-                // The connection was reset in the backlog, or file descriptors have run out.
+            Some(Err(error)) => {
+                // The connection was reset before it was accepted, or no file descriptor is left.
                 if throttle.allow("refused") {
                     warn!(%error, "cannot accept connections");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
+            None => {}
+        }
+        if let Some((stream, slot)) = backlog.pop_front() {
+            start(stream, slot, &service, &budget);
+        }
+        // Let the new connection read its request before a later one can evict it.
+        if !budget.is_plentiful() || !backlog.is_empty() {
+            yield_now().await;
         }
     }
-    // At shutdown, accept the connections that wait in the kernel's backlog, because their clients
-    // may already have sent a whole request. Serve them only once the port is closed: gRPC clients
-    // reconnect after GOAWAY, and would otherwise keep refilling the backlog.
-    let mut backlog = Vec::new();
+    // At shutdown, accept the connections that wait in the kernel, because their clients may
+    // already have sent a whole request. Serve them only once the port is closed: gRPC clients
+    // reconnect after GOAWAY, and would otherwise keep adding to them.
     while let Ok(Ok(stream)) = timeout(Duration::ZERO, listener.accept()).await
         && let Some(slot) = budget.try_acquire_slot()
     {
-        backlog.push((stream, slot));
+        backlog.push_back((stream, slot));
     }
     drop(listener);
     for (stream, slot) in backlog {
-        if let Ok(client) = stream.remote() {
-            start(stream, client, slot, &service, &budget);
-        }
+        start(stream, slot, &service, &budget);
     }
 }
 
 /// Serves a connection in its own task.
 fn start(
     stream: Stream,
-    client: Option<SocketAddr>,
     slot: OwnedSemaphorePermit,
     service: &Service<impl Handler>,
     budget: &Arc<Budget>,
 ) {
-    let handle = Connection::new(budget, client);
-    tokio::spawn(connection(stream, handle, service.clone(), slot));
+    if let Ok(client) = stream.remote() {
+        let handle = Connection::new(budget, client);
+        tokio::spawn(connection(stream, handle, service.clone(), slot));
+    }
 }

@@ -17,7 +17,7 @@ use crate::net::socket::ReadObserver;
 use crate::parse_work;
 
 /// The fixed charge of a connection covers this much input. No buffer holds more than the maximum.
-const COVERED_BYTES: usize = 8 << 10;
+pub(super) const COVERED_BYTES: usize = 8 << 10;
 pub(super) const BUFFER_BYTES_MAX: usize = 128 << 10;
 
 /// The charge for the output that is buffered while the socket takes no data.

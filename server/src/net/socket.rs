@@ -148,6 +148,15 @@ impl Stream {
         Ok(&self.ahead)
     }
 
+    /// The input that waits in the kernel, or 0 if that is unknown.
+    pub(crate) fn unread_bytes(&self) -> u64 {
+        let bytes = match &self.socket {
+            Socket::Tcp(stream) => rustix::io::ioctl_fionread(stream),
+            Socket::Unix(stream) => rustix::io::ioctl_fionread(stream),
+        };
+        bytes.unwrap_or(0)
+    }
+
     pub(crate) fn filter(&mut self, filter: Box<dyn ReadFilter>) {
         self.filter = Some(filter);
     }
