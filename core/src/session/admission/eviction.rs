@@ -233,7 +233,7 @@ impl<H: Clone, W> Admission<H, W> {
         self.timers.next_search = now + self.search_pause();
         let (mut candidates, mut usage) = self.candidates(now);
         candidates.sort_unstable_by_key(|it| (it.tier, it.is_spared, it.order, it.account));
-        // The first two steps free a sixteenth more than their threshold requires.
+        // The first two passes free a sixteenth more than their threshold requires.
         if usage.trusted > self.level(13) {
             let excess = |this: &Self, it: Usage| it.trusted.saturating_sub(this.level(12));
             let is_stalled =
@@ -391,8 +391,6 @@ impl<H: Clone, W> Admission<H, W> {
         }
     }
 
-    /// Evicts a candidate in the way that suits it: refuses its waiting charge, drains an idle
-    /// connection, closes any other connection, or ends a request.
     pub(super) fn take_candidate(&mut self, now: Instant, candidate: &Candidate, cause: Cause) {
         let id = candidate.account;
         if let Some(place) = candidate.place.filter(|it| self.queue.contains_key(it)) {
@@ -412,8 +410,6 @@ impl<H: Clone, W> Admission<H, W> {
         (self.outputs).extend(waiter.map(|it| AdmissionOutput::Refused(it.handle)));
     }
 
-    /// Tells the driver to evict an account, unless it has finished already. Draining a connection
-    /// also refuses the waiting charges of its requests.
     pub(super) fn evict(&mut self, now: Instant, id: AccountId, measure: Measure, cause: Cause) {
         let connection = self.connection(id);
         let eviction = Eviction {
@@ -493,7 +489,7 @@ impl<H: Clone, W> Admission<H, W> {
             let is_crowded = self.owners[connection.owner].connections > count / 16;
             let (mut tier, is_spared) =
                 self.tier(now, connection, activities[position], is_crowded);
-            // A flood may ignore GOAWAY, so that each step of draining it takes `RELEASE_TIMEOUT`.
+            // A flood may ignore GOAWAY, so that each round of draining it takes `RELEASE_TIMEOUT`.
             if is_overdue && connection.is_guest && tier == Tier::Idle {
                 tier = Tier::Guest;
             }
@@ -528,8 +524,7 @@ impl<H: Clone, W> Admission<H, W> {
         is_crowded: bool,
     ) -> (Tier, bool) {
         let is_new = now.since(connection.since) < self.grace;
-        // A connection is idle if it has no request. One that was never granted a stream (is not
-        // *established*) is also idle if all its requests are streams that wait for memory.
+        // Unless a connection is established, streams that wait for memory leave it idle.
         let waiting = activity.waiting_streams * usize::from(!connection.is_established);
         let is_idle = connection.requests == waiting && !is_new;
         // A handshake takes several round trips, so a guest gets four grace periods to start.
@@ -539,11 +534,7 @@ impl<H: Clone, W> Admission<H, W> {
         // A new guest's requests may hold more, because they may yet turn out to have a login.
         let bytes_max = if is_new { self.level(4) } else { LARGE_BYTES };
         let is_large = own.bytes > LARGE_BYTES || connection.bytes > bytes_max;
-        let Connection {
-            is_guest,
-            is_multiplexed,
-            ..
-        } = *connection;
+        let (is_guest, is_multiplexed) = (connection.is_guest, connection.is_multiplexed);
         if is_guest && (is_large || ignores_goaway) {
             (Tier::Guest, false)
         } else if is_idle && !ignores_goaway && (is_multiplexed || !is_guest) {
@@ -575,7 +566,6 @@ impl<H: Clone, W> Admission<H, W> {
         evicted_at.is_some_and(|at| now.since(at) < RELEASE_TIMEOUT)
     }
 
-    /// Whether a connection or request has ended, or is expected to end soon.
     fn is_leaving(&self, now: Instant, id: AccountId) -> bool {
         self.accounts[id.0].is_finished || self.is_evicted(now, id)
     }

@@ -5,8 +5,7 @@
 //! have no fixed shares. Instead, a charge may raise the total use only to the *level* of its kind,
 //! in sixteenths of the budget. A connection "holds little" (is *modest*) if it has at most 1/32 of
 //! the budget. A charge is *tiny* up to 96 KiB. An *upload* is a request body of more than a few
-//! KiB, and a *probe* is a health check. The *driver* is the code that does the I/O and calls this
-//! module.
+//! KiB, and a *probe* is a health check.
 //!
 //! | Sixteenths | Charge |
 //! |---|---|
@@ -29,6 +28,8 @@
 //!
 //! A charge that does not fit waits, while [`eviction`] takes memory from clients that make no
 //! progress. Memory that is already allocated cannot wait, so the budget can be overdrawn.
+//!
+//! A *rule* (`store::Rule`) sets [`rates`] for a user or key prefix, or [`quotas`] for a prefix.
 
 mod backstop;
 mod eviction;
@@ -130,7 +131,6 @@ pub struct OpenAccount<H> {
 #[derive(Debug)]
 pub struct Admission<H, W> {
     total: usize,
-    /// How long a new or just used connection is spared from eviction.
     grace: Duration,
     usage: Usage,
     upload_bytes: usize,
@@ -176,9 +176,8 @@ struct Connection {
     bytes: usize,
     requests: usize,
     is_guest: bool,
-    /// Whether it has been granted a long-lived stream while it was not a guest.
     is_established: bool,
-    /// Whether any such stream was one of lease keepalives.
+    /// Whether it has been granted a stream of lease keepalives while it was not a guest.
     has_kept_alive: bool,
     /// HTTP/2 or 3: it has GOAWAY, and its client may reconnect without having a request.
     is_multiplexed: bool,
@@ -186,7 +185,6 @@ struct Connection {
     since: Instant,
     /// When its client last made progress in sending or reading. Updated only for HTTP/1.
     read_at: Instant,
-    /// See [`Admission::set_stray_input`].
     stray_bytes: usize,
 }
 
@@ -196,7 +194,6 @@ struct Account<H> {
     connection: usize,
     bytes: usize,
     upload_bytes: usize,
-    /// Since when it has waited for its client to send or to read.
     stalled_since: Option<Instant>,
     /// Only the transport still holds its memory, so ending it frees nothing.
     is_finished: bool,
@@ -244,8 +241,7 @@ impl<H: Clone, W> Admission<H, W> {
     pub fn open_connection(&mut self, now: Instant, address: &Arc<str>, handle: H) -> AccountId {
         let owner = self.join_owner(address);
         let connection = self.connections.insert(Connection {
-            // A placeholder, until the account is opened below.
-            account: AccountId(0),
+            account: AccountId(self.accounts.vacant_key()),
             owner,
             bytes: 0,
             requests: 0,
@@ -257,9 +253,7 @@ impl<H: Clone, W> Admission<H, W> {
             read_at: now,
             stray_bytes: 0,
         });
-        let account = self.open(connection, handle);
-        self.connections[connection].account = account;
-        account
+        self.open(connection, handle)
     }
 
     /// Opens the account of a request. It must be closed before that of its connection.
@@ -405,11 +399,9 @@ impl<H: Clone, W> Admission<H, W> {
             0 => now + OVERDUE * percent(held / 2, self.total) / 100,
             _ => Instant::default(),
         };
+        let is_guest = connection.is_guest;
         let place = QueuePlace {
-            lane: Lane {
-                kind,
-                is_guest: connection.is_guest,
-            },
+            lane: Lane { kind, is_guest },
             rank: (rank, self.sequence),
         };
         self.sequence += 1;
@@ -527,7 +519,7 @@ impl<H: Clone, W> Admission<H, W> {
     }
 
     /// The open accounts at `count` positions from `first`, so that a driver can list all of them
-    /// in steps. `None` beyond the last position.
+    /// in batches. `None` beyond the last position.
     pub fn accounts(
         &self,
         first: usize,
@@ -576,7 +568,6 @@ impl<H: Clone, W> Admission<H, W> {
         assert_eq!(self.waiting_bytes, cost, "the memory of waiting requests");
     }
 
-    /// Adds a charge to its account if it fits and, for a new upload, if its turn has come.
     fn grant(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
         let lacks_turn = self.needs_turn(id, kind)
             && self.upload_bytes > 0
@@ -605,13 +596,11 @@ impl<H: Clone, W> Admission<H, W> {
         true
     }
 
-    /// Whether the charge starts an upload that is subject to [`UPLOAD_TURN`]. A guest's is not.
     fn needs_turn(&self, id: AccountId, kind: ChargeKind) -> bool {
         let is_new = self.accounts[id.0].upload_bytes == 0;
         kind == ChargeKind::Upload && is_new && !self.connection(id).is_guest
     }
 
-    /// Grants the waiting charge at `place` if it fits now, and returns whether it did.
     fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
         let Waiter { account, bytes, .. } = self.queue[&place];
         let is_granted = self.grant(now, account, place.lane.kind, bytes);
@@ -693,7 +682,6 @@ impl<H: Clone, W> Admission<H, W> {
         above_any.min(above_own)
     }
 
-    /// Whether an account's connection holds little, even with `bytes` more.
     fn is_modest(&self, id: AccountId, bytes: usize) -> bool {
         self.connection(id).bytes + bytes <= self.small_bytes()
     }
@@ -834,11 +822,8 @@ mod tests {
         admission.force(response, 2 * total);
         let probe = admission.open_connection(now, &"probe".into(), ());
         assert!(!admission.take(now, probe, ChargeKind::Lasting, 16 << 10));
-        assert!(
-            admission
-                .wait(now, probe, ChargeKind::Lasting, 16 << 10, ())
-                .is_ok()
-        );
+        let place = admission.wait(now, probe, ChargeKind::Lasting, 16 << 10, ());
+        assert!(place.is_ok());
         admission.close(now, response);
         let is_granted = |output: &_| matches!(output, AdmissionOutput::Granted(()));
         assert!(admission.poll(now).iter().any(is_granted));

@@ -1,7 +1,6 @@
 //! Decides whether a write fits the quotas of its prefixes.
 //!
-//! A *rule* can set a quota on the bytes and the number of keys below a prefix. A write's *growth*
-//! is what it adds to those two.
+//! A quota bounds the bytes and keys below a prefix. A write's *growth* is what it adds to them.
 //!
 //! A member checks a write against its own store before it proposes it, and reserves the growth
 //! until it has applied the write. It cannot see the other members' reservations, so a prefix can
@@ -17,6 +16,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
 
+use super::rates::touches;
 use crate::protocol::v3::{Error, KeyRange, Op, Range, Request};
 use crate::protocol::{Command, Value};
 use crate::store::{Rule, Store, Usage};
@@ -115,7 +115,6 @@ impl Quotas {
         self.0.is_empty()
     }
 
-    /// Starts a tally for each quota whose prefix the request writes below.
     fn tallies<'a>(&self, store: &'a Store, is_written: impl Fn(&[u8]) -> bool) -> Vec<Tally<'a>> {
         let written = quotas(store.auth().rules()).filter(|(_, prefix)| is_written(prefix));
         let tally = |(rule, prefix): (&'a Rule, &'a Value)| Tally {
@@ -152,20 +151,13 @@ impl Reservation {
     }
 }
 
-/// The rules that set a quota, each with its prefix.
 fn quotas(rules: &[Rule]) -> impl Iterator<Item = (&Rule, &Value)> {
     let rules = rules.iter().filter(|rule| rule.allowance.has_quota());
     rules.filter_map(|rule| Some((rule, rule.prefix()?)))
 }
 
 fn puts_below(request: &Request, prefix: &[u8]) -> bool {
-    let mut is_found = false;
-    if let Request::Kv(op) = request {
-        op.visit(&mut |op| is_found |= matches!(op, Op::Put(put) if put.key.starts_with(prefix)));
-    } else if let Request::Import { kvs, .. } = request {
-        is_found = kvs.iter().any(|kv| kv.key.starts_with(prefix));
-    }
-    is_found
+    touches(request, prefix, |_| false)
 }
 
 /// Adds the greatest possible growth of `ops` to `tallies`, and fences the nested branches that do

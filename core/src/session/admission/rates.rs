@@ -1,10 +1,10 @@
 //! Rate limiting: decides when a request may start under the limits of its user and key prefixes.
 //!
-//! A *rule* (`store::Rule`) limits the calls per second and the bytes per second of one user or
-//! prefix. Each of the two limits is a leaky bucket, stored as the time at which it will be empty.
-//! To *charge* a request is to move that time ahead by `amount / rate`. A rule admits a request
-//! while both of its buckets will be empty within a second, and then charges all of it. So a
-//! request of any size passes, and delays later ones. A response is charged when its size is known.
+//! A rule's limits on calls and on bytes per second are each a leaky bucket, stored as the time at
+//! which it will be empty. A charge moves that time ahead by `amount / rate`. A rule admits a
+//! request while both of its buckets will be empty within a second, and then charges all of it. So
+//! a request of any size passes, and delays later ones. A response is charged when its size is
+//! known.
 //!
 //! For example, at 1,000 bytes per second, an idle rule admits a request of 5,000 bytes at once.
 //! Its bucket will then be empty in 5 s, so it admits the next request after 4 s.
@@ -74,15 +74,12 @@ pub struct Rates<W> {
     meters: BTreeMap<u32, Meter>,
     waiters: BTreeMap<WaitId, Waiter<W>>,
     deadlines: BTreeSet<(Instant, WaitId)>,
-    /// The sum of [`Waiter::memory`].
     memory: usize,
-    /// The number of the latest [`WaitId`].
     sequence: u64,
     /// The waiters that were admitted, or refused by a rule, and that `poll` has yet to return.
     outputs: Vec<(W, Result<(), Rule>)>,
 }
 
-/// The leaky buckets, queue and counters of one rule.
 #[derive(Debug)]
 struct Meter {
     rule: Rule,
@@ -181,7 +178,6 @@ impl Demand {
         self.bytes
     }
 
-    /// Selects the rules with a rate that are for `user`, or for a prefix that the request `uses`.
     fn new(auth: &Auth, user: Option<&str>, bytes: usize, uses: impl Fn(&[u8]) -> bool) -> Self {
         let applies = |rule: &&Rule| match &rule.subject {
             _ if !rule.allowance.has_rate() => false,
@@ -221,13 +217,22 @@ impl Demand {
 fn uses(request: &Request, prefix: &[u8]) -> bool {
     let is_within =
         |keys: &KeyRange| keys.key.starts_with(prefix) && KeyRange::of_prefix(prefix).covers(keys);
+    touches(request, prefix, is_within)
+}
+
+/// Whether a request puts a key below `prefix`, or has a range that `counts`.
+pub(super) fn touches(
+    request: &Request,
+    prefix: &[u8],
+    counts: impl Fn(&KeyRange) -> bool,
+) -> bool {
     let mut is_found = false;
     if let Request::Kv(op) = request {
         op.visit(&mut |op| {
             is_found |= match op {
                 Op::Put(put) => put.key.starts_with(prefix),
-                Op::Range(Range { keys, .. }) | Op::Delete(Delete { keys, .. }) => is_within(keys),
-                Op::Txn(txn) => txn.compare.iter().any(|it| is_within(&it.keys)),
+                Op::Range(Range { keys, .. }) | Op::Delete(Delete { keys, .. }) => counts(keys),
+                Op::Txn(txn) => txn.compare.iter().any(|it| counts(&it.keys)),
             };
         });
     } else if let Request::Import { kvs, .. } = request {
@@ -433,16 +438,10 @@ impl<W> Rates<W> {
         assert_eq!(self.memory, memory, "the memory of all waiters");
         for (&rule, meter) in &self.meters {
             let queued = self.waiters.iter().filter(|(_, it)| it.current == rule);
-            assert_eq!(
-                meter.queue,
-                queued.map(|(&id, it)| it.demand.place(id)).collect()
-            );
-            assert!(
-                meter
-                    .last_connections
-                    .keys()
-                    .all(|&it| meter.next_of(it, 0).is_some())
-            );
+            let places = queued.map(|(&id, it)| it.demand.place(id));
+            assert_eq!(meter.queue, places.collect());
+            let mut clients = meter.last_connections.keys();
+            assert!(clients.all(|&it| meter.next_of(it, 0).is_some()));
             let began = self.waiters.values().filter(|it| it.first == rule);
             assert_eq!(meter.memory, began.map(|it| it.memory).sum(), "{meter:?}");
         }
@@ -450,10 +449,8 @@ impl<W> Rates<W> {
 
     /// Dequeues the next waiter of a rule that admits requests now, and returns both IDs.
     fn next_ready(&mut self, now: Instant) -> Option<(u32, WaitId)> {
-        let mut ready = self
-            .meters
-            .iter_mut()
-            .filter(|(_, it)| it.ready_at() <= now);
+        let is_ready = |(_, it): &(_, &mut Meter)| it.ready_at() <= now;
+        let mut ready = self.meters.iter_mut().filter(is_ready);
         ready.find_map(|(rule, meter)| Some((*rule, meter.take_turn()?)))
     }
 
@@ -485,7 +482,6 @@ impl<W> Rates<W> {
         busy.max_by_key(turn).map(|meter| meter.rule.id)
     }
 
-    /// Adds `calls` and `bytes` to the buckets and counters of each of `rules`.
     fn charge(&mut self, now: Instant, rules: &[u32], calls: u64, bytes: u64) {
         for id in rules {
             let Some(meter) = self.meters.get_mut(id) else {
@@ -518,9 +514,8 @@ impl Meter {
 
     /// Dequeues the oldest waiter of the next connection of the next client.
     fn take_turn(&mut self) -> Option<WaitId> {
-        let mut later = self
-            .queue
-            .range((self.last_client.wrapping_add(1), 0, WaitId(0))..);
+        let next_client = self.last_client.wrapping_add(1);
+        let mut later = self.queue.range((next_client, 0, WaitId(0))..);
         let &(client, ..) = later.next().or(self.queue.first())?;
         let last = self.last_connections.get(&client);
         let place @ (_, connection, id) =
