@@ -79,7 +79,7 @@ pub(crate) struct Rig {
     pub(crate) certificates: Option<Certificates>,
     /// The targets that the case has missed so far.
     pub(crate) misses: Vec<String>,
-    /// The case's name and size, which start each of its rows in the printed table.
+    /// The case's name and size, which start each of its lines in the printed table.
     label: String,
     setup: Setup,
     has_auth: bool,
@@ -87,7 +87,7 @@ pub(crate) struct Rig {
     files: TempDir,
 }
 
-/// The result of one measurement, which is one row of the printed table.
+/// The result of one measurement, which is one line of the printed table.
 pub(crate) struct Measured {
     elections: f64,
     /// The bystander's puts.
@@ -348,7 +348,7 @@ impl Rig {
         })
     }
 
-    /// Prints a row of the table, and checks it against the targets of the [`Setup`].
+    /// Prints a line of the table, and checks it against the targets of the [`Setup`].
     pub(crate) fn record(&mut self, measured: &Measured) {
         let Measured {
             elections,
@@ -430,7 +430,7 @@ fn sample_memory(processes: &[u32], is_stopped: &AtomicBool) -> io::Result<u64> 
     Ok(growth)
 }
 
-/// The nanoseconds that each thread has run. A process's own counters have steps of 10 ms.
+/// The nanoseconds that each thread has run. A process's own counters count in units of 10 ms.
 fn thread_times(processes: &[u32]) -> io::Result<BTreeMap<String, u64>> {
     let mut times = BTreeMap::new();
     for process in processes {
