@@ -1,12 +1,10 @@
 //! The memory budget and connection limit of one set of listeners. [`Admission`], called *core*
 //! here, decides which clients wait or are evicted; [`Budget`] gives it the time and carries out
-//! its decisions.
-//!
-//! A *slot* is the permit for one open connection.
+//! its decisions. A *slot* is the permit for one open connection.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -20,6 +18,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::charge::Waiter;
+use super::lock;
 use super::record::{Record, State};
 use super::report::{Action, Limit, Report};
 use super::resident::Resident;
@@ -37,11 +36,10 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many accounts [`Budget::collect_activity`] lists each time that it takes the lock.
-const SURVEY_STEP: usize = 256;
+const SURVEY_BATCH: usize = 256;
 
 pub(crate) type Core = Admission<Weak<State>, Waiter>;
 
-/// The memory and the connections of all clients of some listeners.
 #[derive(Debug)]
 pub(crate) struct Budget {
     total: usize,
@@ -82,9 +80,8 @@ impl Budget {
         Self::with(total, connections_max, GRACE, Arc::new(Report::new()))
     }
 
-    /// A budget that limits only the number of connections.
+    /// A budget that limits only the number of connections: its memory is in effect unlimited.
     pub(crate) fn for_connections(connections_max: usize) -> Arc<Self> {
-        // In effect unlimited memory.
         Self::new(usize::MAX / 4, connections_max)
     }
 
@@ -96,12 +93,8 @@ impl Budget {
     /// Like [`Self::for_peers`], for the metrics ports. It has no grace period, because a probe
     /// would time out while it waits for an idle connection to be evicted.
     pub(crate) fn for_probes(&self, total: usize, connections_max: usize) -> Arc<Self> {
-        Self::with(
-            total,
-            connections_max,
-            Duration::ZERO,
-            Arc::clone(&self.report),
-        )
+        let report = Arc::clone(&self.report);
+        Self::with(total, connections_max, Duration::ZERO, report)
     }
 
     fn with(total: usize, connections: usize, grace: Duration, report: Arc<Report>) -> Arc<Self> {
@@ -129,7 +122,6 @@ impl Budget {
         }
     }
 
-    /// Counts all further requests in `activity`.
     pub(crate) fn count_in(&self, activity: Arc<Activity>) {
         let _ = self.activity.set(activity);
     }
@@ -145,14 +137,14 @@ impl Budget {
             return;
         };
         let list =
-            |first| self.update(|core| Some(Vec::from_iter(core.accounts(first, SURVEY_STEP)?)));
+            |first| self.update(|core| Some(Vec::from_iter(core.accounts(first, SURVEY_BATCH)?)));
         activity.collect(|| {
             let now = self.now();
-            for open in (0..).step_by(SURVEY_STEP).map_while(list).flatten() {
-                let since = open
-                    .stalled_since
-                    .filter(|_| open.connection_bytes.is_none());
-                let stalled = since.map_or(Duration::ZERO, |it| now.since(it));
+            for open in (0..).step_by(SURVEY_BATCH).map_while(list).flatten() {
+                let stalled = match (open.stalled_since, open.connection_bytes) {
+                    (Some(since), None) => now.since(since),
+                    _ => Duration::ZERO,
+                };
                 let memory = open.connection_bytes.unwrap_or(0);
                 if let Some(record) = open.handle.upgrade().map(Record) {
                     record.facts(|facts| facts.survey(activity, memory, stalled, revision));
@@ -181,7 +173,6 @@ impl Budget {
         self.report.register_metrics(registry);
     }
 
-    /// Whether so much memory is free that buffers may grow just to gain speed.
     pub(crate) fn is_plentiful(&self) -> bool {
         self.is_plentiful.load(Ordering::Relaxed)
     }
@@ -190,7 +181,6 @@ impl Budget {
         self.pauses_input[usize::from(is_guest)].load(Ordering::Relaxed)
     }
 
-    /// See [`Admission::resize_shared`].
     pub(crate) fn resize_shared(&self, old: usize, new: usize) {
         self.update(|core| core.resize_shared(old, new));
     }
@@ -226,7 +216,6 @@ impl Budget {
         None
     }
 
-    /// Waits until all connections have ended.
     pub(crate) async fn drained(&self) {
         let all = u32::try_from(self.connections_max).unwrap_or(u32::MAX);
         let _ = self.slots.acquire_many(all).await;
@@ -255,7 +244,7 @@ impl Budget {
 
     /// Runs `change` on core, then grants and evicts as core has decided, outside of the lock.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
-        let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut core = lock(&self.core);
         let result = change(&mut core);
         let outputs = core.is_strained().then(|| core.poll(self.now()));
         self.metrics.used.set(core.used() as i64);

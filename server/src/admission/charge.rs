@@ -1,7 +1,7 @@
 //! Reserves memory for a [`Record`], and tracks the chunks of its response until they are written.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use quorate_runtime::UnreadMeter;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
+use super::lock;
 use super::record::{Record, SMALL_BODY_BYTES_MAX};
 use super::report::Limit;
 
@@ -37,7 +38,6 @@ pub(crate) struct Waiter {
     sender: oneshot::Sender<Charge>,
 }
 
-/// Why a wait has ended without its charge.
 enum NoCharge {
     /// The charge is unlikely to be granted, or waiting would itself exceed the budget.
     NotQueued,
@@ -57,14 +57,18 @@ struct Queued<'a> {
     since: Duration,
 }
 
-/// Bytes that keep something else alive, until the last copy of them is dropped.
-pub(crate) struct Attached<T>(pub(crate) Bytes, pub(crate) T);
+struct Attached<T>(Bytes, T);
 
 /// A chunk that the transport has yet to write. The client counts as stalled until it has.
 struct Unsent {
     record: Record,
     bytes: usize,
     charged_bytes: usize,
+}
+
+/// Keeps `owner`, such as a charge or a record, until the last copy of `bytes` is dropped.
+pub(crate) fn attach(bytes: Bytes, owner: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(Attached(bytes, owner))
 }
 
 impl Record {
@@ -74,7 +78,6 @@ impl Record {
         Ok(())
     }
 
-    /// Waits for the memory of `bytes` more of the request's body.
     pub(crate) async fn hold_body(&self, bytes: usize) -> Result<(), Refused> {
         let memory = BODY_COPIES * bytes + self.0.live.deferred_bytes.swap(0, Relaxed);
         if bytes <= SMALL_BODY_BYTES_MAX {
@@ -99,7 +102,6 @@ impl Record {
         Ok(())
     }
 
-    /// Declares that chunks of up to `bytes` are paid for.
     pub(crate) fn cover_chunks(&self, bytes: usize) {
         self.0.live.covered_bytes.store(bytes, Relaxed);
     }
@@ -157,19 +159,11 @@ impl Record {
     /// Returns the callback that charges the events which a watch's client has not read yet.
     pub(crate) fn unread_meter(&self) -> UnreadMeter {
         let charge = Mutex::new(self.charge(0));
-        Arc::new(move |bytes| {
-            let mut charge = charge.lock().unwrap_or_else(PoisonError::into_inner);
-            charge.resize(bytes);
-        })
+        Arc::new(move |bytes| lock(&charge).resize(bytes))
     }
 
-    /// Keeps the record open until the transport has written `chunk`, which its own charge covers.
-    pub(crate) fn attach(&self, chunk: Bytes) -> Bytes {
-        Bytes::from_owner(Attached(chunk, self.clone()))
-    }
-
-    /// Like [`Self::attach`], and charges the chunk unless it `is_paid` for elsewhere. The client
-    /// makes progress whenever such a chunk is written.
+    /// Keeps the record open until the transport has written `chunk`, and charges the chunk unless
+    /// it `is_paid` for elsewhere. The client makes progress whenever such a chunk is written.
     pub(crate) fn track(&self, chunk: Bytes, is_paid: bool) -> Bytes {
         let bytes = CHUNK_OVERHEAD_BYTES + chunk.len();
         let is_paid = is_paid || chunk.len() <= self.0.live.covered_bytes.load(Relaxed);
@@ -179,15 +173,12 @@ impl Record {
             core.force(id, charged_bytes);
             core.await_client(now, id);
         });
-        let record = self.clone();
-        Bytes::from_owner(Attached(
-            chunk,
-            Unsent {
-                record,
-                bytes,
-                charged_bytes,
-            },
-        ))
+        let unsent = Unsent {
+            record: self.clone(),
+            bytes,
+            charged_bytes,
+        };
+        attach(chunk, unsent)
     }
 
     /// Whether the response must wait for its client. If so, [`Self::poll_ended`] is woken once it
@@ -196,8 +187,7 @@ impl Record {
         self.0.live.unsent_bytes.load(SeqCst) > UNSENT_BYTES_MAX
     }
 
-    /// Reports the input of a connection that has reached no request. It can make an HTTP library
-    /// allocate a hundred times its size, so core may ask to measure the process at once.
+    /// Reports a connection's stray input to core, which may ask to measure the process at once.
     pub(crate) fn set_stray_input(&self, bytes: usize) {
         if self.update(|core, id| core.set_stray_input(id, bytes)) {
             self.budget().measure();
@@ -237,13 +227,9 @@ impl Drop for Queued<'_> {
 
 impl Drop for Unsent {
     fn drop(&mut self) {
+        let unsent_bytes = &self.record.0.live.unsent_bytes;
         let before = self.record.update_now(|core, now, id| {
-            let before = self
-                .record
-                .0
-                .live
-                .unsent_bytes
-                .fetch_sub(self.bytes, SeqCst);
+            let before = unsent_bytes.fetch_sub(self.bytes, SeqCst);
             core.release(id, self.charged_bytes);
             core.record_progress(now, id);
             if before > self.bytes {
@@ -303,11 +289,6 @@ impl Charge {
         };
         self.bytes = bytes;
         (self.record).update_now(|core, now, id| core.force_input(now, id, more));
-    }
-
-    /// Keeps this charge until the last copy of `bytes` is dropped.
-    pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Attached(bytes, self))
     }
 }
 

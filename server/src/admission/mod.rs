@@ -8,6 +8,8 @@
 //!   off, a request for data.
 //! - The *backstop* measures the process, to catch memory that libraries allocate without a charge.
 //!   Its *suspects* are the clients most likely to have caused that.
+//! - A *rule* of `quoratectl limit` sets a *quota* on the bytes and keys under a prefix, or a
+//!   *rate* of calls and bytes a second for a user or prefix.
 //!
 //! A request passes these limits, in this order:
 //!
@@ -45,13 +47,20 @@ mod rules;
 mod work;
 pub(crate) mod write_window;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 #[doc(hidden)]
 pub use crate::compat::authorization::*;
 pub(crate) use budget::{Budget, address_key};
-pub(crate) use charge::{Attached, Charge, Refused};
+pub(crate) use charge::{Charge, Refused, attach};
 pub(crate) use outdated::{Outdated, Sample};
 pub(crate) use quorate_core::session::ChargeKind;
 pub(crate) use record::{Record, User};
 pub(crate) use report::{Action, LIMIT_HEADER, Limit, RULE_HEADER};
 pub(crate) use rules::{Rules, Stopped};
 pub(crate) use work::{Bulky, offload_future};
+
+/// Locks `mutex` even if it is poisoned, so that one request's panic does not fail all later ones.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -10,7 +10,7 @@
 
 use std::borrow::Borrow;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate_core::store::v3::KeyValue;
@@ -18,7 +18,7 @@ use quorate_core::store::{Snapshot, Value};
 use quorate_runtime::{Node, Owner};
 use tokio::time::sleep;
 
-use super::{Bulky, Charge, Record};
+use super::{Bulky, Charge, Record, lock};
 
 const SAMPLES: usize = 64;
 
@@ -28,10 +28,10 @@ const WATCHED_BYTES_MIN: usize = 256 << 10;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The key, and its revision and version, at every `step` bytes of a response.
+/// The key, and its revision and version, at every `interval` bytes of a response.
 #[derive(Debug, Default)]
 pub(crate) struct Sample {
-    step: usize,
+    interval: usize,
     keys: Vec<(Value, [i64; 2])>,
 }
 
@@ -50,14 +50,17 @@ impl Sample {
         if total < WATCHED_BYTES_MIN {
             return Self::default();
         }
-        let (step, mut keys, mut end) = (total / SAMPLES, Vec::new(), 0);
+        let (interval, mut keys, mut end) = (total / SAMPLES, Vec::new(), 0);
         for kv in kvs() {
             let kv = kv.borrow();
             end += size(kv);
-            // Adds this key once for each multiple of `step` that it covers.
-            keys.resize(end / step, (kv.key.clone(), [kv.mod_revision, kv.version]));
+            // Adds this key once for each multiple of `interval` that it covers.
+            keys.resize(
+                end / interval,
+                (kv.key.clone(), [kv.mod_revision, kv.version]),
+            );
         }
-        Self { step, keys }
+        Self { interval, keys }
     }
 }
 
@@ -67,13 +70,8 @@ impl Outdated {
     pub(crate) fn of_keys(charge: Charge, sample: Sample, node: &Node) -> Arc<Self> {
         let (this, start) = (Self::new(charge), node.displaced_bytes());
         if !sample.keys.is_empty() {
-            tokio::spawn(follow(
-                Arc::downgrade(&this),
-                node.clone(),
-                start,
-                sample,
-                usize::MAX,
-            ));
+            let weak = Arc::downgrade(&this);
+            tokio::spawn(follow(weak, node.clone(), start, sample, usize::MAX));
         }
         this
     }
@@ -95,9 +93,8 @@ impl Outdated {
                 sleep(UPDATE_INTERVAL).await;
                 weak.upgrade()?;
             }
-            let sample = node
-                .offload(owner, move || Sample::of(|| snapshot.key_values()))
-                .await?;
+            let take_sample = move || Sample::of(|| snapshot.key_values());
+            let sample = node.offload(owner, take_sample).await?;
             follow(weak, node, start, sample, total / 2).await
         });
         this
@@ -126,11 +123,8 @@ async fn follow(
     let mut added = 0;
     loop {
         sleep(UPDATE_INTERVAL).await;
-        let sent_samples = response
-            .upgrade()?
-            .sent_bytes
-            .load(Relaxed)
-            .checked_div(sample.step)?;
+        let sent_bytes = response.upgrade()?.sent_bytes.load(Relaxed);
+        let sent_samples = sent_bytes.checked_div(sample.interval)?;
         // No more than the store has displaced can be outdated.
         if let displaced @ 1.. = displaced_since(&node, start)
             && let Ok(store) = node.snapshot().await
@@ -138,12 +132,11 @@ async fn follow(
             let outdated = sample.keys.iter().skip(sent_samples).filter(|(key, then)| {
                 (store.key_value(key)).is_none_or(|it| [it.mod_revision, it.version] != *then)
             });
-            let bytes = displaced.min(outdated.count() * sample.step).min(bytes_max);
+            let bytes = displaced
+                .min(outdated.count() * sample.interval)
+                .min(bytes_max);
             let response = response.upgrade()?;
-            let mut charge = response
-                .charge
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut charge = lock(&response.charge);
             let own_bytes = charge.bytes() - std::mem::replace(&mut added, bytes);
             charge.resize(own_bytes + bytes);
         }

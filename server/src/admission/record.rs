@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::budget::{Budget, Core, address_key, address_name};
 use super::charge::Refused;
+use super::lock;
 use super::report::{Action, Limit};
 use super::rules::Metered;
 use crate::usage::{Activity, Facts, rule_label};
@@ -41,7 +42,6 @@ pub(crate) const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
 /// How long a request without a deadline waits at one limit. etcd gives up on a write after 7 s.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The user whose credentials a request carries.
 pub(crate) enum User {
     Anonymous,
     Named(String),
@@ -66,10 +66,8 @@ pub(crate) struct State {
     pub(super) live: Live,
 }
 
-/// The part of a record that changes.
 #[derive(Debug, Default)]
 pub(super) struct Live {
-    /// The length of the request's body, if it was charged as an upload.
     pub(super) upload_bytes: AtomicUsize,
     /// [`DEFERRED_BYTES`], if they are yet to be charged.
     pub(super) deferred_bytes: AtomicUsize,
@@ -82,10 +80,9 @@ pub(super) struct Live {
     /// The first limit that has refused or ended it, and the label of that limit's rule.
     limit: OnceLock<Limit>,
     rule: OnceLock<Box<HeaderValue>>,
-    /// Set once the request has passed its rates.
-    metered: OnceLock<Box<Metered>>,
+    /// Set once the request has passed its rates, to charge its response to them at the end.
+    pub(super) metered: OnceLock<Box<Metered>>,
     is_ended: AtomicBool,
-    /// Wakes the task that serves it.
     pub(super) waker: AtomicWaker,
     facts: Mutex<Facts>,
     // Only a connection uses the rest.
@@ -113,20 +110,16 @@ impl Record {
         let allocated = TRANSPORT_BYTES + head_bytes;
         let all = allocated + HANDLER_BYTES + BODY_COPIES * body;
         self.link().requests.fetch_add(1, Relaxed);
-        let record = Self::new(
-            &self.0.budget,
-            Some(self),
-            self.0.client,
-            |core, now, handle| {
-                let id = core.open_request(self.0.id, handle);
-                // Otherwise a burst could use up the budget before its last heads are charged.
-                let is_prepaid = core.is_plentiful() && core.take(now, id, ChargeKind::Brief, all);
-                if !is_prepaid {
-                    core.force_input(now, id, allocated);
-                }
-                (id, is_prepaid.then_some(body))
-            },
-        );
+        let open = |core: &mut Core, now, handle| {
+            let id = core.open_request(self.0.id, handle);
+            // Otherwise a burst could use up the budget before its last heads are charged.
+            let is_prepaid = core.is_plentiful() && core.take(now, id, ChargeKind::Brief, all);
+            if !is_prepaid {
+                core.force_input(now, id, allocated);
+            }
+            (id, is_prepaid.then_some(body))
+        };
+        let record = Self::new(&self.0.budget, Some(self), self.0.client, open);
         if body_bytes.is_none() && record.0.prepaid_body.is_none() {
             record.0.live.deferred_bytes.store(DEFERRED_BYTES, Relaxed);
         }
@@ -164,7 +157,6 @@ impl Record {
         self.0.client
     }
 
-    /// See [`address_key`].
     pub(crate) fn address(&self) -> IpAddr {
         address_key(self.0.client.map(|it| it.ip()))
     }
@@ -178,25 +170,17 @@ impl Record {
         self.0.budget.activity()
     }
 
-    /// When the request entered.
     pub(crate) fn started(&self) -> Instant {
         self.0.budget.instant(self.0.started)
     }
 
-    /// The time since then, in which all times of its [`Facts`] are given.
+    /// The time since the request entered, in which all times of its [`Facts`] are given.
     pub(crate) fn age(&self) -> Duration {
         self.0.budget.now().since(self.0.started)
     }
 
     pub(crate) fn facts<T>(&self, change: impl FnOnce(&mut Facts) -> T) -> T {
-        change(
-            &mut self
-                .0
-                .live
-                .facts
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        change(&mut lock(&self.0.live.facts))
     }
 
     /// Records a wait at a limit, which began at this [age](Self::age) and ends now.
@@ -280,11 +264,8 @@ impl Record {
     /// Makes every wait end shortly before the client gives up, so that it learns the outcome.
     pub(crate) fn set_timeout(&self, timeout: Duration) {
         let margin = (timeout / 10).min(Duration::from_millis(250));
-        let _ = self
-            .0
-            .live
-            .deadline
-            .set(self.started() + (timeout - margin));
+        let deadline = self.started() + (timeout - margin);
+        let _ = self.0.live.deadline.set(deadline);
     }
 
     /// When a wait that begins now ends in a refusal.
@@ -303,12 +284,10 @@ impl Record {
         self.0.live.has_responded.load(Relaxed)
     }
 
-    /// The limit to name in the response.
     pub(crate) fn limit(&self) -> Option<Limit> {
         self.0.live.limit.get().copied()
     }
 
-    /// The rule to name in the response.
     pub(crate) fn rule(&self) -> Option<&HeaderValue> {
         self.0.live.rule.get().map(Box::as_ref)
     }
@@ -319,7 +298,6 @@ impl Record {
         self.report(limit, Action::Refused);
     }
 
-    /// Like [`Self::refuse`], and also names the rule.
     pub(super) fn refuse_by(&self, limit: Limit, rule: &Rule) {
         if let Ok(label) = HeaderValue::try_from(rule_label(rule)) {
             let _ = self.0.live.rule.set(Box::new(label));
@@ -333,15 +311,9 @@ impl Record {
         self.evict(Measure::End, limit);
     }
 
-    /// Counts and logs what a limit has done to this client.
     pub(crate) fn report(&self, limit: Limit, action: Action) {
         let owner = self.update(|core, id| Arc::clone(core.owner(id)));
         self.0.budget.report(limit, action, self.0.client, &owner);
-    }
-
-    /// Where the rates keep a request that they have admitted, to charge its response at the end.
-    pub(super) fn metered(&self) -> &OnceLock<Box<Metered>> {
-        &self.0.live.metered
     }
 
     /// May be called under any lock, so it only signals the task that does the work.
@@ -377,7 +349,6 @@ impl Record {
         }
     }
 
-    /// Wakes the task that has called [`Self::poll_ended`].
     pub(crate) fn wake(&self) {
         self.0.live.waker.wake();
     }
@@ -392,7 +363,6 @@ impl Record {
         self.link().is_draining.load(SeqCst)
     }
 
-    /// Records that the connection speaks HTTP/2 or HTTP/3.
     pub(crate) fn set_multiplexed(&self) {
         self.link().is_multiplexed.store(true, Relaxed);
         self.update(Core::set_multiplexed);
@@ -413,12 +383,10 @@ impl Record {
         &self.link().input_end
     }
 
-    /// Calls `change` with core's `Admission` and this record's account in it.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Core, AccountId) -> T) -> T {
         self.0.budget.update(|core| change(core, self.0.id))
     }
 
-    /// Like [`Self::update`], with the current time.
     pub(crate) fn update_now<T>(
         &self,
         change: impl FnOnce(&mut Core, CoreInstant, AccountId) -> T,
@@ -443,13 +411,10 @@ impl Drop for State {
         if let Some(connection) = &self.connection {
             connection.link().requests.fetch_sub(1, Relaxed);
         }
-        let facts = self
-            .live
-            .facts
-            .get_mut()
-            .unwrap_or_else(PoisonError::into_inner);
-        facts.counts.refused += u64::from(self.live.limit.get().is_some());
-        if let Some(metered) = self.live.metered.get() {
+        let live = &mut self.live;
+        let facts = live.facts.get_mut().unwrap_or_else(PoisonError::into_inner);
+        facts.counts.refused += u64::from(live.limit.get().is_some());
+        if let Some(metered) = live.metered.get() {
             let (_, response_bytes) = facts.bytes();
             metered.on_response(response_bytes);
         }

@@ -16,7 +16,6 @@ pub(crate) const LIMIT_HEADER: HeaderName = HeaderName::from_static("quorate-lim
 /// Names the rule, if that limit is a quota or a rate.
 pub(crate) const RULE_HEADER: HeaderName = HeaderName::from_static("quorate-rule");
 
-/// The reason for refusing a request, or for ending a stream or connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Limit {
     Connections,
@@ -35,7 +34,6 @@ pub(crate) enum Limit {
     Rate,
 }
 
-/// The effect of a limit on a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Action {
     /// A request or a new connection had no effect.

@@ -1,13 +1,13 @@
-//! Measures the resident memory of the process, for the backstop: the limit that evicts clients
-//! when the process uses more than their charges explain.
+//! Measures the resident memory of the process, for the backstop.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use quorate_runtime::Node;
 
+use super::lock;
 use crate::config::memory::memory_limit;
 
 /// A member's memory for its log, history and snapshots, besides what grows with its data.
@@ -54,7 +54,7 @@ impl Resident {
     pub(super) fn needed_max(&self, budget: usize) -> usize {
         let data = (self.node.as_ref()).map_or(0, |it| 2 * it.live_bytes() + WORKING_BYTES);
         let needed = (data + (budget as u64).max(64 << 20)) / 4 * 5;
-        let (limit, read_at) = &mut *self.limit.lock().unwrap_or_else(PoisonError::into_inner);
+        let (limit, read_at) = &mut *lock(&self.limit);
         if read_at.elapsed() >= LIMIT_INTERVAL {
             (*limit, *read_at) = (memory_limit(), Instant::now());
         }

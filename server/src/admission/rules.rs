@@ -1,15 +1,10 @@
-//! Enforces the rules of `quoratectl limit`: a *quota* bounds the bytes and keys under a prefix,
-//! and a *rate* the calls and bytes a second of a user or prefix. Core's [`Quotas`] and [`Rates`]
-//! make the decisions, and this module adds the locks, the clock and the waiting.
+//! Enforces the rules. Core's [`Quotas`] and [`Rates`] make the decisions, and this module adds the
+//! locks, the clock and the waiting.
 //!
 //! Requests pass through this module only if the cluster has a rule. They are authorized first, so
 //! that no client can use up the rate of a prefix that it may not access.
-//!
-//! A request's *demand* is what it takes from the rates that apply to it. A write's *reservation*
-//! is the part of a quota that is set aside for it until it is applied, so that concurrent writes
-//! cannot together exceed the quota.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_core::session::{BODY_COPIES, Demand, Quotas, Rates, Reservation, WaitId};
@@ -20,8 +15,7 @@ use quorate_runtime::{Node, V3Error};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
 
-use super::record::Record;
-use super::report::Limit;
+use super::{Limit, Record, lock};
 use crate::usage::RuleUse;
 
 /// The requests that wait for a rate hold at most an eighth of the client memory budget. That is
@@ -42,7 +36,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How a wait for a rate ends: the request may start, or this rule refuses it.
 type Verdict = Result<(), Rule>;
 
-/// The state of the rules at one member.
 #[derive(Debug)]
 pub(crate) struct Rules {
     started: Instant,
@@ -73,17 +66,12 @@ pub(crate) enum Stopped {
 #[derive(Debug)]
 pub(super) struct Metered(Arc<Rules>, Demand);
 
-/// The part of a quota that a write in flight may use. Dropping this releases it.
-struct Reserved {
-    rules: Arc<Rules>,
-    reservation: Reservation,
-}
+/// The part of a quota that is set aside for a write until it is applied, so that concurrent writes
+/// cannot together exceed the quota. Dropping this releases it.
+struct Reserved(Arc<Rules>, Reservation);
 
 /// A place in the queue for a rate. Dropping this leaves the queue.
-struct Queued<'a> {
-    rules: &'a Rules,
-    id: WaitId,
-}
+struct Queued<'a>(&'a Rules, WaitId);
 
 impl Rules {
     pub(crate) fn new() -> Arc<Self> {
@@ -103,7 +91,8 @@ impl Rules {
         record: &Record,
         demand: Demand,
     ) -> Result<(), Stopped> {
-        if demand.is_free() || record.metered().get().is_some() {
+        let metered = &record.0.live.metered;
+        if demand.is_free() || metered.get().is_some() {
             return Ok(());
         }
         // Each method of a client takes its own turns, so that its puts cannot hold up its delete.
@@ -126,9 +115,7 @@ impl Rules {
             record.facts(|facts| facts.is_paced = true);
             verdict.map_err(|rule| refuse_by_rate(record, rule))?;
         }
-        let _ = record
-            .metered()
-            .set(Box::new(Metered(Arc::clone(self), demand)));
+        let _ = metered.set(Box::new(Metered(Arc::clone(self), demand)));
         Ok(())
     }
 
@@ -145,16 +132,16 @@ impl Rules {
             quotas.reserve_call(store, &mut call.request)
         };
         let (call, reserved) = self.reserve(node, Some(record), call, reserve).await?;
+        let Reserved(_, reservation) = &reserved;
         let result = write(call).await;
         if let Err(V3Error::Rejected(error)) = &result
-            && let Some(rule) = reserved.reservation.refusal(error)
+            && let Some(rule) = reservation.refusal(error)
         {
             return Err(self.refuse_by_quota(node, Some(record), rule).into());
         }
         result
     }
 
-    /// Proposes a v2 write within its quotas.
     pub(crate) async fn write_v2(
         self: &Arc<Self>,
         node: &Node,
@@ -185,11 +172,7 @@ impl Rules {
         if rules.is_empty() {
             return Vec::new();
         }
-        let prefix = |rule: &&Rule| {
-            rule.prefix()
-                .filter(|_| rule.allowance.has_quota())
-                .cloned()
-        };
+        let prefix = |it: &&Rule| it.prefix().filter(|_| it.allowance.has_quota()).cloned();
         let prefixes = Vec::from_iter(rules.iter().map(prefix));
         let measure = move |store: &Store| {
             Vec::from_iter(prefixes.iter().map(|it| Some(store.usage(it.as_ref()?))))
@@ -198,11 +181,8 @@ impl Rules {
         let mut usages = node.inspect_store(measure).await.into_iter().flatten();
         let (mut pacing, now) = self.pacing(node);
         let describe = |rule: &Rule| {
-            RuleUse::new(
-                rule,
-                usages.next().flatten(),
-                pacing.rates.counts(now, rule),
-            )
+            let counts = pacing.rates.counts(now, rule);
+            RuleUse::new(rule, usages.next().flatten(), counts)
         };
         rules.into_iter().map(describe).collect()
     }
@@ -232,14 +212,9 @@ impl Rules {
         }
         drop(pacing);
         let place = place.map_err(|rule| refuse_by_rate(record, rule))?;
-        let queued = Queued {
-            rules: self,
-            id: place,
-        };
-        Ok(Some((queued, receiver)))
+        Ok(Some((Queued(self, place), receiver)))
     }
 
-    /// Polls the rates for as long as a request waits.
     async fn run_timer(self: Arc<Self>, node: Node) {
         while let Some(pause) = self.poll(&node) {
             let _ = timeout(pause.min(POLL_INTERVAL_MAX), self.queued.notified()).await;
@@ -257,10 +232,8 @@ impl Rules {
         deadline.map(|it| it.since(now))
     }
 
-    /// Reserves quota for `write`. This runs on the member's thread, so that no other write is
-    /// applied between measuring a prefix and reserving. `reserve` may add a *fence* to a
-    /// transaction, which makes it fail if it takes a branch that would exceed a quota. The write
-    /// is returned with that change.
+    /// Reserves quota for `write`, and returns it with any fence that `reserve` has added. This
+    /// runs on the member's thread, so that no write is applied between measuring and reserving.
     async fn reserve<W: Clone + Send + 'static>(
         self: &Arc<Self>,
         node: &Node,
@@ -272,21 +245,12 @@ impl Rules {
             let this = Arc::clone(self);
             node.inspect_store(move |store| {
                 let reservation = reserve(&mut lock(&this.quotas), store, &mut write)?;
-                Ok::<_, Rule>((
-                    write,
-                    Reserved {
-                        rules: this,
-                        reservation,
-                    },
-                ))
+                Ok::<_, Rule>((write, Reserved(this, reservation)))
             })
         };
         let first = attempt(write.clone()).await.map_err(Stopped::Request)?;
         // Accept the first attempt only if the write fits whichever branch it takes.
-        let fitting = first
-            .ok()
-            .filter(|(_, reserved)| !reserved.reservation.has_fence());
-        if let Some(fitting) = fitting {
+        if let Some(fitting) = first.ok().filter(|(_, Reserved(_, it))| !it.has_fence()) {
             return Ok(fitting);
         }
         // The client may just have deleted keys through another member, so catch up and try again.
@@ -303,7 +267,6 @@ impl Rules {
         Stopped::Quota(rule.clone())
     }
 
-    /// The rates under the member's current rules, and the time.
     fn pacing(&self, node: &Node) -> (MutexGuard<'_, Pacing>, CoreInstant) {
         let (mut pacing, now) = (lock(&self.pacing), self.now());
         pacing.rates.configure(now, &node.auth());
@@ -318,10 +281,6 @@ impl Rules {
 fn refuse_by_rate(record: &Record, rule: Rule) -> Stopped {
     record.refuse_by(Limit::Rate, &rule);
     Stopped::Rate(rule)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Maps to errors that etcd has too. Clients match their exact texts, so the rule is named in a
@@ -345,12 +304,14 @@ impl Metered {
 
 impl Drop for Reserved {
     fn drop(&mut self) {
-        lock(&self.rules.quotas).release(std::mem::take(&mut self.reservation));
+        let Self(rules, reservation) = self;
+        lock(&rules.quotas).release(std::mem::take(reservation));
     }
 }
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        lock(&self.rules.pacing).rates.cancel(self.id);
+        let Self(rules, id) = *self;
+        lock(&rules.pacing).rates.cancel(id);
     }
 }

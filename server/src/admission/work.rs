@@ -26,10 +26,8 @@ pub(crate) async fn offload_future<T: Send + 'static>(
     loop {
         let waker = Waker::from(Arc::clone(&woken));
         let turn = move || {
-            (
-                future.as_mut().poll(&mut Context::from_waker(&waker)),
-                future,
-            )
+            let polled = future.as_mut().poll(&mut Context::from_waker(&waker));
+            (polled, future)
         };
         let polled;
         (polled, future) = node.offload(owner.clone(), turn).await?;

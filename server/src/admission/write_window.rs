@@ -2,8 +2,8 @@
 //! transactions queue before they enter the Raft log.
 //!
 //! The log's limits count entries and bytes, so it can hold many seconds of such transactions.
-//! Keepalives and expiry would wait behind them, cluster time (the replicated clock for TTLs) would
-//! stop as in an outage, and the member would spend its time on writes that have already timed out.
+//! Keepalives and expiry would wait behind them, cluster time would stop as in an outage, and the
+//! member would spend its time on writes that have already timed out.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -67,8 +67,7 @@ impl WriteWindow {
     }
 }
 
-/// The most puts and deletes that a request can run. `None` if it does not count against the
-/// window.
+/// The most puts and deletes that a request can run, if that is more than one.
 pub(crate) fn changes(request: &Request) -> Option<usize> {
     let Request::Kv(op) = request else {
         return None;
@@ -112,22 +111,18 @@ mod tests {
     async fn an_abandoned_write_keeps_its_permits_and_a_long_wait_is_refused() {
         let (window, start) = (WriteWindow::new(), Instant::now());
         let connection = Connection::default();
+        let record = connection.record();
         let write = |changes, seconds| {
-            window.run(
-                connection.record(),
-                Owner::Client(None),
-                changes,
-                || true,
-                async move {
-                    sleep(Duration::from_secs(seconds)).await;
-                    Ok(start.elapsed().as_secs())
-                },
-            )
+            let work = async move {
+                sleep(Duration::from_secs(seconds)).await;
+                Ok(start.elapsed().as_secs())
+            };
+            window.run(record, Owner::Client(None), changes, || true, work)
         };
         let abandoned = timeout(Duration::from_secs(1), write(CHANGES_MAX, 12)).await;
         assert!(abandoned.is_err());
         assert_eq!(write(2, 0).await, Err(RequestError::Busy.into()));
         assert_eq!(write(2, 0).await, Ok(12));
-        assert_eq!(connection.record().limit(), Some(Limit::WriteWindow));
+        assert_eq!(record.limit(), Some(Limit::WriteWindow));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
-use http::header::{self, HeaderMap};
+use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use quorate_core::session::{self, Authorization, Completion, Denial, Identity, Need};
 use quorate_core::store::{Access, Auth, Refusal};
@@ -51,7 +51,6 @@ impl Permit {
     }
 }
 
-/// Checks one request against the users and roles that a member knows.
 pub(crate) struct Authorizer<'a> {
     pub(crate) node: &'a Node,
     pub(crate) passwords: &'a Passwords,
@@ -85,7 +84,6 @@ impl Authorizer<'_> {
         permit.map_err(|_| Denied::Credentials)
     }
 
-    /// Requires the root role under the given users and roles.
     pub(crate) async fn check_root(&self, auth: Arc<Auth>) -> Result<(), Denied> {
         driver::check(self, auth, Need::Root).await??;
         Ok(())
@@ -109,8 +107,7 @@ impl Authorizer<'_> {
     }
 
     async fn caller(&self) -> Caller {
-        let address = Record::of(self.head).map(Record::address);
-        let mut caller = Caller::new(self.head, address, self.node, self.passwords);
+        let mut caller = Caller::new(self.head, self.node, self.passwords);
         caller.finish(self.head, self.passwords).await;
         caller
     }
@@ -194,11 +191,10 @@ impl Claim {
 /// The user name in a request's credentials or certificate, without checking any password.
 #[must_use]
 pub fn claimed(head: &Parts) -> Option<String> {
-    let credentials = Credentials::read(&head.headers).ok()?;
-    credentials.map_or_else(
-        || certificate_name(head),
-        |credentials| Some(credentials.name),
-    )
+    match Credentials::read(&head.headers).ok()? {
+        Some(credentials) => Some(credentials.name),
+        None => certificate_name(head),
+    }
 }
 
 /// Like [`claimed`], but also reads the name in a v3 token, which the `/admin` routes accept.
@@ -212,8 +208,7 @@ pub(crate) fn claimed_by_any_credential(head: &Parts) -> Option<String> {
 /// Whether a request has a password that was verified, a valid token or a user's certificate.
 pub(crate) fn has_valid_credentials(node: &Node, passwords: &Passwords, head: &Parts) -> bool {
     let claim = Claim::of(head);
-    let address = Record::of(head).map(Record::address);
-    let caller = Caller::new(head, address, node, passwords);
+    let caller = Caller::new(head, node, passwords);
     let identity = claim.verify_cached(&node.auth(), passwords);
     identity.is_some_and(|it| session::Permit::new(node.auth(), it, Need::User).is_ok())
         || caller.check(node.auth(), Need::User).is_ok()
@@ -244,15 +239,14 @@ impl Credentials {
         }
     }
 
-    /// Parses the `Authorization` header, if there is one. An empty header counts as none.
     fn read(headers: &HeaderMap) -> Result<Option<Self>, Denied> {
-        let given = headers.get(header::AUTHORIZATION);
-        let Some(given) = given.filter(|given| !given.is_empty()) else {
-            return Ok(None);
-        };
-        Self::parse(given.as_bytes())
-            .map(Some)
-            .ok_or(Denied::Credentials)
+        match headers
+            .get(header::AUTHORIZATION)
+            .map(HeaderValue::as_bytes)
+        {
+            None | Some(b"") => Ok(None),
+            Some(given) => Self::parse(given).map(Some).ok_or(Denied::Credentials),
+        }
     }
 
     fn parse(header: &[u8]) -> Option<Self> {

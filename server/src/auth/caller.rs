@@ -1,6 +1,5 @@
 //! Identifies the caller of a v3 request by token or certificate.
 
-use std::fmt;
 use std::future::ready;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,10 +16,10 @@ use super::driver::{Verifier, admit};
 use super::jwt::{Claims, UnverifiedJwt, Verdict};
 use super::passwords::Passwords;
 use super::token::Token;
+use crate::admission::Record;
 use crate::http::grpc_metadata::Metadata;
 use crate::tls::CommonName;
 
-/// The credentials of one call or stream.
 #[derive(Clone)]
 pub(crate) struct Caller(Result<Credential, AuthError>);
 
@@ -37,7 +36,6 @@ enum Credential {
     Certificate(String),
 }
 
-/// Why a v3 call is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AuthError {
     #[error("etcdserver: user name is empty")]
@@ -55,12 +53,8 @@ impl Caller {
     ///
     /// The token's expiry is checked here, in [`Self::finish`] and in [`Self::renew`]. Permission
     /// checks disregard it, so that an open watch outlives its token.
-    pub(crate) fn new(
-        head: &Parts,
-        address: Option<IpAddr>,
-        node: &Node,
-        passwords: &Passwords,
-    ) -> Self {
+    pub(crate) fn new(head: &Parts, node: &Node, passwords: &Passwords) -> Self {
+        let address = Record::of(head).map(Record::address);
         Self::with_token(head, token_header(head), address, node, passwords)
     }
 
@@ -111,7 +105,7 @@ impl Caller {
     pub(crate) fn claimed_user(&self, is_checked: bool) -> Option<String> {
         match self.0.as_ref().ok()? {
             Credential::Token(token) => is_checked.then(|| token.claimed_user().to_owned()),
-            Credential::Jwt(claims) => Some(claims.user().to_owned()),
+            Credential::Jwt(claims) => Some(claims.username.clone()),
             Credential::Postponed(_) => None,
             Credential::Refused(user) => is_checked.then(|| user.clone()),
             Credential::Certificate(name) => Some(name.clone()),
@@ -126,12 +120,10 @@ impl Caller {
         self.authenticate(node).await.map(drop)
     }
 
-    /// Admits any authenticated user.
     pub(crate) async fn authenticate(&self, node: &Node) -> Result<Permit, AuthError> {
         admit(node, self, Need::User).await
     }
 
-    /// Admits users with the root role.
     pub(crate) async fn authorize_root(&self, node: &Node) -> Result<Permit, AuthError> {
         admit(node, self, Need::Root).await
     }
@@ -199,7 +191,7 @@ impl Verifier for Caller {
         if let Ok(Credential::Jwt(claims)) = &self.0
             && auth.is_enabled()
             && claims.is_outdated(&auth)
-            && needs_current_revision(need, auth.is_root(claims.user()))
+            && needs_current_revision(need, auth.is_root(&claims.username))
         {
             return ready(Err(AuthError::Outdated));
         }
@@ -210,12 +202,6 @@ impl Verifier for Caller {
         };
         authorization.identified(auth, identity, need);
         ready(Ok(()))
-    }
-}
-
-impl fmt::Debug for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Caller").finish_non_exhaustive()
     }
 }
 

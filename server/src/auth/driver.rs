@@ -13,7 +13,6 @@ use tokio::time::timeout;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The credentials of a request.
 pub(crate) trait Verifier: Sync {
     /// The error with which the request's API refuses it.
     type Error: From<Denial>;
@@ -96,7 +95,6 @@ async fn check_recovered<V: Verifier>(
     }
 }
 
-/// Checks a request against the given users and roles, without catching up.
 pub(crate) async fn check<V: Verifier>(
     verifier: &V,
     auth: Arc<Auth>,

@@ -4,7 +4,6 @@ use quorate_core::store::Auth;
 use quorate_runtime::Node;
 use tracing::warn;
 
-/// The permissions that guests have in effect.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct GuestRights {
     pub(crate) read: Vec<String>,

@@ -7,9 +7,8 @@
 //! [`token`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -25,7 +24,7 @@ use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::token;
-use crate::admission::address_key;
+use crate::admission::{address_key, lock};
 use crate::config::{JwtKey, V3Options};
 
 /// Longer tokens are refused without being decoded.
@@ -63,7 +62,7 @@ struct Header {
 /// Numbers may have a fraction (RFC 7519 §2). Times are seconds since the Unix epoch.
 #[derive(Clone, Deserialize)]
 pub(super) struct Claims {
-    username: String,
+    pub(super) username: String,
     revision: f64,
     exp: Option<f64>,
     nbf: Option<f64>,
@@ -95,7 +94,7 @@ impl<'a> UnverifiedJwt<'a> {
     }
 
     pub(super) fn claimed_user(&self) -> &str {
-        self.claims.user()
+        &self.claims.username
     }
 
     fn digest(&self) -> [u8; 32] {
@@ -110,10 +109,6 @@ impl<'a> UnverifiedJwt<'a> {
 }
 
 impl Claims {
-    pub(super) fn user(&self) -> &str {
-        &self.username
-    }
-
     /// Whether this member's clock is within the token's lifetime. etcd allows no leeway either.
     pub(super) fn is_current(&self) -> bool {
         let now = token::now_millis() as f64 / 1000.0;
@@ -155,7 +150,6 @@ pub(crate) struct JwtVerifier {
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The result of [`JwtVerifier::verify`].
 pub(super) enum Verdict {
     /// The token is current and has a valid signature.
     Valid(Claims),
@@ -187,7 +181,6 @@ impl JwtVerifier {
         })
     }
 
-    /// Checks a token, unless that has to wait.
     pub(super) fn verify(
         &self,
         jwt: &UnverifiedJwt<'_>,
@@ -197,7 +190,7 @@ impl JwtVerifier {
         if !jwt.claims.is_current() {
             return Verdict::Invalid;
         }
-        let (digest, mut checks) = (jwt.digest(), self.checks());
+        let (digest, mut checks) = (jwt.digest(), lock(&self.checks));
         if checks.verified.contains(&digest) {
             return Verdict::Valid(self.trusted_claims(jwt));
         }
@@ -211,7 +204,6 @@ impl JwtVerifier {
         self.record(jwt, jwt.is_signed_by(&self.key), address)
     }
 
-    /// Checks a postponed token after those that came before it.
     pub(super) async fn verify_in_turn(&self, text: &str, address: Option<IpAddr>) -> Verdict {
         let turn = Arc::clone(&self.turn).lock_owned().await;
         // Parsed again, so that a waiting call holds only its headers.
@@ -227,11 +219,10 @@ impl JwtVerifier {
         self.record(&jwt, check.await.unwrap_or(false), address)
     }
 
-    /// Remembers a valid signature, or counts a wrong one.
     fn record(&self, jwt: &UnverifiedJwt<'_>, is_signed: bool, address: Option<IpAddr>) -> Verdict {
         if !is_signed {
             let address = address_key(address);
-            *self.checks().failures.entry(address).or_default() += 1;
+            *lock(&self.checks).failures.entry(address).or_default() += 1;
             if WRONG_SIGNATURES.allow(()) {
                 warn!(
                     method = self.key.method(),
@@ -242,7 +233,7 @@ impl JwtVerifier {
             }
             return Verdict::Invalid;
         }
-        let (digest, mut checks) = (jwt.digest(), self.checks());
+        let (digest, mut checks) = (jwt.digest(), lock(&self.checks));
         if checks.verified.len() >= VERIFIED_MAX {
             checks.verified.clear();
         }
@@ -263,10 +254,6 @@ impl JwtVerifier {
         }
         claims
     }
-
-    fn checks(&self) -> MutexGuard<'_, Checks> {
-        self.checks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Checks {
@@ -277,12 +264,6 @@ impl Checks {
             self.failures.clear();
         }
         self.failures.get(&address).copied().unwrap_or(0)
-    }
-}
-
-impl fmt::Debug for JwtVerifier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JwtVerifier").finish_non_exhaustive()
     }
 }
 
@@ -340,37 +321,24 @@ mod tests {
         assert_eq!(checks.failures(forger, start), 0);
         checks.failures.insert(forger, FAILURES_MAX);
         assert_eq!(checks.failures(other, start), 0);
-        assert_eq!(
-            checks.failures(forger, start + FAILURE_WINDOW / 2),
-            FAILURES_MAX
-        );
+        let within = start + FAILURE_WINDOW / 2;
+        assert_eq!(checks.failures(forger, within), FAILURES_MAX);
         assert_eq!(checks.failures(forger, start + FAILURE_WINDOW), 0);
     }
 
     #[test]
-    fn rfc_7515_4_1_11_only_a_critical_extension_is_refused() {
-        let claims = json!({"username": "a", "revision": 1});
-        for (header, is_parsed) in [
-            (json!({"alg": "HS256", "scope": 1}), true),
-            (
-                json!({"alg": "HS256", "scope": 1, "crit": ["scope"]}),
-                false,
-            ),
-            (json!({"alg": "HS256", "crit": []}), false),
+    fn a_long_token_and_by_rfc_7515_4_1_11_a_critical_extension_are_refused() {
+        for (header, padding, is_parsed) in [
+            (json!({"alg": "HS256", "a": 1}), 0, true),
+            (json!({"alg": "HS256", "a": 1, "crit": ["a"]}), 0, false),
+            (json!({"alg": "HS256", "crit": []}), 0, false),
+            (json!({"alg": "HS256"}), 8_000, true),
+            (json!({"alg": "HS256"}), TOKEN_BYTES_MAX, false),
         ] {
+            let claims = json!({"username": "a", "revision": 1, "other": "x".repeat(padding)});
             let parts = [&header, &claims].map(|it| BASE64.encode(it.to_string()));
             let text = parts.join(".") + ".";
             assert_eq!(UnverifiedJwt::parse(&text).is_some(), is_parsed, "{header}");
-        }
-    }
-
-    #[test]
-    fn a_long_token_is_not_parsed() {
-        for (padding, is_parsed) in [(8_000, true), (TOKEN_BYTES_MAX, false)] {
-            let claims = json!({"username": "a", "revision": 1, "other": "x".repeat(padding)});
-            let parts = [json!({"alg": "HS256"}), claims].map(|it| BASE64.encode(it.to_string()));
-            let text = parts.join(".") + ".";
-            assert_eq!(UnverifiedJwt::parse(&text).is_some(), is_parsed);
         }
     }
 }

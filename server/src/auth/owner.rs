@@ -31,8 +31,7 @@ pub(crate) fn of_request(node: &Node, passwords: &Passwords, head: &Parts) -> Op
         return Some(of_permit(&permit, None));
     }
     // Administration also accepts a v3 token.
-    let address = Record::of(head).map(Record::address);
-    of_caller(node, &Caller::new(head, address, node, passwords), None)
+    of_caller(node, &Caller::new(head, node, passwords), None)
 }
 
 /// The owner of a v3 permit. `client` tells connections apart while authentication is off.
@@ -75,7 +74,7 @@ pub(crate) fn identify(
         match Claim::of(head).verify_cached(&auth, passwords) {
             // Administration also accepts a v3 token.
             Some(Identity::Invalid) if head.uri.path().starts_with("/admin/") => {
-                let caller = Caller::new(head, Some(record.address()), node, passwords);
+                let caller = Caller::new(head, node, passwords);
                 user_of(caller.identify(&auth))
             }
             identity => identity.map_or(User::Unverified, user_of),

@@ -21,22 +21,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
-use std::mem;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
+use std::{fmt, mem};
 
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use bcrypt::HashParts;
 use ring::hmac;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedMutexGuard;
 
 use super::jwt::JwtVerifier;
 use super::token::TokenLifetimes;
-use crate::admission::{Limit, Record};
+use crate::admission::{Limit, Record, lock};
 
 /// The size of one generation of the result cache, for correct and for wrong passwords each.
 const GENERATION_SIZE: usize = 8192;
@@ -74,18 +74,15 @@ pub enum PasswordError {
 }
 
 /// Checks passwords, and tracks the use of the tokens issued for them. Clones share their state.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Passwords(Arc<Shared>);
 
-// These impls are part of the released API. They hold because unwinding releases the permits of the
-// semaphores inside.
+// These impls are part of the released API. They hold because unwinding releases the locks inside.
 impl std::panic::RefUnwindSafe for Passwords {}
 impl std::panic::UnwindSafe for Passwords {}
 
-#[derive(Debug)]
 struct Shared {
     key: hmac::Key,
-    /// Hashes a user name to its position in `queues`.
     name_hasher: RandomState,
     /// The queues for existing users. Each pauses after a wrong password.
     queues: [Queue; QUEUE_COUNT],
@@ -93,38 +90,40 @@ struct Shared {
     first_attempts: [Queue; QUEUE_COUNT],
     /// Pairs of an address and a user whose last password was wrong.
     guessers: Mutex<LruSet>,
-    /// The queue for unknown users.
     unknown_users: Queue,
     /// A check first waits in the queue of its address, so that each address has only one check at
     /// a time in each of the queues above.
     address_queues: Mutex<AddressQueues>,
-    /// The queue for hashing new passwords.
     new_passwords: Queue,
-    worker: Arc<HashWorker>,
+    worker: HashWorker,
     tokens: TokenLifetimes,
     jwts: Option<JwtVerifier>,
 }
 
 /// Runs one hash computation at a time, and caches the results of checks.
-#[derive(Debug)]
+#[derive(Default)]
 struct HashWorker {
-    turn: Semaphore,
+    turn: FairLock,
     right: Mutex<LruSet>,
     wrong: Mutex<LruSet>,
 }
 
-/// A queue of password operations. Only its head competes for the `HashWorker`.
-#[derive(Debug)]
-struct Queue {
-    head: Arc<Semaphore>,
-}
+/// Only the head of a queue, which holds its lock, competes for the `HashWorker`.
+type Queue = Arc<FairLock>;
+type FairLock = tokio::sync::Mutex<()>;
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct AddressQueues {
     /// By address and position in `queues`, which is `None` for unknown users.
-    queues: BTreeMap<(Option<IpAddr>, Option<usize>), Weak<Queue>>,
+    queues: BTreeMap<(Option<IpAddr>, Option<usize>), Weak<FairLock>>,
     /// Unused entries are removed when there are more than this many entries.
     prune_above: usize,
+}
+
+impl fmt::Debug for Passwords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Passwords").finish_non_exhaustive()
+    }
 }
 
 impl Default for Passwords {
@@ -146,11 +145,7 @@ impl Passwords {
             unknown_users: Queue::default(),
             address_queues: Mutex::default(),
             new_passwords: Queue::default(),
-            worker: Arc::new(HashWorker {
-                turn: Semaphore::new(1),
-                right: Mutex::default(),
-                wrong: Mutex::default(),
-            }),
+            worker: HashWorker::default(),
             tokens,
             jwts,
         }))
@@ -187,12 +182,11 @@ impl Passwords {
         password: &[u8],
         hash: Option<&str>,
     ) -> Result<bool, PasswordError> {
-        let checked = self
-            .is_right_from(record.map(Record::address), name, password, hash)
-            .await;
-        record
-            .filter(|_| checked.is_err())
-            .inspect(|it| it.refuse(Limit::Passwords));
+        let address = record.map(Record::address);
+        let checked = self.is_right_from(address, name, password, hash).await;
+        if let (Some(record), Err(_)) = (record, checked) {
+            record.refuse(Limit::Passwords);
+        }
         Ok(checked? && hash.is_some())
     }
 
@@ -208,15 +202,13 @@ impl Passwords {
         if let Some(known) = self.0.worker.cached_result(&cache_key) {
             return Ok(known);
         }
-        // The index of the user's queue. `None` if the user does not exist.
         let position = hash.map(|_| self.0.name_hasher.hash_one(name) % QUEUE_COUNT as u64);
         let position = position.map(|it| usize::try_from(it).expect("there are few lanes"));
         let address_queue = lock(&self.0.address_queues).get(address, position);
-        let address_head = address_queue.wait().await?;
+        let address_head = reach_head(&address_queue).await?;
         // The key in `guessers` has the user's name, not the queue's index. Otherwise a guesser
         // could clear its record by logging in as another user who shares the queue.
         let guesser_key = self.cache_key(name, format!("{address:?}").as_bytes(), None);
-        // An address whose last password for this user was not wrong uses a queue without delays.
         let is_first_attempt =
             position.is_some() && address.is_some() && !lock(&self.0.guessers).touch(&guesser_key);
         let queue = match position {
@@ -224,7 +216,7 @@ impl Passwords {
             Some(position) => &self.0.queues[position],
             None => &self.0.unknown_users,
         };
-        let head = queue.wait().await?;
+        let head = reach_head(queue).await?;
         // A client often opens many connections at once, and the first check has filled the cache.
         if let Some(known) = self.0.worker.cached_result(&cache_key) {
             return Ok(known);
@@ -233,7 +225,7 @@ impl Passwords {
         let shared = Arc::clone(&self.0);
         let check = tokio::spawn(async move {
             // The next check of this address must see the result of this one.
-            let _address_guard = (address_queue, address_head);
+            let _address_head = address_head;
             let (worker, began) = (&shared.worker, Instant::now());
             let is_right = worker.work(move || verify(&password, &hash)).await;
             let took = began.elapsed();
@@ -263,9 +255,8 @@ impl Passwords {
         password: &[u8],
         hash: Option<&str>,
     ) -> Option<bool> {
-        self.0
-            .worker
-            .cached_result(&self.cache_key(name, password, hash))
+        let cache_key = self.cache_key(name, password, hash);
+        self.0.worker.cached_result(&cache_key)
     }
 
     /// Hashes a new password for storage. A value that is already a hash is returned unchanged, so
@@ -278,10 +269,10 @@ impl Passwords {
         if is_hash(&password)? {
             return Ok(password);
         }
-        let head = self.0.new_passwords.wait().await?;
-        let worker = Arc::clone(&self.0.worker);
+        let head = reach_head(&self.0.new_passwords).await?;
+        let shared = Arc::clone(&self.0);
         let hash = tokio::spawn(async move {
-            let hash = worker.work(move || hash(password.as_bytes())).await;
+            let hash = shared.worker.work(move || hash(password.as_bytes())).await;
             drop(head);
             hash
         });
@@ -290,11 +281,8 @@ impl Passwords {
 
     fn cache_key(&self, name: &str, password: &[u8], hash: Option<&str>) -> CacheKey {
         let mut context = hmac::Context::with_key(&self.0.key);
-        for part in [
-            name.as_bytes(),
-            password,
-            hash.unwrap_or(DUMMY_HASH).as_bytes(),
-        ] {
+        let hash = hash.unwrap_or(DUMMY_HASH);
+        for part in [name.as_bytes(), password, hash.as_bytes()] {
             context.update(&(part.len() as u64).to_le_bytes());
             context.update(part);
         }
@@ -305,7 +293,7 @@ impl Passwords {
 
 impl HashWorker {
     async fn work<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let _turn = self.turn.acquire().await.expect("never closed");
+        let _turn = self.turn.lock().await;
         let task = tokio::task::spawn_blocking(work);
         task.await.expect("work on a password does not panic")
     }
@@ -323,26 +311,13 @@ impl HashWorker {
     }
 }
 
-impl Default for Queue {
-    fn default() -> Self {
-        Self {
-            head: Arc::new(Semaphore::new(1)),
-        }
-    }
-}
-
-impl Queue {
-    /// Waits to reach the head of the queue.
-    async fn wait(&self) -> Result<OwnedSemaphorePermit, PasswordError> {
-        let head = Arc::clone(&self.head).acquire_owned();
-        let head = tokio::time::timeout(TIMEOUT, head).await;
-        let head = head.map_err(|_| PasswordError::Busy)?;
-        Ok(head.expect("never closed"))
-    }
+async fn reach_head(queue: &Queue) -> Result<OwnedMutexGuard<()>, PasswordError> {
+    let head = tokio::time::timeout(TIMEOUT, Arc::clone(queue).lock_owned());
+    head.await.or(Err(PasswordError::Busy))
 }
 
 impl AddressQueues {
-    fn get(&mut self, address: Option<IpAddr>, position: Option<usize>) -> Arc<Queue> {
+    fn get(&mut self, address: Option<IpAddr>, position: Option<usize>) -> Queue {
         if self.queues.len() > self.prune_above {
             self.queues.retain(|_, queue| queue.strong_count() > 0);
             self.prune_above = QUEUE_COUNT + 2 * self.queues.len();
@@ -359,7 +334,7 @@ type CacheKey = [u8; 32];
 
 /// An approximate LRU set in two generations. A key that goes unused for a whole generation is
 /// evicted.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct LruSet {
     young: BTreeSet<CacheKey>,
     old: BTreeSet<CacheKey>,
@@ -389,10 +364,6 @@ impl LruSet {
         }
         self.young.insert(cache_key);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn hash(password: &[u8]) -> String {
@@ -456,8 +427,8 @@ mod tests {
         let check_in_progress = passwords.is_right("root", b"rq", Some(FROM_ETCD));
         let hung_up = tokio::time::timeout(Duration::from_millis(1), check_in_progress).await;
         assert!(hung_up.is_err(), "a check takes longer");
-        let head = passwords.0.queues.iter().map(|queue| &queue.head);
-        let busy = head.filter(|head| head.available_permits() == 0);
+        let queues = &passwords.0.queues;
+        let busy = queues.iter().filter(|it| it.try_lock().is_err());
         assert_eq!(busy.count(), 1, "the user's queue is still occupied");
         let again = passwords.is_right("root", b"rq", Some(FROM_ETCD)).await;
         assert_eq!(again, Ok(false));
@@ -501,10 +472,8 @@ mod tests {
         let (passwords, address) = (Passwords::default(), Some([10, 0, 0, 1].into()));
         let hash = bcrypt::hash("rp", 4).expect("a valid cost");
         let logins = (0..1000).map(|_| passwords.is_right_from(address, "a", b"rp", Some(&hash)));
-        assert_eq!(
-            futures_util::future::join_all(logins).await,
-            [Ok(true); 1000]
-        );
+        let results = futures_util::future::join_all(logins).await;
+        assert_eq!(results, [Ok(true); 1000]);
     }
 
     #[tokio::test]

@@ -15,7 +15,6 @@ use super::authorize::{Claim, Denied};
 use super::passwords::Passwords;
 use crate::http::body::{Aborted, EventBody, EventSource};
 
-/// What is needed to authorize a watch again.
 pub(crate) struct WatchAccess {
     node: Node,
     passwords: Passwords,
@@ -68,7 +67,6 @@ impl WatchAccess {
     }
 }
 
-/// Follows the users and roles on behalf of one watch.
 struct Monitor {
     /// Reports a change from the moment it is applied until it has been checked.
     changes: watch::Receiver<()>,
@@ -112,10 +110,8 @@ impl EventSource for Guarded {
             }
         }
         let Err(denied) = ready!(self.monitor.poll(context)) else {
-            return self
-                .held
-                .take()
-                .map_or(Poll::Pending, |chunk| Poll::Ready(Some(Ok(chunk))));
+            let chunk = self.held.take();
+            return chunk.map_or(Poll::Pending, |it| Poll::Ready(Some(Ok(it))));
         };
         (self.events, self.held) = (None, None);
         Poll::Ready(Some(match denied {

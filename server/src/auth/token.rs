@@ -6,9 +6,8 @@
 //! sees it, so that a read causes no write to the log.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Mutex;
+use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -18,10 +17,11 @@ use quorate_util::random;
 use ring::hmac;
 use tracing::warn;
 
+use crate::admission::lock;
+
 /// The most tokens that a member extends at a time, which take about 16 MiB.
 const EXTENDED_MAX: usize = 200_000;
 
-/// The time between searches for expired extensions.
 const PURGE_INTERVAL_MILLIS: u64 = 10_000;
 
 /// A well-formed token. Neither its expiry nor its signature has been checked.
@@ -94,10 +94,7 @@ impl TokenLifetimes {
         if extended.saturating_sub(ttl / 100) <= token.expiry && now < token.expiry {
             return true;
         }
-        let mut extensions = self
-            .extensions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut extensions = lock(&self.extensions);
         if let Some(expiry) = extensions.expiries.get_mut(&token.signature)
             && now < *expiry
         {
@@ -133,12 +130,6 @@ impl Extensions {
     }
 }
 
-impl fmt::Debug for TokenLifetimes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TokenLifetimes").finish_non_exhaustive()
-    }
-}
-
 /// Signs a token. `None` if the user or the signing key does not exist.
 pub(crate) fn issue(auth: &Auth, user: &str, ttl: Duration) -> Option<String> {
     let expiry = now_millis().saturating_add(millis(ttl));
@@ -160,11 +151,7 @@ pub(super) fn signing_input(auth: &Auth, user: &str, expiry: u64) -> Option<(hma
 }
 
 pub(super) fn now_millis() -> u64 {
-    millis(
-        SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default(),
-    )
+    millis(UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -236,12 +223,9 @@ mod tests {
 
     #[test]
     fn parsing_a_token_is_linear() {
-        use crate::parse_work::{Grammar, assert_linear};
-
-        assert_linear(
-            &Grammar::new(b"Bearer ", &["cm9v", ".", "1"], b""),
-            1,
-            |pieces| Token::parse(&String::from_utf8_lossy(&pieces.concat())).is_some(),
-        );
+        let grammar = crate::parse_work::Grammar::new(b"Bearer ", &["cm9v", ".", "1"], b"");
+        crate::parse_work::assert_linear(&grammar, 1, |pieces| {
+            Token::parse(&String::from_utf8_lossy(&pieces.concat())).is_some()
+        });
     }
 }

@@ -16,16 +16,8 @@ use super::reply::{self, Reply};
 use crate::config::{Hosts, Origins, origin};
 
 /// The methods and headers that cross-origin requests may use, as in etcd.
-const CORS: [(header::HeaderName, &str); 2] = [
-    (
-        header::ACCESS_CONTROL_ALLOW_METHODS,
-        "POST, GET, OPTIONS, PUT, DELETE",
-    ),
-    (
-        header::ACCESS_CONTROL_ALLOW_HEADERS,
-        "accept, content-type, authorization",
-    ),
-];
+const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
+const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
 
 /// The longest valid host name (RFC 1035 §2.3.4). Longer ones are truncated before being echoed.
 const NAME_BYTES_MAX: usize = 255;
@@ -126,20 +118,19 @@ impl AccessPolicy {
             Origins::Listed(origins) => {
                 // The response depends on the origin, so caches must not share it between origins.
                 fields.insert(header::VARY, HeaderValue::from_static("Origin"));
-                let requested = head.headers.get(header::ORIGIN);
-                let normalized = requested.and_then(|requested| origin(requested.to_str().ok()?));
-                match (requested, normalized) {
-                    (Some(requested), Some(normalized)) if origins.contains(&normalized) => {
-                        requested.clone()
-                    }
-                    (Some(_) | None, Some(_) | None) => return,
+                let is_listed = |it: &&HeaderValue| {
+                    let normalized = it.to_str().ok().and_then(origin);
+                    normalized.is_some_and(|it| origins.contains(&it))
+                };
+                match head.headers.get(header::ORIGIN).filter(is_listed) {
+                    Some(requested) => requested.clone(),
+                    None => return,
                 }
             }
         };
         fields.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
-        for (name, value) in CORS {
-            fields.insert(name, HeaderValue::from_static(value));
-        }
+        fields.insert(header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);
+        fields.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HEADERS);
     }
 }
 
@@ -179,10 +170,8 @@ mod tests {
         let mut fields = HeaderMap::new();
         access.allow(&head("/", &[("Origin", origin)]), &mut fields);
         let allowed = fields.get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
-        assert_eq!(
-            fields.contains_key(header::ACCESS_CONTROL_ALLOW_METHODS),
-            allowed.is_some()
-        );
+        let has_methods = fields.contains_key(header::ACCESS_CONTROL_ALLOW_METHODS);
+        assert_eq!(has_methods, allowed.is_some());
         allowed.map(|value| value.to_str().expect("ASCII").to_owned())
     }
 
@@ -216,41 +205,27 @@ mod tests {
 
     #[test]
     fn names_are_compared_without_port_and_case() {
-        let access = |hosts| AccessPolicy::new(Origins::Any, Hosts::parse(hosts));
-        let listed = access("localhost, Example.com,::1,10.0.0.1");
-        for host in [
-            "localhost",
-            "LOCALHOST:2379",
-            "example.com:1",
-            "[::1]:2379",
-            "10.0.0.1",
+        let listed = "localhost, Example.com,::1,10.0.0.1";
+        for (hosts, uri, host, is_allowed) in [
+            (listed, "/", "localhost", true),
+            (listed, "/", "LOCALHOST:2379", true),
+            (listed, "/", "example.com:1", true),
+            (listed, "/", "[::1]:2379", true),
+            (listed, "/", "10.0.0.1", true),
+            (listed, "/", "evil.com", false),
+            (listed, "/", "localhost.evil.com:2379", false),
+            (listed, "/", "", false),
+            (listed, "/", "::2", false),
+            (listed, "/", "localhost:x", false),
+            // The host in the URI, as HTTP/2 sends it, overrides the header.
+            (listed, "http://evil.com/", "localhost", false),
+            ("*", "/", "evil.com", true),
+            ("", "/", "evil.com", true),
+            ("localhost,*", "/", "evil.com", true),
         ] {
-            assert!(
-                listed.refuse(&head("/", &[("Host", host)])).is_none(),
-                "{host}"
-            );
-        }
-        for host in [
-            "evil.com",
-            "localhost.evil.com:2379",
-            "",
-            "::2",
-            "localhost:x",
-        ] {
-            assert!(
-                listed.refuse(&head("/", &[("Host", host)])).is_some(),
-                "{host}"
-            );
-        }
-        // The host in the URI, as HTTP/2 sends it, overrides the header.
-        let both = head("http://evil.com/", &[("Host", "localhost")]);
-        assert!(listed.refuse(&both).is_some());
-        for any in ["*", "", "localhost,*"] {
-            assert!(
-                access(any)
-                    .refuse(&head("/", &[("Host", "evil.com")]))
-                    .is_none()
-            );
+            let access = AccessPolicy::new(Origins::Any, Hosts::parse(hosts));
+            let refusal = access.refuse(&head(uri, &[("Host", host)]));
+            assert_eq!(refusal.is_none(), is_allowed, "{hosts}: {uri} {host}");
         }
     }
 }

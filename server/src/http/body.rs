@@ -7,6 +7,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 
+pub(crate) type PollFrame<E> = Poll<Option<Result<Frame<Bytes>, E>>>;
+
 /// The body of a response.
 #[derive(Debug)]
 pub enum Body {
@@ -27,9 +29,8 @@ impl Body {
     pub(crate) fn streamed(
         source: impl http_body::Body<Data = Bytes, Error = Aborted> + Send + Sync + 'static,
     ) -> Self {
-        Self::Relayed(Box::new(StreamedBody {
-            source: Box::pin(source),
-        }))
+        let source = Box::pin(source);
+        Self::Relayed(Box::new(StreamedBody { source }))
     }
 }
 
@@ -40,10 +41,8 @@ pub struct Aborted;
 
 /// Produces the encoded events of a watch.
 pub(crate) trait EventSource: Debug + Send + Sync {
-    /// Polls for the next chunk.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Aborted>>>;
 
-    /// Whether the last chunk has been returned.
     fn is_over(&self) -> bool;
 }
 
@@ -84,10 +83,7 @@ pub struct StreamedBody {
 
 impl StreamedBody {
     /// Polls for the next frame.
-    pub fn poll(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+    pub fn poll(&mut self, context: &mut Context<'_>) -> PollFrame<Aborted> {
         self.source.as_mut().poll_frame(context)
     }
 
@@ -114,10 +110,7 @@ impl http_body::Body for Body {
     type Data = Bytes;
     type Error = Aborted;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> PollFrame<Aborted> {
         match &mut *self {
             Self::Empty => Poll::Ready(None),
             Self::Full(bytes) => {

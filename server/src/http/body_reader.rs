@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::streaming::Streamer;
-use crate::admission::{Attached, ChargeKind, Record};
+use crate::admission::{ChargeKind, Record, attach};
 
 /// How long to wait for the next frame of a body.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,11 +34,11 @@ const DRAIN_MAX: usize = 64 << 20;
 const DISCARD_BYTES_MAX: usize = 256 << 10;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Beyond this size, a body of unknown length is charged in steps of `STEP_BYTES`. With small
-/// steps, many uploads could each hold a part of the memory that they need, and all wait for the
+/// Beyond this size, a body of unknown length is charged in units of `UNIT_BYTES`. With small
+/// units, many uploads could each hold a part of the memory that they need, and all wait for the
 /// others to release the rest.
 const PIECEMEAL_BYTES_MAX: usize = 4 << 10;
-const STEP_BYTES: usize = 1 << 20;
+const UNIT_BYTES: usize = 1 << 20;
 
 /// The limit for a JSON body that has only a few fields.
 pub(crate) const SMALL_DOCUMENT_BYTES_MAX: usize = 64 << 10;
@@ -48,6 +48,11 @@ const TREE_FACTOR: usize = 32;
 
 /// Finds the length of a gRPC body in its first bytes.
 pub(crate) type DeclaredLength = fn(&[u8]) -> Option<usize>;
+
+/// A request body, or a reference to one.
+pub(crate) trait ByteBody: http_body::Body<Data = Bytes> + Unpin {}
+
+impl<B: http_body::Body<Data = Bytes> + Unpin> ByteBody for B {}
 
 /// Why a request body could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -101,29 +106,22 @@ impl BodyReader {
         self.read_charged(body, waits, None, None).await
     }
 
-    /// Reads the body of `head`. It is charged to the request's [`Record`], if there is one.
-    pub(crate) fn read_for<B>(
+    pub(crate) fn read_for(
         &self,
         head: &Parts,
-        body: B,
-    ) -> impl Future<Output = Result<Bytes, BodyError>>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+        body: impl ByteBody,
+    ) -> impl Future<Output = Result<Bytes, BodyError>> {
         let expects_continue = head.headers.contains_key(EXPECT);
         self.read_charged(body, expects_continue, Record::of(head), None)
     }
 
     /// Like [`Self::read_for`], for JSON of up to `bytes_max` bytes that is parsed into a tree.
-    pub(crate) async fn read_document<B>(
+    pub(crate) async fn read_document(
         &self,
         head: &Parts,
-        body: B,
+        body: impl ByteBody,
         bytes_max: usize,
-    ) -> Result<Bytes, BodyError>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    ) -> Result<Bytes, BodyError> {
         let body = self.read_for(head, body).await?;
         if body.len() > bytes_max {
             return Err(BodyError::TooLarge);
@@ -135,23 +133,18 @@ impl BodyReader {
         Ok(body)
     }
 
-    /// Reads a whole body, and charges it to the client memory budget through `record`. Without
-    /// one, it counts against this reader's own limit.
-    pub(crate) async fn read_charged<B>(
+    pub(crate) async fn read_charged(
         &self,
-        mut body: B,
+        mut body: impl ByteBody,
         expects_continue: bool,
         record: Option<&Record>,
         declared_length: Option<DeclaredLength>,
-    ) -> Result<Bytes, BodyError>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    ) -> Result<Bytes, BodyError> {
         let mut rate_check = RateCheck::default();
         if body.size_hint().lower() > self.body_bytes_max as u64 {
             // Unless the client waits for `100 Continue`, it is already sending the body.
             if !expects_continue {
-                drain(&mut body, &mut rate_check).await?;
+                rate_check.discard(&mut body, DRAIN_MAX).await?;
             }
             return Err(BodyError::TooLarge);
         }
@@ -162,15 +155,14 @@ impl BodyReader {
         // A second frame moves it to `data`.
         let (mut first, mut data) = (Bytes::new(), Vec::new());
         loop {
-            // Wait for the memory of the whole body if its length is known, or else of the next
-            // step.
+            // Wait for the memory of the whole body if its length is known, or else of a unit.
             let received = if data.is_empty() { &first[..] } else { &data };
             let total = length.or_else(|| declared_length?(received));
             let total = total.filter(|&it| it <= self.body_bytes_max);
             let needed = match total.filter(|&it| it >= received.len()) {
                 Some(total) => total,
                 None if received.len() <= PIECEMEAL_BYTES_MAX => received.len(),
-                None => received.len().next_multiple_of(STEP_BYTES),
+                None => received.len().next_multiple_of(UNIT_BYTES),
             };
             if needed > held
                 && let Some(record) = record
@@ -184,20 +176,19 @@ impl BodyReader {
                 // the body. That is needless for gRPC (`declared_length`), and for a client that
                 // still waits for `100 Continue`.
                 if result.is_err() && declared_length.is_none() && is_sending {
-                    drain(&mut body, &mut rate_check).await?;
+                    rate_check.discard(&mut body, DRAIN_MAX).await?;
                 }
                 result.or(Err(BodyError::Busy))?;
             }
-            let next = match body.is_end_stream() {
-                true => None,
-                false => rate_check.next_data(&mut body).await?,
-            };
-            let Some(bytes) = next else {
+            if body.is_end_stream() {
+                break;
+            }
+            let Some(bytes) = rate_check.next_data(&mut body).await? else {
                 break;
             };
             if first.len() + data.len() + bytes.len() > self.body_bytes_max {
                 drop((first, data, share));
-                drain(&mut body, &mut rate_check).await?;
+                rate_check.discard(&mut body, DRAIN_MAX).await?;
                 return Err(BodyError::TooLarge);
             }
             if first.is_empty() && data.is_empty() {
@@ -219,11 +210,10 @@ impl BodyReader {
         if data.is_empty() {
             return Ok(first);
         }
-        Ok(Bytes::from_owner(Attached(data.into(), share)))
+        Ok(attach(data.into(), share))
     }
 }
 
-/// Enforces the timeout and the minimum rate for one body.
 #[derive(Default)]
 struct RateCheck {
     /// When the client first had to be waited for.
@@ -233,10 +223,7 @@ struct RateCheck {
 
 impl RateCheck {
     /// The next data frame, or `None` at the end. Skips trailers.
-    async fn next_data<B>(&mut self, body: &mut B) -> Result<Option<Bytes>, BodyError>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    async fn next_data(&mut self, body: &mut impl ByteBody) -> Result<Option<Bytes>, BodyError> {
         loop {
             // Thousands of small frames can be ready at once.
             tokio::task::coop::consume_budget().await;
@@ -259,6 +246,12 @@ impl RateCheck {
         }
     }
 
+    async fn discard(&mut self, body: &mut impl ByteBody, limit: usize) -> Result<(), BodyError> {
+        let end = self.bytes + limit as u64;
+        while self.bytes < end && !body.is_end_stream() && self.next_data(body).await?.is_some() {}
+        Ok(())
+    }
+
     /// When the next frame is due. Each `RATE_MIN` bytes earn the body one more second: after 160
     /// KiB, it may take 30 + 10 s in total. No single wait exceeds `TIMEOUT`.
     fn deadline(&mut self) -> Instant {
@@ -274,30 +267,9 @@ pub async fn pass_over<B>(body: &mut B)
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    let rest = async {
-        let (mut rate_check, mut discarded) = (RateCheck::default(), 0);
-        while discarded < DISCARD_BYTES_MAX
-            && !body.is_end_stream()
-            && let Ok(Some(bytes)) = rate_check.next_data(body).await
-        {
-            discarded += bytes.len();
-        }
-    };
+    let mut rate_check = RateCheck::default();
+    let rest = rate_check.discard(body, DISCARD_BYTES_MAX);
     let _ = tokio::time::timeout(DISCARD_TIMEOUT, rest).await;
-}
-
-/// Discards up to `DRAIN_MAX` of a refused body, so that its client gets to read the error.
-async fn drain<B>(body: &mut B, rate_check: &mut RateCheck) -> Result<(), BodyError>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
-    let mut drained = 0;
-    while drained < DRAIN_MAX
-        && let Some(bytes) = rate_check.next_data(body).await?
-    {
-        drained += bytes.len();
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -311,8 +283,7 @@ mod tests {
     use super::*;
     use crate::http::body::Body;
 
-    /// A body of unknown length that arrives in several frames.
-    fn pieces(pieces: &[&'static str]) -> impl http_body::Body<Data = Bytes> + Unpin + use<> {
+    fn pieces(pieces: &[&'static str]) -> impl ByteBody + use<> {
         let frame = |it: &&'static str| Ok::<_, Infallible>(Frame::data((*it).into()));
         StreamBody::new(stream::iter(Vec::from_iter(pieces.iter().map(frame))))
     }
@@ -328,26 +299,22 @@ mod tests {
         assert_eq!(long.collect().await.ok().unwrap().to_bytes(), "rest");
     }
 
-    async fn check(parts: &[&'static str], expected: Result<&str, BodyError>) {
-        let reader = BodyReader::new(6, 8);
-        let body = pieces(parts);
-        let read = reader.read(body, false).await;
-        assert_eq!(
-            read.as_deref().map_err(|error| *error),
-            expected.map(str::as_bytes),
-            "{parts:?}"
-        );
-        drop(read);
-        assert_eq!(reader.free_bytes.available_permits(), 8);
-    }
-
     #[tokio::test]
     async fn bodies_are_read_completely_up_to_a_limit() {
-        check(&[], Ok("")).await;
-        check(&["abc"], Ok("abc")).await;
-        check(&["abc", "", "def"], Ok("abcdef")).await;
-        check(&["abc", "defg"], Err(BodyError::TooLarge)).await;
-        check(&["abcdefg"], Err(BodyError::TooLarge)).await;
+        let reader = BodyReader::new(6, 8);
+        for (parts, expected) in [
+            (vec![], Ok("")),
+            (vec!["abc"], Ok("abc")),
+            (vec!["abc", "", "def"], Ok("abcdef")),
+            (vec!["abc", "defg"], Err(BodyError::TooLarge)),
+            (vec!["abcdefg"], Err(BodyError::TooLarge)),
+        ] {
+            assert_eq!(
+                reader.read(pieces(&parts), false).await,
+                expected.map(Bytes::from)
+            );
+            assert_eq!(reader.free_bytes.available_permits(), 8, "{parts:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -370,10 +337,7 @@ mod tests {
         let long = Body::Full(Bytes::from_static(b"abcdefg"));
         assert_eq!(reader.read(long, true).await, Err(BodyError::TooLarge));
         let short = Body::Full(Bytes::from_static(b"abcdef"));
-        assert_eq!(
-            reader.read(short, true).await.as_deref(),
-            Ok(&b"abcdef"[..])
-        );
+        assert_eq!(reader.read(short, true).await.unwrap(), "abcdef");
     }
 
     #[tokio::test]
@@ -384,10 +348,7 @@ mod tests {
         assert_eq!(reader.read(body, false).await, Err(BodyError::Busy));
         drop(other);
         let body = pieces(&["abc", "def"]);
-        assert_eq!(
-            reader.read(body, false).await.as_deref(),
-            Ok(&b"abcdef"[..])
-        );
+        assert_eq!(reader.read(body, false).await.unwrap(), "abcdef");
     }
 
     #[test]
@@ -396,8 +357,8 @@ mod tests {
 
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
-            .build();
-        let runtime = runtime.expect("a runtime");
+            .build()
+            .unwrap();
         assert_linear(&Grammar::new(b"", &["a", "NNNN"], b""), 1, |pieces| {
             let frame = |it: &&[u8]| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(it)));
             let frames = stream::iter(pieces.iter().map(frame));

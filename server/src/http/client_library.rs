@@ -2,18 +2,14 @@
 //! member that cannot serve them returns an error, so that they try another member. An unknown
 //! client is assumed not to retry, because an error may end its watch for good.
 
-use http::header::{ACCEPT, HeaderMap, USER_AGENT, VIA};
+use http::header::{ACCEPT, HeaderMap, HeaderValue, USER_AGENT, VIA};
 use quorate_client::headers::FAILOVER;
 use quorate_core::Failover;
 
 use super::grpc_metadata::Metadata;
 
-/// The failover class of a v3 client.
 pub(crate) fn v3_failover(headers: &HeaderMap, metadata: &Metadata<'_>) -> Failover {
-    let agent = metadata
-        .user_agent
-        .and_then(|it| it.to_str().ok())
-        .unwrap_or_default();
+    let agent = text(metadata.user_agent);
     let requested = metadata.may_name_failover.then(|| requested(headers));
     requested.flatten().unwrap_or_else(|| {
         if metadata.api_version.is_some() && agent.contains("grpc-go") {
@@ -28,13 +24,11 @@ pub(crate) fn v3_failover(headers: &HeaderMap, metadata: &Metadata<'_>) -> Failo
     })
 }
 
-/// The failover class of a v2 client.
 pub(crate) fn v2_failover(headers: &HeaderMap) -> Failover {
     requested(headers).unwrap_or_else(|| {
-        let agent = user_agent(headers);
-        let accept = headers.get(ACCEPT).and_then(|it| it.to_str().ok());
-        let is_node_etcd = agent.is_empty() && accept == Some("application/json");
-        let is_event_source = accept.is_some_and(|it| it.contains("text/event-stream"));
+        let (agent, accept) = (text(headers.get(USER_AGENT)), text(headers.get(ACCEPT)));
+        let is_node_etcd = agent.is_empty() && accept == "application/json";
+        let is_event_source = accept.contains("text/event-stream");
         // etcd's Go client and node-etcd try each endpoint once.
         if agent.starts_with("Go-http-client/") || is_node_etcd || is_event_source {
             Failover::Delayed
@@ -45,13 +39,13 @@ pub(crate) fn v2_failover(headers: &HeaderMap) -> Failover {
 }
 
 pub(crate) fn is_grpc_go(headers: &HeaderMap) -> bool {
-    user_agent(headers).contains("grpc-go")
+    text(headers.get(USER_AGENT)).contains("grpc-go")
 }
 
 /// Whether the client looks like python-etcd, which changes endpoints after a broken connection,
 /// but never because of an HTTP status.
 pub(crate) fn needs_broken_connection(headers: &HeaderMap) -> bool {
-    user_agent(headers).starts_with("python-urllib3/") && requested(headers).is_none()
+    text(headers.get(USER_AGENT)).starts_with("python-urllib3/") && requested(headers).is_none()
 }
 
 /// The class that the client or a proxy has asked for.
@@ -70,9 +64,8 @@ fn requested(headers: &HeaderMap) -> Option<Failover> {
     }
 }
 
-fn user_agent(headers: &HeaderMap) -> &str {
-    let agent = headers.get(USER_AGENT).and_then(|it| it.to_str().ok());
-    agent.unwrap_or_default()
+fn text(value: Option<&HeaderValue>) -> &str {
+    value.and_then(|it| it.to_str().ok()).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -101,13 +94,11 @@ mod tests {
         for (fields, v3, v2) in cases {
             let mut headers = HeaderMap::new();
             for &(name, value) in fields {
-                headers.insert(name, http::HeaderValue::from_static(value));
+                headers.insert(name, HeaderValue::from_static(value));
             }
-            let classes = (
-                v3_failover(&headers, &Metadata::of(&headers)),
-                v2_failover(&headers),
-            );
-            assert_eq!(classes, (v3, v2), "{fields:?}");
+            let metadata = Metadata::of(&headers);
+            assert_eq!(v3_failover(&headers, &metadata), v3, "{fields:?}");
+            assert_eq!(v2_failover(&headers), v2, "{fields:?}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::error::Error;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ use super::quirks::lenient::LenientStream;
 use super::reply::{self, Reply};
 use super::streaming::Streamed;
 use super::websocket::{Messages, Upgrade};
-use crate::admission::Charge;
+use crate::admission::{Charge, lock};
 use crate::config::Http2Options;
 use crate::net::socket::Stream;
 use crate::tls::{CommonName, DeferredTls};
@@ -63,6 +63,8 @@ const TLS_HANDSHAKE_BYTE: u8 = 22;
 /// At shutdown, how long a new connection may take to send its first bytes, so that a request
 /// already in transit is served rather than cut off.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
+
+pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Responds to the requests that listeners receive.
 pub trait Handler: Clone + Send + Sync + 'static {
@@ -124,56 +126,28 @@ pub(super) async fn connection(
     // Until its protocol is known, the connection is charged for the most expensive one that the
     // listener allows.
     let tls_bytes = if service.tls.is_some() { TLS_BYTES } else { 0 };
-    let serve = |charge| serve(stream, &handle, service, charge);
-    handle
-        .run(CONNECTION_BYTES + HTTP2_BYTES + tls_bytes, serve)
-        .await;
+    let bytes = CONNECTION_BYTES + HTTP2_BYTES + tls_bytes;
+    let serve = |charge| serve(stream, Session::new(service, handle.clone()), charge);
+    handle.run(bytes, serve).await;
 }
 
-async fn serve(
-    mut stream: Stream,
-    handle: &Connection,
-    service: Service<impl Handler>,
-    mut charge: Charge,
-) {
-    let Service {
-        handler,
-        http,
-        tls,
-        http2,
-        alt_svc,
-        stop,
-    } = service;
-    let detected = until_shutdown(
-        stop.clone(),
-        timeout(HEAD_TIMEOUT, detect_protocol(&mut stream)),
-    )
-    .await;
-    let Some(Ok(Ok(protocol))) = detected else {
+async fn serve(mut stream: Stream, session: Session<impl Handler>, mut charge: Charge) {
+    let detection = timeout(HEAD_TIMEOUT, detect_protocol(&mut stream));
+    let Some(Ok(Ok(protocol))) = session.until_shutdown(detection).await else {
         return;
     };
-    let session = Session {
-        handler,
-        connection: handle.clone(),
-        http2,
-        alt_svc,
-        speaks_tls: false,
-        is_certified: false,
-        name: None,
-        needs_tls: !http,
-    };
-    let served = match (protocol, tls) {
+    let served = match protocol {
         // Boxed, or every connection's future would be as large as a TLS one.
-        (Protocol::Tls, Some(tls)) => {
-            Box::pin(serve_tls(stream, &tls, session, &mut charge, stop)).await
+        Protocol::Tls if session.service.tls.is_some() => {
+            Box::pin(serve_tls(stream, session, &mut charge)).await
         }
-        (Protocol::Http2, _) => {
+        Protocol::Http2 => {
             charge.resize(CONNECTION_BYTES + HTTP2_BYTES);
-            Box::pin(http2::serve(stream, session, stop)).await
+            Box::pin(http2::serve(stream, session)).await
         }
-        (Protocol::Http1 | Protocol::Tls, _) => {
+        Protocol::Http1 | Protocol::Tls => {
             charge.resize(CONNECTION_BYTES);
-            serve_http1(stream, session, stop).await
+            serve_http1(stream, session).await
         }
     };
     if let Err(error) = served {
@@ -183,57 +157,29 @@ async fn serve(
 
 async fn serve_tls(
     mut stream: Stream,
-    tls: &DeferredTls,
-    session: Session<impl Handler>,
+    mut session: Session<impl Handler>,
     charge: &mut Charge,
-    stop: watch::Receiver<bool>,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
+) -> Result<(), BoxError> {
     let handshake = Arc::new(Mutex::new(session.connection.record().charge(0)));
     stream.observe(Arc::<Mutex<Charge>>::downgrade(&handshake));
     let accepted = async {
-        let tls = timeout(HEAD_TIMEOUT, tls.wait()).await.ok()?;
-        tls.accept(stream).await
+        let loaded = timeout(HEAD_TIMEOUT, session.service.tls.as_ref()?.wait());
+        loaded.await.ok()?.accept(stream).await
     };
-    let accepted = until_shutdown(stop.clone(), accepted).await;
+    let accepted = session.until_shutdown(accepted).await;
     drop(handshake);
     let Some(Some(secured)) = accepted else {
         return Ok(());
     };
-    let session = Session {
-        speaks_tls: true,
-        is_certified: requires_certificate(tls),
-        name: secured.name,
-        needs_tls: false,
-        ..session
-    };
+    session.on_tls(secured.name);
     if secured.is_http_2 {
-        http2::serve(secured.stream, session, stop).await
+        http2::serve(secured.stream, session).await
     } else {
         charge.resize(CONNECTION_BYTES + TLS_BYTES);
-        serve_http1(secured.stream, session, stop).await
+        serve_http1(secured.stream, session).await
     }
 }
 
-fn requires_certificate(tls: &DeferredTls) -> bool {
-    tls.get().is_some_and(|tls| tls.requires_certificate())
-}
-
-/// Awaits `future`, or returns `None` if it is still pending shortly after shutdown begins.
-pub(super) async fn until_shutdown<T>(
-    mut stop: watch::Receiver<bool>,
-    future: impl Future<Output = T>,
-) -> Option<T> {
-    let shutdown = async {
-        let _ = stop.wait_for(|&stop| stop).await;
-        sleep(SHUTDOWN_GRACE).await;
-    };
-    tokio::select! {
-        output = future => Some(output),
-        () = shutdown => None,
-    }
-}
-
-/// The protocol that a connection's first bytes indicate.
 enum Protocol {
     Http1,
     Http2,
@@ -257,49 +203,51 @@ async fn detect_protocol(stream: &mut Stream) -> io::Result<Protocol> {
     }
 }
 
-/// The state shared by the requests of one connection.
 pub(super) struct Session<H> {
-    pub(super) handler: Arc<H>,
+    pub(super) service: Service<H>,
     pub(super) connection: Connection,
-    pub(super) http2: Http2Options,
-    alt_svc: Option<HeaderValue>,
     speaks_tls: bool,
     /// Whether the client had to present a certificate.
     is_certified: bool,
-    /// The common name in the client's certificate.
     name: Option<CommonName>,
-    /// Whether the client sent plaintext to a listener that requires TLS.
-    needs_tls: bool,
 }
 
 impl<H: Handler> Session<H> {
-    pub(super) fn over_quic(
-        service: &Service<H>,
-        name: Option<CommonName>,
-        connection: Connection,
-    ) -> Self {
+    pub(super) const fn new(service: Service<H>, connection: Connection) -> Self {
         Self {
-            handler: Arc::clone(&service.handler),
+            service,
             connection,
-            http2: service.http2,
-            alt_svc: service.alt_svc.clone(),
-            speaks_tls: true,
-            is_certified: service.tls.as_ref().is_some_and(requires_certificate),
-            name,
-            needs_tls: false,
+            speaks_tls: false,
+            is_certified: false,
+            name: None,
+        }
+    }
+
+    /// Records a finished handshake, and the common name in the client's certificate.
+    pub(super) fn on_tls(&mut self, name: Option<CommonName>) {
+        let tls = self.service.tls.as_ref().and_then(|it| it.get());
+        self.is_certified = tls.is_some_and(|it| it.requires_certificate());
+        (self.speaks_tls, self.name) = (true, name);
+    }
+
+    /// Awaits `future`, or returns `None` if it is still pending shortly after shutdown begins.
+    pub(super) async fn until_shutdown<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let shutdown = async {
+            let _ = self.service.stop.clone().wait_for(|&stop| stop).await;
+            sleep(SHUTDOWN_GRACE).await;
+        };
+        tokio::select! {
+            output = future => Some(output),
+            () = shutdown => None,
         }
     }
 
     /// Runs the handler for a request, unless it is evicted first.
     pub(super) async fn respond(&self, mut request: Request<Incoming>) -> Response<Outgoing> {
-        let Incoming {
-            record, is_grpc, ..
-        } = request.body();
-        let (record, is_grpc) = (
-            record.clone().expect("a listener has received it"),
-            *is_grpc,
-        );
-        if self.needs_tls {
+        let body = request.body();
+        let record = body.record.clone().expect("a listener has received it");
+        let is_grpc = body.is_grpc;
+        if !self.service.http && !self.speaks_tls {
             let refusal = reply::bad_request(": this port requires TLS; use https://");
             return Outgoing::respond(record, is_grpc, Some(refusal));
         }
@@ -312,7 +260,10 @@ impl<H: Handler> Session<H> {
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());
         }
-        let mut handler = self.handler.handle_incoming(request, &self.connection);
+        let mut handler = self
+            .service
+            .handler
+            .handle_incoming(request, &self.connection);
         let handled = poll_fn(|context| match handler.as_mut().poll(context) {
             Poll::Ready(reply) => Poll::Ready(Some(reply)),
             Poll::Pending => record.poll_ended(context).map(|()| None),
@@ -320,7 +271,7 @@ impl<H: Handler> Session<H> {
         let reply = handled.await;
         let mut reply = Outgoing::respond(record, is_grpc, reply);
         if self.speaks_tls
-            && let Some(alt_svc) = &self.alt_svc
+            && let Some(alt_svc) = &self.service.alt_svc
         {
             reply.headers_mut().insert(ALT_SVC, alt_svc.clone());
         }
@@ -328,19 +279,13 @@ impl<H: Handler> Session<H> {
     }
 }
 
-async fn serve_http1<S>(
-    stream: S,
-    session: Session<impl Handler>,
-    mut stop: watch::Receiver<bool>,
-) -> Result<(), Box<dyn Error + Send + Sync>>
+async fn serve_http1<S>(stream: S, session: Session<impl Handler>) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let socket = LenientStream::new(MeteredStream::new(stream, &session.connection));
-    // Tells the socket how far the current request is: `hear` wraps the body while it is read, and
-    // `answer` returns a guard that is held while the response is produced.
     let phase = socket.turn();
-    let session = Arc::new(session);
+    let (mut stop, session) = (session.service.stop.clone(), Arc::new(session));
     // A WebSocket upgrade that a handler has accepted. It is served after hyper has finished.
     let accepted = Arc::new(Mutex::new(None));
     let (service_session, service_accepted) = (Arc::clone(&session), Arc::clone(&accepted));
@@ -348,7 +293,7 @@ where
         let session = Arc::clone(&service_session);
         let upgrade = Upgrade::of(&mut request).map(|it| (it, Arc::clone(&service_accepted)));
         let phase = phase.clone();
-        let cancels_on_eof = session.handler.cancels_on_eof(request.uri().path());
+        let cancels_on_eof = session.service.handler.cancels_on_eof(request.uri().path());
         // While the guard lives, a half-close is hidden from hyper, which would cancel the request.
         let request_guard = (!cancels_on_eof).then(|| phase.answer());
         let request = Incoming::receive_from(&session.connection, request.map(|it| phase.hear(it)));
@@ -357,14 +302,12 @@ where
             if let Some((upgrade, accepted)) = upgrade
                 && let Some(&messages) = reply.extensions().get::<Messages>()
             {
-                *accepted.lock().unwrap_or_else(PoisonError::into_inner) =
-                    Some((upgrade, messages));
+                *lock(&accepted) = Some((upgrade, messages));
             }
             let request_guard = request_guard.unwrap_or_else(|| phase.answer());
-            // A client that has half-closed may still be waiting for its response, so the guard is
-            // kept until that is sent. A watch, though, never ends by itself, and the end of input
-            // is the only sign that its client has gone. It releases the guard, so that hyper sees
-            // it.
+            // A client that has half-closed may still wait for its response, so the guard is kept
+            // until that is sent. A watch, though, never ends by itself, and the end of input is
+            // the only sign that its client has gone. It releases the guard, so hyper sees that.
             let is_open_ended = http_body::Body::size_hint(reply.body()).exact().is_none();
             let is_streamed = reply.extensions().get::<Streamed>().is_some();
             let request_guard = if is_open_ended && !is_streamed {
@@ -402,10 +345,7 @@ where
         connection.as_mut().graceful_shutdown();
         return Ok(connection.await?);
     }
-    let accepted = accepted
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take();
+    let accepted = lock(&accepted).take();
     if let Some((upgrade, messages)) = accepted {
         let _charge = session.connection.record().charge(WEBSOCKET_BYTES);
         Box::pin(upgrade.serve(messages, &session)).await;

@@ -44,14 +44,9 @@ impl<'a> Metadata<'a> {
         this
     }
 
-    /// The text of the call's token.
     pub(crate) fn token_text(&self) -> Option<&'a str> {
         let mut values = self.token.into_iter().chain(self.authorization);
-        Some(
-            values
-                .find(|it| !it.is_empty())?
-                .to_str()
-                .unwrap_or_default(),
-        )
+        let token = values.find(|it| !it.is_empty())?;
+        Some(token.to_str().unwrap_or_default())
     }
 }

@@ -20,7 +20,6 @@ pub struct Connection(pub(super) Arc<State>);
 #[derive(Debug)]
 pub(super) struct State {
     record: Record,
-    /// Whether it is exempt from the idle timeout.
     pub(super) stays_open: AtomicBool,
     /// Set whenever the client sends anything, or takes output that was blocked.
     pub(super) has_activity: AtomicBool,
@@ -49,9 +48,8 @@ impl Connection {
         }))
     }
 
-    /// Waits for the `bytes` of a new connection, and then runs `serve` with their charge until it
-    /// ends or the connection is evicted. If the wait times out, the connection is dropped
-    /// unserved.
+    /// Waits for the `bytes` of a new connection, or drops it if that times out. Then runs `serve`
+    /// with their charge, until it ends or the connection is evicted.
     pub(super) async fn run<F: Future<Output = ()>>(
         &self,
         bytes: usize,
@@ -70,7 +68,6 @@ impl Connection {
             () = poll_fn(|context| record.poll_ended(context)) => {}
             () = serve => {}
         }
-        // Tell the budget that the socket is closed.
         record.update_now(|core, now, id| core.finish(now, id));
     }
 
@@ -78,7 +75,6 @@ impl Connection {
         &self.0.record
     }
 
-    /// Exempts the connection from the idle timeout.
     pub(crate) fn keep_open(&self) {
         self.0.stays_open.store(true, Relaxed);
     }

@@ -11,6 +11,7 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use http_body_util::combinators::UnsyncBoxBody;
 
+use super::body::PollFrame;
 use super::body_reader::BodyError;
 use super::connection::RequestBody;
 use super::handle::Connection;
@@ -48,7 +49,6 @@ impl Source {
 }
 
 impl Incoming {
-    /// The body of a request that no listener has received.
     pub(crate) fn unrecorded(body: impl RequestBody) -> Self {
         Self {
             source: Source::of(body),
@@ -99,22 +99,15 @@ impl Body for Incoming {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> PollFrame<BodyError> {
         let polled = match &mut self.source {
             Source::Whole(bytes) if bytes.is_empty() => return Poll::Ready(None),
             Source::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
             Source::Parts(body) => Pin::new(body).poll_frame(context),
         };
         let is_done = matches!(polled, Poll::Ready(None)) || self.is_end_stream();
-        let Self {
-            record: Some(record),
-            awaited,
-            ..
-        } = &mut *self
-        else {
+        let this = &mut *self;
+        let (Some(record), awaited) = (&this.record, &mut this.awaited) else {
             return polled;
         };
         if let Poll::Ready(Some(Ok(frame))) = &polled {
@@ -125,10 +118,8 @@ impl Body for Incoming {
         if polled.is_pending() && !record.has_responded() {
             awaited.get_or_insert(0);
             record.update_now(|core, now, id| core.await_client(now, id));
-        } else if awaited
-            .take_if(|it| is_done || *it >= PROGRESS_BYTES)
-            .is_some()
-        {
+        } else if awaited.is_some_and(|it| is_done || it >= PROGRESS_BYTES) {
+            *awaited = None;
             record.update_now(|core, now, id| core.record_progress(now, id));
         }
         polled

@@ -28,7 +28,6 @@ pub(crate) fn string_content(out: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// Writes a number.
 pub(crate) fn number(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }

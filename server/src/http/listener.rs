@@ -33,7 +33,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Listeners(Vec<Listener>);
 
-/// One bound address, and the protocols that it accepts.
 #[derive(Debug)]
 struct Listener {
     address: Address,
@@ -85,13 +84,8 @@ impl Listeners {
             let mut first_error = None;
             let mut is_open = false;
             let socket = url.socket_path().map(|path| Address::Unix(path.into()));
-            for address in url
-                .addresses
-                .iter()
-                .copied()
-                .map(Address::Tcp)
-                .chain(socket)
-            {
+            let tcp = url.addresses.iter().copied().map(Address::Tcp);
+            for address in tcp.chain(socket) {
                 match get_or_bind(&mut listeners, &address, all) {
                     Ok(bound) => {
                         bound.http |= !url.is_https();
@@ -135,7 +129,6 @@ impl Listeners {
         Self(listeners)
     }
 
-    /// Replaces the default HTTP/2 settings.
     pub(crate) fn with_http2(mut self, options: Http2Options) -> Self {
         for listener in &mut self.0 {
             listener.http2 = options;
@@ -155,10 +148,8 @@ impl Listeners {
                 };
                 let endpoint = http3::bind(tcp).map_err(failed)?;
                 let port = endpoint.local_addr().map_err(failed)?.port();
-                let alt_svc = format!("h3=\":{port}\"")
-                    .try_into()
-                    .expect("printable ASCII");
-                bound.http3 = Some((endpoint.clone(), alt_svc));
+                let alt_svc = HeaderValue::try_from(format!("h3=\":{port}\""));
+                bound.http3 = Some((endpoint.clone(), alt_svc.expect("printable ASCII")));
                 endpoints.push(endpoint);
             }
         }
@@ -239,11 +230,8 @@ impl Listeners {
             if let Some(endpoint) = endpoint {
                 tokio::spawn(http3::serve(endpoint, service.clone(), Arc::clone(&budget)));
             }
-            tasks.push(tokio::spawn(accept(
-                bound.listener,
-                service,
-                Arc::clone(&budget),
-            )));
+            let accepting = accept(bound.listener, service, Arc::clone(&budget));
+            tasks.push(tokio::spawn(accepting));
         }
         for task in tasks {
             // The panic hook has already reported any panic.
@@ -282,7 +270,6 @@ fn is_absent(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(no_family)
 }
 
-/// Returns the listener for `address`, and binds it first if necessary.
 fn get_or_bind<'a>(
     listeners: &'a mut Vec<Listener>,
     address: &Address,
@@ -332,8 +319,7 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<
         };
         match accepted {
             Some(Ok(stream)) => {
-                // Drop a connection that is already reset: it has no address to count or log it
-                // under.
+                // A connection that is already reset has no address to count or log it under.
                 if let Ok(client) = stream.remote()
                     && let Some(slot) = budget.acquire_slot(client).await
                 {
@@ -375,7 +361,6 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<
     }
 }
 
-/// Serves a connection in its own task.
 fn start(
     stream: Stream,
     slot: OwnedSemaphorePermit,

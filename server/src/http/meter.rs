@@ -3,8 +3,8 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::handle::Connection;
-use crate::admission::{Action, Charge, Limit};
+use crate::admission::{Action, Charge, Limit, lock};
 use crate::net::socket::ReadObserver;
 use crate::parse_work;
 
@@ -44,7 +44,7 @@ pub(super) struct MeteredStream<S> {
 /// Charges the input of a TLS handshake, which is kept both as received and as parsed.
 impl ReadObserver for Mutex<Charge> {
     fn on_read(&self, bytes: usize) {
-        let mut charge = self.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut charge = lock(self);
         let bytes = charge.bytes() + 2 * bytes;
         charge.resize_input(bytes);
     }
@@ -76,16 +76,13 @@ impl<S> MeteredStream<S> {
         self.on_buffered(before + input.len());
         let record = self.connection.record();
         if record.open_requests() == 0 {
-            let blank = input
-                .iter()
-                .take_while(|it| matches!(it, b'\r' | b'\n'))
-                .count();
+            let is_line_break = |it: &&u8| matches!(it, b'\r' | b'\n');
+            let blank = input.iter().take_while(is_line_break).count();
             parse_work::count(blank + 1);
-            self.blank_reads = if blank == input.len() {
-                self.blank_reads + 1
-            } else {
-                0
-            };
+            self.blank_reads += 1;
+            if blank < input.len() {
+                self.blank_reads = 0;
+            }
         }
         if self.blank_reads > BLANK_READS_MAX {
             record.report(Limit::Protocol, Action::Closed);

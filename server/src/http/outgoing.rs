@@ -9,9 +9,9 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 
-use super::body::{Aborted, Body};
+use super::body::{Aborted, Body, PollFrame};
 use super::reply::{self, Reply};
-use crate::admission::{LIMIT_HEADER, RULE_HEADER, Record};
+use crate::admission::{LIMIT_HEADER, RULE_HEADER, Record, attach};
 
 /// The request's own charge covers a first chunk of this size.
 const COVERED_BYTES_MAX: usize = 4 << 10;
@@ -22,7 +22,6 @@ const COVERED_BYTES_MAX: usize = 4 << 10;
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 const PIECE_BYTES: usize = 32 << 10;
 
-/// The body of a response.
 pub(super) struct Outgoing {
     body: Body,
     /// The rest of a chunk that is sent in pieces.
@@ -32,7 +31,7 @@ pub(super) struct Outgoing {
     pub(super) is_grpc: bool,
     has_sent: bool,
     /// Whether the transport may still hold a chunk that keeps the record open.
-    is_held: bool,
+    pub(super) is_held: bool,
 }
 
 impl Outgoing {
@@ -61,7 +60,6 @@ impl Outgoing {
         })
     }
 
-    /// Takes the next piece of `rest`. See [`CHUNK_BYTES_MAX`] for when a chunk is split.
     fn next_piece(&mut self, is_split: bool) -> Bytes {
         // The watch charges the events that it shares.
         let is_shared = matches!(self.body, Body::Watch(_) | Body::Shared(_));
@@ -79,15 +77,10 @@ impl Outgoing {
             return piece;
         }
         self.is_held = true;
-        match is_covered {
-            true => self.record.attach(piece),
-            false => self.record.track(piece, is_shared),
+        if is_covered {
+            return attach(piece, self.record.clone());
         }
-    }
-
-    /// Whether the record stays open until the response is written.
-    pub(super) const fn is_held(&self) -> bool {
-        self.is_held
+        self.record.track(piece, is_shared)
     }
 }
 
@@ -95,10 +88,7 @@ impl http_body::Body for Outgoing {
     type Data = Bytes;
     type Error = Aborted;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> PollFrame<Aborted> {
         let mut frame = if self.record.is_ended() {
             (self.is_grpc.then(|| Frame::trailers(evicted_status()))).ok_or(Aborted)?
         } else if !self.rest.is_empty() {

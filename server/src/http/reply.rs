@@ -1,7 +1,7 @@
 //! Response constructors, including the plain-text errors of Go's HTTP server.
 
 use bytes::Bytes;
-use http::header::{self, HeaderName, HeaderValue};
+use http::header::{self, HeaderValue, IntoHeaderName};
 use http::{Method, Response, StatusCode};
 use quorate_core::RequestError;
 
@@ -106,10 +106,9 @@ impl Failure {
         let mut document = br#"{"message":"#.to_vec();
         write::string(&mut document, self.text.as_bytes());
         document.push(b'}');
-        let mut reply = json(self.status, document);
+        let reply = json(self.status, document);
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
-            let soon = HeaderValue::from_static("1");
-            reply.headers_mut().insert(header::RETRY_AFTER, soon);
+            return with_header(reply, header::RETRY_AFTER, "1");
         }
         reply
     }
@@ -118,26 +117,19 @@ impl Failure {
 /// The response for an unknown path.
 #[must_use]
 pub fn not_found() -> Reply {
-    no_sniff(full(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"))
+    go_error(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
 /// The response for an unsupported method. `allow` lists the supported ones.
 #[must_use]
 pub fn not_allowed(allow: &'static str) -> Reply {
-    let mut reply = method_not_allowed();
-    let allow = HeaderValue::from_static(allow);
-    reply.headers_mut().insert(header::ALLOW, allow);
-    reply
+    with_header(method_not_allowed(), header::ALLOW, allow)
 }
 
 /// Like [`not_allowed`], without an `Allow` header.
 #[must_use]
 pub fn method_not_allowed() -> Reply {
-    no_sniff(full(
-        StatusCode::METHOD_NOT_ALLOWED,
-        TEXT,
-        "Method Not Allowed\n",
-    ))
+    go_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
 }
 
 /// The response for a host that is not in `--host-whitelist`.
@@ -147,20 +139,15 @@ pub fn misdirected(host: &str) -> Reply {
         "Host {host:?} is not in --host-whitelist, which protects against DNS rebinding. Add the \
          host there, or use TLS.\n"
     );
-    no_sniff(full(StatusCode::MISDIRECTED_REQUEST, TEXT, text))
+    go_error(StatusCode::MISDIRECTED_REQUEST, text)
 }
 
 /// The response to a malformed request. It closes the connection.
 #[must_use]
 pub fn bad_request(why: &str) -> Reply {
-    let mut reply = full(
-        StatusCode::BAD_REQUEST,
-        TEXT,
-        format!("400 Bad Request{why}"),
-    );
-    let close = HeaderValue::from_static("close");
-    reply.headers_mut().insert(header::CONNECTION, close);
-    reply
+    let text = format!("400 Bad Request{why}");
+    let reply = full(StatusCode::BAD_REQUEST, TEXT, text);
+    with_header(reply, header::CONNECTION, "close")
 }
 
 /// Redirects a request with a non-canonical path to `location`.
@@ -183,9 +170,17 @@ pub fn redirect(method: &Method, location: &str) -> Reply {
     reply
 }
 
-fn no_sniff(mut reply: Reply) -> Reply {
-    const NAME: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
-    let value = HeaderValue::from_static("nosniff");
-    reply.headers_mut().insert(NAME, value);
+fn go_error(status: StatusCode, text: impl Into<Bytes>) -> Reply {
+    let reply = full(status, TEXT, text);
+    with_header(reply, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+}
+
+pub(crate) fn with_header(
+    mut reply: Reply,
+    name: impl IntoHeaderName,
+    text: &'static str,
+) -> Reply {
+    let value = HeaderValue::from_static(text);
+    reply.headers_mut().insert(name, value);
     reply
 }

@@ -18,19 +18,18 @@ use quorate_core::store::Snapshot;
 use quorate_runtime::{Node, Owner};
 use quorate_storage::metrics;
 use tokio::sync::mpsc;
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::body::{Aborted, Body};
 use super::reply::Reply;
 use crate::admission::{Bulky, Limit, Outdated, Record};
 
-/// The approximate size of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 
 /// How long a client may leave a chunk unread.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The content of a response.
 pub(crate) trait ChunkSource: Send + 'static {
     /// The total length, unless finding it would take long.
     fn length(&self) -> Option<u64> {
@@ -71,9 +70,8 @@ impl Streamer {
         if let Some(record) = &record {
             record.hold_chunks(CHUNK_BYTES).await.ok()?;
         }
-        let (length, source) = node
-            .offload(owner.clone(), || (source.length(), source))
-            .await?;
+        let measure = || (source.length(), source);
+        let (length, source) = node.offload(owner.clone(), measure).await?;
         let (sender, receiver) = mpsc::channel(1);
         let mut reply = Reply::new(body(receiver));
         if let Some(length) = length {
@@ -83,16 +81,12 @@ impl Streamer {
         let (streamer, node) = (Arc::clone(self), node.clone());
         let encode = move |mut source: Bulky<_>| {
             let (node, owner) = (node.clone(), owner.clone());
-            async move {
-                node.offload(owner, move || {
-                    (ChunkSource::next_chunk(&mut *source), source)
-                })
-                .await
-            }
+            let next = move || (ChunkSource::next_chunk(&mut *source), source);
+            async move { node.offload(owner, next).await }
         };
         tokio::spawn(async move {
             streamer.active.inc();
-            if pump(source, encode, &sender).await == Some(End::TooSlow) {
+            if pump(source, encode, &sender).await.is_err() {
                 streamer.aborted.inc();
                 record.inspect(|it| it.end(Limit::SlowClient));
             }
@@ -103,39 +97,32 @@ impl Streamer {
     }
 }
 
-#[derive(Debug, PartialEq, Eq)]
-enum End {
-    Complete,
-    TooSlow,
-}
-
-/// Feeds the connection with the chunks that `encode` takes from `source`. `None` if the client has
-/// left, or the runtime is shutting down.
+/// Feeds the connection with the chunks that `encode` takes from `source`, until they end, the
+/// client leaves or the runtime shuts down. Fails if the client is too slow.
 async fn pump<S, F: Future<Output = Option<(Option<Bytes>, S)>>>(
     mut source: S,
     encode: impl Fn(S) -> F,
     sender: &mpsc::Sender<Option<Bytes>>,
-) -> Option<End> {
-    while let Ok(reserved) = timeout(WRITE_TIMEOUT, sender.reserve()).await {
-        let slot = reserved.ok()?;
-        let chunk;
-        (chunk, source) = encode(source).await?;
+) -> Result<(), Elapsed> {
+    while let Ok(slot) = timeout(WRITE_TIMEOUT, sender.reserve()).await?
+        && let Some((chunk, rest)) = encode(source).await
+    {
         let is_end = chunk.is_none();
         slot.send(chunk);
         if is_end {
-            return Some(End::Complete);
+            break;
         }
+        source = rest;
     }
-    Some(End::TooSlow)
+    Ok(())
 }
 
 /// The connection's end of a response. A `None` in the channel is the regular end; a channel that
 /// closes without one is an error, so that a truncated response never looks complete.
 fn body(mut receiver: mpsc::Receiver<Option<Bytes>>) -> Body {
     let chunks = stream::poll_fn(move |context| {
-        receiver
-            .poll_recv(context)
-            .map(|it| it.ok_or(Aborted).transpose())
+        let next = std::task::ready!(receiver.poll_recv(context));
+        std::task::Poll::Ready(next.ok_or(Aborted).transpose())
     });
     Body::streamed(StreamBody::new(chunks.map_ok(Frame::data).fuse()))
 }

@@ -29,8 +29,8 @@ use tokio_websockets::{Error, Limits, Message, ServerBuilder, WebSocketStream};
 use super::connection::{Handler, Session};
 use super::incoming::Incoming;
 use super::reply::{self, Reply};
+use crate::admission::attach;
 
-/// The largest message from a client.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
 
 /// How long a client may take to confirm that the WebSocket is closed.
@@ -49,28 +49,27 @@ pub(crate) enum Messages {
     Many,
 }
 
-/// Whether a request asks for a WebSocket.
 pub(crate) fn is_requested(method: &Method, version: Version, headers: &HeaderMap) -> bool {
     version == Version::HTTP_11
         && method == Method::GET
         && tokens(headers, &header::UPGRADE).any(|it| it.eq_ignore_ascii_case("websocket"))
 }
 
-/// The response to a request for a WebSocket.
 pub(crate) fn accept(head: &Parts, messages: Messages) -> Reply {
-    let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS);
-    let version = HeaderValue::from_static("13");
-    if head.headers.get(header::SEC_WEBSOCKET_VERSION) != Some(&version) {
-        *reply.status_mut() = StatusCode::UPGRADE_REQUIRED;
-        let headers = reply.headers_mut();
-        headers.insert(header::SEC_WEBSOCKET_VERSION, version);
-        return reply;
+    if head
+        .headers
+        .get(header::SEC_WEBSOCKET_VERSION)
+        .is_none_or(|it| it != "13")
+    {
+        let refusal = reply::empty(StatusCode::UPGRADE_REQUIRED);
+        return reply::with_header(refusal, header::SEC_WEBSOCKET_VERSION, "13");
     }
     let Some(key) = head.headers.get(header::SEC_WEBSOCKET_KEY) else {
         return reply::bad_request(": missing Sec-WebSocket-Key header");
     };
     let proof = [key.as_bytes(), ACCEPT_GUID].concat();
     let proof = STANDARD.encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, &proof));
+    let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS);
     let headers = reply.headers_mut();
     headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -102,7 +101,6 @@ fn tokens<'a>(
         .map(str::trim)
 }
 
-/// A connection that is about to become a WebSocket.
 pub(super) struct Upgrade {
     socket: OnUpgrade,
     /// The head of the `POST`.
@@ -110,7 +108,6 @@ pub(super) struct Upgrade {
 }
 
 impl Upgrade {
-    /// Prepares the upgrade, if the request asks for it.
     pub(super) fn of<B>(request: &mut Request<B>) -> Option<Box<Self>> {
         if !is_requested(request.method(), request.version(), request.headers()) {
             return None;
@@ -151,13 +148,13 @@ async fn relay(
     session: &Session<impl Handler>,
 ) -> Result<(), Error> {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
+    let count = match messages {
+        Messages::One => 1,
+        Messages::Many => usize::MAX,
+    };
     let frames = stream::poll_fn(move |context| receiver.poll_recv(context))
         .map(|message| Ok::<_, Infallible>(Frame::data(message)))
-        .take(if messages == Messages::One {
-            1
-        } else {
-            usize::MAX
-        });
+        .take(count);
     let request = request.map(|()| StreamBody::new(frames));
     let request = Incoming::receive_from(&session.connection, request);
     let record = session.connection.record();
@@ -186,7 +183,8 @@ async fn relay(
                 Some(message) if message.is_text() || message.is_binary() => {
                     // A copy, so that a message does not keep the read buffer alive.
                     let payload = Bytes::copy_from_slice(message.as_payload());
-                    unread = Some(record.charge(payload.len()).attach(payload));
+                    let charge = record.charge(payload.len());
+                    unread = Some(attach(payload, charge));
                 }
                 Some(message) if !message.is_close() => {}
                 _ => return Ok(()),
@@ -206,14 +204,11 @@ mod tests {
 
     #[test]
     fn parsing_the_upgrade_header_is_linear() {
-        assert_linear(
-            &Grammar::new(b"", &[",", " ", "h2c, "], b",websocket"),
-            1,
-            |pieces| {
-                let value = HeaderValue::from_bytes(&pieces.concat()).ok()?;
-                let headers = HeaderMap::from_iter([(header::UPGRADE, value)]);
-                Some(is_requested(&Method::GET, Version::HTTP_11, &headers))
-            },
-        );
+        let grammar = Grammar::new(b"", &[",", " ", "h2c, "], b",websocket");
+        assert_linear(&grammar, 1, |pieces| {
+            let value = HeaderValue::from_bytes(&pieces.concat()).ok()?;
+            let headers = HeaderMap::from_iter([(header::UPGRADE, value)]);
+            Some(is_requested(&Method::GET, Version::HTTP_11, &headers))
+        });
     }
 }

@@ -1,6 +1,5 @@
-//! Makes a request wait for its memory in the client budget (see `crate::admission`), and refuses
-//! it if that takes too long. This covers all requests of a proxy, and all of a member except v3
-//! calls, which `v3::dispatch` admits.
+//! Makes a request wait for its memory, and refuses it if that takes too long. This covers all
+//! requests of a proxy, and all of a member except v3 calls, which `v3::dispatch` admits.
 
 use http::request::Parts;
 use quorate_runtime::Owner;
@@ -17,8 +16,7 @@ use crate::v2::{event_stream, keys, watch};
 /// The memory of a proxy's connection to a member, for one request.
 const UPSTREAM_BYTES: usize = 16 << 10;
 
-/// Waits for the request's memory. Returns `None` if the request may proceed, or else the refusal
-/// to send.
+/// Returns `None` if the request may proceed, or else the refusal to send.
 pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {
     // A probe needs no login, so it does not end the connection's guest status.
     let owner = || owner::of_request(&app.node, &app.passwords, head).filter(|_| !is_probe(head));

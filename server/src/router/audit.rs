@@ -141,8 +141,7 @@ impl Drop for Reporter<'_> {
             if let Some((name, value)) = effect {
                 result[name] = value;
             }
-            // Only the query of an export is logged, because it selects the data. Others may hold
-            // values.
+            // Only an export's query is logged, because it selects data. Others may hold values.
             let query = self.head.uri.query().filter(|_| self.kind == Kind::Export);
             Details {
                 user: self.user(),

@@ -1,8 +1,4 @@
-//! Applies the rules for cross-site requests before routing, so that no API or protocol can miss
-//! them.
-//!
-//! A *cross-site* request is one that a browser sends on behalf of another origin's web page. The
-//! rules are in `AccessPolicy::refuse_cross_site`, and depend on the kind of `Route`.
+//! Applies `AccessPolicy::refuse_cross_site` before routing, so that no API or protocol misses it.
 
 use http::request::Parts;
 use http::{Method, header};
@@ -29,7 +25,6 @@ impl Router {
             Some(policy) => reply::signed(policy.refuse_cross_site(head, self.route(head))?),
             None => still_starting(),
         };
-        // Read and discard the body, unless the client waits for `100 Continue` before sending it.
         if !head.headers.contains_key(header::EXPECT) {
             pass_over(body).await;
         }

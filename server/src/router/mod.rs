@@ -21,7 +21,7 @@ use tokio::time::{timeout, timeout_at};
 use crate::admin::{health, metrics, top, traffic};
 use crate::admission::Budget;
 use crate::config::Options;
-use crate::http::body_reader::pass_over;
+use crate::http::body_reader::{ByteBody, pass_over};
 use crate::http::cross_site::{PAGE_HEADERS, is_cross_site};
 use crate::http::reply::{self, Failure, Reply};
 use crate::http::{Connection, Handler, Incoming, RequestBody};
@@ -73,7 +73,6 @@ pub enum Backend {
     Proxy(Arc<Proxy>),
 }
 
-/// A [`Backend`] with the APIs that it serves.
 #[derive(Debug)]
 enum Opened {
     Member {
@@ -84,7 +83,6 @@ enum Opened {
     Proxy(Arc<Proxy>),
 }
 
-/// The kind of listener that a router serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Audience {
     Clients,
@@ -138,14 +136,12 @@ impl Router {
         Arc::clone(&self.budget)
     }
 
-    /// Lets probes check a member that has loaded its state but does not serve clients yet.
     pub(crate) fn set_starting_member(&self, node: Node) {
         if let Some(starting) = &self.starting {
             let _ = starting.node.set(node);
         }
     }
 
-    /// Waits briefly until the audit log is written.
     pub(crate) async fn flush_audit_log(&self) {
         self.security_log.flush().await;
     }
@@ -154,8 +150,9 @@ impl Router {
     #[must_use]
     pub fn for_metrics(&self) -> Self {
         Self {
+            audience: Audience::Scrapers,
             budget: Arc::clone(&self.metrics_budget),
-            ..self.with_audience(Audience::Scrapers)
+            ..self.clone()
         }
     }
 
@@ -163,12 +160,8 @@ impl Router {
     /// totals. With `common_name`, it requires a client certificate with that name.
     #[must_use]
     pub fn for_peers(&self, common_name: Option<String>) -> Self {
-        self.with_audience(Audience::Peers(common_name))
-    }
-
-    fn with_audience(&self, audience: Audience) -> Self {
         Self {
-            audience,
+            audience: Audience::Peers(common_name),
             ..self.clone()
         }
     }
@@ -192,7 +185,6 @@ impl Router {
         });
     }
 
-    /// Starts serving a member with the APIs that `options` enables.
     pub(crate) fn open_member(&self, app: App, options: &Options) {
         let app = Arc::new(app);
         let extended = options.extended();
@@ -232,10 +224,11 @@ impl Router {
         Box::pin(self.respond_to(request.map(Incoming::unrecorded), None))
     }
 
-    async fn respond_to<B>(&self, request: Request<B>, connection: Option<&Connection>) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    async fn respond_to(
+        &self,
+        request: Request<impl ByteBody>,
+        connection: Option<&Connection>,
+    ) -> Reply {
         let (head, mut body) = request.into_parts();
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let reply = self.dispatch(head, &mut body, connection).await;
@@ -254,9 +247,8 @@ impl Router {
         }
         let opened = self.backend.wait();
         let Some(starting) = self.starting.as_ref().filter(|_| Starting::serves(head)) else {
-            return timeout(STARTUP_TIMEOUT, opened)
-                .await
-                .map_err(|_| still_starting().into());
+            let waited = timeout(STARTUP_TIMEOUT, opened).await;
+            return waited.map_err(|_| still_starting().into());
         };
         if let Ok(backend) = timeout_at(starting.responds_from, opened).await {
             return Ok(backend);
@@ -267,10 +259,12 @@ impl Router {
 
     /// Serves a request according to the kind of listener and backend. The rare paths are boxed,
     /// because every request allocates and copies this future.
-    async fn dispatch<B>(&self, head: Parts, body: B, connection: Option<&Connection>) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    async fn dispatch(
+        &self,
+        head: Parts,
+        body: impl ByteBody,
+        connection: Option<&Connection>,
+    ) -> Reply {
         if let Some(status) = unsupported_feature(&head) {
             return reply::signed(reply::empty(status));
         }
@@ -282,10 +276,7 @@ impl Router {
             return reply::not_found();
         }
         if let Audience::Peers(Some(required)) = &self.audience
-            && head
-                .extensions
-                .get::<CommonName>()
-                .is_none_or(|name| !quorate_runtime::tls::is_allowed_name(required, &name.0))
+            && !has_common_name(&head, required)
         {
             return reply::signed(reply::empty(StatusCode::FORBIDDEN));
         }
@@ -304,14 +295,14 @@ impl Router {
                 "/metrics" => Box::pin(metrics::serve_charged(app, &head, &self.scraper)).await,
                 _ => Box::pin(app.probe(&head)).await,
             },
-            (Opened::Member { app, enabled, .. }, Audience::Peers(_)) => reply::signed(match head
-                .uri
-                .path()
-            {
-                "/version" => version::Versions::of(&app.node, enabled.version).serve(&head.method),
-                traffic::PEER_PATH => traffic::for_peers(app),
-                _ => Box::pin(members::for_peers(app, &head)).await,
-            }),
+            (Opened::Member { app, enabled, .. }, Audience::Peers(_)) => {
+                let versions = || version::Versions::of(&app.node, enabled.version);
+                reply::signed(match head.uri.path() {
+                    "/version" => versions().serve(&head.method),
+                    traffic::PEER_PATH => traffic::for_peers(app),
+                    _ => Box::pin(members::for_peers(app, &head)).await,
+                })
+            }
             (Opened::Member { app, enabled, .. }, Audience::Clients) => {
                 let client = connection.and_then(|it| it.record().client());
                 let mut reporter = Reporter::new(&self.security_log, app, &head, client);
@@ -333,6 +324,48 @@ impl Router {
             }
         }
     }
+
+    /// Serves any request but an ordinary gRPC call.
+    async fn route_api(&self, mut request: Request<Incoming>, connection: &Connection) -> Reply {
+        if let Some(record) = request.body().record.clone() {
+            request.extensions_mut().insert(record);
+        }
+        let (mut head, mut body) = request.into_parts();
+        if is_cross_site(&head)
+            && let Some(refusal) = Box::pin(self.check_cross_site(&mut head, &mut body)).await
+        {
+            return refusal;
+        }
+        let is_grpc = v3::is_grpc(&head);
+        let is_v3 = is_grpc || v3::gateway_path(head.uri.path()).is_some();
+        if is_v3 && self.audience == Audience::Clients && unsupported_feature(&head).is_none() {
+            let opened = || Box::pin(timeout(STARTUP_TIMEOUT, self.backend.wait()));
+            if !self.backend.initialized() && opened().await.is_err() {
+                return v3::refuse_unavailable(&head);
+            }
+            match self.v3() {
+                Some(api) if is_grpc => {
+                    return Box::pin(v3::respond_grpc(api, head, body, connection)).await;
+                }
+                Some(api) => return Box::pin(v3::respond_json(api, head, body, connection)).await,
+                None => {}
+            }
+        }
+        self.respond_to(Request::from_parts(head, body), Some(connection))
+            .await
+    }
+
+    fn v3(&self) -> Option<&Arc<v3::Api>> {
+        match (self.backend.get()?, &self.audience) {
+            (Opened::Member { v3, .. }, Audience::Clients) => v3.as_ref(),
+            _ => None,
+        }
+    }
+}
+
+fn has_common_name(head: &Parts, required: &str) -> bool {
+    let name = head.extensions.get::<CommonName>();
+    name.is_some_and(|name| quorate_runtime::tls::is_allowed_name(required, &name.0))
 }
 
 /// The error status for an unsupported `Transfer-Encoding`, whose body would otherwise be misread
@@ -357,7 +390,6 @@ fn still_starting() -> Reply {
 }
 
 impl Audience {
-    /// Whether this kind of listener serves the request's path.
     fn serves_path(&self, head: &Parts) -> bool {
         let path = head.uri.path();
         match self {
@@ -367,48 +399,6 @@ impl Audience {
                 matches!(path, "/metrics" | "/health") || matches!(first, "livez" | "readyz")
             }
             Self::Peers(_) => matches!(path, "/members" | "/version" | traffic::PEER_PATH),
-        }
-    }
-}
-
-impl Router {
-    /// Serves any request but an ordinary gRPC call.
-    async fn route_api(&self, mut request: Request<Incoming>, connection: &Connection) -> Reply {
-        if let Some(record) = request.body().record.clone() {
-            request.extensions_mut().insert(record);
-        }
-        let (mut head, mut body) = request.into_parts();
-        if is_cross_site(&head)
-            && let Some(refusal) = Box::pin(self.check_cross_site(&mut head, &mut body)).await
-        {
-            return refusal;
-        }
-        let is_grpc = v3::is_grpc(&head);
-        let is_v3 = is_grpc || v3::gateway_path(head.uri.path()).is_some();
-        if is_v3 && self.audience == Audience::Clients && unsupported_feature(&head).is_none() {
-            if !self.backend.initialized()
-                && Box::pin(timeout(STARTUP_TIMEOUT, self.backend.wait()))
-                    .await
-                    .is_err()
-            {
-                return v3::refuse_unavailable(&head);
-            }
-            match self.v3() {
-                Some(api) if is_grpc => {
-                    return Box::pin(v3::respond_grpc(api, head, body, connection)).await;
-                }
-                Some(api) => return Box::pin(v3::respond_json(api, head, body, connection)).await,
-                None => {}
-            }
-        }
-        self.respond_to(Request::from_parts(head, body), Some(connection))
-            .await
-    }
-
-    fn v3(&self) -> Option<&Arc<v3::Api>> {
-        match (self.backend.get()?, &self.audience) {
-            (Opened::Member { v3, .. }, Audience::Clients) => v3.as_ref(),
-            _ => None,
         }
     }
 }
@@ -447,8 +437,7 @@ impl Handler for Router {
         v3::gateway_path(path).is_some()
     }
 
-    /// A member that cannot keep up (is *impaired*) delays new connections, so that gRPC clients
-    /// pick another member.
+    /// An impaired member delays new connections, so that gRPC clients pick another member.
     fn handshake_delay(&self) -> Option<Duration> {
         let Some(Opened::Member { app, .. }) = self.backend.get() else {
             return None;

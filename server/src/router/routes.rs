@@ -12,6 +12,7 @@ use crate::admission::Record;
 use crate::config::EtcdVersion;
 use crate::console;
 use crate::http::body::Body;
+use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::telemetry::timing::RequestTimer;
@@ -44,11 +45,12 @@ impl App {
         self.respond_with(&head, body, Enabled::ALL).await
     }
 
-    pub(super) async fn respond_with<B>(&self, head: &Parts, body: B, enabled: Enabled) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
-        // The gatekeeper enforces `--host-whitelist`, and adds the headers of `--cors`.
+    pub(super) async fn respond_with(
+        &self,
+        head: &Parts,
+        body: impl ByteBody,
+        enabled: Enabled,
+    ) -> Reply {
         let reply = match self.gatekeeper.refuse(head) {
             Some(refusal) => refusal,
             None => {
@@ -62,10 +64,7 @@ impl App {
 
     /// Routes a request and records its duration, except for a watch, which lasts as long as its
     /// client wants.
-    async fn serve<B>(&self, head: &Parts, body: B, enabled: Enabled) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    async fn serve(&self, head: &Parts, body: impl ByteBody, enabled: Enabled) -> Reply {
         let record = Record::of(head);
         let mut timer = record.map_or_else(RequestTimer::begin, |it| {
             RequestTimer::since(it.started().into_std())
@@ -87,16 +86,13 @@ impl App {
         reply
     }
 
-    async fn route<B>(
+    async fn route(
         &self,
         head: &Parts,
-        body: B,
+        body: impl ByteBody,
         enabled: Enabled,
         timer: &mut RequestTimer,
-    ) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    ) -> Reply {
         if head.version == Version::HTTP_11 && !head.headers.contains_key(header::HOST) {
             return reply::bad_request(": missing required Host header");
         }
@@ -120,17 +116,14 @@ impl App {
         Box::pin(self.route_other(head, &path, body, enabled, timer)).await
     }
 
-    async fn route_other<B>(
+    async fn route_other(
         &self,
         head: &Parts,
         path: &[u8],
-        body: B,
+        body: impl ByteBody,
         enabled: Enabled,
         timer: &mut RequestTimer,
-    ) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    ) -> Reply {
         if let Some(rest) = below(path, b"/v2/members").or(below(path, b"/admin/members")) {
             // The v2 API lists the members to anyone. If it is disabled, the list needs a logged-in
             // user, as it does in v3.
@@ -182,7 +175,6 @@ impl App {
         served.unwrap_or_else(|it| it.explain_busy(keys::stepped_aside(self)).reply())
     }
 
-    /// Serves `/livez`, `/readyz` or `/health`.
     pub(crate) async fn probe(&self, head: &Parts) -> Reply {
         let path = head.uri.path().as_bytes();
         if let Some(which) = below(path, b"/livez") {

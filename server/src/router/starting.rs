@@ -21,7 +21,6 @@ use crate::version::Versions;
 /// An ordinary start is over by then, so scripts that poll `/version` find the member ready.
 const ORDINARY_START: Duration = Duration::from_secs(1);
 
-/// The endpoints that need no member.
 #[derive(Debug)]
 pub(super) struct Starting {
     pub(super) responds_from: Instant,

@@ -22,7 +22,6 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// Snapshots in etcd's format that may be sent at once. Each holds 32 bytes per key.
 const SNAPSHOTS_MAX: usize = 4;
 
-/// The v3 API of one member.
 #[derive(Debug)]
 pub(crate) struct Api {
     pub(super) app: Arc<App>,
@@ -36,7 +35,6 @@ pub(crate) struct Api {
     /// last. The next contender expects to queue behind that one.
     pub(super) last_contenders: Mutex<BTreeMap<Bytes, i64>>,
     pub(super) metrics: Metrics,
-    /// Whether this member has served a KV request.
     pub(super) has_served_kv: AtomicBool,
     pub(super) security_log: Arc<SecurityLog>,
     pub(super) leader: watch::Receiver<Option<NodeId>>,

@@ -15,9 +15,8 @@ use crate::usage;
 
 /// A call's kind in the security log. A transaction is scanned for writes only if that `matters`.
 pub(super) fn kind(reporter: &Reporter, matters: bool) -> Kind {
-    let (method, request) = (reporter.call.method(), || {
-        reporter.request.clone().unwrap_or_default()
-    });
+    let method = reporter.call.method();
+    let request = || reporter.request.clone().unwrap_or_default();
     // Action 0 is `GET`.
     let is_read = method.has(TXN) && matters && !has_write(&request())
         || method.has(ALARM) && decode(request()).is_ok_and(|it: pb::AlarmRequest| it.action == 0);
@@ -67,16 +66,13 @@ pub(super) fn write(
         };
         details(call, user, request, result)
     };
-    let (client, is_identified) = (call.record.client(), reporter.is_identified);
-    log.record(
-        Event {
-            kind,
-            outcome,
-            client,
-            is_identified,
-        },
-        describe,
-    );
+    let event = Event {
+        kind,
+        outcome,
+        client: call.record.client(),
+        is_identified: reporter.is_identified,
+    };
+    log.record(event, describe);
 }
 
 fn details(
@@ -100,17 +96,10 @@ pub(super) fn record_stream_error(call: &Call, status: &Status, key: Option<&[u8
     if outcome_of(status) != Outcome::Denied {
         return;
     }
-    let (user, request) = (
-        call.caller.claimed_user(true),
-        key.map(request_summary::of_key),
-    );
+    let user = call.caller.claimed_user(true);
     let describe = |_| {
-        details(
-            call,
-            user,
-            request,
-            json!({"error": shorten(status.message())}),
-        )
+        let result = json!({"error": shorten(status.message())});
+        details(call, user, key.map(request_summary::of_key), result)
     };
     let event = Event {
         kind: Kind::Read,
@@ -123,15 +112,13 @@ pub(super) fn record_stream_error(call: &Call, status: &Status, key: Option<&[u8
 
 fn outcome_of(status: &Status) -> Outcome {
     let code = status.code();
+    let is_anonymous = || status.message() == AuthError::Anonymous.to_string();
     if matches!(code, Code::PermissionDenied | Code::Unauthenticated)
-        || code == Code::InvalidArgument && status.message() == AuthError::Anonymous.to_string()
+        || code == Code::InvalidArgument && is_anonymous()
         || is_failed_login(status)
     {
         Outcome::Denied
-    } else if matches!(
-        code,
-        Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable
-    ) {
+    } else if [Code::Cancelled, Code::DeadlineExceeded, Code::Unavailable].contains(&code) {
         Outcome::Unknown
     } else {
         Outcome::Failed

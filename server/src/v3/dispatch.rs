@@ -9,11 +9,11 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, StatusCode};
 use quorate_core::replica::Impairment;
 use quorate_core::{Failover, RequestError};
 use tokio::time::timeout_at;
-use tonic::Status;
+use tonic::{Result, Status};
 
 use super::api::Api;
 use super::call::{Call, Format, INLINE_BYTES_MAX};
@@ -32,7 +32,7 @@ use crate::config::Options;
 use crate::http::body_reader::pass_over;
 use crate::http::client_library::v3_failover;
 use crate::http::grpc_metadata::Metadata;
-use crate::http::reply::{self, Reply};
+use crate::http::reply::{self, Reply, with_header};
 use crate::http::{Connection, Incoming, websocket};
 use crate::state::App;
 use crate::telemetry::security::SecurityLog;
@@ -44,19 +44,15 @@ const OPERATION_BYTES: usize = 512;
 /// A transaction with more comparisons and operations is a large request, however short it is.
 const INLINE_OPERATIONS_MAX: usize = 1024;
 
-/// Creates the v3 API of a member and starts its background work.
 pub(crate) fn start(app: Arc<App>, options: &Options, security_log: Arc<SecurityLog>) -> Arc<Api> {
     let methods = METHODS.iter().map(Method::labels);
-    let metrics = app
-        .node
-        .metrics()
-        .register(|registry| Metrics::new(registry, methods));
+    let register = |registry: &mut _| Metrics::new(registry, methods);
+    let metrics = app.node.metrics().register(register);
     let api = Arc::new(Api::new(app, options, metrics, security_log));
     tokio::spawn(tasks::run(Arc::clone(&api), options.extended().enable_v2));
     api
 }
 
-/// The response to a v3 request while the member has not started.
 pub(crate) fn refuse_unavailable(head: &Parts) -> Reply {
     if grpc::is_grpc(head) {
         grpc::refusal(error::no_leader())
@@ -81,7 +77,6 @@ pub(crate) async fn respond_grpc(
     }
 }
 
-/// Responds to a request below the gateway's prefix.
 pub(crate) async fn respond_json(
     api: &Arc<Api>,
     mut head: Parts,
@@ -114,7 +109,7 @@ fn route_gateway(api: &Api, head: &Parts) -> Result<usize, Box<Reply>> {
     let path = json::gateway_path(head.uri.path()).unwrap_or_default();
     let method = METHODS
         .iter()
-        .position(|method| method.gateway_paths.contains(&path));
+        .position(|it| it.gateway_paths.contains(&path));
     match (method.filter(|_| api.options.enable_gateway), &head.method) {
         (_, &http::Method::OPTIONS) => Err(reply::empty(StatusCode::OK).into()),
         (Some(method), &http::Method::POST) => Ok(method),
@@ -143,17 +138,13 @@ async fn serve(
     let (node, passwords, method) = (&api.app.node, &api.app.passwords, &METHODS[index]);
     let record = body.record.as_ref().unwrap_or(connection.record()).clone();
     let metadata = Metadata::of(&head.headers);
-    let format = match format.map_or_else(
-        || grpc::Encoding::of(metadata.encoding).map(Format::Grpc),
-        Ok,
-    ) {
+    let negotiate = || grpc::Encoding::of(metadata.encoding).map(Format::Grpc);
+    let format = match format.map_or_else(negotiate, Ok) {
         Ok(format) => format,
-        Err(status) => return name_gzip(grpc::refusal(status), "grpc-accept-encoding"),
+        Err(status) => return with_header(grpc::refusal(status), "grpc-accept-encoding", "gzip"),
     };
-    let (timeout, is_unary) = (
-        grpc::timeout(metadata.timeout),
-        matches!(method.handler, Handler::Unary(_)),
-    );
+    let timeout = grpc::timeout(metadata.timeout);
+    let is_unary = matches!(method.handler, Handler::Unary(_));
     if let (&Ok(Some(timeout)), true) = (&timeout, is_unary) {
         record.set_timeout(timeout);
     }
@@ -217,16 +208,9 @@ async fn serve(
         (Err(status), _) | (_, Err(status)) => response::failure(format, reporter.fail(status)),
     };
     match format {
-        Format::Grpc(grpc::Encoding::Gzip) => name_gzip(reply, "grpc-encoding"),
+        Format::Grpc(grpc::Encoding::Gzip) => with_header(reply, "grpc-encoding", "gzip"),
         Format::Grpc(grpc::Encoding::Identity) | Format::Json(_) => reply,
     }
-}
-
-fn name_gzip(mut reply: Reply, header: &'static str) -> Reply {
-    reply
-        .headers_mut()
-        .insert(header, HeaderValue::from_static("gzip"));
-    reply
 }
 
 /// Reads the request, and runs its handler. Decoding, validating, authorizing, logging and freeing
@@ -254,23 +238,14 @@ async fn invoke(mut reporter: Reporter, mut body: Incoming) -> Reply {
             if operations.is_some_and(|it| it <= INLINE_OPERATIONS_MAX) {
                 return handle(reporter, handler, request, operations).await;
             }
-            let handling = offload_future(
-                call.node(),
-                call.owner(),
-                handle(reporter, handler, request, None),
-            );
-            let reply = Box::pin(handling).await;
+            let handling = handle(reporter, handler, request, None);
+            let reply = Box::pin(offload_future(&call.node, call.owner(), handling)).await;
             return reply.unwrap_or_else(|| response::failure(call.format, error::stopped()));
         }
         Handler::ServerStream(handler) => handler(call, request).await,
         Handler::BidiStream(handler) => {
-            let counted = Arc::clone(&call);
-            let count = move |request: &Bytes| {
-                counted
-                    .api
-                    .metrics
-                    .on_received(counted.method, request.len())
-            };
+            let (api, index) = (Arc::clone(&call.api), call.method);
+            let count = move |request: &Bytes| api.metrics.on_received(index, request.len());
             let requests = requests::stream(Arc::clone(&call), body).inspect_ok(count);
             Ok(handler(call, requests.boxed()))
         }
@@ -308,19 +283,18 @@ fn operations(method: &Method, request: &[u8]) -> usize {
 }
 
 /// Fails if this member cannot serve the call, and waits for the v3 API if it is not active yet.
-async fn check_available(call: &Call, method: &Method) -> Result<(), Status> {
+async fn check_available(call: &Call, method: &Method) -> Result<()> {
     let api = &call.api;
     if call.requires_leader && !api.has_leader() {
         return Err(error::no_leader());
     }
-    if method.has(KV) && call.node().impairment() == Some(Impairment::Corrupt) {
+    if method.has(KV) && call.node.impairment() == Some(Impairment::Corrupt) {
         // Core would still serve a serializable read from the corrupt data.
         return Err(error::from_request(RequestError::Busy));
     }
-    if is_v3_active(call.node()) || method.has(PROBE) || method.has(EARLY) && !api.has_leader() {
+    if is_v3_active(&call.node) || method.has(PROBE) || method.has(EARLY) && !api.has_leader() {
         return Ok(());
     }
-    Box::pin(call.node().v3_ready())
-        .await
-        .map_err(error::from_v3)
+    let activated = Box::pin(call.node.v3_ready()).await;
+    activated.map_err(error::from_v3)
 }

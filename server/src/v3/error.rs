@@ -7,7 +7,6 @@ use tonic::{Code, Status};
 
 use crate::admission::{Limit, Record, Refused};
 
-/// An error with etcd's prefix.
 pub(super) fn etcd(code: Code, message: &str) -> Status {
     Status::new(code, format!("etcdserver: {message}"))
 }
@@ -58,7 +57,6 @@ pub(super) fn report_overload(record: &Record, status: &Status) {
     }
 }
 
-/// Translates an error of the member.
 pub(super) fn from_request(error: RequestError) -> Status {
     match error {
         RequestError::NotLeader { .. } => no_leader(),
@@ -75,7 +73,6 @@ pub(super) fn from_request(error: RequestError) -> Status {
     }
 }
 
-/// Translates the error of a v3 request.
 pub(super) fn from_v3(error: V3Error) -> Status {
     match error {
         V3Error::Rejected(error) => rejected(error),

@@ -10,9 +10,9 @@ use quorate_core::session::{Completion, Demand, Need, Permit, Quotas};
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Delete, Op, Range, Request};
 use quorate_runtime::{Owner, V3Error, V3Response};
-use tonic::Status;
+use tonic::Result;
 
-use super::call::Call;
+use super::call::{Ack, Call};
 use super::error;
 use crate::admission::{Charge, ChargeKind, Record, write_window};
 use crate::auth::caller::certificate_name;
@@ -22,19 +22,22 @@ use crate::usage::{Facts, Name};
 /// The member's response, and the charge for the memory of a large result.
 type Submitted = Result<(V3Response, Option<Charge>), V3Error>;
 
-pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response, Status> {
+pub(super) async fn execute(call: &Call, request: Request) -> Result<V3Response> {
     Ok(execute_charged(call, request).await?.0)
+}
+
+/// Runs a request whose response is only a header.
+pub(super) async fn acknowledge(call: &Call, request: Request) -> Ack {
+    call.ack(execute(call, request).await?.header)
 }
 
 /// Like [`execute`], and also returns the charge that reserves the memory of a large result.
 pub(super) async fn execute_charged(
     call: &Call,
     request: Request,
-) -> Result<(V3Response, Option<Charge>), Status> {
-    request
-        .validate(call.api.options.txn_ops_max)
-        .map_err(error::rejected)?;
-    // `None` if the request has at most one put or delete, and so bypasses the write window.
+) -> Result<(V3Response, Option<Charge>)> {
+    let ops_max = call.api.options.txn_ops_max;
+    request.validate(ops_max).map_err(error::rejected)?;
     let changes = write_window::changes(&request);
     let now = call.record.age();
     call.record.facts(|facts| describe(facts, &request, now));
@@ -43,14 +46,11 @@ pub(super) async fn execute_charged(
             return Either::Right(submit_under_limits(call, permit, &request, changes).boxed());
         }
         let (attempt, admitted) = permit.into_call(request.clone());
-        Either::Left((call.node()).v3_reserving(
-            || result_reader(call.owner(), &call.record),
-            attempt,
-            admitted,
-        ))
+        let reader = || result_reader(call.owner(), &call.record);
+        Either::Left(call.node.v3_reserving(reader, attempt, admitted))
     };
     let need = Need::Call(&request);
-    let result = driver::run(call.node(), &call.caller, need, submit, completion).await?;
+    let result = driver::run(&call.node, &call.caller, need, submit, completion).await?;
     result.map_err(error::from_v3)
 }
 
@@ -61,15 +61,13 @@ async fn submit_under_limits(
     request: &Request,
     changes: Option<usize>,
 ) -> Submitted {
-    let (auth, rules) = (
-        Arc::clone(permit.auth()),
-        Arc::clone(&call.app().process.rules),
-    );
+    let auth = Arc::clone(permit.auth());
+    let rules = Arc::clone(&call.app().process.rules);
     let (attempt, admitted) = permit.into_call(request.clone());
     let demand = Demand::of_call(&auth, certificate_name(&call.head).as_deref(), &attempt);
-    rules.pace(call.node(), &call.record, demand).await?;
+    rules.pace(&call.node, &call.record, demand).await?;
     let has_quota = Quotas::apply_to_call(auth.rules(), request);
-    let (node, record, owner) = (call.node().clone(), call.record.clone(), call.owner());
+    let (node, record, owner) = (call.node.clone(), call.record.clone(), call.owner());
     let submission = async move {
         let submit =
             |attempt| node.v3_reserving(|| result_reader(owner, &record), attempt, admitted);

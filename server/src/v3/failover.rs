@@ -1,6 +1,5 @@
-//! Makes v3 clients use another member while this one has *stepped aside*: it refuses requests
-//! because of an [`Impairment`], such as lag, isolation or a full disk. Core decides when, by the
-//! client's [`Failover`](quorate_core::Failover).
+//! Makes v3 clients use another member while this one has stepped aside, because of an
+//! [`Impairment`]. Core decides when, by the client's [`Failover`](quorate_core::Failover).
 //!
 //! clientv3 sends each call to the next endpoint in turn. It retries reads and streams on code 14
 //! (`Unavailable`). It retries a write only if the error text is one with which gRPC reports that
@@ -33,7 +32,7 @@ const NOT_SENT: &str = "there is no connection available";
 /// Turns the error of a call into a signal to fail over, if another member could do better.
 /// `at_start` is the member's impairment when the call arrived.
 pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status) -> Status {
-    let Some(impairment) = call.node().impairment().or(at_start) else {
+    let Some(impairment) = call.node.impairment().or(at_start) else {
         return status;
     };
     let is_error = |error| {
@@ -75,10 +74,7 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
 
 /// Whether an error may be due to the outdated users and roles of an impaired member.
 fn may_be_stale(impairment: Impairment, status: &Status) -> bool {
-    let is_denial = matches!(
-        status.code(),
-        Code::Unauthenticated | Code::PermissionDenied
-    );
+    let is_denial = [Code::Unauthenticated, Code::PermissionDenied].contains(&status.code());
     // An isolated member may be the only one still running. A failed login there keeps its error,
     // or else an operator with a wrong password would only be told to use another member.
     let is_login = is_failed_login(status) && impairment != Impairment::Isolated;

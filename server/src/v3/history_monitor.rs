@@ -23,12 +23,9 @@ pub(super) async fn run(api: &Api) {
         let now = Instant::now();
         let settings = &view.settings;
         samples.retain(|&(time, _)| now - time < EXPECTED_AGE.min(settings.history_age));
-        // Find the newest sample after which some change has already left the history
-        // (`view.oldest` is the oldest retained index). History then reaches back less far than
-        // that sample's age.
-        let dropped = samples
-            .iter()
-            .rfind(|&&(_, index)| index + 1 < view.oldest.0);
+        // History reaches back less far than the age of the newest sample after which some change
+        // has already left it. `view.oldest` is the oldest retained index.
+        let dropped = samples.iter().rfind(|(_, it)| it + 1 < view.oldest.0);
         // Warn only if the size limit is the likely cause, and the cluster has v3 clients.
         if let Some(&(time, _)) = dropped
             && view.history_bytes > settings.history_bytes / 2

@@ -9,7 +9,7 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use quorate_proto::DESCRIPTORS;
 use quorate_proto::request_op::Request;
-use tonic::Status;
+use tonic::{Result, Status};
 
 use super::call::{Call, Encoded, Messages, Unary};
 use super::services::auth::{self, roles, users};
@@ -19,7 +19,6 @@ use super::services::{
 use crate::admission::ChargeKind;
 use crate::telemetry::security::Kind::{self, Admin, Login, Read, Write};
 
-/// One method of a service.
 pub(super) struct Method {
     pub(super) path: &'static str,
     /// Relative to `/v3/`.
@@ -55,9 +54,9 @@ const LASTING: u16 = 1 << 9;
 const KEEPALIVE: u16 = 1 << 10;
 
 /// Resolves to the responses of a streaming call, or to an error before the first.
-type OpenStream = BoxFuture<'static, Result<Messages<Encoded>, Status>>;
+type OpenStream = BoxFuture<'static, Result<Messages<Encoded>>>;
 
-pub(super) type UnaryHandler = fn(&Call, Bytes) -> BoxFuture<'_, Result<Unary, Status>>;
+pub(super) type UnaryHandler = fn(&Call, Bytes) -> BoxFuture<'_, Result<Unary>>;
 
 /// A handler that takes protobuf and returns the call's wire format.
 #[derive(Clone, Copy)]
@@ -107,7 +106,7 @@ macro_rules! bidi_stream {
     };
 }
 
-/// A method that can also be a step of a transaction.
+/// A method that can also be an operation of a transaction.
 macro_rules! kv_op {
     ($op:path) => {
         Handler::Unary(|call, request| Box::pin(kv::run(call, decode(request).map($op))))
@@ -214,14 +213,11 @@ pub(super) static METHOD_DESCRIPTORS: LazyLock<Vec<MethodDescriptor>> = LazyLock
     let pool = DescriptorPool::decode(DESCRIPTORS).expect("generated descriptors are valid");
     let find = |method: &Method| {
         let [service, name, _] = method.labels();
-        pool.get_service_by_name(service)?
-            .methods()
-            .find(|method| method.name() == name)
+        let service = pool.get_service_by_name(service)?;
+        service.methods().find(|method| method.name() == name)
     };
-    METHODS
-        .iter()
-        .map(|method| find(method).expect("every method is in a .proto file"))
-        .collect()
+    let descriptor = |method| find(method).expect("every method is in a .proto file");
+    METHODS.iter().map(descriptor).collect()
 });
 
 impl Method {
@@ -229,7 +225,6 @@ impl Method {
         self.traits & any != 0
     }
 
-    /// How long a call holds its memory.
     pub(super) const fn charge_kind(&self) -> ChargeKind {
         match self.traits & (LASTING | KEEPALIVE) {
             0 => ChargeKind::Brief,
@@ -250,7 +245,7 @@ impl Method {
     }
 }
 
-pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M> {
     M::decode(message).map_err(|error| Status::invalid_argument(format!("grpc: {error}")))
 }
 

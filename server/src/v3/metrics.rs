@@ -37,7 +37,6 @@ const USUAL_METHODS: [&str; 3] = ["Authenticate", "MemberList", "Status"];
 const SLOW_READ: Duration = Duration::from_millis(500);
 
 metrics! {
-    /// The metrics of all services.
     pub(super) struct Metrics {
         started: Family<Labels, Counter> => "grpc_server_started", "v3 calls started";
         handled: Family<Labels, Counter>
@@ -136,7 +135,6 @@ impl Metrics {
         all
     }
 
-    /// Counts the start of a call to the method at this position of the table.
     pub(super) fn on_start(&self, method: usize, api_version: Option<&HeaderValue>) {
         let method = &self.methods[method];
         method.started.inc();
@@ -168,9 +166,8 @@ impl Metrics {
         if code == Code::Ok {
             method.succeeded.inc();
         } else {
-            (self.handled)
-                .get_or_create(&with_code(&method.labels, code))
-                .inc();
+            let labels = with_code(&method.labels, code);
+            self.handled.get_or_create(&labels).inc();
         }
         let create = || self.durations.get_or_create_owned(&method.labels);
         method.duration.get_or_init(create).observe(seconds);
@@ -181,18 +178,13 @@ impl Metrics {
             return;
         };
         let create = || {
-            let kind = if kind == "Txn" && !is_write {
-                "ReadonlyTxn"
-            } else {
-                kind
-            };
+            let is_read_txn = kind == "Txn" && !is_write;
+            let kind = if is_read_txn { "ReadonlyTxn" } else { kind };
             let success = ("success", (code == Code::Ok).to_string());
             let labels = [success.clone(), ("type", kind.to_owned())];
             let range = || self.range_durations.get_or_create_owned(&[success]);
-            (
-                self.request_durations.get_or_create_owned(&labels),
-                (kind == "Range").then(range),
-            )
+            let request = self.request_durations.get_or_create_owned(&labels);
+            (request, (kind == "Range").then(range))
         };
         let successes = &method.success_durations[usize::from(is_write)];
         let (request, range) = if code == Code::Ok {

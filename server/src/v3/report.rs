@@ -8,7 +8,7 @@ use http::StatusCode;
 use quorate_core::replica::Impairment;
 use quorate_core::session::Need;
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::{Code, Result, Status};
 
 use super::call::Call;
 use super::methods::{KV, UNTIMED};
@@ -37,7 +37,7 @@ pub(super) struct Reporter {
 impl Reporter {
     pub(super) fn new(call: Arc<Call>) -> Self {
         Self {
-            impairment: call.node().impairment(),
+            impairment: call.node.impairment(),
             call,
             request: None,
             deadline: None,
@@ -48,12 +48,12 @@ impl Reporter {
     }
 
     /// Must succeed before the handler starts. Fails if the audit log could not record the call.
-    pub(super) async fn admit(&mut self) -> Result<(), Status> {
+    pub(super) async fn admit(&mut self) -> Result<()> {
         let (call, log) = (&self.call, &self.call.api.security_log);
         if log.audits_writes() {
             let admitted = log.admit(|| audit::kind(self, true)).await;
             admitted.map_err(|stalled| Status::unavailable(stalled.to_string()))?;
-            self.is_identified = call.caller.check(call.node().auth(), Need::User).is_ok();
+            self.is_identified = call.caller.check(call.node.auth(), Need::User).is_ok();
         }
         call.record.facts(|facts| facts.outcome = Outcome::Running);
         Ok(())
@@ -89,14 +89,8 @@ impl Reporter {
 
     fn time(&self, status: StatusCode, whole: std::time::Duration) {
         let (call, times) = (&self.call, Times { whole, parts: None });
-        (call.app().slow).observe(
-            call.node(),
-            &call.record,
-            &call.head,
-            status,
-            &times,
-            self.length,
-        );
+        let (slow, record) = (&call.app().slow, &call.record);
+        slow.observe(&call.node, record, &call.head, status, &times, self.length);
     }
 }
 
@@ -110,14 +104,10 @@ impl Drop for Reporter {
         if matches!(outcome, Outcome::Waiting | Outcome::Running)
             && self.deadline.is_some_and(|it| it <= Instant::now())
         {
-            let (cause, has_started) = (
-                error::deadline_exceeded(),
-                matches!(outcome, Outcome::Running),
-            );
             outcome = Outcome::Failed {
-                code: cause.code(),
-                cause,
-                has_started,
+                cause: error::deadline_exceeded(),
+                code: Code::DeadlineExceeded,
+                has_started: matches!(outcome, Outcome::Running),
             };
         }
         let code = match outcome {

@@ -132,7 +132,6 @@ fn is_read_only(txn: &[u8], depth: usize) -> bool {
     })
 }
 
-/// The value of a field on the wire.
 enum Field<'a> {
     Varint(u64),
     Bytes(&'a [u8]),
@@ -333,10 +332,8 @@ mod tests {
         use crate::parse_work::{Grammar, assert_linear};
 
         let deep = nested(20, None).encode_to_vec();
-        assert_eq!(
-            (count_operations(&deep), count_operations(&[0xff; 100])),
-            (2 * 21, 50)
-        );
+        assert_eq!(count_operations(&deep), 2 * 21);
+        assert_eq!(count_operations(&[0xff; 100]), 50);
         let fields: [&[u8]; 4] = [b"\x0a\0", b"\x12\x02\x22\0", b"\x08\x01", &deep];
         assert_linear(&Grammar::new(b"", &fields, b""), 1, |it| {
             count_operations(&it.concat())

@@ -38,10 +38,8 @@ pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
 async fn track_leader(api: &Api) {
     let mut leader = api.leader.clone();
     while leader.wait_for(Option::is_none).await.is_ok() {
-        if timeout(3 * api.election_timeout, leader.changed())
-            .await
-            .is_err()
-        {
+        let elected = timeout(3 * api.election_timeout, leader.changed());
+        if elected.await.is_err() {
             api.availability.send_replace(Availability::Leaderless);
             let _ = leader.changed().await;
             api.availability.send_replace(Availability::Serving);

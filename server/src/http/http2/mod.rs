@@ -4,7 +4,6 @@
 mod request;
 mod response;
 
-use std::error::Error;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -15,11 +14,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::{Ping, PingPong};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Session, until_shutdown};
+use super::connection::{BoxError, HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Session};
 use super::handle::Connection;
 use super::quirks::pacing::{EARLY_RESETS_MAX, PacedStream};
 use super::quirks::windows;
@@ -60,12 +58,12 @@ struct Server<S, H> {
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     session: Session<impl Handler>,
-    mut stop: watch::Receiver<bool>,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
-    if let Some(delay) = session.handler.handshake_delay() {
+) -> Result<(), BoxError> {
+    if let Some(delay) = session.service.handler.handshake_delay() {
         sleep(delay).await;
     }
-    let (connection, options) = (session.connection.clone(), session.http2);
+    let (connection, options) = (session.connection.clone(), session.service.http2);
+    let mut stop = session.service.stop.clone();
     let record = connection.record();
     record.set_multiplexed();
     let window = u32::try_from(record.update(|core, _| core.stream_window()))?;
@@ -79,7 +77,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         .max_header_list_size(HEADER_LIST_BYTES)
         .handshake(socket.share());
     let handshake = poll_fn(|context| socket.turn(context, |it| Pin::new(&mut handshake).poll(it)));
-    let Some(h2) = until_shutdown(stop.clone(), timeout(HEAD_TIMEOUT, handshake)).await else {
+    let handshake = timeout(HEAD_TIMEOUT, handshake);
+    let Some(h2) = session.until_shutdown(handshake).await else {
         return Ok(());
     };
     let (mut h2, accepted) = (h2???, Arc::default());
@@ -127,7 +126,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Server<S, H> {
     /// Runs the connection until it ends. While it has several requests, the other tasks that are
     /// ready run before each turn, so that their responses share a write.
-    async fn serve(&mut self) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn serve(&mut self) -> Result<(), BoxError> {
         let (socket, mut has_yielded) = (self.socket.share(), false);
         let served = poll_fn(|context| {
             if !has_yielded && self.session.connection.record().open_requests() > 1 {
@@ -165,7 +164,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Server<S, H> {
         let settled = self.accepted.load(Relaxed) + self.rejected;
         let count = self.socket.decoded_requests().saturating_sub(settled);
         self.rejected += count;
-        if record.open_requests() >= self.session.http2.streams_max as usize {
+        if record.open_requests() >= self.session.service.http2.streams_max as usize {
             (0..count).for_each(|_| record.report(Limit::Streams, Action::Refused));
         } else if !record.is_draining() {
             (0..count).for_each(|_| record.report(Limit::Protocol, Action::Ended));

@@ -3,7 +3,7 @@
 //! window opens only for what the handler has read.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Bytes, BytesMut};
@@ -12,7 +12,8 @@ use http::Request;
 use http::header::CONTENT_LENGTH;
 use http_body::{Body, Frame, SizeHint};
 
-use crate::admission::{Action, Charge, Limit, Record};
+use crate::admission::{Action, Charge, Limit, Record, lock};
+use crate::http::body::PollFrame;
 use crate::http::body_reader::BodyError;
 use crate::http::handle::Connection;
 use crate::http::incoming::{Incoming, Source};
@@ -63,9 +64,8 @@ pub(super) fn receive(
 ) -> (Request<Incoming>, Option<Box<Receiver>>) {
     connection.on_answerable(1);
     let (mut arrived, mut context) = (Arrived::default(), Context::from_waker(Waker::noop()));
-    if arrived
-        .poll(&mut context, request.body_mut(), connection)
-        .is_ready()
+    let polled = arrived.poll(&mut context, request.body_mut(), connection);
+    if polled.is_ready()
         && matches!(arrived.end, Some(Ok(())))
         && arrived.data.len() <= COVERED_BYTES
     {
@@ -108,18 +108,16 @@ impl Receiver {
         let mut arrived = lock(&self.arrived);
         if arrived.end.is_none() {
             let (stream, connection) = (&mut self.stream, &self.connection);
-            let _ = self
-                .filter
-                .poll(context, |it| arrived.poll(it, stream, connection));
+            let poll = |it: &mut Context<'_>| arrived.poll(it, stream, connection);
+            let _ = self.filter.poll(context, poll);
         }
         let has_news = !arrived.data.is_empty() || arrived.end.is_some();
         // A proxy reads the body in another task.
         let reader = arrived.reader.take_if(|_| has_news);
         drop(arrived);
-        reader
-            .filter(|it| !it.will_wake(context.waker()))
-            .into_iter()
-            .for_each(Waker::wake);
+        if let Some(reader) = reader.filter(|it| !it.will_wake(context.waker())) {
+            reader.wake();
+        }
         let polled = work.poll(context);
         let mut arrived = lock(&self.arrived);
         if Arc::strong_count(&self.arrived) == 1 {
@@ -174,10 +172,7 @@ impl Arrived {
                 break Ok(());
             }
         };
-        if end
-            .as_ref()
-            .is_err_and(|it| it.is_library() && it.is_reset())
-        {
+        if matches!(&end, Err(error) if error.is_library() && error.is_reset()) {
             connection.record().report(Limit::Protocol, Action::Ended);
         }
         self.end = Some(end);
@@ -189,10 +184,7 @@ impl Body for Parts {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> PollFrame<BodyError> {
         let mut arrived = lock(&self.arrived);
         let data = std::mem::take(&mut arrived.data);
         match &arrived.end {
@@ -211,9 +203,8 @@ impl Body for Parts {
         }
         // This fails only for a stream that is closed, and so needs no window.
         let _ = self.flow_control.release_capacity(data.len());
-        self.remaining = self
-            .remaining
-            .map(|it| it.saturating_sub(data.len() as u64));
+        let length = data.len() as u64;
+        self.remaining = self.remaining.map(|it| it.saturating_sub(length));
         Poll::Ready(Some(Ok(Frame::data(data))))
     }
 
@@ -225,8 +216,4 @@ impl Body for Parts {
     fn size_hint(&self) -> SizeHint {
         self.remaining.map(SizeHint::with_exact).unwrap_or_default()
     }
-}
-
-fn lock(arrived: &Mutex<Arrived>) -> MutexGuard<'_, Arrived> {
-    arrived.lock().unwrap_or_else(PoisonError::into_inner)
 }

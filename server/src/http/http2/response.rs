@@ -12,7 +12,7 @@ use h2::Reason;
 use h2::server::SendResponse;
 use http::header::{CONNECTION, CONTENT_LENGTH, DATE, HeaderMap, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{Method, Request, Response};
-use http_body::Body as _;
+use http_body::{Body as _, Frame};
 
 use super::request::Receiver;
 use crate::http::connection::{Handler, Session};
@@ -45,7 +45,7 @@ pub(super) async fn serve<H: Handler>(
         if !is_end {
             send(stream.ok()?, &mut body).await;
         }
-        if !body.is_held() {
+        if !body.is_held {
             // No record covers this response while h2 queues it.
             session.connection.0.unanswered_frames.fetch_add(1, Relaxed);
         }
@@ -74,10 +74,7 @@ async fn send(mut stream: h2::SendStream<Bytes>, body: &mut Outgoing) -> Option<
             }
             stream.poll_reset(context).map(|_| None)
         });
-        match frame
-            .await?
-            .map(|frame| frame.map(http_body::Frame::into_data))
-        {
+        match frame.await?.map(|it| it.map(Frame::into_data)) {
             Some(Ok(Ok(data))) if body.is_end_stream() => return stream.send_data(data, true).ok(),
             Some(Ok(Ok(data))) => stream.send_data(data, false).ok()?,
             Some(Ok(Err(frame))) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),

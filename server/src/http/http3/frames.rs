@@ -26,7 +26,6 @@ const CHUNK_BYTES_MAX: u64 = 32 << 10;
 /// The task and state of a stream, even before its headers have arrived.
 const STREAM_BYTES: usize = 4 << 10;
 
-/// The bytes of a stream.
 pub(super) trait Source {
     /// Reads at least one byte, and at most `bytes_max`; `None` at the end of the stream.
     fn read(&mut self, bytes_max: usize) -> impl Future<Output = io::Result<Option<Bytes>>> + Send;
@@ -98,13 +97,8 @@ impl<S: Source> FrameReader<S> {
 
     /// Reads a variable-length integer (RFC 9000 §16), and appends its encoding to `raw`.
     async fn varint(&mut self, raw: &mut Vec<u8>) -> io::Result<Option<u64>> {
-        let Some(&first) = self
-            .source
-            .read(1)
-            .await?
-            .as_deref()
-            .and_then(<[u8]>::first)
-        else {
+        let byte = self.source.read(1).await?;
+        let Some(&[first, ..]) = byte.as_deref() else {
             return Ok(None);
         };
         parse_work::count(1);
@@ -113,9 +107,8 @@ impl<S: Source> FrameReader<S> {
         // The two high bits of the first byte give the length: 1, 2, 4 or 8 bytes.
         self.append(raw, (1 << (first >> 6)) - 1).await?;
         let shift_in = |value, &byte| value << 8 | u64::from(byte);
-        Ok(Some(
-            raw[start..].iter().fold(u64::from(first & 0x3f), shift_in),
-        ))
+        let value = raw[start..].iter().fold(u64::from(first & 0x3f), shift_in);
+        Ok(Some(value))
     }
 
     async fn append(&mut self, buffer: &mut Vec<u8>, length: usize) -> io::Result<()> {

@@ -18,14 +18,12 @@ use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
 use quorate_client::quic::{transport_config, varint};
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::connection::{
-    HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Service, Session, until_shutdown,
-};
+use super::connection::{HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Service, Session};
 use super::handle::Connection;
 use crate::admission::Budget;
 use transport::Transport;
@@ -65,12 +63,8 @@ pub(super) fn bind(listener: &TcpListener) -> io::Result<Endpoint> {
     };
     // A smaller buffer only causes retransmissions.
     let _ = sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES);
-    Endpoint::new(
-        EndpointConfig::default(),
-        None,
-        socket,
-        Arc::new(TokioRuntime),
-    )
+    let runtime = Arc::new(TokioRuntime);
+    Endpoint::new(EndpointConfig::default(), None, socket, runtime)
 }
 
 /// Tells the remaining clients that the server is gone, which the kernel does not do for UDP.
@@ -107,11 +101,9 @@ async fn accept(
 
     let tls = service.tls.as_ref()?.wait().await;
     let mut config = ServerConfig::with_crypto(tls.quic());
+    let streams_max = service.http2.streams_max.min(STREAMS_MAX);
     config
-        .transport_config(transport_config(
-            service.http2.streams_max.min(STREAMS_MAX),
-            FIRST_WINDOW_BYTES,
-        ))
+        .transport_config(transport_config(streams_max, FIRST_WINDOW_BYTES))
         .max_incoming(BACKLOG)
         .incoming_buffer_size_total(BACKLOG_BYTES);
     endpoint.set_server_config(Some(config.clone()));
@@ -134,24 +126,22 @@ async fn accept(
             continue;
         };
         let handle = Connection::new(budget, Some(client));
-        let (tls, config, service) = (Arc::clone(tls), config.clone(), service.clone());
+        let mut session = Session::new(service.clone(), handle.clone());
+        let (tls, config) = (Arc::clone(tls), config.clone());
         tokio::spawn(async move {
-            let serve = async {
+            let serve = async |_charge| {
                 let accepted = tls.accept_quic(incoming, config);
-                let Some(Some((quic, name))) = until_shutdown(service.stop.clone(), accepted).await
-                else {
+                let Some(Some((quic, name))) = session.until_shutdown(accepted).await else {
                     return;
                 };
                 drop(handshake);
                 handle.record().set_multiplexed();
-                let session = Arc::new(Session::over_quic(&service, name, handle.clone()));
-                if let Err(error) = connection(quic, &session, service.stop).await {
+                session.on_tls(name);
+                if let Err(error) = connection(quic, &Arc::new(session)).await {
                     debug!(%error, "HTTP/3 connection ended");
                 }
             };
-            handle
-                .run(CONNECTION_BYTES, async |_charge| serve.await)
-                .await;
+            handle.run(CONNECTION_BYTES, serve).await;
             drop(slot);
         });
     }
@@ -161,26 +151,22 @@ async fn accept(
 async fn connection(
     quic: quinn::Connection,
     session: &Arc<Session<impl Handler>>,
-    mut stop: watch::Receiver<bool>,
 ) -> Result<(), ConnectionError> {
+    let mut stop = session.service.stop.clone();
     let mut builder = h3::server::builder();
     builder
         .max_field_section_size(HEADER_LIST_BYTES.into())
         .send_grease(false);
     let windows = Arc::new(Windows::new(quic.clone(), session.connection.clone()));
-    let Ok(h3) = timeout(
-        HEAD_TIMEOUT,
-        builder.build(Transport::new(quic.clone(), windows)),
-    )
-    .await
-    else {
+    let transport = Transport::new(quic.clone(), windows);
+    let Ok(h3) = timeout(HEAD_TIMEOUT, builder.build(transport)).await else {
         return Ok(());
     };
     let (mut h3, mut requests, mut failed) = (h3?, JoinSet::new(), 0);
     while failed < FAILED_REQUESTS_MAX {
         tokio::select! {
             accepted = h3.accept() => {
-                let Some((resolver, ended)) = accepted?.zip(h3.inner.conn.take_ended()) else {
+                let Some((resolver, ended)) = accepted?.zip(h3.inner.conn.ended.take()) else {
                     break;
                 };
                 requests.spawn(request::serve(resolver, ended, Arc::clone(session)));
@@ -193,9 +179,8 @@ async fn connection(
     }
     // GOAWAY promises that later requests are not processed. h3 would still accept one of them, so
     // they are taken from quinn directly and rejected, until the open requests have finished.
-    timeout(HEAD_TIMEOUT, h3.shutdown(1))
-        .await
-        .unwrap_or(Ok(()))?;
+    let goaway = timeout(HEAD_TIMEOUT, h3.shutdown(1));
+    goaway.await.unwrap_or(Ok(()))?;
     let reject = async {
         while let Ok((mut send, _receive)) = quic.accept_bi().await {
             let _ = send.reset(varint(Code::H3_REQUEST_REJECTED));

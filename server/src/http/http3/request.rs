@@ -1,6 +1,5 @@
 //! Passes one HTTP/3 request to the handler and sends the response.
 
-use std::error::Error;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,11 +15,10 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::transport::{Ended, Stream, Transport};
-use crate::http::connection::{HEAD_TIMEOUT, Handler, Session};
+use crate::http::body::PollFrame;
+use crate::http::connection::{BoxError, HEAD_TIMEOUT, Handler, Session};
 use crate::http::incoming::Incoming;
 use crate::http::outgoing::Outgoing;
-
-type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Runs until the client has acknowledged or canceled the response. Returns false on a failure.
 pub(super) async fn serve(
@@ -74,10 +72,7 @@ async fn send(
     // RFC 9114 §4.2 forbids these.
     head.headers.remove(CONNECTION);
     head.headers.remove(TRANSFER_ENCODING);
-    let is_empty = matches!(
-        head.status,
-        StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
-    );
+    let is_empty = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&head.status);
     let has_body = !is_head && !is_empty;
     if !has_body {
         // A length is allowed here, but aioquic closes the connection if no such body follows.
@@ -111,10 +106,7 @@ impl http_body::Body for RequestBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> PollFrame<BoxError> {
         let Some(input) = &mut self.input else {
             return Poll::Ready(None);
         };

@@ -20,6 +20,7 @@ use quorate_client::quic::varint;
 
 use super::frames::{FrameReader, QuicSource};
 use super::windows::Windows;
+use crate::http::connection::BoxError;
 
 /// Completes when a response is acknowledged or canceled, or the connection is lost.
 pub(super) type Ended = BoxFuture<'static, ()>;
@@ -34,31 +35,21 @@ pub(super) struct Transport {
     requests: Streams<(SendStream, RecvStream)>,
     incoming: Streams<RecvStream>,
     outgoing: Streams<SendStream>,
-    ended: Option<Ended>,
+    /// That of the request that was accepted last.
+    pub(super) ended: Option<Ended>,
 }
 
 impl Transport {
     pub(super) fn new(connection: Connection, windows: Arc<Windows>) -> Self {
         let repeat = || stream::repeat(connection.clone());
         Self {
-            requests: repeat()
-                .then(|quic| async move { quic.accept_bi().await })
-                .boxed(),
-            incoming: repeat()
-                .then(|quic| async move { quic.accept_uni().await })
-                .boxed(),
-            outgoing: repeat()
-                .then(|quic| async move { quic.open_uni().await })
-                .boxed(),
+            requests: repeat().then(async |it| it.accept_bi().await).boxed(),
+            incoming: repeat().then(async |it| it.accept_uni().await).boxed(),
+            outgoing: repeat().then(async |it| it.open_uni().await).boxed(),
             ended: None,
             connection,
             windows,
         }
-    }
-
-    /// The [`Ended`] of the request that was accepted last.
-    pub(super) const fn take_ended(&mut self) -> Option<Ended> {
-        self.ended.take()
     }
 }
 
@@ -67,7 +58,7 @@ fn poll_next<T>(streams: &mut Streams<T>, context: &mut Context<'_>) -> Accepted
     Poll::Ready(next.map_err(|error| ConnectionErrorIncoming::Undefined(Arc::new(error))))
 }
 
-fn failure(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> StreamErrorIncoming {
+fn failure(error: impl Into<BoxError>) -> StreamErrorIncoming {
     StreamErrorIncoming::Unknown(error.into())
 }
 
@@ -103,13 +94,15 @@ impl quic::OpenStreams<Bytes> for Transport {
     }
 
     fn poll_open_send(&mut self, context: &mut Context<'_>) -> StreamPoll<Stream> {
-        poll_next(&mut self.outgoing, context)
-            .map_ok(|output| Stream::new(output.id(), Some(output), None, &self.windows))
-            .map_err(
-                |connection_error| StreamErrorIncoming::ConnectionErrorIncoming {
-                    connection_error,
-                },
-            )
+        let lost =
+            |connection_error| StreamErrorIncoming::ConnectionErrorIncoming { connection_error };
+        let output = ready!(poll_next(&mut self.outgoing, context)).map_err(lost)?;
+        Poll::Ready(Ok(Stream::new(
+            output.id(),
+            Some(output),
+            None,
+            &self.windows,
+        )))
     }
 
     fn close(&mut self, code: Code, reason: &[u8]) {
@@ -164,13 +157,11 @@ impl quic::RecvStream for Stream {
     type Buf = Bytes;
 
     fn poll_data(&mut self, context: &mut Context<'_>) -> StreamPoll<Option<Bytes>> {
-        let input = self
-            .input
-            .as_mut()
-            .ok_or_else(|| failure("the stream is stopped"))?;
-        input
-            .poll_next_unpin(context)
-            .map(|next| next.transpose().map_err(failure))
+        let Some(input) = &mut self.input else {
+            return Poll::Ready(Err(failure("the stream is stopped")));
+        };
+        let next = ready!(input.poll_next_unpin(context));
+        Poll::Ready(next.transpose().map_err(failure))
     }
 
     fn stop_sending(&mut self, _code: u64) {
@@ -184,10 +175,9 @@ impl quic::RecvStream for Stream {
 
 impl quic::SendStream<Bytes> for Stream {
     fn poll_ready(&mut self, context: &mut Context<'_>) -> StreamPoll<()> {
-        let output = self
-            .output
-            .as_mut()
-            .ok_or_else(|| failure("the stream is closed"))?;
+        let Some(output) = &mut self.output else {
+            return Poll::Ready(Err(failure("the stream is closed")));
+        };
         while let Some(data) = self.unsent.as_mut().filter(|data| data.has_remaining()) {
             let written = ready!(Pin::new(&mut *output).poll_write(context, data.chunk()));
             data.advance(written.map_err(failure)?);

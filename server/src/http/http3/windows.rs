@@ -12,7 +12,6 @@ use quorate_client::quic::WINDOW_BYTES;
 use crate::admission::{Charge, ChargeKind};
 use crate::http::handle::Connection;
 
-/// The initial size of the receive window and of the send window.
 pub(super) const FIRST_WINDOW_BYTES: u32 = 64 << 10;
 
 /// The memory of a new connection: its initial windows, its handshake and its table of streams.
@@ -36,8 +35,7 @@ impl Windows {
         }
     }
 
-    /// Counts data in either direction, and enlarges the windows once it exceeds their initial
-    /// size.
+    /// Counts data in either direction, and enlarges the windows once it exceeds their first size.
     pub(super) fn record_traffic(&self, bytes: usize) {
         if self.charge.get().is_some() {
             return;

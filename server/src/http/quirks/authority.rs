@@ -53,7 +53,6 @@ const HUFFMAN_NAME: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 /// table to the last byte and uses the oldest entry, h2 closes the connection.
 const REPLACEMENT: [u8; 2] = [1, b'-'];
 
-/// The input of an HTTP/2 connection.
 pub(crate) struct LenientAuthority<S> {
     pub(super) stream: S,
     pub(super) rewriter: Rewriter,
@@ -113,19 +112,17 @@ impl Rewriter {
         }
     }
 
-    /// Counts the frame or header block at the start of `input`.
     fn count(&mut self, input: &[u8]) {
         let counts = &mut self.counts;
         counts.frames += 1;
         if let &[_, _, _, HEADERS, _, a, b, c, d, ..] = input {
             let stream = u32::from_be_bytes([a & 0x7f, b, c, d]);
-            let is_new = stream > counts.last_stream;
-            *(if is_new {
-                &mut counts.requests
+            if stream > counts.last_stream {
+                counts.requests += 1;
+                counts.last_stream = stream;
             } else {
-                &mut counts.trailers
-            }) += 1;
-            counts.last_stream = counts.last_stream.max(stream);
+                counts.trailers += 1;
+            }
         }
         counts.settings += usize::from(input[3] == SETTINGS);
     }
@@ -161,9 +158,7 @@ impl Rewriter {
     fn take_part<'a>(&mut self, input: &mut &'a [u8]) -> Option<Cow<'a, [u8]>> {
         while self.skip == 0 {
             parse_work::count(1);
-            let head = input
-                .get(self.examined..)?
-                .first_chunk::<FRAME_HEAD_BYTES>()?;
+            let head: &[u8; FRAME_HEAD_BYTES] = input.get(self.examined..)?.first_chunk()?;
             let &[_, _, _, kind, flags, ..] = head;
             let is_in_block = match self.examined {
                 0 => kind == HEADERS,
@@ -232,8 +227,7 @@ impl Rewriter {
     /// Scans the fields from `start` on (RFC 7541 §6). Returns a copy of `payload` if it changes.
     fn replace_authorities(&mut self, payload: &[u8], start: usize) -> Option<Vec<u8>> {
         let (mut rest, mut output, mut copied) = (&payload[start..], Vec::new(), 0);
-        // `from` and `until` are suffixes of `payload`. The bytes between their starts become
-        // `with`.
+        // Replaces the bytes between the starts of `from` and `until`, two suffixes of `payload`.
         let mut replace = |from: &[u8], until: &[u8], with: &[u8]| {
             output.extend_from_slice(&payload[copied..payload.len() - from.len()]);
             output.extend_from_slice(with);
@@ -279,7 +273,6 @@ impl Rewriter {
     }
 }
 
-/// An HPACK string.
 enum Text<'a> {
     Plain(&'a [u8]),
     Huffman(&'a [u8]),
@@ -327,12 +320,11 @@ fn take_integer(block: &mut &[u8], mask: u8) -> Option<usize> {
 fn take_string<'a>(block: &mut &'a [u8]) -> Option<Text<'a>> {
     let is_huffman = *block.first()? >= 0x80;
     let length = take_integer(block, 0x7f)?;
-    let bytes = block.split_off(..length);
-    bytes.map(if is_huffman {
-        Text::Huffman
-    } else {
-        Text::Plain
-    })
+    let bytes = block.split_off(..length)?;
+    if is_huffman {
+        return Some(Text::Huffman(bytes));
+    }
+    Some(Text::Plain(bytes))
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for LenientAuthority<S> {
@@ -425,10 +417,8 @@ mod tests {
         }
 
         fn field(&mut self, name: &'static str, value: &str) -> Vec<u8> {
-            let known = self
-                .table
-                .iter()
-                .rposition(|it| *it == (name, value.into()));
+            let entry = (name, value.to_owned());
+            let known = self.table.iter().rposition(|it| *it == entry);
             if let Some(position) = known.filter(|_| self.flip()) {
                 return integer(0x80, 0x7f, DYNAMIC_INDEX + position);
             }
@@ -445,7 +435,7 @@ mod tests {
             }
             bytes.extend(string(value, self.flip()));
             if prefix == 0x40 {
-                self.table.push_front((name, value.into()));
+                self.table.push_front(entry);
                 let size = |it: &(&str, String)| it.0.len() + it.1.len() + 32;
                 while self.table.iter().map(size).sum::<usize>() > 4096 {
                     self.table.pop_back();
@@ -459,11 +449,8 @@ mod tests {
             let block = [b"\x82\x86\x84", authority, &self.field("tag", tag)].concat();
             let (mut rest, mut frames) = (&block[..], Vec::new());
             for number in 0.. {
-                let length = if number < 2 && self.flip() {
-                    40
-                } else {
-                    12_000
-                };
+                let is_short = number < 2 && self.flip();
+                let length = if is_short { 40 } else { 12_000 };
                 let length = rest.len().min(length - self.random.below(40) - 1);
                 let mut payload = rest.split_off(..length).expect("enough").to_vec();
                 let kind = if number == 0 { HEADERS } else { CONTINUATION };
@@ -497,11 +484,9 @@ mod tests {
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder.max_header_list_size(64 << 10);
             tokio::spawn(builder.serve_connection(server, service));
-            let preface = [
-                b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-                &frame(4, 0, 0, &[])[..],
-            ];
-            client.write_all(&preface.concat()).await.expect("open");
+            let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+            client.write_all(preface).await.expect("open");
+            client.write_all(&frame(SETTINGS, 0, 0, &[])).await.unwrap();
             let (random, table) = (Random(seed), VecDeque::new());
             let mut encoder = Encoder { random, table };
             for call in 0..300 {
@@ -514,12 +499,10 @@ mod tests {
                     3 => (encoder.field(":authority", &"a:1,".repeat(5000)), Some("-")),
                     _ => (encoder.field(":authority", sent), Some(expected)),
                 };
-                let length = if call == 4 {
-                    30_000
-                } else {
-                    encoder.random.below(20) * 5
+                let tag = match call {
+                    4 => "/".repeat(30_000),
+                    _ => "/".repeat(encoder.random.below(20) * 5),
                 };
-                let tag = "/".repeat(length);
                 let frames = encoder.request(2 * call + 1, &authority, &tag);
                 client.write_all(&frames).await.expect("open");
                 let head = tokio::time::timeout(Duration::from_secs(20), requests.recv()).await;
@@ -535,11 +518,8 @@ mod tests {
     fn ordinary_input_is_not_copied() {
         let block = [b"\x3f\xe1\x1f\x83\x41", &string("[::1]:2379", true)[..]].concat();
         let data = frame(HEADERS, END_HEADERS, 1, b"\x41\x01/");
-        let input = [
-            frame(HEADERS, END_HEADERS, 1, &block),
-            frame(0, 1, 1, &data),
-        ]
-        .concat();
+        let mut input = frame(HEADERS, END_HEADERS, 1, &block);
+        input.extend(frame(0, 1, 1, &data));
         let mut rewriter = Rewriter::default();
         assert_eq!(rewriter.rewrite(&input), (input.len(), Vec::new()));
         assert_eq!(rewriter.held.capacity(), 0);

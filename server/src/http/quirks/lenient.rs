@@ -7,13 +7,14 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::admission::lock;
 use crate::parse_work;
 
 /// Wraps an HTTP/1 connection to escape request lines and hold back a half-close.
@@ -33,7 +34,6 @@ pub struct Turn(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// A request is being handled.
     handling_request: bool,
     /// The handler is waiting for more of the request body, so it must see the end of input.
     awaiting_body: bool,
@@ -99,12 +99,6 @@ impl<S> LenientStream<S> {
         parse_work::count(escaped.len());
         Some(escaped)
     }
-
-    fn copy_pending(&mut self, buffer: &mut ReadBuf<'_>) {
-        let length = self.pending_input.len().min(buffer.remaining());
-        buffer.put_slice(&self.pending_input[..length]);
-        self.pending_input.advance(length);
-    }
 }
 
 /// Whether the input starts with an HTTP method, or the prefix of one.
@@ -145,33 +139,24 @@ impl Turn {
     /// Called at the end of input. Returns whether to hold it back until the response is flushed.
     fn should_defer_eof(&self, context: &Context<'_>) -> bool {
         self.with(|state| {
-            // A handler that waits for more of the body must see the end of input, or it would
-            // hang.
+            // A handler that waits for more of the body would hang without the end of input.
             let is_deferred = state.handling_request && !state.awaiting_body || state.flush_pending;
             state.reader = is_deferred.then(|| context.waker().clone());
             is_deferred
         })
     }
 
-    /// Called once the response is flushed. Releases a held-back end of input.
     fn on_flushed(&self) {
         let reader = self.with(|state| {
             let was_flush_pending = std::mem::take(&mut state.flush_pending);
             state.reader.take_if(|_| was_flush_pending)
         });
-        Self::wake(reader);
+        reader.into_iter().for_each(Waker::wake);
     }
 
     fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         // Poisoning is ignored: nothing under this lock panics or leaves the state half updated.
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut state)
-    }
-
-    fn wake(reader: Option<Waker>) {
-        if let Some(reader) = reader {
-            reader.wake();
-        }
+        change(&mut lock(&self.0))
     }
 }
 
@@ -205,13 +190,12 @@ impl<B: Body + Unpin> Body for Heard<B> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
-        // If the handler now waits for the body, wake the reader to deliver a held-back end of
-        // input.
+        // If the handler now waits for the body, the reader delivers a held-back end of input.
         let reader = self.phase.with(|state| {
             state.awaiting_body = polled.is_pending();
             state.reader.take_if(|_| state.awaiting_body)
         });
-        Turn::wake(reader);
+        reader.into_iter().for_each(Waker::wake);
         polled
     }
 
@@ -246,7 +230,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
             buffer.set_filled(before);
             self.pending_input = escaped.into();
         }
-        self.copy_pending(buffer);
+        let length = self.pending_input.len().min(buffer.remaining());
+        buffer.put_slice(&self.pending_input.split_to(length));
         Poll::Ready(Ok(()))
     }
 }
@@ -285,6 +270,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LenientStream<S> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -302,10 +288,7 @@ mod tests {
             output.extend_from_slice(&some[..length]);
         }
         drop(client);
-        socket
-            .read_to_end(&mut output)
-            .await
-            .expect("the input ends");
+        socket.read_to_end(&mut output).await.unwrap();
         String::from_utf8(output).expect("it is escaped")
     }
 
@@ -325,22 +308,18 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(1 << 10);
         let mut socket = LenientStream::new(server);
         let mut read = [0; 64];
-        let phase = socket.turn();
-        for (sent, expected) in [("GET /<", "GET /%3C"), ("\nGET /<", "\nGET /<")] {
-            client
-                .write_all(sent.as_bytes())
-                .await
-                .expect("the write succeeds");
-            let length = socket.read(&mut read).await.expect("the read succeeds");
+        for (follows_response, sent, expected) in [
+            (false, "GET /<", "GET /%3C"),
+            (false, "\nGET /<", "\nGET /<"),
+            (true, "GET /<", "GET /%3C"),
+        ] {
+            if follows_response {
+                socket.turn().answer().let_go();
+            }
+            client.write_all(sent.as_bytes()).await.unwrap();
+            let length = socket.read(&mut read).await.unwrap();
             assert_eq!(&read[..length], expected.as_bytes());
         }
-        phase.answer().let_go();
-        client
-            .write_all(b"GET /<")
-            .await
-            .expect("the write succeeds");
-        let length = socket.read(&mut read).await.expect("the read succeeds");
-        assert_eq!(&read[..length], b"GET /%3C");
     }
 
     #[tokio::test]
@@ -350,20 +329,12 @@ mod tests {
         drop(client);
         let guard = socket.turn().answer();
         let mut byte = [0];
-        let mut end = Box::pin(socket.read(&mut byte));
-        let is_eof_deferred =
-            std::future::poll_fn(|context| Poll::Ready(end.as_mut().poll(context).is_pending()));
-        assert!(is_eof_deferred.await);
+        assert!(socket.read(&mut byte).now_or_never().is_none());
         guard.let_go();
-        assert_eq!(end.await.expect("the input ends"), 0);
+        assert_eq!(socket.read(&mut byte).await.expect("the input ends"), 0);
 
-        // The end of input is held back until the response is flushed.
         drop(socket.turn().answer());
-        let mut end = Box::pin(socket.read(&mut byte));
-        let is_eof_deferred =
-            std::future::poll_fn(|context| Poll::Ready(end.as_mut().poll(context).is_pending()));
-        assert!(is_eof_deferred.await);
-        drop(end);
+        assert!(socket.read(&mut byte).now_or_never().is_none());
         socket.flush().await.expect("the flush succeeds");
         assert_eq!(socket.read(&mut byte).await.expect("the input ends"), 0);
     }
@@ -373,11 +344,7 @@ mod tests {
         let grammar = parse_work::Grammar::new(b"GET /", &["a", "<", "\u{e4}", " "], b"\r\n\r\n");
         parse_work::assert_linear(&grammar, 5, |pieces| {
             let mut socket = LenientStream::new(());
-            let escape = |piece: &&[u8]| {
-                socket
-                    .escape_request_line(piece)
-                    .unwrap_or_else(|| piece.to_vec())
-            };
+            let escape = |it: &&[u8]| socket.escape_request_line(it).unwrap_or(it.to_vec());
             pieces.iter().flat_map(escape).collect::<Vec<_>>()
         });
     }

@@ -13,7 +13,7 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::LenientAuthority;
 use super::windows;
-use crate::admission::{Action, Limit};
+use crate::admission::{Action, Limit, lock};
 use crate::http::handle::Connection;
 use crate::http::meter::MeteredStream;
 
@@ -51,13 +51,12 @@ const BATCH_BYTES_MAX: usize = 32 << 10;
 /// Larger writes, such as a full DATA frame, are not worth copying.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// A stream that may be used only within [`Self::turn`].
+/// A stream that may be used only within [`Self::turn`]. Only the connection's task locks it.
 pub(crate) struct PacedStream<S>(Arc<Mutex<State<S>>>);
 
 struct State<S> {
     stream: LenientAuthority<MeteredStream<S>>,
     connection: Connection,
-    /// The bytes read in the current turn.
     read: usize,
     /// Why this turn reads nothing more, if so.
     stop: Option<Stop>,
@@ -108,12 +107,7 @@ impl<S> PacedStream<S> {
 
     /// The requests that h2 is known to have decoded.
     pub(crate) fn decoded_requests(&self) -> usize {
-        self.state().decoded_requests
-    }
-
-    /// Only the connection's task locks this.
-    fn state(&self) -> MutexGuard<'_, State<S>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).decoded_requests
     }
 }
 
@@ -125,7 +119,7 @@ impl<S: AsyncWrite + Unpin> PacedStream<S> {
         poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<io::Result<T>> {
         let polled = poll(context);
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let flushed = state.poll_flush(context);
         let unanswered = &state.connection.0.unanswered_frames;
         if flushed.is_ready() {
@@ -166,11 +160,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let state = &mut *self.state();
-        let (before, unanswered) = (
-            state.stream.rewriter.counts,
-            &state.connection.0.unanswered_frames,
-        );
+        let state = &mut *lock(&self.0);
+        let before = state.stream.rewriter.counts;
+        let unanswered = &state.connection.0.unanswered_frames;
         // h2 asks for input only once it has decoded all earlier frames.
         if state.stream.output.is_empty() {
             state.decoded_requests = before.requests;
@@ -181,9 +173,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
         if state.stop.is_some() {
             return Poll::Pending;
         }
-        let length = buffer
-            .remaining()
-            .min(state.stream.rewriter.skip + READ_BYTES);
+        let wanted = state.stream.rewriter.skip + READ_BYTES;
+        let length = buffer.remaining().min(wanted);
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(length));
         let polled = Pin::new(&mut state.stream).poll_read(context, &mut part);
         let (length, rewriter) = (part.filled().len(), &state.stream.rewriter);
@@ -222,7 +213,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let length: usize = slices.iter().map(|it| it.len()).sum();
         let is_large = length > COPIED_BYTES_MAX;
         if is_large || state.batch.len() + length > BATCH_BYTES_MAX {
@@ -231,8 +222,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
         if is_large {
             return Pin::new(&mut state.stream.stream).poll_write_vectored(context, slices);
         }
-        // Grow to the next power of two. `BATCH_BYTES_MAX` is one too, so the capacity never
-        // exceeds it.
+        // `BATCH_BYTES_MAX` is a power of two too, so the capacity never exceeds it.
         let batch = &mut state.batch;
         batch.reserve_exact((batch.len() + length).next_power_of_two() - batch.len());
         for slice in slices {
@@ -250,13 +240,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
 
     /// h2 flushes only between frames. [`PacedStream::turn`] writes them at the end of the turn.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let state = &mut *self.state();
+        let state = &mut *lock(&self.0);
         state.batch.extend(state.connection.0.windows.take());
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         ready!(state.poll_flush(context))?;
         Pin::new(&mut state.stream.stream).poll_shutdown(context)
     }
@@ -285,16 +275,10 @@ mod tests {
         let (mut client, server) = duplex(4096);
         let stream = PacedStream::new(server, &Connection::default());
         let frames = [0, 0, 0, 4, 0, 0, 0, 0, 0].repeat(SETTINGS_MAX + 1);
-        client
-            .write_all(&[&[0; 24], &frames[..]].concat())
-            .await
-            .unwrap();
-        assert!(
-            drive(&stream, stream.share().read(&mut [0; 4096]))
-                .await
-                .unwrap()
-                .is_err()
-        );
+        client.write_all(&[0; 24]).await.unwrap();
+        client.write_all(&frames).await.unwrap();
+        let read = drive(&stream, stream.share().read(&mut [0; 4096])).await;
+        assert!(read.unwrap().is_err());
     }
 
     #[tokio::test]
@@ -316,25 +300,21 @@ mod tests {
     #[tokio::test]
     async fn a_slow_client_gets_all_output_in_order_from_a_bounded_batch() {
         let lengths = [1, 9000, 9000, 9000, 9000, 40_000, 3, COPIED_BYTES_MAX, 700];
-        let pieces: Vec<_> = (0_u8..)
-            .zip(lengths)
-            .map(|(n, length)| vec![n; length])
-            .collect();
+        let piece = |(byte, length)| vec![byte; length];
+        let pieces = Vec::from_iter((0_u8..).zip(lengths).map(piece));
         let (mut client, server) = duplex(500);
         let stream = PacedStream::new(server, &Connection::default());
         let mut writer = stream.share();
         let connection = async {
             for piece in &pieces {
                 writer.write_all(piece).await.unwrap();
-                assert!(writer.state().batch.capacity() <= BATCH_BYTES_MAX);
+                assert!(lock(&writer.0).batch.capacity() <= BATCH_BYTES_MAX);
             }
             writer.shutdown().await.unwrap();
         };
         let mut received = Vec::new();
-        let (served, read) = tokio::join!(
-            drive(&stream, connection),
-            client.read_to_end(&mut received)
-        );
+        let reading = client.read_to_end(&mut received);
+        let (served, read) = tokio::join!(drive(&stream, connection), reading);
         assert!(served.is_ok() && read.is_ok());
         assert!(received == pieces.concat());
     }

@@ -5,7 +5,9 @@
 //! window, and its SETTINGS frame is changed to announce only a part. A stream gets the withheld
 //! rest once its handler needs it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
+
+use crate::admission::lock;
 
 /// The wide window as a multiple of the announced one.
 const FACTOR: u32 = 16;
@@ -39,20 +41,12 @@ impl Windows {
     /// Gives `stream` the rest of its window. Call this at most once for a stream.
     pub(in crate::http) fn widen(&self, stream: u32, announced: u32) {
         let rest = wide(announced) - announced;
-        let frame = [
-            &WINDOW_UPDATE[..],
-            &stream.to_be_bytes(),
-            &rest.to_be_bytes(),
-        ];
-        self.frames().extend(frame.concat());
+        let (stream, rest) = (stream.to_be_bytes(), rest.to_be_bytes());
+        lock(&self.0).extend([&WINDOW_UPDATE[..], &stream, &rest].concat());
     }
 
     /// The frames to send next. They must go between two frames of h2.
     pub(super) fn take(&self) -> Vec<u8> {
-        std::mem::take(&mut self.frames())
-    }
-
-    fn frames(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut lock(&self.0))
     }
 }

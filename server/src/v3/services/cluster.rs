@@ -6,7 +6,7 @@ use quorate_core::store::Refusal;
 use quorate_core::{NodeId, RequestError};
 use quorate_proto as pb;
 use quorate_runtime::{Node, View};
-use tonic::{Code, Status};
+use tonic::{Code, Result, Status};
 use tracing::warn;
 
 use crate::v3::call::Call;
@@ -15,29 +15,25 @@ use crate::v3::error::{etcd, from_request, invalid, precondition};
 pub(crate) async fn list(
     call: &Call,
     request: pb::MemberListRequest,
-) -> Result<pb::MemberListResponse, Status> {
-    let node = call.node();
+) -> Result<pb::MemberListResponse> {
+    let node = &call.node;
     if request.linearizable {
         node.catch_up().await.map_err(from_request)?;
     }
     call.caller.admit_identified(node).await?;
     let members = members(node, &node.view().await.map_err(from_request)?);
-    Ok(pb::MemberListResponse {
-        header: call.local_header(),
-        members,
-    })
+    let header = call.local_header();
+    Ok(pb::MemberListResponse { header, members })
 }
 
 pub(crate) async fn add(
     call: &Call,
     request: pb::MemberAddRequest,
-) -> Result<pb::MemberAddResponse, Status> {
-    let (node, urls) = (call.node(), peer_urls(&request.peer_ur_ls)?);
+) -> Result<pb::MemberAddResponse> {
+    let (node, urls) = (&call.node, peer_urls(&request.peer_ur_ls)?);
     call.authorize_root_with_quorum().await?;
-    let id = node
-        .add_member(urls, request.is_learner)
-        .await
-        .map_err(from_change)?;
+    let added = node.add_member(urls, request.is_learner).await;
+    let id = added.map_err(from_change)?;
     let members = members(node, &node.view().await.map_err(from_request)?);
     Ok(pb::MemberAddResponse {
         header: call.local_header(),
@@ -65,10 +61,10 @@ pub(crate) async fn promote(call: &Call, request: pb::MemberPromoteRequest) -> C
 }
 
 /// The response to any change. All list the resulting members, and so are the same on the wire.
-type Changed = Result<pb::MemberListResponse, Status>;
+type Changed = Result<pb::MemberListResponse>;
 
 async fn change(call: &Call, change: MembershipChange) -> Changed {
-    let node = call.node();
+    let node = &call.node;
     call.authorize_root_with_quorum().await?;
     // Read the names first, because a member stops when it removes itself.
     let view = node.view().await.map_err(from_request)?;
@@ -77,7 +73,6 @@ async fn change(call: &Call, change: MembershipChange) -> Changed {
     Ok(pb::MemberListResponse { header, members })
 }
 
-/// The current members, with the names and client URLs in `view`.
 fn members(node: &Node, view: &View) -> Vec<pb::Member> {
     let membership = node.membership();
     let members = membership.members().iter().map(|(id, info)| {
@@ -89,9 +84,7 @@ fn members(node: &Node, view: &View) -> Vec<pb::Member> {
             id: id.0,
             name: published.map(|it| it.name.clone()).unwrap_or_default(),
             peer_ur_ls: info.peer_urls.clone(),
-            client_ur_ls: published
-                .map(|it| it.client_urls.clone())
-                .unwrap_or_default(),
+            client_ur_ls: published.map_or_else(Vec::new, |it| it.client_urls.clone()),
             is_learner: membership.is_learner(*id) && !is_unstarted_voter,
         }
     });
@@ -99,12 +92,12 @@ fn members(node: &Node, view: &View) -> Vec<pb::Member> {
 }
 
 /// Accepts only `http[s]://HOST:PORT`.
-fn peer_urls(urls: &[String]) -> Result<Vec<String>, Status> {
+fn peer_urls(urls: &[String]) -> Result<Vec<String>> {
     let parse = |url: &String| {
         let uri: Uri = url.trim().parse().ok()?;
         let scheme = uri
             .scheme_str()
-            .filter(|scheme| matches!(*scheme, "http" | "https"))?;
+            .filter(|it| ["http", "https"].contains(it))?;
         Some(format!("{scheme}://{}:{}", uri.host()?, uri.port()?)).filter(|it| it == url.trim())
     };
     let urls: Option<Vec<_>> = urls.iter().map(parse).collect();

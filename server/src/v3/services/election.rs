@@ -9,18 +9,18 @@ use quorate_core::store::Value;
 use quorate_core::store::v3::{KeyValue, Request};
 use quorate_proto as pb;
 use quorate_runtime::WatchChannel;
-use tonic::Status;
+use tonic::{Result, Status};
 
 use super::waiters;
-use crate::v3::call::{Call, Messages};
+use crate::v3::call::{Ack, Call, Messages};
 use crate::v3::error;
-use crate::v3::execute::execute;
+use crate::v3::execute::{acknowledge, execute};
 use crate::v3::wire::convert;
 
 pub(crate) async fn campaign(
     call: &Call,
     request: pb::CampaignRequest,
-) -> Result<pb::CampaignResponse, Status> {
+) -> Result<pb::CampaignResponse> {
     let value = Some(Value::new(&request.value));
     let (header, ticket) = waiters::acquire(call, &request.name, request.lease, value).await?;
     let leader = pb::LeaderKey {
@@ -36,39 +36,23 @@ pub(crate) async fn campaign(
 }
 
 /// Updates the leader's value, unless its key has been deleted or replaced.
-pub(crate) async fn proclaim(
-    call: &Call,
-    request: pb::ProclaimRequest,
-) -> Result<pb::ProclaimResponse, Status> {
+pub(crate) async fn proclaim(call: &Call, request: pb::ProclaimRequest) -> Ack {
     let update = ticket(request.leader)?.update(Value::new(&request.value));
     let outcome = execute(call, update).await?;
     if !QueueReply::from(outcome.reply).succeeded {
         return Err(Status::unknown("election: not leader"));
     }
-    Ok(pb::ProclaimResponse {
-        header: call.header(outcome.header),
-    })
+    call.ack(outcome.header)
 }
 
-pub(crate) async fn resign(
-    call: &Call,
-    request: pb::ResignRequest,
-) -> Result<pb::ResignResponse, Status> {
-    let outcome = execute(call, ticket(request.leader)?.delete()).await?;
-    Ok(pb::ResignResponse {
-        header: call.header(outcome.header),
-    })
+pub(crate) async fn resign(call: &Call, request: pb::ResignRequest) -> Ack {
+    acknowledge(call, ticket(request.leader)?.delete()).await
 }
 
-pub(crate) async fn leader(
-    call: &Call,
-    request: pb::LeaderRequest,
-) -> Result<pb::LeaderResponse, Status> {
+pub(crate) async fn leader(call: &Call, request: pb::LeaderRequest) -> Result<pb::LeaderResponse> {
     let outcome = execute(call, Queue::new(&request.name).read_first()).await?;
-    let kv = QueueReply::from(outcome.reply)
-        .kvs
-        .pop()
-        .ok_or_else(|| Status::unknown("election: no leader"))?;
+    let first = QueueReply::from(outcome.reply).kvs.pop();
+    let kv = first.ok_or_else(|| Status::unknown("election: no leader"))?;
     Ok(response(call, outcome.header.revision, kv))
 }
 
@@ -76,7 +60,7 @@ pub(crate) async fn leader(
 pub(crate) async fn observe(
     call: Arc<Call>,
     request: pb::LeaderRequest,
-) -> Result<Messages<pb::LeaderResponse>, Status> {
+) -> Result<Messages<pb::LeaderResponse>> {
     let mut stream = Observation {
         observer: Observer::new(Queue::new(&request.name), StreamLimits::default()),
         channel: call.watch_channel(),
@@ -99,7 +83,7 @@ struct Observation {
 }
 
 impl Observation {
-    async fn next(&mut self) -> Result<pb::LeaderResponse, Status> {
+    async fn next(&mut self) -> Result<pb::LeaderResponse> {
         loop {
             match self.observer.poll(&self.channel, &self.call.caller) {
                 ObserverStep::Call(request) => self.read(request).await?,
@@ -113,7 +97,7 @@ impl Observation {
         }
     }
 
-    async fn read(&mut self, request: Request) -> Result<(), Status> {
+    async fn read(&mut self, request: Request) -> Result<()> {
         let read = execute(&self.call, request).await?;
         self.observer
             .on_reply(&mut self.channel, read.header.revision, read.reply);
@@ -122,19 +106,15 @@ impl Observation {
 }
 
 fn response(call: &Call, revision: i64, kv: KeyValue) -> pb::LeaderResponse {
+    let header = call.local_header();
     pb::LeaderResponse {
-        header: call
-            .local_header()
-            .map(|header| pb::ResponseHeader { revision, ..header }),
+        header: header.map(|it| pb::ResponseHeader { revision, ..it }),
         kv: Some(convert::key_value(kv)),
     }
 }
 
-fn ticket(leader: Option<pb::LeaderKey>) -> Result<Ticket, Status> {
+fn ticket(leader: Option<pb::LeaderKey>) -> Result<Ticket> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
-    Ok(Ticket::new(
-        Value::new(&leader.key),
-        leader.rev,
-        leader.lease,
-    ))
+    let key = Value::new(&leader.key);
+    Ok(Ticket::new(key, leader.rev, leader.lease))
 }

@@ -5,14 +5,11 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use quorate_proto::health_check_response::ServingStatus;
 use quorate_proto::{HealthCheckRequest, HealthCheckResponse};
-use tonic::Status;
+use tonic::{Result, Status};
 
 use crate::v3::call::{Call, Messages};
 
-pub(crate) async fn check(
-    _: &Call,
-    request: HealthCheckRequest,
-) -> Result<HealthCheckResponse, Status> {
+pub(crate) async fn check(_: &Call, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
     if !request.service.is_empty() {
         return Err(Status::not_found("unknown service"));
     }
@@ -25,7 +22,7 @@ pub(crate) async fn check(
 pub(crate) async fn watch(
     call: Arc<Call>,
     request: HealthCheckRequest,
-) -> Result<Messages<HealthCheckResponse>, Status> {
+) -> Result<Messages<HealthCheckResponse>> {
     let unknown = HealthCheckResponse {
         status: ServingStatus::ServiceUnknown.into(),
     };

@@ -2,10 +2,9 @@
 
 use quorate_core::store::{Value, v3};
 use quorate_proto as pb;
-use tonic::Status;
 
-use crate::v3::call::Call;
-use crate::v3::execute::execute;
+use crate::v3::call::{Ack, Call};
+use crate::v3::execute::acknowledge;
 
 /// More than the revisions, version and lease that accompany one key.
 const METADATA_BYTES: usize = 128;
@@ -19,12 +18,8 @@ pub(crate) fn extra_bytes(call: &Call) -> usize {
     }
 }
 
-pub(crate) async fn import(
-    call: &Call,
-    request: pb::ImportRequest,
-) -> Result<pb::ImportResponse, Status> {
-    let header = call.header(execute(call, convert(request)).await?.header);
-    Ok(pb::ImportResponse { header })
+pub(crate) async fn import(call: &Call, request: pb::ImportRequest) -> Ack {
+    acknowledge(call, convert(request)).await
 }
 
 pub(crate) fn convert(request: pb::ImportRequest) -> v3::Request {

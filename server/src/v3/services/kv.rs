@@ -9,20 +9,19 @@ use std::sync::atomic::Ordering;
 
 use quorate_core::store::v3::{Error, KeyValue, Op, OpResult, Reply, Request};
 use quorate_proto as pb;
-use tonic::Status;
+use tonic::Result;
 
 use crate::admission::{Charge, ChargeKind, Refused};
 use crate::config::LocalReads;
-use crate::v3::call::{Call, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX, Unary};
+use crate::v3::call::{Ack, Call, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX, Unary};
 use crate::v3::error;
-use crate::v3::execute::{execute, execute_charged};
+use crate::v3::execute::{acknowledge, execute_charged};
 use crate::v3::metrics::Metrics;
 use crate::v3::wire::convert;
 use crate::v3::wire::encode::{CHUNK_BYTES, KvResponse};
 use crate::v3::wire::grpc::Encoding;
 use crate::v3::wire::large_response::LargeResponse;
 
-/// The result of an operation, before it is encoded.
 pub(crate) struct Evaluated {
     pub(crate) result: OpResult,
     pub(crate) header: Option<pb::ResponseHeader>,
@@ -31,10 +30,7 @@ pub(crate) struct Evaluated {
 }
 
 /// Range, Put, DeleteRange and Txn.
-pub(crate) async fn run(
-    call: &Call,
-    request: Result<pb::request_op::Request, Status>,
-) -> Result<Unary, Status> {
+pub(crate) async fn run(call: &Call, request: Result<pb::request_op::Request>) -> Result<Unary> {
     let evaluated = evaluate(call, request?).await?;
     let Some(left) = subtract_size(INLINE_BYTES_MAX, &evaluated.result) else {
         return Box::pin(respond_large(call, evaluated)).await;
@@ -48,16 +44,12 @@ pub(crate) async fn run(
 }
 
 /// Runs a request on the member, and records it for the metrics and the audit log.
-pub(crate) async fn evaluate(
-    call: &Call,
-    request: pb::request_op::Request,
-) -> Result<Evaluated, Status> {
+pub(crate) async fn evaluate(call: &Call, request: pb::request_op::Request) -> Result<Evaluated> {
     let mut op = convert::op(request)?;
     if call.app().local_reads == LocalReads::Never {
         make_linearizable(&mut op);
     }
-    let request = Request::Kv(op);
-    let (response, charge) = execute_charged(call, request).await?;
+    let (response, charge) = execute_charged(call, Request::Kv(op)).await?;
     let Reply::Kv(result) = response.reply else {
         return Err(error::unexpected_reply());
     };
@@ -77,18 +69,14 @@ pub(crate) async fn evaluate(
 }
 
 /// Encodes a large result on another thread, so that it does not delay other requests.
-async fn respond_large(call: &Call, evaluated: Evaluated) -> Result<Unary, Status> {
-    let Evaluated {
-        result,
-        header,
-        charge,
-    } = evaluated;
+async fn respond_large(call: &Call, evaluated: Evaluated) -> Result<Unary> {
+    let (result, header) = (evaluated.result, evaluated.header);
     let (now, count) = (call.record.age(), count_keys(&result));
     let is_write = call.record.facts(|facts| {
         facts.replied.get_or_insert(now);
         facts.is_write
     });
-    let mut charge = charge.unwrap_or_else(|| call.record.charge(0));
+    let mut charge = evaluated.charge.unwrap_or_else(|| call.record.charge(0));
     // The request has already run, but there may be no memory for its result. The usual refusal,
     // `ResourceExhausted`, would wrongly tell the client that its write was not applied.
     let refusal = |refused: Refused| match is_write {
@@ -102,42 +90,33 @@ async fn respond_large(call: &Call, evaluated: Evaluated) -> Result<Unary, Statu
         let mut response = Box::new(response.await?);
         (charge.set(ChargeKind::Brief, response.own_bytes).await).map_err(refusal)?;
         (call.record.hold_chunks(CHUNK_BYTES).await).map_err(refusal)?;
-        response.keep_charged(charge, call.node());
+        response.keep_charged(charge, &call.node);
         return Ok(Unary::Large(response));
     }
-    let measure = move || Ok((format.encoding_bytes(size(&result), count), result));
+    let measure = move || {
+        let size = usize::MAX - subtract_size(usize::MAX, &result).unwrap_or(0);
+        Ok((format.encoding_bytes(size, count), result))
+    };
     let (bytes, result) = call.offload(measure).await?;
     (charge.set(ChargeKind::Brief, bytes).await).map_err(refusal)?;
     let encode = move || format.encode_direct(&KvResponse(&result, header), Some(charge));
     call.offload(encode).await.map(Unary::Encoded)
 }
 
-pub(crate) async fn compact(
-    call: &Call,
-    request: pb::CompactionRequest,
-) -> Result<pb::CompactionResponse, Status> {
-    let response = execute(call, Request::Compact(request.revision)).await?;
-    Ok(pb::CompactionResponse {
-        header: call.header(response.header),
-    })
+pub(crate) async fn compact(call: &Call, request: pb::CompactionRequest) -> Ack {
+    acknowledge(call, Request::Compact(request.revision)).await
 }
 
 /// Applies `--local-reads never`, including to the ranges inside a transaction.
 fn make_linearizable(op: &mut Op) {
     match op {
         Op::Range(range) => range.serializable = false,
-        Op::Txn(txn) => txn
-            .success
-            .iter_mut()
-            .chain(&mut txn.failure)
-            .for_each(make_linearizable),
+        Op::Txn(txn) => {
+            txn.success.iter_mut().for_each(make_linearizable);
+            txn.failure.iter_mut().for_each(make_linearizable);
+        }
         Op::Put(_) | Op::Delete(_) => {}
     }
-}
-
-/// The approximate size of a result.
-fn size(result: &OpResult) -> usize {
-    usize::MAX - subtract_size(usize::MAX, result).unwrap_or(0)
 }
 
 /// Subtracts the approximate size of a result from `bytes`. Returns `None` as soon as the result
@@ -172,9 +151,7 @@ fn count_metrics(metrics: &Metrics, result: &OpResult) {
         OpResult::Put { .. } => &metrics.puts,
         OpResult::Delete { .. } => &metrics.deletes,
         OpResult::Txn { results, .. } => {
-            results
-                .iter()
-                .for_each(|result| count_metrics(metrics, result));
+            results.iter().for_each(|it| count_metrics(metrics, it));
             &metrics.txns
         }
     };

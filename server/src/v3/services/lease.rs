@@ -11,13 +11,13 @@ use quorate_core::session::{Permit, Renewal};
 use quorate_core::store::v3::{Error, Reply, Request};
 use quorate_proto as pb;
 use quorate_runtime::{V3Error, V3Header};
-use tonic::Status;
+use tonic::{Result, Status};
 
 use crate::admission::Charge;
 use crate::auth::driver;
-use crate::v3::call::{Call, Encoded, Messages};
+use crate::v3::call::{Ack, Call, Encoded, Messages};
 use crate::v3::error;
-use crate::v3::execute::{completion, execute};
+use crate::v3::execute::{acknowledge, completion, execute};
 use crate::v3::wire::convert;
 
 /// The keepalives of one stream that may wait for the log together. Core batches them.
@@ -29,7 +29,7 @@ const KEEPALIVE_BYTES: usize = 1024;
 pub(crate) async fn grant(
     call: &Call,
     request: pb::LeaseGrantRequest,
-) -> Result<pb::LeaseGrantResponse, Status> {
+) -> Result<pb::LeaseGrantResponse> {
     let pb::LeaseGrantRequest { id, ttl } = request;
     let response = execute(call, Request::Grant { id, ttl }).await?;
     let Reply::Lease { id, ttl } = response.reply else {
@@ -43,14 +43,8 @@ pub(crate) async fn grant(
     })
 }
 
-pub(crate) async fn revoke(
-    call: &Call,
-    request: pb::LeaseRevokeRequest,
-) -> Result<pb::LeaseRevokeResponse, Status> {
-    let response = execute(call, Request::Revoke(request.id)).await?;
-    Ok(pb::LeaseRevokeResponse {
-        header: call.header(response.header),
-    })
+pub(crate) async fn revoke(call: &Call, request: pb::LeaseRevokeRequest) -> Ack {
+    acknowledge(call, Request::Revoke(request.id)).await
 }
 
 /// Responds in request order, and ends when the requests do. Keepalives that have arrived together
@@ -94,28 +88,24 @@ pub(crate) fn keep_alive(
     .boxed()
 }
 
-/// One response for each keepalive of a group.
 struct Responses {
-    messages: std::vec::IntoIter<Result<Encoded, Status>>,
+    messages: std::vec::IntoIter<Result<Encoded>>,
     /// Reserves the group's memory in the client memory budget until its responses are sent.
     _charge: Charge,
 }
 
 /// Renews a group of keepalives, each a lease ID or the error from reading its request.
-async fn respond(call: Arc<Call>, group: Vec<Result<i64, Status>>) -> Responses {
+async fn respond(call: Arc<Call>, group: Vec<Result<i64>>) -> Responses {
     let _charge = call.record.charge(group.len() * KEEPALIVE_BYTES);
     call.record.facts(|facts| {
         facts.counts.calls += group.len() as u64;
         facts.counts.leases += group.len() as u64;
     });
     // An invalid request ends the stream, so later ones must have no effect.
-    let ids = group
-        .iter()
-        .map_while(|it| it.as_ref().ok().copied())
-        .collect();
-    let renewal = Renewal::new(ids);
+    let ids = group.iter().map_while(|it| it.as_ref().ok().copied());
+    let renewal = Renewal::new(ids.collect());
     let renewed = renew(&call, &renewal).await;
-    let encode = |request: Result<i64, Status>| {
+    let encode = |request: Result<i64>| {
         let id = request?;
         let (header, ttls) = renewed.as_ref().map_err(Status::clone)?;
         let ttl = renewal
@@ -133,11 +123,7 @@ async fn respond(call: Arc<Call>, group: Vec<Result<i64, Status>>) -> Responses 
     }
 }
 
-/// Returns the TTL of each lease.
-async fn renew(
-    call: &Call,
-    renewal: &Renewal,
-) -> Result<(V3Header, Vec<Result<i64, Error>>), Status> {
+async fn renew(call: &Call, renewal: &Renewal) -> Result<(V3Header, Vec<Result<i64, Error>>)> {
     // A client that only sends keepalives must not lose its login to the idle timeout.
     call.renew_token()?;
     if renewal.is_empty() {
@@ -145,11 +131,11 @@ async fn renew(
     }
     let submit = |permit: Permit| {
         let (request, admitted) = permit.into_call(renewal.request());
-        call.node().v3(request, admitted)
+        call.node.v3(request, admitted)
     };
     let need = Renewal::NEED;
     let response = loop {
-        match driver::run(call.node(), &call.caller, need, submit, completion).await? {
+        match driver::run(&call.node, &call.caller, need, submit, completion).await? {
             // A lagging member still forwards renewals to the leader, so after a timeout or a
             // change of leader, retry instead of ending the stream. The loop ends: once the member
             // has lagged so long that the client should use another, core refuses the renewal with
@@ -167,8 +153,9 @@ async fn renew(
 }
 
 fn is_behind(call: &Call) -> bool {
+    let impairment = call.node.impairment();
     matches!(
-        call.node().impairment(),
+        impairment,
         Some(Impairment::Lagging | Impairment::StalledByFullDisk)
     )
 }
@@ -176,7 +163,7 @@ fn is_behind(call: &Call) -> bool {
 pub(crate) async fn time_to_live(
     call: &Call,
     request: pb::LeaseTimeToLiveRequest,
-) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+) -> Result<pb::LeaseTimeToLiveResponse> {
     let pb::LeaseTimeToLiveRequest { id, keys } = request;
     let response = execute(call, Request::TimeToLive { id, keys }).await?;
     let Reply::TimeToLive { ttl, granted, keys } = response.reply else {
@@ -194,7 +181,7 @@ pub(crate) async fn time_to_live(
 pub(crate) async fn list(
     call: &Call,
     _: pb::LeaseLeasesRequest,
-) -> Result<pb::LeaseLeasesResponse, Status> {
+) -> Result<pb::LeaseLeasesResponse> {
     let response = execute(call, Request::Leases).await?;
     let Reply::Leases(ids) = response.reply else {
         return Err(error::unexpected_reply());

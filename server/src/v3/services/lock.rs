@@ -3,17 +3,14 @@
 use bytes::Bytes;
 use quorate_core::store::v3::{Delete, KeyRange, Op, Request};
 use quorate_proto as pb;
-use tonic::Status;
+use tonic::Result;
 
 use super::waiters;
-use crate::v3::call::Call;
-use crate::v3::execute::execute;
+use crate::v3::call::{Ack, Call};
+use crate::v3::execute::acknowledge;
 
 /// Waits until the caller holds the lock, and returns the key that represents its ownership.
-pub(crate) async fn lock(
-    call: &Call,
-    request: pb::LockRequest,
-) -> Result<pb::LockResponse, Status> {
+pub(crate) async fn lock(call: &Call, request: pb::LockRequest) -> Result<pb::LockResponse> {
     let (header, ticket) = waiters::acquire(call, &request.name, request.lease, None).await?;
     Ok(pb::LockResponse {
         header: call.header(header),
@@ -23,16 +20,10 @@ pub(crate) async fn lock(
 
 /// Deletes the holder's key, which wakes the next waiter. Deleting a missing key succeeds, so a
 /// retry is harmless.
-pub(crate) async fn unlock(
-    call: &Call,
-    request: pb::UnlockRequest,
-) -> Result<pb::UnlockResponse, Status> {
+pub(crate) async fn unlock(call: &Call, request: pb::UnlockRequest) -> Ack {
     let delete = Delete {
         keys: KeyRange::new(&request.key, b""),
         prev_kv: false,
     };
-    let response = execute(call, Request::Kv(Op::Delete(delete))).await?;
-    Ok(pb::UnlockResponse {
-        header: call.header(response.header),
-    })
+    acknowledge(call, Request::Kv(Op::Delete(delete))).await
 }

@@ -13,14 +13,14 @@ use quorate_proto as pb;
 use quorate_proto::alarm_request::AlarmAction;
 use quorate_runtime::{DefragmentError, Diagnostics, Node};
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::{Code, Result, Status};
 use tracing::warn;
 
 use crate::admission::Limit;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::state::is_out_of_space;
-use crate::v3::call::{Call, Messages};
+use crate::v3::call::{Ack, Call, Messages};
 use crate::v3::error::{etcd, from_request, invalid, precondition};
 use crate::v3::execute::execute;
 use crate::v3::wire::grpc;
@@ -29,11 +29,8 @@ use crate::version::Versions;
 /// The timeout of a defragmentation whose client has set none.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) async fn status(
-    call: &Call,
-    _: pb::StatusRequest,
-) -> Result<pb::StatusResponse, Status> {
-    let node = call.node();
+pub(crate) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::StatusResponse> {
+    let node = &call.node;
     call.caller.admit_identified(node).await?;
     let raft = node.view().await.map_err(from_request)?.status;
     let diagnostics = node.diagnostics().await.map_err(from_request)?;
@@ -68,11 +65,8 @@ pub(crate) async fn status(
 }
 
 /// An alarm reports what this member has observed. Unlike in etcd, it blocks nothing itself.
-pub(crate) async fn alarm(
-    call: &Call,
-    request: pb::AlarmRequest,
-) -> Result<pb::AlarmResponse, Status> {
-    let node = call.node();
+pub(crate) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::AlarmResponse> {
+    let node = &call.node;
     let action =
         AlarmAction::try_from(request.action).map_err(|_| invalid("unknown alarm action"))?;
     if action == AlarmAction::Get {
@@ -86,10 +80,8 @@ pub(crate) async fn alarm(
         AlarmAction::Get if request.alarm() == pb::AlarmType::None => {}
         AlarmAction::Get => listed.retain(|it| it.alarm == request.alarm),
         AlarmAction::Activate => {
-            return Err(etcd(
-                Code::Unimplemented,
-                "alarms cannot be raised manually",
-            ));
+            let text = "alarms cannot be raised manually";
+            return Err(etcd(Code::Unimplemented, text));
         }
         AlarmAction::Deactivate => {
             let member = NodeId(request.member_id);
@@ -132,36 +124,25 @@ fn alarms(node: &Node, diagnostics: &Diagnostics) -> Vec<pb::AlarmMember> {
 /// Frees the disk space of garbage, and keeps all history. If that takes longer than the client's
 /// timeout, the call still succeeds and the work continues. Otherwise a routine defragmentation job
 /// would start to fail as the store grows.
-pub(crate) async fn defragment(
-    call: &Call,
-    _: pb::DefragmentRequest,
-) -> Result<pb::DefragmentResponse, Status> {
-    let node = call.node();
+pub(crate) async fn defragment(call: &Call, _: pb::DefragmentRequest) -> Ack {
+    let node = &call.node;
     call.caller.authorize_root(node).await?;
-    let limit = grpc::timeout(call.head.headers.get("grpc-timeout"))
-        .ok()
-        .flatten();
-    let limit = limit.unwrap_or(DEFRAGMENT_TIMEOUT);
+    let requested = grpc::timeout(call.head.headers.get("grpc-timeout"));
+    let limit = requested.ok().flatten().unwrap_or(DEFRAGMENT_TIMEOUT);
     // Respond after three quarters of the client's timeout, so that the response arrives in time.
     match timeout(limit / 4 * 3, node.defragment()).await {
-        Ok(Ok(())) | Err(_) => {}
-        Ok(Err(DefragmentError::Request(error))) => return Err(from_request(error)),
-        Ok(Err(error)) => return Err(Status::internal(error.to_string())),
+        Ok(Ok(())) | Err(_) => call.ack(node.v3_header()),
+        Ok(Err(DefragmentError::Request(error))) => Err(from_request(error)),
+        Ok(Err(error)) => Err(Status::internal(error.to_string())),
     }
-    Ok(pb::DefragmentResponse {
-        header: call.local_header(),
-    })
 }
 
-pub(crate) async fn hash(call: &Call, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
+pub(crate) async fn hash(call: &Call, _: pb::HashRequest) -> Result<pb::HashResponse> {
     let pb::HashKvResponse { header, hash, .. } = hash_kv(call, Default::default()).await?;
     Ok(pb::HashResponse { header, hash })
 }
 
-pub(crate) async fn hash_kv(
-    call: &Call,
-    request: pb::HashKvRequest,
-) -> Result<pb::HashKvResponse, Status> {
+pub(crate) async fn hash_kv(call: &Call, request: pb::HashKvRequest) -> Result<pb::HashKvResponse> {
     let response = execute(call, Request::HashKv(request.revision)).await?;
     let Reply::Hash {
         hash,
@@ -186,28 +167,28 @@ pub(crate) async fn hash_kv(
 pub(crate) async fn snapshot(
     call: Arc<Call>,
     _: pb::SnapshotRequest,
-) -> Result<Messages<pb::SnapshotResponse>, Status> {
+) -> Result<Messages<pb::SnapshotResponse>> {
     let check = |auth| call.caller.check(auth, Need::Root);
     // As in etcd, a member without a quorum serves what it holds.
-    let (snapshot, age) = if backup_stream::reaches_quorum(call.node()).await {
-        check(call.node().auth())?;
-        let snapshot = call.node().snapshot().await.map_err(from_request)?;
+    let (snapshot, age) = if backup_stream::reaches_quorum(&call.node).await {
+        check(call.node.auth())?;
+        let snapshot = call.node.snapshot().await.map_err(from_request)?;
         // Users or roles may have changed before the snapshot was taken.
-        check(call.node().auth())?;
+        check(call.node.auth())?;
         (snapshot, None)
     } else {
-        check(local_auth(call.node()).await.map_err(from_request)?)?;
-        let state = call.node().local_state().await.map_err(from_request)?;
+        check(local_auth(&call.node).await.map_err(from_request)?)?;
+        let state = call.node.local_state().await.map_err(from_request)?;
         let state = state.ok_or_else(|| etcd(Code::Unavailable, backup_stream::NO_DATA))?;
         check(with_signing_key(state.snapshot.auth()))?;
         let _ = (call.stale_age_ms).set(state.age.as_millis().try_into().unwrap_or(u64::MAX));
         (state.snapshot, Some(state.age))
     };
     let revision = snapshot.v3_revision();
-    let header = call
-        .local_header()
-        .map(|header| pb::ResponseHeader { revision, ..header });
-    let version = Versions::of(call.node(), call.api.options.etcd_version).cluster;
+    let mut header = call.node.v3_header();
+    header.revision = revision;
+    let header = call.header(header);
+    let version = Versions::of(&call.node, call.api.options.etcd_version).cluster;
     // The snapshot is in etcd's file format or in quorate's own. The former needs memory for each
     // key, so only a few may be sent at once.
     let reply = if call.api.options.etcd_snapshots {
@@ -221,10 +202,8 @@ pub(crate) async fn snapshot(
     } else {
         backup_stream::respond(call.app(), &call.head, Some(&call.record), snapshot, age).await
     };
-    let chunks = reply
-        .ok_or_else(|| from_request(RequestError::Busy))?
-        .into_body()
-        .into_data_stream();
+    let reply = reply.ok_or_else(|| from_request(RequestError::Busy))?;
+    let chunks = reply.into_body().into_data_stream();
     let messages = stream::unfold(chunks.peekable(), move |mut chunks| async move {
         let blob = chunks.next().await?;
         let next = Pin::new(&mut chunks).peek().await.cloned().transpose();
@@ -242,19 +221,11 @@ pub(crate) async fn snapshot(
     Ok(messages.boxed())
 }
 
-pub(crate) async fn move_leader(
-    call: &Call,
-    request: pb::MoveLeaderRequest,
-) -> Result<pb::MoveLeaderResponse, Status> {
+pub(crate) async fn move_leader(call: &Call, request: pb::MoveLeaderRequest) -> Ack {
+    let node = &call.node;
     call.authorize_root_with_quorum().await?;
-    match call
-        .node()
-        .transfer_leadership(NodeId(request.target_id))
-        .await
-    {
-        Ok(()) => Ok(pb::MoveLeaderResponse {
-            header: call.local_header(),
-        }),
+    match node.transfer_leadership(NodeId(request.target_id)).await {
+        Ok(()) => call.ack(node.v3_header()),
         Err(RequestError::NotLeader { .. }) => Err(precondition("not leader")),
         Err(RequestError::Store { error, .. }) => {
             warn!(reason = %error, "leadership transfer refused");

@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_core::store::v3::{KeyValue, OpResult};
 use quorate_proto as pb;
 use quorate_proto::request_op::Request;
-use tonic::Status;
+use tonic::Result;
 
 use super::kv;
 use crate::admission::{Bulky, ChargeKind, Outdated, Sample};
@@ -21,7 +21,7 @@ use crate::v3::wire::encode::{CHUNK_BYTES, Encode as _};
 pub(crate) async fn range_stream(
     call: Arc<Call>,
     request: pb::RangeRequest,
-) -> Result<Messages<pb::RangeStreamResponse>, Status> {
+) -> Result<Messages<pb::RangeStreamResponse>> {
     let evaluated = kv::evaluate(&call, Request::RequestRange(request)).await?;
     let OpResult::Range {
         kvs, more, count, ..
@@ -33,8 +33,8 @@ pub(crate) async fn range_stream(
     let own_bytes = kvs.capacity() * size_of::<KeyValue>();
     charge.set(ChargeKind::Brief, own_bytes).await?;
     call.record.hold_chunks(CHUNK_BYTES).await?;
-    let node = call.node().clone();
-    let last = Some(pb::RangeResponse {
+    let node = call.node.clone();
+    let mut last = Some(pb::RangeResponse {
         header: evaluated.header,
         kvs: Vec::new(),
         more,
@@ -43,46 +43,25 @@ pub(crate) async fn range_stream(
     // Sampling visits every key, so it runs on a worker thread.
     let start = move || {
         let outdated = Outdated::of_keys(charge, Sample::of(|| kvs.iter()), &node);
-        let kvs = Bulky::new(kvs.into_iter());
-        Ok(stream::iter(
-            RangeMessages {
-                kvs,
-                last,
-                outdated,
+        let mut rest = Bulky::new(kvs.into_iter());
+        let next = move || {
+            let (mut kvs, mut bytes) = (Vec::new(), 0);
+            while bytes < CHUNK_BYTES
+                && let Some(kv) = rest.next()
+            {
+                bytes += kv.length();
+                kvs.push(convert::key_value(kv));
             }
-            .map(Ok),
-        )
-        .boxed())
+            outdated.on_sent(bytes);
+            // Only the last message has the header, `more` and `count`. The stream ends after it.
+            let others = match rest.len() {
+                0 => last.take()?,
+                _ => pb::RangeResponse::default(),
+            };
+            let range_response = Some(pb::RangeResponse { kvs, ..others });
+            Some(Ok(pb::RangeStreamResponse { range_response }))
+        };
+        Ok(stream::iter(std::iter::from_fn(next)).boxed())
     };
     call.offload(start).await
-}
-
-/// The messages of one stream.
-struct RangeMessages {
-    kvs: Bulky<std::vec::IntoIter<KeyValue>>,
-    /// The last message without its keys; `None` once it has been sent.
-    last: Option<pb::RangeResponse>,
-    outdated: Arc<Outdated>,
-}
-
-impl Iterator for RangeMessages {
-    type Item = pb::RangeStreamResponse;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let (mut kvs, mut bytes) = (Vec::new(), 0);
-        while bytes < CHUNK_BYTES
-            && let Some(kv) = self.kvs.next()
-        {
-            bytes += kv.length();
-            kvs.push(convert::key_value(kv));
-        }
-        self.outdated.on_sent(bytes);
-        // Only the last message has the header, `more` and `count`. The iteration ends after it.
-        let others = match self.kvs.len() {
-            0 => self.last.take()?,
-            _ => pb::RangeResponse::default(),
-        };
-        let range_response = Some(pb::RangeResponse { kvs, ..others });
-        Some(pb::RangeStreamResponse { range_response })
-    }
 }

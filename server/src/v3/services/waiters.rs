@@ -1,29 +1,24 @@
-//! Waits for a lock or for an election's leadership, by running core's [`Contender`]: the state
-//! machine that queues a key and waits until it is the oldest.
-
-use std::collections::BTreeMap;
-use std::sync::{MutexGuard, PoisonError};
+//! Waits for a lock or for an election's leadership, by running core's [`Contender`].
 
 use bytes::Bytes;
 use quorate_core::session::{Contender, ContenderStep, Queue, QueueError, StreamLimits, Ticket};
 use quorate_core::store::Value;
 use quorate_runtime::V3Header;
 use tokio::sync::oneshot;
-use tonic::Status;
+use tonic::{Result, Status};
 
-use crate::admission::ChargeKind;
+use crate::admission::{ChargeKind, lock};
 use crate::auth::caller::AuthError;
 use crate::v3::call::Call;
 use crate::v3::error::{from_request, stopped};
 use crate::v3::execute::execute;
 
-type Acquired = Result<(V3Header, Ticket), Status>;
+type Acquired = Result<(V3Header, Ticket)>;
 
 /// The memory of a waiter's task and its two watches, and the copies of its name in them.
 const WAITER_BYTES: usize = 8 << 10;
 const NAME_COPIES: usize = 8;
 
-/// Joins the queue and waits to be first.
 pub(crate) async fn acquire(
     call: &Call,
     name: &[u8],
@@ -37,24 +32,16 @@ pub(crate) async fn acquire(
     let (call, name) = (call.clone(), Bytes::copy_from_slice(name));
     // The task outlives a canceled call, in order to delete its key.
     tokio::spawn(async move {
-        // `contend` sets this to the lease with which the contender has joined the queue.
         let mut lease = None;
         let result = contend(&call, &name, contender, &mut lease, &mut sender).await;
         // Forget the queue's last contender, unless another has joined after this one.
-        let mut last = last_contenders(&call);
+        let mut last = lock(&call.api.last_contenders);
         if last.get(&name) == lease.as_ref() {
             last.remove(&name);
         }
         let _ = sender.send(result);
     });
     receiver.await.map_err(|_| stopped())?
-}
-
-/// For each lock or election, the lease of the contender that last joined it through this member.
-/// It is a hint about the next contender's predecessor, and a wrong hint only costs a read.
-fn last_contenders(call: &Call) -> MutexGuard<'_, BTreeMap<Bytes, i64>> {
-    let last = call.api.last_contenders.lock();
-    last.unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs `contender` until it is first in the queue or fails, and cancels it if `client` leaves.
@@ -66,7 +53,7 @@ async fn contend(
     joined: &mut Option<i64>,
     client: &mut oneshot::Sender<Acquired>,
 ) -> Acquired {
-    let mut channel = call.node().watch_channel();
+    let mut channel = call.node.watch_channel();
     let (mut header, mut first_error) = (V3Header::default(), None);
     loop {
         if client.is_closed() {
@@ -74,7 +61,7 @@ async fn contend(
         }
         if let Some(lease) = contender.joining_lease() {
             *joined = Some(lease);
-            if let Some(earlier) = last_contenders(call).insert(name.clone(), lease) {
+            if let Some(earlier) = lock(&call.api.last_contenders).insert(name.clone(), lease) {
                 contender.expect_behind(earlier);
             }
         }

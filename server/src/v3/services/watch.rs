@@ -17,7 +17,7 @@ use quorate_core::store::v3::{Batch, Notification, WatchUpdate};
 use quorate_proto::watch_request::RequestUnion;
 use quorate_proto::{self as pb, WatchResponse};
 use quorate_runtime::WatchChannel;
-use tonic::Status;
+use tonic::{Result, Status};
 
 use super::watch_events::{self, Events, Next};
 use super::watch_ticks::{Tick, Ticks};
@@ -39,29 +39,22 @@ const PROGRESS_BYTES: usize = 256 << 10;
 const HUGE_BYTES: usize = 2 << 20;
 
 pub(crate) fn watch(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Messages<Encoded> {
-    stream::try_unfold(
-        Box::new(Session::new(call, requests)),
-        |mut session| async move { Ok(Some((session.next().await?, session))) },
-    )
-    .boxed()
+    let next = async |mut session: Box<Session>| Ok(Some((session.next().await?, session)));
+    stream::try_unfold(Box::new(Session::new(call, requests)), next).boxed()
 }
 
-/// What a stream waits for.
 enum Input {
     /// An update of a watch from the member. `None` if the member has stopped.
     Notification(Option<Notification>),
-    Request(Result<pb::WatchRequest, Status>),
+    Request(Result<pb::WatchRequest>),
     Tick(Tick),
 }
 
-/// The state of one stream.
 struct Session {
     call: Arc<Call>,
     requests: Messages<pb::WatchRequest>,
     channel: WatchChannel,
-    /// Core's state machine, which decides what to respond and does no I/O.
     machine: WatchSession,
-    /// The watches that this stream has added to the gauge of open watches.
     gauged_watches: usize,
     ticks: Ticks,
     /// Whether [`Self::poll_input`] last polled the requests, rather than the notifications.
@@ -76,16 +69,14 @@ struct Session {
 impl Session {
     fn new(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Self {
         call.api.metrics.watch_streams.inc();
+        let progress_interval = call.api.options.progress_interval;
         Self {
             // A client's half-close does not end its watches.
             requests: requests.chain(stream::pending()).boxed(),
             channel: call.watch_channel(),
             machine: WatchSession::new(StreamLimits::default()),
             gauged_watches: 0,
-            ticks: Ticks::new(
-                call.node().auth_changes(),
-                call.api.options.progress_interval,
-            ),
+            ticks: Ticks::new(call.node.auth_changes(), progress_interval),
             is_requests_turn: false,
             charge: call.record.charge(0),
             unsent: None,
@@ -95,7 +86,7 @@ impl Session {
     }
 
     /// Processes inputs until there is a message for the client. An error ends the stream.
-    async fn next(&mut self) -> Result<Encoded, Status> {
+    async fn next(&mut self) -> Result<Encoded> {
         let (message, unsent) = match self.unsent.take() {
             Some(events) => Box::pin(events.next(&self.call)).await?,
             None => self.next_response().await?,
@@ -172,24 +163,22 @@ impl Session {
     fn on_notifications(&mut self, first: Notification) -> bool {
         self.machine
             .allow_extra_credit(self.call.record.budget().is_plentiful());
-        let mut next = Some(first);
-        for count in 1.. {
-            let Some(notification) = next.take() else {
-                break;
+        let (mut next, mut count) = (Some(first), 0);
+        while let Some(notification) = next.take() {
+            let bytes = if let WatchUpdate::Events(batch) = &notification.update {
+                batch.credit() as usize
+            } else {
+                0
             };
-            let exceeds = |bytes| {
-                matches!(&notification.update,
-                WatchUpdate::Events(batch) if batch.credit() as usize > bytes)
-            };
-            let (is_large, is_huge) = (exceeds(INLINE_BYTES_MAX), exceeds(HUGE_BYTES));
             self.machine
                 .on_notification(&self.channel, &self.call.caller, notification);
-            if is_huge {
+            if bytes > HUGE_BYTES {
                 self.machine.trim_credit(&self.channel);
             }
-            if is_large {
+            if bytes > INLINE_BYTES_MAX {
                 return true;
             }
+            count += 1;
             if count < NOTIFICATIONS_PER_TURN && self.machine.can_combine() {
                 next = self.channel.try_recv();
             }
@@ -215,17 +204,15 @@ impl Session {
         let (call, filter) = (&self.call, convert::watch(request));
         let authorized = async {
             call.renew_token()?;
-            admit(call.node(), &call.caller, Need::Range(&filter.keys)).await
+            admit(&call.node, &call.caller, Need::Range(&filter.keys)).await
         };
         let authorized = authorized.await.map(drop).map_err(|error| {
             audit::record_stream_error(call, &error.into(), Some(&filter.keys.key));
             Denial::from(error)
         });
         let bytes = self.charge.bytes() + WatchSession::watch_bytes(&filter.keys);
-        // The call has already waited for memory when the stream was admitted, and that amount is
-        // enough for one small watch. Such a first watch skips the wait below: a wait can end in a
-        // rejection, and clients do not retry a rejected watch. Any other watch waits for a
-        // `Lasting` charge, the kind for memory that a client may hold as long as it wants.
+        // The memory with which the stream was admitted is enough for one small watch. Such a first
+        // watch skips the wait below: it can end in a rejection, and clients do not retry that.
         let is_small_first_watch = self.gauged_watches == 0 && bytes <= UNCHECKED_BYTES_MAX;
         if authorized.is_ok() {
             if !is_small_first_watch && self.charge.set(ChargeKind::Lasting, bytes).await.is_err() {
@@ -246,15 +233,13 @@ impl Session {
     fn convert(
         &self,
         response: session::WatchResponse,
-    ) -> Result<(WatchResponse, Option<(Batch, WatchOptions)>), Status> {
+    ) -> Result<(WatchResponse, Option<(Batch, WatchOptions)>)> {
         let message = match response {
             // As in etcd, live events carry their own revision. A watch that is behind gets the
             // store's, so that its client can tell that more may follow.
             session::WatchResponse::Events { id, options, batch } => {
-                return Ok((
-                    self.response(id, batch.caught_up_at()),
-                    Some((batch, options)),
-                ));
+                let message = self.response(id, batch.caught_up_at());
+                return Ok((message, Some((batch, options))));
             }
             session::WatchResponse::Created { id, revision } => WatchResponse {
                 created: true,
@@ -278,7 +263,7 @@ impl Session {
         match reason {
             CancelReason::Compacted(revision) => response.compact_revision = revision,
             CancelReason::HistoryLost => {
-                response.compact_revision = self.call.node().v3_header().revision;
+                response.compact_revision = self.call.node.v3_header().revision;
             }
             CancelReason::Denied(denial) => *text = cancel_reason(AuthError::from(denial)),
             CancelReason::Busy => *text = cancel_reason(error::from_request(RequestError::Busy)),
@@ -294,7 +279,6 @@ impl Session {
         response
     }
 
-    /// Reports that the stream now has `count` watches, to the gauge and the usage statistics.
     fn count_watches(&mut self, count: usize) {
         if count != self.gauged_watches {
             let added = count as i64 - self.gauged_watches as i64;
@@ -306,7 +290,7 @@ impl Session {
 
     /// An empty response at `revision`, or else at the current one.
     fn response(&self, watch_id: i64, revision: Option<i64>) -> WatchResponse {
-        let mut header = self.call.node().v3_header();
+        let mut header = self.call.node.v3_header();
         header.revision = revision.unwrap_or(header.revision);
         WatchResponse {
             header: self.call.header(header),
@@ -326,9 +310,6 @@ impl Drop for Session {
 /// Formats an error as Go does. clientv3 compares this text to decide whether to log in again.
 fn cancel_reason(error: impl Into<Status>) -> String {
     let status = error.into();
-    format!(
-        "rpc error: code = {} desc = {}",
-        error::code_name(status.code()),
-        status.message()
-    )
+    let code = error::code_name(status.code());
+    format!("rpc error: code = {code} desc = {}", status.message())
 }

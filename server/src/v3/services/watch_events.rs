@@ -10,7 +10,7 @@ use prost::Message as _;
 use quorate_core::session::WatchOptions;
 use quorate_core::store::v3::{Batch, WatchEvent};
 use quorate_proto::WatchResponse;
-use tonic::Status;
+use tonic::Result;
 
 use crate::admission::{Bulky, Charge, ChargeKind};
 use crate::v3::call::{Call, Encoded, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX};
@@ -20,7 +20,6 @@ use crate::v3::wire::grpc::{self, Encoding};
 /// The number of the field `WatchResponse.events`.
 const EVENTS: u32 = 11;
 
-/// The rest of a large batch.
 pub(crate) struct Events {
     /// The fields of each message besides its events.
     response: WatchResponse,
@@ -35,7 +34,7 @@ pub(crate) struct Events {
 }
 
 /// A message or a piece of one, and what follows it.
-pub(crate) type Next = Result<(Encoded, Option<Box<Events>>), Status>;
+pub(crate) type Next = Result<(Encoded, Option<Box<Events>>)>;
 
 /// Adds `batch` to the empty `response`, in fragments of `--max-request-bytes` if the watch asks.
 pub(crate) async fn encode(
@@ -79,12 +78,8 @@ pub(crate) async fn encode(
                 Some(_) | None => messages.push((1, length)),
             }
         }
-        count(
-            &shared,
-            &batch,
-            messages.iter().map(|it| it.0).sum(),
-            last.as_ref(),
-        );
+        let events = messages.iter().map(|it| it.0).sum();
+        count(&shared, &batch, events, last.as_ref());
         Ok(Box::new(Events {
             response,
             events: Bulky::new(Box::new(batch.into_events().map(wanted))),
@@ -107,9 +102,8 @@ impl Events {
             if !matches!(format, Format::Grpc(Encoding::Identity))
                 && let Some(charge) = record.reserve_quietly(ChargeKind::Brief, bytes).await
             {
-                return call
-                    .offload(move || self.next_whole(format, usize::MAX, charge))
-                    .await;
+                let encode = move || self.next_whole(format, usize::MAX, charge);
+                return call.offload(encode).await;
             }
             if let Format::Grpc(_) = format {
                 if self.charge.is_none() {
@@ -122,22 +116,19 @@ impl Events {
             }
         }
         if let Format::Json(_) = format {
-            let charge = record
-                .wait_for(format.encoding_bytes(INLINE_BYTES_MAX, 0))
-                .await;
-            return call
-                .offload(move || self.next_whole(format, INLINE_BYTES_MAX, charge))
-                .await;
+            let bytes = format.encoding_bytes(INLINE_BYTES_MAX, 0);
+            let charge = record.wait_for(bytes).await;
+            let encode = move || self.next_whole(format, INLINE_BYTES_MAX, charge);
+            return call.offload(encode).await;
         }
-        let Self {
-            pieces,
-            left,
-            events,
-            ..
-        } = &mut *self;
-        let bytes = pieces.take(|pieces| {
-            let event = if *left > 0 { events.next() } else { None };
-            *left = left.saturating_sub(1);
+        let this = &mut *self;
+        let bytes = this.pieces.take(|pieces| {
+            let event = if this.left > 0 {
+                this.events.next()
+            } else {
+                None
+            };
+            this.left = this.left.saturating_sub(1);
             event.map(|it| pieces.message(EVENTS, &it)).is_some()
         });
         let mut piece = Encoded::new(bytes.into(), None);
@@ -170,7 +161,7 @@ fn encode_whole(
     response: &WatchResponse,
     events: &[WatchEvent],
     charge: Option<Charge>,
-) -> Result<Encoded, Status> {
+) -> Result<Encoded> {
     let length: usize = events.iter().map(|it| field_length(it.length())).sum();
     let write = |buffer: &mut Vec<u8>| {
         response.encode_raw(buffer);
@@ -180,12 +171,11 @@ fn encode_whole(
     Ok(Encoded::new(bytes, charge))
 }
 
-/// Counts the events of a batch for the metrics and for `quoratectl top`.
 fn count(call: &Call, batch: &Batch, count: usize, last: Option<&WatchEvent>) {
     call.api.metrics.events.inc_by(count as u64);
     if let (Some(last), Some(activity)) = (last, call.record.activity()) {
         let through = batch.caught_up_at().unwrap_or(last.kv.mod_revision);
-        let (key, revision) = (&last.kv.key, call.node().v3_header().revision);
+        let (key, revision) = (&last.kv.key, call.node.v3_header().revision);
         (call.record).facts(|it| it.on_events(activity, key, count, through, revision));
     }
 }

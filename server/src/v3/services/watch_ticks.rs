@@ -17,7 +17,6 @@ pub(crate) enum Tick {
     AuthChange,
     /// It is time to take back unused extra credit.
     Trim,
-    /// It is time to send progress notifications.
     Progress,
 }
 

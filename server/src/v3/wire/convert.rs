@@ -8,12 +8,12 @@ use quorate_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::range_request::{SortOrder, SortTarget};
 use quorate_proto::request_op::Request;
 use quorate_proto::watch_create_request::FilterType;
-use tonic::Status;
+use tonic::Result;
 
 use crate::v3::error;
 
 /// Converts an operation. The protobuf decoder has already limited its depth.
-pub(crate) fn op(request: Request) -> Result<Op, Status> {
+pub(crate) fn op(request: Request) -> Result<Op> {
     Ok(match request {
         Request::RequestRange(request) => Op::Range(range(&request)?),
         Request::RequestPut(put) => Op::Put(v3::Put {
@@ -33,14 +33,14 @@ pub(crate) fn op(request: Request) -> Result<Op, Status> {
                 .compare
                 .into_iter()
                 .map(compare)
-                .collect::<Result<_, _>>()?,
+                .collect::<Result<_>>()?,
             success: branch(txn.success)?,
             failure: branch(txn.failure)?,
         }),
     })
 }
 
-fn branch(ops: Vec<pb::RequestOp>) -> Result<Vec<Op>, Status> {
+fn branch(ops: Vec<pb::RequestOp>) -> Result<Vec<Op>> {
     // etcd reports an empty operation as a missing key.
     let empty = || error::rejected(v3::Error::KeyNotFound);
     ops.into_iter()
@@ -48,7 +48,7 @@ fn branch(ops: Vec<pb::RequestOp>) -> Result<Vec<Op>, Status> {
         .collect()
 }
 
-fn range(request: &pb::RangeRequest) -> Result<v3::Range, Status> {
+fn range(request: &pb::RangeRequest) -> Result<v3::Range> {
     let invalid = |_| error::invalid("invalid sort option");
     Ok(v3::Range {
         keys: KeyRange::new(&request.key, &request.range_end),
@@ -72,7 +72,7 @@ fn range(request: &pb::RangeRequest) -> Result<v3::Range, Status> {
     })
 }
 
-fn compare(compare: pb::Compare) -> Result<v3::Compare, Status> {
+fn compare(compare: pb::Compare) -> Result<v3::Compare> {
     let invalid = |_| error::invalid("invalid compare option");
     let relation = match CompareResult::try_from(compare.result).map_err(invalid)? {
         CompareResult::Equal => Relation::Equal,

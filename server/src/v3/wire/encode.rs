@@ -15,7 +15,6 @@ use super::convert;
 /// The approximate size of the pieces of a large message. Larger values are sent without a copy.
 pub(crate) const CHUNK_BYTES: usize = 32 << 10;
 
-/// A protobuf message.
 pub(crate) trait Encode {
     fn encode(&self, sink: &mut impl Sink);
 
@@ -64,11 +63,10 @@ pub(crate) struct Pieces {
     pub(crate) last: Vec<u8>,
 }
 
-/// The response of a KV call or, without a header, the result of a step in a transaction.
+/// The response of a KV call or, without a header, the result of an operation in a transaction.
 pub(crate) struct KvResponse<'a>(pub(crate) &'a OpResult, pub(crate) Option<ResponseHeader>);
 
-/// The `ResponseOp` that holds the result of a step.
-struct Step<'a>(&'a OpResult);
+struct ResponseOp<'a>(&'a OpResult);
 
 /// The length of a field with a message of `length` bytes.
 pub(crate) const fn field_length(length: usize) -> usize {
@@ -76,7 +74,7 @@ pub(crate) const fn field_length(length: usize) -> usize {
 }
 
 /// The number of a result's field in a `ResponseOp`.
-pub(crate) const fn step_number(result: &OpResult) -> u32 {
+pub(crate) const fn field_number(result: &OpResult) -> u32 {
     match result {
         OpResult::Range { .. } => 1,
         OpResult::Put { .. } => 2,
@@ -119,9 +117,8 @@ impl Sink for Pieces {
     fn raw(&mut self, bytes: &Value) {
         if bytes.len() >= CHUNK_BYTES {
             let before = std::mem::take(&mut self.last).into();
-            return self
-                .finished
-                .extend([before, convert::bytes(bytes.clone())]);
+            let value = convert::bytes(bytes.clone());
+            return self.finished.extend([before, value]);
         }
         // Allocate a whole piece at once, and do not double it for the key that overflows it.
         let rest = CHUNK_BYTES.saturating_sub(self.last.len());
@@ -135,8 +132,7 @@ impl Pieces {
         self.finished.is_empty() && self.last.is_empty()
     }
 
-    /// Takes the next piece. Until it has one, it calls `add`, which returns whether there was
-    /// more.
+    /// Takes the next piece. Until it has one, it calls `add`, which returns whether it had more.
     pub(crate) fn take(&mut self, mut add: impl FnMut(&mut Self) -> bool) -> Bytes {
         while self.finished.is_empty() && self.last.len() < CHUNK_BYTES - 1024 && add(self) {}
         match self.finished.front_mut() {
@@ -214,14 +210,16 @@ impl Encode for KvResponse<'_> {
             OpResult::Txn { succeeded, results } => {
                 sink.message(1, &header(&0));
                 sink.integer(2, (*succeeded).into());
-                results.iter().for_each(|it| sink.message(3, &Step(it)));
+                results
+                    .iter()
+                    .for_each(|it| sink.message(3, &ResponseOp(it)));
             }
         }
     }
 }
 
-impl Encode for Step<'_> {
+impl Encode for ResponseOp<'_> {
     fn encode(&self, sink: &mut impl Sink) {
-        sink.message(step_number(self.0), &KvResponse(self.0, None));
+        sink.message(field_number(self.0), &KvResponse(self.0, None));
     }
 }

@@ -14,7 +14,7 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, Version};
 use http_body::Frame;
-use tonic::Status;
+use tonic::{Result, Status};
 
 use crate::http::body::Body;
 use crate::http::reply::Reply;
@@ -27,7 +27,6 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 /// Smaller responses are sent uncompressed, which gRPC allows for each message.
 const COMPRESSED_BYTES_MIN: usize = 1024;
 
-/// Whether a request is a gRPC call.
 pub(crate) fn is_grpc(head: &Parts) -> bool {
     head.version >= Version::HTTP_2
         && head.method == Method::POST
@@ -38,7 +37,7 @@ pub(crate) fn is_grpc(head: &Parts) -> bool {
 }
 
 /// The time that the client allows for the call.
-pub(crate) fn timeout(header: Option<&HeaderValue>) -> Result<Option<Duration>, Status> {
+pub(crate) fn timeout(header: Option<&HeaderValue>) -> Result<Option<Duration>> {
     let parse = |value: &HeaderValue| {
         let (unit, digits) = value.as_bytes().split_last()?;
         let unit = match unit {
@@ -65,14 +64,13 @@ pub(crate) enum Encoding {
     Gzip,
 }
 
-/// A request message as it was sent.
 pub(crate) enum Payload {
     Plain(Bytes),
     Gzip(Bytes),
 }
 
 impl Encoding {
-    pub(crate) fn of(header: Option<&HeaderValue>) -> Result<Self, Status> {
+    pub(crate) fn of(header: Option<&HeaderValue>) -> Result<Self> {
         match header.map(HeaderValue::as_bytes) {
             None | Some(b"identity") => Ok(Self::Identity),
             Some(b"gzip") => Ok(Self::Gzip),
@@ -101,7 +99,7 @@ impl Encoding {
         }
     }
 
-    fn payload(self, flag: u8, bytes: Bytes) -> Result<Payload, Status> {
+    fn payload(self, flag: u8, bytes: Bytes) -> Result<Payload> {
         match (flag, self) {
             (0, _) => Ok(Payload::Plain(bytes)),
             (1, Self::Gzip) => Ok(Payload::Gzip(bytes)),
@@ -116,7 +114,7 @@ impl Encoding {
 }
 
 /// Decompresses a message, and stops as soon as it exceeds `bytes_max`.
-pub(crate) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
+pub(crate) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>> {
     let mut decoder = MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1);
     let mut message = Vec::new();
     decoder.read_to_end(&mut message).map_err(|error| {
@@ -137,8 +135,7 @@ pub(crate) fn body_length(start: &[u8]) -> Option<usize> {
     PREFIX_BYTES.checked_add(u32::from_be_bytes(*length) as usize)
 }
 
-/// Extracts the message from the body of a unary call.
-pub(crate) fn single_message(mut body: Bytes, encoding: Encoding) -> Result<Payload, Status> {
+pub(crate) fn single_message(mut body: Bytes, encoding: Encoding) -> Result<Payload> {
     match (body.try_get_u8(), body.try_get_u32()) {
         (Ok(flag), Ok(length)) if length as usize == body.len() => encoding.payload(flag, body),
         _ => Err(Status::internal(
@@ -152,7 +149,7 @@ pub(crate) fn take_message(
     buffer: &mut BytesMut,
     encoding: Encoding,
     bytes_max: usize,
-) -> Result<Option<Payload>, Status> {
+) -> Result<Option<Payload>> {
     parse_work::count(1);
     let mut rest = &buffer[..];
     let (Ok(flag), Ok(length)) = (rest.try_get_u8(), rest.try_get_u32()) else {
@@ -172,8 +169,7 @@ pub(crate) fn take_message(
     encoding.payload(flag, message).map(Some)
 }
 
-/// The prefix of an uncompressed message.
-pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES], Status> {
+pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES]> {
     // HTTP/2 implementations count a buffer in 31 bits.
     if i32::try_from(PREFIX_BYTES + length).is_err() {
         return Err(Status::resource_exhausted(
@@ -185,29 +181,17 @@ pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES], Status> {
     Ok(prefix)
 }
 
-/// A buffer with the prefix of a message, and capacity for the rest.
-pub(crate) fn begin_message(length: usize) -> Result<Vec<u8>, Status> {
-    let prefix = prefix(length)?;
-    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
-    bytes.extend(prefix);
-    Ok(bytes)
-}
-
 pub(crate) fn reply(body: Body) -> Reply {
     let mut reply = Reply::new(body);
-    reply.headers_mut().insert(
-        CONTENT_TYPE,
-        const { HeaderValue::from_static("application/grpc") },
-    );
+    let grpc = const { HeaderValue::from_static("application/grpc") };
+    reply.headers_mut().insert(CONTENT_TYPE, grpc);
     reply
 }
 
-/// A response that consists only of an error status.
 pub(crate) fn refusal(status: Status) -> Reply {
     status.into_http::<()>().map(|()| Body::Empty)
 }
 
-/// The trailers that end a response, with an error or with success.
 pub(crate) fn trailers(error: Option<&Status>) -> Frame<Bytes> {
     let mut trailers = HeaderMap::with_capacity(1);
     match error {

@@ -5,7 +5,7 @@ use http::{HeaderMap, HeaderName, StatusCode};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::{Deserializer, Serializer, Value};
-use tonic::{Code, Status};
+use tonic::{Code, Result, Status};
 
 use crate::http::reply::{self, Reply};
 use crate::parse_work;
@@ -31,11 +31,17 @@ pub(crate) fn adopt_metadata(headers: &mut HeaderMap) {
 
 /// Transcodes the body of a unary call. An empty body is an empty message. As in etcd, text after
 /// the message is ignored.
-pub(crate) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
+pub(crate) fn decode_request(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes> {
     parse_work::count(body.len());
     let first = Deserializer::from_slice(body).into_iter().next();
     let value = first.transpose().map_err(malformed)?;
-    transcode(method, value.unwrap_or_default())
+    let mut value: Value = value.unwrap_or_default();
+    if value.is_null() {
+        return Ok(Bytes::new());
+    }
+    remove_ignored(&method.input(), &mut value);
+    let message = DynamicMessage::deserialize(method.input(), value).map_err(malformed)?;
+    Ok(message.encode_to_vec().into())
 }
 
 /// The memory for the parsed values of a body, besides their text. A value can be two bytes long.
@@ -44,15 +50,6 @@ pub(crate) fn tree_bytes(body: &[u8]) -> usize {
     // the other values.
     let objects = memchr::memchr_iter(b'{', body).count();
     768 * objects + 128 * memchr::memchr2_iter(b',', b'[', body).count()
-}
-
-fn transcode(method: &MethodDescriptor, mut value: Value) -> Result<Bytes, Status> {
-    if value.is_null() {
-        return Ok(Bytes::new());
-    }
-    remove_ignored(&method.input(), &mut value);
-    let message = DynamicMessage::deserialize(method.input(), value).map_err(malformed)?;
-    Ok(message.encode_to_vec().into())
 }
 
 /// Removes nulls, unknown fields and line breaks in base64. The library's lenient mode would also
@@ -86,11 +83,7 @@ fn malformed(error: serde_json::Error) -> Status {
     Status::invalid_argument(format!("invalid JSON request: {error}"))
 }
 
-/// Transcodes a response message.
-pub(crate) fn encode_response(
-    method: &MethodDescriptor,
-    protobuf: Bytes,
-) -> Result<Vec<u8>, Status> {
+pub(crate) fn encode_response(method: &MethodDescriptor, protobuf: Bytes) -> Result<Vec<u8>> {
     // grpc-gateway wraps each message of a stream in `result`, and ends it with a newline.
     let (open, close) = if method.is_server_streaming() {
         ("{\"result\":", "}\n")
@@ -108,7 +101,6 @@ pub(crate) fn encode_response(
     Ok(json)
 }
 
-/// The response to a failed unary call.
 pub(crate) fn refusal(status: &Status) -> Reply {
     let (code, message) = (status.code() as i32, Value::from(status.message()));
     reply::json(
@@ -117,7 +109,6 @@ pub(crate) fn refusal(status: &Status) -> Reply {
     )
 }
 
-/// The last line of a failed stream.
 pub(crate) fn stream_error(status: &Status) -> Bytes {
     let http = http_status(status.code());
     let error = serde_json::json!({"error": {

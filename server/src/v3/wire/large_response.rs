@@ -11,9 +11,9 @@ use bytes::Bytes;
 use quorate_core::store::v3::{KeyValue, OpResult};
 use quorate_proto as pb;
 use quorate_runtime::Node;
-use tonic::Status;
+use tonic::Result;
 
-use super::encode::{Encode as _, KvResponse, Pieces, Sink as _, field_length, step_number};
+use super::encode::{Encode as _, KvResponse, Pieces, Sink as _, field_length, field_number};
 use super::grpc;
 use crate::admission::{Bulky, Charge, Outdated, Sample};
 
@@ -39,10 +39,7 @@ enum Part {
 
 impl LargeResponse {
     /// Measures the message, which takes time in proportion to its keys.
-    pub(crate) fn new(
-        result: OpResult,
-        header: Option<pb::ResponseHeader>,
-    ) -> Result<Self, Status> {
+    pub(crate) fn new(result: OpResult, header: Option<pb::ResponseHeader>) -> Result<Self> {
         let mut this = Self {
             parts: Bulky::new(VecDeque::new()),
             pieces: Pieces::default(),
@@ -65,7 +62,6 @@ impl LargeResponse {
         Ok(this)
     }
 
-    /// Keeps `charge` until the response is sent.
     pub(crate) fn keep_charged(&mut self, charge: Charge, node: &Node) {
         self.outdated = Some(Outdated::of_keys(charge, take(&mut self.sample), node));
     }
@@ -73,7 +69,7 @@ impl LargeResponse {
     /// Appends a message, and returns its length.
     fn append(&mut self, mut result: OpResult, header: Option<pb::ResponseHeader>) -> usize {
         // These are the field numbers of `kvs`, `prev_kvs` and `prev_kv` in rpc.proto.
-        let (number, kvs, steps) = match &mut result {
+        let (number, kvs, results) = match &mut result {
             OpResult::Range { kvs, .. } => (2, take(kvs), Vec::new()),
             OpResult::Delete { prev_kvs, .. } => (3, take(prev_kvs), Vec::new()),
             OpResult::Put { prev_kv, .. } => (2, Vec::from_iter(take(prev_kv)), Vec::new()),
@@ -85,22 +81,20 @@ impl LargeResponse {
         let mut length = others.len();
         self.parts.push_back(Part::Encoded(others));
         if !kvs.is_empty() {
-            length += kvs
-                .iter()
-                .map(|kv| field_length(kv.length()))
-                .sum::<usize>();
+            let lengths = kvs.iter().map(|kv| field_length(kv.length()));
+            length += lengths.sum::<usize>();
             self.own_bytes += kvs.capacity() * size_of::<KeyValue>();
             self.parts.push_back(Part::Keys(number, kvs.into_iter()));
         }
-        for step in steps {
+        for inner in results {
             // Each result is a `ResponseOp` in field 3. The lengths of that and of the message in
             // it come first on the wire, but are known only afterwards.
-            let (position, number) = (self.parts.len(), step_number(&step));
+            let (position, number) = (self.parts.len(), field_number(&inner));
             self.parts.push_back(Part::Encoded(Vec::new()));
-            let (step_length, mut opening) = (self.append(step, None), Vec::new());
-            opening.begin(3, field_length(step_length));
-            opening.begin(number, step_length);
-            length += opening.len() + step_length;
+            let (inner_length, mut opening) = (self.append(inner, None), Vec::new());
+            opening.begin(3, field_length(inner_length));
+            opening.begin(number, inner_length);
+            length += opening.len() + inner_length;
             self.parts[position] = Part::Encoded(opening);
         }
         length
@@ -148,15 +142,11 @@ mod tests {
             version: 1,
             lease: -(length as i64),
         };
-        let kvs = || {
-            [0, 1, 20_000, 20_000, CHUNK_BYTES, 200_000, 128]
-                .map(kv)
-                .to_vec()
-        };
+        let kvs = [0, 1, 20_000, 20_000, CHUNK_BYTES, 200_000, 128].map(kv);
         let (revision, succeeded, more, count) = (9, true, true, 8);
         let results = vec![OpResult::Range {
             revision,
-            kvs: kvs(),
+            kvs: kvs.to_vec(),
             more,
             count,
         }];
@@ -176,7 +166,7 @@ mod tests {
                 response: Some(response),
             }],
         };
-        let (header, kvs) = (header(revision), kvs().into_iter().map(key_value).collect());
+        let (header, kvs) = (header(revision), kvs.map(key_value).to_vec());
         let range = Response::ResponseRange(pb::RangeResponse {
             header,
             kvs,
@@ -193,10 +183,8 @@ mod tests {
         assert!(chunks.iter().all(|chunk| chunk.len() <= 2 * CHUNK_BYTES));
         let bytes = chunks.concat();
         let (prefix, message) = bytes.split_at(grpc::PREFIX_BYTES);
-        assert_eq!(
-            (prefix, length),
-            (&grpc::prefix(message.len()).unwrap()[..], bytes.len())
-        );
+        assert_eq!(prefix, grpc::prefix(message.len()).unwrap());
+        assert_eq!(length, bytes.len());
         assert!(pb::TxnResponse::decode(message).unwrap() == expected);
     }
 }

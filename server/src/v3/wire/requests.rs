@@ -11,7 +11,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::BodyDataStream;
 use quorate_core::RequestError;
 use tokio::task::coop::consume_budget;
-use tonic::{Code, Status};
+use tonic::{Code, Result, Status};
 
 use super::grpc::Payload;
 use super::json_stream::JsonScanner;
@@ -39,8 +39,7 @@ const INLINE_ALLOWANCE_BYTES: usize = 1 << 10;
 /// a task has 128 per poll.
 const BYTES_PER_BUDGET_UNIT: usize = 256;
 
-/// Reads the only message of a call.
-pub(crate) async fn read_one(call: &Call, body: &mut Incoming) -> Result<Bytes, Status> {
+pub(crate) async fn read_one(call: &Call, body: &mut Incoming) -> Result<Bytes> {
     let limit = call.api.message_bytes_max;
     let length =
         matches!(call.format, Format::Grpc(_)).then_some::<DeclaredLength>(grpc::body_length);
@@ -72,11 +71,9 @@ pub(crate) async fn read_one(call: &Call, body: &mut Incoming) -> Result<Bytes, 
 
 /// gzip ends with the length of its content. This waits for that much memory first, and for the
 /// rest afterwards if the length was wrong.
-async fn decompress(call: &Call, compressed: Bytes, limit: usize) -> Result<Bytes, Status> {
-    let declared = compressed
-        .last_chunk()
-        .map_or(0, |it| u32::from_le_bytes(*it));
-    let declared = limit.min(declared as usize);
+async fn decompress(call: &Call, compressed: Bytes, limit: usize) -> Result<Bytes> {
+    let trailer = compressed.last_chunk().copied().unwrap_or_default();
+    let declared = limit.min(u32::from_le_bytes(trailer) as usize);
     call.record.hold_body(declared).await?;
     let message = decode(call, Payload::Gzip(compressed), limit).await?;
     if message.len() > declared {
@@ -89,13 +86,13 @@ async fn decompress(call: &Call, compressed: Bytes, limit: usize) -> Result<Byte
 
 /// Requires a login before a large message is decoded, which is expensive. The few methods that
 /// need no login have short requests.
-async fn authenticate(call: &Call) -> Result<(), Status> {
-    Box::pin(call.caller.authenticate(call.node())).await?;
+async fn authenticate(call: &Call) -> Result<()> {
+    Box::pin(call.caller.authenticate(&call.node)).await?;
     Ok(())
 }
 
 /// Turns a message into protobuf of at most `limit` bytes, if it is compressed or JSON.
-async fn decode(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, Status> {
+async fn decode(call: &Call, payload: Payload, limit: usize) -> Result<Bytes> {
     match decode_inline(call.format, &payload) {
         Some(result) => result,
         // Boxed, so that an idle stream stays small.
@@ -103,7 +100,7 @@ async fn decode(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, St
     }
 }
 
-async fn decode_offloaded(call: &Call, payload: Payload, limit: usize) -> Result<Bytes, Status> {
+async fn decode_offloaded(call: &Call, payload: Payload, limit: usize) -> Result<Bytes> {
     authenticate(call).await?;
     match (call.format, payload) {
         (Format::Json(method), Payload::Plain(text)) => {
@@ -117,8 +114,7 @@ async fn decode_offloaded(call: &Call, payload: Payload, limit: usize) -> Result
             call.offload(decode).await
         }
         (Format::Grpc(_), Payload::Plain(message)) => Ok(message),
-        // This needs no charge: there are few worker threads, so few messages are being
-        // decompressed at once.
+        // This needs no charge: only the few worker threads decompress at once.
         (_, Payload::Gzip(compressed)) => {
             let gunzip = move || Ok(grpc::gunzip(&compressed, limit)?.into());
             call.offload(gunzip).await
@@ -127,7 +123,7 @@ async fn decode_offloaded(call: &Call, payload: Payload, limit: usize) -> Result
 }
 
 /// Decodes a message on the current thread. `None` if that would take too much work.
-fn decode_inline(format: Format, payload: &Payload) -> Option<Result<Bytes, Status>> {
+fn decode_inline(format: Format, payload: &Payload) -> Option<Result<Bytes>> {
     match (format, payload) {
         (Format::Json(method), Payload::Plain(text)) => {
             (text.len() <= INLINE_BYTES_MAX).then(|| json::decode_request(method, text))
@@ -152,8 +148,7 @@ fn body_error(error: BodyError, limit: usize) -> Status {
     }
 }
 
-/// The messages of a streaming call.
-pub(crate) fn stream(call: Arc<Call>, body: Incoming) -> impl Stream<Item = Result<Bytes, Status>> {
+pub(crate) fn stream(call: Arc<Call>, body: Incoming) -> impl Stream<Item = Result<Bytes>> {
     let mut reader = Reader {
         chunks: Some(BodyDataStream::new(body)),
         filter: WakeFilter::default(),
@@ -183,7 +178,6 @@ struct Reader {
     charge: Charge,
 }
 
-/// Splits the body of a streaming call into messages.
 struct Framer {
     format: Format,
     buffer: BytesMut,
@@ -191,7 +185,7 @@ struct Framer {
 }
 
 impl Reader {
-    fn poll_message(&mut self, context: &Context<'_>) -> Poll<Option<Result<Payload, Status>>> {
+    fn poll_message(&mut self, context: &Context<'_>) -> Poll<Option<Result<Payload>>> {
         while let Some(chunks) = &mut self.chunks {
             let message = self.framer.take_message().transpose();
             let buffer = &mut self.framer.buffer;
@@ -231,7 +225,7 @@ impl Framer {
         }
     }
 
-    fn take_message(&mut self) -> Result<Option<Payload>, Status> {
+    fn take_message(&mut self) -> Result<Option<Payload>> {
         const LIMIT: usize = STREAM_MESSAGE_BYTES_MAX;
 
         if let Format::Grpc(encoding) = self.format {
@@ -303,30 +297,17 @@ mod tests {
     fn decoding_json_is_linear() {
         let method = |name| METHOD_DESCRIPTORS.iter().find(|it| it.name() == name);
         let nested = r#"{"request_txn":{"success":["#.repeat(30) + &"]}}".repeat(30) + ",";
-        for (name, prefix, fragments, suffix) in [
-            (
-                "Watch",
-                r#"{"create_request":{"key":""#,
-                vec!["QUJD", "\\n"],
-                r#""}}"#,
-            ),
-            (
-                "Watch",
-                "{",
-                vec![r#""NNNN":1,"#, " ", r#""a":[[],{}],"#],
-                r#""z":0}"#,
-            ),
-            (
-                "Watch",
-                "",
-                vec!["{}", "null", "\n", r#"{"progress_request":{}}"#],
-                "",
-            ),
-            ("Txn", r#"{"success":["#, vec!["{},", &nested], "{}]}"),
-        ] {
+        let check = |name, prefix: &str, fragments: &[&str], suffix: &str| {
             let format = Format::Json(method(name).expect("a method"));
-            let grammar = Grammar::new(prefix.as_bytes(), &fragments, suffix.as_bytes());
+            let grammar = Grammar::new(prefix.as_bytes(), fragments, suffix.as_bytes());
             assert_linear(&grammar, 4, |pieces| decode_stream(format, pieces));
-        }
+        };
+        let create = r#"{"create_request":{"key":""#;
+        check("Watch", create, &["QUJD", "\\n"], r#""}}"#);
+        let fields = [r#""NNNN":1,"#, " ", r#""a":[[],{}],"#];
+        check("Watch", "{", &fields, r#""z":0}"#);
+        let messages = ["{}", "null", "\n", r#"{"progress_request":{}}"#];
+        check("Watch", "", &messages, "");
+        check("Txn", r#"{"success":["#, &["{},", &nested], "{}]}");
     }
 }

@@ -1,6 +1,6 @@
 //! Turns a handler's result into an HTTP response, and ends streams that must not continue.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::iter::{once, once_with};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,10 +13,10 @@ use http::StatusCode;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use tokio::time::{Instant, sleep_until};
-use tonic::Status;
+use tonic::{Result, Status};
 
 use super::{grpc, json};
-use crate::http::body::{Aborted, Body};
+use crate::http::body::{Aborted, Body, PollFrame};
 use crate::http::reply::{self, Reply};
 use crate::http::wake_filter::WakeFilter;
 use crate::v2::headers::AGE_MS;
@@ -28,7 +28,6 @@ use crate::v3::{audit, error};
 /// Small gRPC messages that are ready together share an HTTP/2 frame of up to this size.
 const BATCH_BYTES_MAX: usize = 16 << 10;
 
-/// The response to a call that failed before its first message.
 pub(crate) fn failure(format: Format, status: Status) -> Reply {
     match format {
         Format::Grpc(_) => grpc::refusal(status),
@@ -40,52 +39,43 @@ pub(crate) fn failure(format: Format, status: Status) -> Reply {
     }
 }
 
-pub(crate) fn unary(mut reporter: Reporter, result: Result<Unary, Status>) -> Reply {
-    let Call {
-        api,
-        format,
-        method,
-        ..
-    } = &*reporter.call;
+pub(crate) fn unary(mut reporter: Reporter, result: Result<Unary>) -> Reply {
+    let call = &*reporter.call;
     let response = match result {
         Ok(response) => response,
-        Err(status) => return failure(*format, reporter.fail(status)),
+        Err(status) => return failure(call.format, reporter.fail(status)),
     };
     reporter.succeed();
     match response {
         Unary::Encoded(message) => {
-            api.metrics.on_sent(*method, message.bytes.len(), false);
+            call.api
+                .metrics
+                .on_sent(call.method, message.bytes.len(), false);
             reporter.length = Some(message.bytes.len() as u64);
-            match format {
+            match call.format {
                 Format::Grpc(_) => complete(once(message.bytes.into())),
                 Format::Json(_) => reply::json(StatusCode::OK, message.bytes),
             }
         }
         Unary::Large(chunks) => {
-            api.metrics.on_sent(*method, chunks.length, false);
+            call.api.metrics.on_sent(call.method, chunks.length, false);
             complete(chunks)
         }
     }
 }
 
-/// A successful gRPC response.
 fn complete(chunks: impl Iterator<Item = Bytes> + Send + Sync + 'static) -> Reply {
-    let frames = chunks
-        .map(Frame::data)
-        .chain(once_with(|| grpc::trailers(None)));
-    grpc::reply(Body::streamed(StreamBody::new(stream::iter(
-        frames.map(Ok),
-    ))))
+    let trailers = once_with(|| grpc::trailers(None));
+    let frames = chunks.map(Frame::data).chain(trailers).map(Ok);
+    grpc::reply(Body::streamed(StreamBody::new(stream::iter(frames))))
 }
 
 pub(crate) async fn streaming(
     mut reporter: Reporter,
-    messages: Result<Messages<Encoded>, Status>,
+    messages: Result<Messages<Encoded>>,
 ) -> Reply {
-    let (format, age) = (
-        reporter.call.format,
-        reporter.call.stale_age_ms.get().copied(),
-    );
+    let format = reporter.call.format;
+    let age = reporter.call.stale_age_ms.get().copied();
     let messages = match messages {
         Ok(messages) => messages,
         Err(status) => return failure(format, reporter.fail(status)),
@@ -102,8 +92,7 @@ pub(crate) async fn streaming(
     let mut reply = match format {
         Format::Grpc(_) => grpc::reply(Body::Empty),
         // JSON clients expect an early error in the HTTP status.
-        Format::Json(_) => match std::future::poll_fn(|context| stream.poll_message(context)).await
-        {
+        Format::Json(_) => match poll_fn(|context| stream.poll_message(context)).await {
             Some(Err(status)) => return failure(format, status),
             first => {
                 stream.peeked = Some(first);
@@ -117,7 +106,6 @@ pub(crate) async fn streaming(
     reply.map(|_| Body::streamed(StreamingBody(Some(Mutex::new(stream)))))
 }
 
-/// Completes with the reason to end a stream early.
 async fn interruption(call: Arc<Call>, deadline: Option<Instant>) -> Status {
     let expiry = async {
         match deadline {
@@ -141,7 +129,7 @@ async fn interruption(call: Arc<Call>, deadline: Option<Instant>) -> Status {
 }
 
 /// A message, an error, or the regular end of a stream.
-type Item = Option<Result<Encoded, Status>>;
+type Item = Option<Result<Encoded>>;
 
 struct ResponseStream {
     reporter: Reporter,
@@ -170,10 +158,8 @@ impl ResponseStream {
     }
 
     fn poll_handler(&mut self, context: &mut Context<'_>) -> Poll<Item> {
-        let (item, call) = (
-            ready!(self.messages.poll_next_unpin(context)),
-            &self.reporter.call,
-        );
+        let item = ready!(self.messages.poll_next_unpin(context));
+        let call = &self.reporter.call;
         let item = item.map(|it| it.map_err(|status| self.reporter.fail(status)));
         match &item {
             Some(Ok(message)) => {
@@ -209,10 +195,7 @@ impl http_body::Body for StreamingBody {
     type Data = Bytes;
     type Error = Aborted;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> PollFrame<Aborted> {
         let Some(stream) = &mut self.0 else {
             return Poll::Ready(None);
         };

@@ -9,7 +9,7 @@ use quorate_core::membership::ClusterFormat;
 use quorate_core::session::{Credentials as _, Identity, Need, Permit};
 use quorate_core::store::{Auth, AuthEdit};
 use quorate_proto as pb;
-use tonic::{Code, Status};
+use tonic::{Code, Result, Status};
 
 use crate::auth::authorize::is_outdated;
 use crate::auth::caller::AuthError;
@@ -18,7 +18,7 @@ use crate::auth::outage::local_auth;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX, jwt, token};
 use crate::v3::api::Availability;
-use crate::v3::call::Call;
+use crate::v3::call::{Ack, Call};
 use crate::v3::error::{etcd, from_request, from_v3, invalid, precondition};
 
 const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password";
@@ -26,9 +26,8 @@ const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password
 const NO_PASSWORD_USER: &str =
     "auth: authentication failed, password was given for no password user";
 
-/// Turns authentication on. It also turns v2 guest access off, even if authentication is already
-/// on.
-pub(crate) async fn enable(call: &Call, _: pb::AuthEnableRequest) -> Changed {
+/// Turns authentication on. It turns v2 guest access off even if authentication is already on.
+pub(crate) async fn enable(call: &Call, _: pb::AuthEnableRequest) -> Ack {
     change(call, &|auth| {
         if !auth.users().contains_key(Auth::ROOT) {
             return Err(precondition("root user does not exist"));
@@ -45,7 +44,7 @@ pub(crate) async fn enable(call: &Call, _: pb::AuthEnableRequest) -> Changed {
     .await
 }
 
-pub(crate) async fn disable(call: &Call, _: pb::AuthDisableRequest) -> Changed {
+pub(crate) async fn disable(call: &Call, _: pb::AuthDisableRequest) -> Ack {
     change(call, &|_| Ok(vec![AuthEdit::Enabled(false)])).await
 }
 
@@ -53,8 +52,8 @@ pub(crate) async fn disable(call: &Call, _: pb::AuthDisableRequest) -> Changed {
 pub(crate) async fn status(
     call: &Call,
     _: pb::AuthStatusRequest,
-) -> Result<pb::AuthStatusResponse, Status> {
-    let node = call.node();
+) -> Result<pb::AuthStatusResponse> {
+    let node = &call.node;
     let identity = call.caller.identify(&node.auth());
     let auth = if matches!(identity, Identity::Anonymous | Identity::Certificate(_)) {
         try_catch_up(node).await;
@@ -74,16 +73,16 @@ pub(crate) async fn status(
 pub(crate) async fn authenticate(
     call: &Call,
     request: pb::AuthenticateRequest,
-) -> Result<pb::AuthenticateResponse, Status> {
+) -> Result<pb::AuthenticateResponse> {
     // Skip catching up if the member already knows that there is no leader. etcdctl gives a login
     // only two seconds, and the attempt would waste much of that.
     if *call.api.availability.borrow() != Availability::Leaderless {
-        try_catch_up(call.node()).await;
+        try_catch_up(&call.node).await;
     }
     loop {
         let auth = match call.api.has_leader() {
-            true => call.node().auth(),
-            false => local_auth(call.node()).await.map_err(from_request)?,
+            true => call.node.auth(),
+            false => local_auth(&call.node).await.map_err(from_request)?,
         };
         if !auth.is_enabled() {
             return Err(precondition("authentication is not enabled"));
@@ -105,11 +104,11 @@ pub(crate) async fn authenticate(
         }
         // The cluster has no secret to sign tokens with, as after a restore or if authentication
         // was enabled through v2. Commit one, and start over.
-        call.node().v3_ready().await.map_err(from_v3)?;
+        call.node.v3_ready().await.map_err(from_v3)?;
         let secret = token::new_secret(auth.revision());
         let permit = Permit::new(auth, Identity::User(&request.name), Need::User);
         let command = permit.map_err(AuthError::from)?.edit(vec![secret]);
-        match call.node().propose(command).await {
+        match call.node.propose(command).await {
             Err(error) if !is_outdated(&error) => return Err(from_request(error)),
             Ok(_) | Err(_) => {}
         }
@@ -117,8 +116,8 @@ pub(crate) async fn authenticate(
 }
 
 /// `None` if the cluster has no token secret yet.
-fn issue_token(call: &Call, auth: &Auth, user: &str) -> Result<Option<String>, Status> {
-    let (node, options) = (call.node(), &call.api.options);
+fn issue_token(call: &Call, auth: &Auth, user: &str) -> Result<Option<String>> {
+    let (node, options) = (&call.node, &call.api.options);
     // Below cluster format 5, some members may run a release that cannot read a JWT, and the
     // client's next request could reach one. So issue a native token until then.
     let is_jwt_readable = node.membership().format() >= ClusterFormat::V5;
@@ -137,8 +136,8 @@ pub(crate) fn is_failed_login(status: &Status) -> bool {
 }
 
 /// Admits root, and other users if `is_own` says that they are reading about themselves.
-async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Arc<Auth>, Status> {
-    try_catch_up(call.node()).await;
+async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Arc<Auth>> {
+    try_catch_up(&call.node).await;
     let check = |auth| {
         let permit = call.caller.check(auth, Need::User)?;
         match permit.user() {
@@ -148,34 +147,31 @@ async fn read(call: &Call, is_own: impl Fn(&Auth, &str) -> bool) -> Result<Arc<A
     };
     // A restarted member may not have applied its whole log again. The users and roles at the end
     // of that log must allow the read too, or a restart could undo a revocation.
-    if let Some(recovered) = call.node().recovered_auth() {
+    if let Some(recovered) = call.node.recovered_auth() {
         check(recovered)?;
     }
-    Ok(check(call.node().auth())?)
+    Ok(check(call.node.auth())?)
 }
 
 /// Root's view of the users and roles. Unlike [`read`], which the console needs for signing in
 /// during an outage, it fails rather than return stale ones.
-async fn read_latest(call: &Call) -> Result<Arc<Auth>, Status> {
-    call.node().catch_up().await.map_err(from_request)?;
+async fn read_latest(call: &Call) -> Result<Arc<Auth>> {
+    call.node.catch_up().await.map_err(from_request)?;
     read(call, |_, _| false).await
 }
 
-/// The response to any change. All consist of a header, and so are the same on the wire.
-pub(in crate::v3) type Changed = Result<pb::AuthEnableResponse, Status>;
-
-type Edits = Result<Vec<AuthEdit>, Status>;
+type Edits = Result<Vec<AuthEdit>>;
 
 /// Computes a change from the current users and roles and commits it. `decide` runs again if
 /// another change commits first. A change without an effect is not logged, because it would
 /// raise the auth revision, which revokes the JWTs of other issuers.
-async fn change(call: &Call, decide: &(dyn Fn(&Auth) -> Edits + Sync)) -> Changed {
+async fn change(call: &Call, decide: &(dyn Fn(&Auth) -> Edits + Sync)) -> Ack {
     // Catch up first. An error from `decide` is returned without going through the log, so nothing
     // else would notice that it rests on outdated users and roles.
-    call.node().catch_up().await.map_err(from_request)?;
+    call.node.catch_up().await.map_err(from_request)?;
     // Changes to users and roles run one at a time. Only root may join that queue.
-    call.caller.authorize_root(call.node()).await?;
-    let _turn = call.node().auth_turn().await.map_err(from_request)?;
+    call.caller.authorize_root(&call.node).await?;
+    let _turn = call.node.auth_turn().await.map_err(from_request)?;
     let propose = |permit: Permit| async move {
         let edits = decide(permit.auth())?;
         if edits.iter().all(|edit| is_in_effect(permit.auth(), edit)) {
@@ -187,16 +183,14 @@ async fn change(call: &Call, decide: &(dyn Fn(&Auth) -> Edits + Sync)) -> Change
                 "the change affects too many users; revoke the role from some first",
             ));
         }
-        Ok(call.node().propose(command).await.map(drop))
+        Ok(call.node.propose(command).await.map(drop))
     };
-    driver::run(call.node(), &call.caller, Need::Root, propose, proposed)
+    driver::run(&call.node, &call.caller, Need::Root, propose, proposed)
         .await??
         .map_err(from_request)?;
-    let header = call.local_header();
-    Ok(pb::AuthEnableResponse { header })
+    call.ack(call.node.v3_header())
 }
 
-/// Whether `auth` already has the state that `edit` sets.
 fn is_in_effect(auth: &Auth, edit: &AuthEdit) -> bool {
     match edit {
         AuthEdit::Enabled(is_enabled) => auth.is_enabled() == *is_enabled,
@@ -208,18 +202,18 @@ fn is_in_effect(auth: &Auth, edit: &AuthEdit) -> bool {
     }
 }
 
-fn check_name(kind: &str, name: &str) -> Result<(), Status> {
+fn check_name(kind: &str, name: &str) -> Result<()> {
+    let limit = Auth::NAME_BYTES_MAX;
     match name.len() {
         0 => Err(invalid(&format!("{kind} name is empty"))),
         1..=Auth::NAME_BYTES_MAX => Ok(()),
         _ => Err(invalid(&format!(
-            "{kind} name is longer than {} bytes",
-            Auth::NAME_BYTES_MAX
+            "{kind} name is longer than {limit} bytes"
         ))),
     }
 }
 
-fn check_list(items: &str, sizes: impl ExactSizeIterator<Item = usize>) -> Result<(), Status> {
+fn check_list(items: &str, sizes: impl ExactSizeIterator<Item = usize>) -> Result<()> {
     if sizes.len() > LIST_MAX || sizes.sum::<usize>() > LIST_BYTES_MAX {
         return Err(invalid(&format!(
             "{items} are limited to {LIST_MAX} entries and {LIST_BYTES_MAX} bytes"
@@ -229,7 +223,7 @@ fn check_list(items: &str, sizes: impl ExactSizeIterator<Item = usize>) -> Resul
 }
 
 /// Refuses to remove the root user or role while authentication is on.
-fn protect_root(auth: &Auth, name: &str) -> Result<(), Status> {
+fn protect_root(auth: &Auth, name: &str) -> Result<()> {
     if auth.is_enabled() && name == Auth::ROOT {
         return Err(invalid("invalid auth management"));
     }

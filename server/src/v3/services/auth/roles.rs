@@ -4,34 +4,30 @@ use bytes::Bytes;
 use quorate_core::store::{Auth, AuthEdit, Grant, Role};
 use quorate_proto as pb;
 use quorate_proto::permission::Type;
-use tonic::Status;
+use tonic::Result;
 
-use super::{Changed, change, check_list, check_name, protect_root, read, read_latest, users};
-use crate::v3::call::Call;
+use super::{change, check_list, check_name, protect_root, read, read_latest, users};
+use crate::v3::call::{Ack, Call};
 use crate::v3::error::{invalid, precondition};
 
-pub(in crate::v3) async fn add(call: &Call, request: pb::AuthRoleAddRequest) -> Changed {
+pub(crate) async fn add(call: &Call, request: pb::AuthRoleAddRequest) -> Ack {
     change(call, &|auth| {
         check_name("role", &request.name)?;
         if auth.roles().contains_key(&request.name) {
             return Err(precondition("role name already exists"));
         }
-        Ok(vec![AuthEdit::Role(
-            request.name.clone(),
-            Some(Role::default()),
-        )])
+        let role = Some(Role::default());
+        Ok(vec![AuthEdit::Role(request.name.clone(), role)])
     })
     .await
 }
 
-pub(in crate::v3) async fn get(
+pub(crate) async fn get(
     call: &Call,
     request: pb::AuthRoleGetRequest,
-) -> Result<pb::AuthRoleGetResponse, Status> {
-    let auth = read(call, |auth, user| {
-        auth.roles_of(user).contains(&request.role)
-    })
-    .await?;
+) -> Result<pb::AuthRoleGetResponse> {
+    let is_own = |auth: &Auth, user: &str| auth.roles_of(user).contains(&request.role);
+    let auth = read(call, is_own).await?;
     let mut grants = find(&auth, &request.role)?.to_grants();
     grants.extend_from_slice(auth.grants(&request.role));
     grants.sort_by(|a, b| a.key.cmp(&b.key));
@@ -41,10 +37,10 @@ pub(in crate::v3) async fn get(
     })
 }
 
-pub(in crate::v3) async fn list(
+pub(crate) async fn list(
     call: &Call,
     _: pb::AuthRoleListRequest,
-) -> Result<pb::AuthRoleListResponse, Status> {
+) -> Result<pb::AuthRoleListResponse> {
     let auth = read_latest(call).await?;
     Ok(pb::AuthRoleListResponse {
         header: call.local_header(),
@@ -52,25 +48,19 @@ pub(in crate::v3) async fn list(
     })
 }
 
-pub(in crate::v3) async fn delete(call: &Call, request: pb::AuthRoleDeleteRequest) -> Changed {
+pub(crate) async fn delete(call: &Call, request: pb::AuthRoleDeleteRequest) -> Ack {
     change(call, &|auth| {
         protect_root(auth, &request.role)?;
         find(auth, &request.role)?;
-        let revocations = auth
-            .users()
-            .keys()
-            .filter_map(|user| users::without_role(auth, user, &request.role));
-        Ok(revocations
-            .chain([AuthEdit::Role(request.role.clone(), None)])
-            .collect())
+        let revoke = |user: &String| users::without_role(auth, user, &request.role);
+        let mut edits = Vec::from_iter(auth.users().keys().filter_map(revoke));
+        edits.push(AuthEdit::Role(request.role.clone(), None));
+        Ok(edits)
     })
     .await
 }
 
-pub(in crate::v3) async fn grant(
-    call: &Call,
-    request: pb::AuthRoleGrantPermissionRequest,
-) -> Changed {
+pub(crate) async fn grant(call: &Call, request: pb::AuthRoleGrantPermissionRequest) -> Ack {
     change(call, &|auth| {
         let new = to_grant(request.perm.as_ref())?;
         find(auth, &request.name)?;
@@ -80,19 +70,14 @@ pub(in crate::v3) async fn grant(
         let position = grants.iter().position(is_replaced).unwrap_or(grants.len());
         grants.retain(|old| !is_replaced(old));
         grants.insert(position, new);
-        let sizes = grants
-            .iter()
-            .map(|grant| grant.key.len() + grant.range_end.len());
+        let sizes = grants.iter().map(|it| it.key.len() + it.range_end.len());
         check_list("the permissions of a role", sizes)?;
         Ok(vec![AuthEdit::Grants(request.name.clone(), grants)])
     })
     .await
 }
 
-pub(in crate::v3) async fn revoke(
-    call: &Call,
-    request: pb::AuthRoleRevokePermissionRequest,
-) -> Changed {
+pub(crate) async fn revoke(call: &Call, request: pb::AuthRoleRevokePermissionRequest) -> Ack {
     let is_named = |grant: &Grant| grant.has_range(&request.key, &request.range_end);
     change(call, &|auth| {
         let role = find(auth, &request.role)?;
@@ -110,14 +95,12 @@ pub(in crate::v3) async fn revoke(
     .await
 }
 
-fn find<'a>(auth: &'a Auth, name: &str) -> Result<&'a Role, Status> {
-    Ok(auth
-        .roles()
-        .get(name)
-        .ok_or_else(|| precondition("role name not found"))?)
+fn find<'a>(auth: &'a Auth, name: &str) -> Result<&'a Role> {
+    let role = auth.roles().get(name);
+    Ok(role.ok_or_else(|| precondition("role name not found"))?)
 }
 
-fn to_grant(permission: Option<&pb::Permission>) -> Result<Grant, Status> {
+fn to_grant(permission: Option<&pb::Permission>) -> Result<Grant> {
     let permission = permission.ok_or_else(|| invalid("permission not given"))?;
     let grant = Type::try_from(permission.perm_type).map(|kind| {
         let (read, write) = (kind != Type::Write, kind != Type::Read);

@@ -6,19 +6,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_core::store::{Auth, AuthEdit, User};
 use quorate_proto as pb;
-use tonic::Status;
+use tonic::Result;
 
-use super::{
-    Changed, change, check_list, check_name, from_password, protect_root, read, read_latest,
-};
+use super::{change, check_list, check_name, from_password, protect_root, read, read_latest};
 use crate::auth::passwords::{PasswordError, is_hash};
-use crate::v3::call::Call;
+use crate::v3::call::{Ack, Call};
 use crate::v3::error::precondition;
 
 /// A hash that no password matches. Unlike the empty hash of a `no_password` user, it can change.
 const LOCKED: &str = "!";
 
-pub(in crate::v3) async fn add(call: &Call, request: pb::AuthUserAddRequest) -> Changed {
+pub(crate) async fn add(call: &Call, request: pb::AuthUserAddRequest) -> Ack {
     let password = match request.options {
         Some(options) if options.no_password => String::new(),
         _ => hash(call, &request.password, &request.hashed_password).await?,
@@ -37,10 +35,10 @@ pub(in crate::v3) async fn add(call: &Call, request: pb::AuthUserAddRequest) -> 
     .await
 }
 
-pub(in crate::v3) async fn get(
+pub(crate) async fn get(
     call: &Call,
     request: pb::AuthUserGetRequest,
-) -> Result<pb::AuthUserGetResponse, Status> {
+) -> Result<pb::AuthUserGetResponse> {
     let auth = read(call, |_, user| user == request.name).await?;
     find(&auth, &request.name)?;
     Ok(pb::AuthUserGetResponse {
@@ -49,10 +47,10 @@ pub(in crate::v3) async fn get(
     })
 }
 
-pub(in crate::v3) async fn list(
+pub(crate) async fn list(
     call: &Call,
     _: pb::AuthUserListRequest,
-) -> Result<pb::AuthUserListResponse, Status> {
+) -> Result<pb::AuthUserListResponse> {
     let auth = read_latest(call).await?;
     Ok(pb::AuthUserListResponse {
         header: call.local_header(),
@@ -60,7 +58,7 @@ pub(in crate::v3) async fn list(
     })
 }
 
-pub(in crate::v3) async fn delete(call: &Call, request: pb::AuthUserDeleteRequest) -> Changed {
+pub(crate) async fn delete(call: &Call, request: pb::AuthUserDeleteRequest) -> Ack {
     change(call, &|auth| {
         protect_root(auth, &request.name)?;
         find(auth, &request.name)?;
@@ -70,10 +68,10 @@ pub(in crate::v3) async fn delete(call: &Call, request: pb::AuthUserDeleteReques
 }
 
 /// As in etcd, an empty password locks the user out, and a `no_password` user never gets one.
-pub(in crate::v3) async fn change_password(
+pub(crate) async fn change_password(
     call: &Call,
     request: pb::AuthUserChangePasswordRequest,
-) -> Changed {
+) -> Ack {
     let password = match (&*request.password, &*request.hashed_password) {
         ("", "") => LOCKED.to_owned(),
         (plain, hashed) => hash(call, plain, hashed).await?,
@@ -88,10 +86,7 @@ pub(in crate::v3) async fn change_password(
     .await
 }
 
-pub(in crate::v3) async fn grant_role(
-    call: &Call,
-    request: pb::AuthUserGrantRoleRequest,
-) -> Changed {
+pub(crate) async fn grant_role(call: &Call, request: pb::AuthUserGrantRoleRequest) -> Ack {
     change(call, &|auth| {
         let user = find(auth, &request.user)?;
         if request.role != Auth::ROOT && !auth.roles().contains_key(&request.role) {
@@ -105,19 +100,15 @@ pub(in crate::v3) async fn grant_role(
     .await
 }
 
-pub(in crate::v3) async fn revoke_role(
-    call: &Call,
-    request: pb::AuthUserRevokeRoleRequest,
-) -> Changed {
+pub(crate) async fn revoke_role(call: &Call, request: pb::AuthUserRevokeRoleRequest) -> Ack {
     change(call, &|auth| {
         if request.name == Auth::ROOT {
             protect_root(auth, &request.role)?;
         }
         find(auth, &request.name)?;
-        let edit = without_role(auth, &request.name, &request.role);
-        Ok(vec![edit.ok_or_else(|| {
-            precondition("role is not granted to the user")
-        })?])
+        let edit = without_role(auth, &request.name, &request.role)
+            .ok_or_else(|| precondition("role is not granted to the user"))?;
+        Ok(vec![edit])
     })
     .await
 }
@@ -144,24 +135,18 @@ fn set_roles(name: &str, user: &User, roles: BTreeSet<String>) -> AuthEdit {
     AuthEdit::User(name.to_owned(), Some(user))
 }
 
-fn find<'a>(auth: &'a Auth, name: &str) -> Result<&'a User, Status> {
-    Ok(auth
-        .users()
-        .get(name)
-        .ok_or_else(|| precondition("user name not found"))?)
+fn find<'a>(auth: &'a Auth, name: &str) -> Result<&'a User> {
+    let user = auth.users().get(name);
+    Ok(user.ok_or_else(|| precondition("user name not found"))?)
 }
 
 /// The hash to store, from a password or from a hash in base64.
-async fn hash(call: &Call, plain: &str, hashed: &str) -> Result<String, Status> {
+async fn hash(call: &Call, plain: &str, hashed: &str) -> Result<String> {
     // Hashing is expensive, so authorize first.
-    call.caller.authorize_root(call.node()).await?;
+    call.caller.authorize_root(&call.node).await?;
     if !plain.is_empty() || hashed.is_empty() {
-        return call
-            .app()
-            .passwords
-            .hash(plain.to_owned())
-            .await
-            .map_err(from_password);
+        let hashing = call.app().passwords.hash(plain.to_owned());
+        return hashing.await.map_err(from_password);
     }
     match STANDARD.decode(hashed).map(String::from_utf8) {
         Ok(Ok(hash)) if is_hash(&hash) == Ok(true) => Ok(hash),
