@@ -1,8 +1,8 @@
 //! Writes and reads backup files as streams. docs/storage-formats.md describes the layout.
 //!
-//! A file is `MAGIC`, a version, a frame with the [`Header`], one frame per [`Record`] (a key,
-//! directory, lease, user or the like), an empty frame, padding, and a SHA-256 of all that. A frame
-//! is a 32-bit little-endian length followed by a value in postcard encoding.
+//! A file is `MAGIC`, a version, a frame with the [`Header`], one frame per [`Record`], an empty
+//! frame, padding, and a SHA-256 of all that. A frame is a 32-bit little-endian length followed by
+//! a value in postcard encoding.
 
 use std::io::{self, Read};
 use std::mem;
@@ -49,7 +49,6 @@ impl Header {
         let now = OffsetDateTime::now_utc().unix_timestamp();
         Self {
             cluster_id,
-            // Despite its name, `Snapshot::revision` is the v2 index.
             index: snapshot.revision().0,
             taken_at: now.saturating_sub_unsigned(age.as_secs()),
             keys: snapshot.key_count() as u64,
@@ -184,10 +183,7 @@ pub struct Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the header. `source` should be buffered.
-    ///
-    /// # Errors
-    /// The input does not start like a backup of a known version.
+    /// Reads the header, and checks the format's version. `source` should be buffered.
     pub fn new(source: R) -> Result<Self, Error> {
         let digest = Context::new(&SHA256);
         let mut input = Input {
@@ -265,7 +261,6 @@ impl<R: Read> Iterator for Reader<R> {
     }
 }
 
-/// Hashes and counts the bytes that are read.
 struct Input<R> {
     source: R,
     digest: Context,

@@ -8,9 +8,6 @@ use serde_json::Value;
 const DEPTH_MAX: usize = 2 * Path::NAMES_MAX + 8;
 
 /// Like `serde_json::from_slice`, whose own limit of 128 levels is too low for valid keys.
-///
-/// # Errors
-/// The text is not valid for `T`, or is nested more deeply than any key.
 pub fn parse<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
     if depth(text) > DEPTH_MAX {
         let message = format!("keys are nested more than {} levels deep", Path::NAMES_MAX);

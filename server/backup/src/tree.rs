@@ -45,7 +45,7 @@ pub struct Entry {
     pub ttl: Option<u64>,
 }
 
-/// How the cluster that an export came from restricted clients without credentials.
+/// How the cluster that an export came from restricted guests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 #[non_exhaustive]
@@ -54,8 +54,7 @@ pub struct Protection {
     pub cluster_id: String,
     /// Whether it required a client certificate.
     pub client_certificate: bool,
-    /// The permissions of clients without credentials (the `guest` role), or `None` if they could
-    /// read and write every key.
+    /// The permissions of guests, or `None` if they could read and write every key.
     pub guest: Option<Role>,
 }
 
@@ -110,9 +109,6 @@ pub struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     /// Starts an export with the nodes of `tree`.
-    ///
-    /// # Errors
-    /// Writing failed.
     pub fn new(tree: &Tree, mut out: W) -> io::Result<Self> {
         out.write_all(b"{\"nodes\": [")?;
         for (position, (path, entry)) in tree.iter().enumerate() {
@@ -123,9 +119,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Adds a v3 key. An export without any has no `keys` field, so older versions can read it.
-    ///
-    /// # Errors
-    /// Writing failed.
     pub fn key(&mut self, key: &[u8], entry: &Entry) -> io::Result<()> {
         let separator = if self.keys == 0 {
             "\n],\n\"keys\": ["
@@ -138,9 +131,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Ends the export, and records how the keys were protected.
-    ///
-    /// # Errors
-    /// Writing failed.
     pub fn finish(mut self, protection: Option<&Protection>) -> io::Result<()> {
         self.out.write_all(b"\n]")?;
         if let Some(protection) = protection {
@@ -174,25 +164,17 @@ pub fn to_json(key: &[u8], entry: &Entry) -> impl Serialize + use<> {
 }
 
 /// Writes an export that has only nodes.
-///
-/// # Errors
-/// Writing failed.
 pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
     Writer::new(tree, out)?.finish(None)
 }
 
-/// Parses the nodes of an export or a listing. Parent directories need not be listed.
-///
-/// # Errors
-/// A message that names the position or the key at fault.
+/// Parses the nodes of an export or a listing. Parent directories need not be listed. An error
+/// names the position or the key at fault.
 pub fn parse(file: &[u8]) -> Result<Tree, String> {
     parse_export(file).map(|export| export.nodes)
 }
 
 /// Like [`parse`], but returns all that the file holds.
-///
-/// # Errors
-/// A message that names the position or the key at fault.
 pub fn parse_export(file: &[u8]) -> Result<Export, String> {
     let document: Document = json::parse(&to_utf8(file)?).map_err(|error| error.to_string())?;
     let mut pending = match (document.node, document.nodes) {
@@ -236,7 +218,6 @@ pub fn parse_export(file: &[u8]) -> Result<Export, String> {
 }
 
 impl Node {
-    /// Validates an item of `nodes`: a v2 key or directory.
     fn into_entry(self) -> Result<(Path, Entry), String> {
         let path = parse_path(&field("key", self.key, self.key_base64)?.unwrap_or_default())?;
         let value = field("value", self.value, self.value_base64);
@@ -253,7 +234,6 @@ impl Node {
         Ok((path, Entry { value, ttl }))
     }
 
-    /// Validates an item of `keys`: a v3 key.
     fn into_key(self) -> Result<(Vec<u8>, Entry), String> {
         let key = field("key", self.key, self.key_base64)?.unwrap_or_default();
         let name = abbreviate(&key);
@@ -292,7 +272,6 @@ fn ttl(field: Option<serde_json::Value>, has_expiration: bool) -> Result<Option<
     ttl.map_err(|_| "has a negative \"ttl\"".to_owned())
 }
 
-/// The start of a key, escaped for a message.
 fn abbreviate(key: &[u8]) -> String {
     key[..key.len().min(200)].escape_ascii().to_string()
 }
@@ -328,10 +307,8 @@ fn to_utf8(file: &[u8]) -> Result<Cow<'_, [u8]>, String> {
     Ok(text.into_bytes().into())
 }
 
-/// Parses a key as people write it, with or without slashes at its ends.
-///
-/// # Errors
-/// The key contains `.` or `..`, or exceeds the limits of [`Path`].
+/// Parses a key as people write it, with or without slashes at its ends. Fails if it contains `.`
+/// or `..`, or exceeds the limits of [`Path`].
 pub fn parse_path(key: &[u8]) -> Result<Path, String> {
     let names = key
         .split(|&byte| byte == b'/')

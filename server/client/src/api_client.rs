@@ -16,7 +16,6 @@ use crate::http1::{Hosts, HttpClient, carrier as build_http_client, causes, is_q
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The size limit for a response body.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Sends requests and parses their JSON responses.
@@ -50,11 +49,7 @@ impl ApiResponse {
 
 impl ApiClient {
     /// Creates a client that trusts the CAs in `trusted_ca`, or else the system's. They are read
-    /// only if `uses_tls`.
-    ///
-    /// # Errors
-    ///
-    /// The CAs cannot be read.
+    /// only if `uses_tls`, and this fails if they cannot be.
     pub fn new(uses_tls: bool, trusted_ca: Option<&Path>) -> Result<Self, String> {
         let verifier = if uses_tls {
             Verifier::new(&PemFile::read_ca(trusted_ca, "--trusted-ca-file")?)?
@@ -71,11 +66,7 @@ impl ApiClient {
         Self(client)
     }
 
-    /// Sends a request and reads the whole response, within `timeout`.
-    ///
-    /// # Errors
-    ///
-    /// A one-line message if the request fails or times out.
+    /// Sends a request and reads the whole response, within `timeout`. An error is one line.
     pub async fn ask(
         &self,
         method: Method,

@@ -1,7 +1,5 @@
-//! Builds the HTTP client for members from TLS files and timeouts.
-//!
-//! [`Connector`] is a [`Source`], so a `Reloader` can `read` the files periodically, and `make` a
-//! new client whenever their contents have changed.
+//! Builds the HTTP client for members from TLS files and timeouts. A `Reloader` makes a new one
+//! whenever the files' contents have changed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -52,7 +50,6 @@ pub fn tls_config(trust: &Trust) -> Result<ClientConfig, String> {
 pub struct Read {
     /// `None` if no CA file was given and the system's bundle cannot be read.
     trusted_ca: Option<PemFile>,
-    /// A certificate and its key.
     pair: Option<[PemFile; 2]>,
 }
 
@@ -78,7 +75,6 @@ impl Source for Connector {
         Ok(Read { trusted_ca, pair })
     }
 
-    /// Builds a client with a new connection pool from the contents of the files.
     fn make(&self, read: &Read) -> Result<HttpClient, String> {
         let verifier = match &read.trusted_ca {
             Some(trusted_ca) => Verifier::new(trusted_ca)?,
@@ -96,7 +92,6 @@ impl Source for Connector {
         http.set_keepalive(Some(KEEPALIVE));
         http.set_keepalive_interval(Some(KEEPALIVE));
         http.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
-        // Disable Nagle's algorithm, which would delay small requests.
         http.set_nodelay(true);
         let dialer = Dialer::for_members(http);
         build_http_client(dialer, verifier, pair, &self.tls_versions)

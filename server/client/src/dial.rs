@@ -29,9 +29,6 @@ use tower_service::Service;
 const SOCKET_PREFIX: &str = "unix=";
 
 /// Converts a client URL of any scheme to an `http` or `https` URI for [`Dialer`].
-///
-/// # Errors
-/// The URL is malformed.
 pub fn uri(url: &str) -> Result<Uri, InvalidUri> {
     let (scheme, host, path) = match url.split_once("://") {
         Some(("unix", path)) if !path.is_empty() => ("http", "localhost", path),
@@ -62,10 +59,7 @@ pub fn uses_tls(url: &str) -> bool {
     url.starts_with("https:") || url.starts_with("unixs:")
 }
 
-/// The name that the server's certificate must have.
-///
-/// # Errors
-/// The host is neither a DNS name nor an IP address.
+/// The name that the server's certificate must have: the host's DNS name or IP address.
 pub fn server_name(uri: &Uri) -> io::Result<ServerName<'static>> {
     let host = bare_host(uri.host().unwrap_or_default());
     ServerName::try_from(host.to_owned()).map_err(io::Error::other)
@@ -91,7 +85,6 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// A connector to members, which may listen on Unix sockets.
     pub(crate) fn for_members(tcp: HttpConnector<Hosts>) -> Self {
         Self {
             allows_sockets: true,

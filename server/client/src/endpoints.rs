@@ -13,7 +13,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// checked again before this time is up.
 const UNHEALTHY_FOR: Duration = Duration::from_secs(10);
 
-/// A client URL.
 pub(super) type Url = Arc<str>;
 
 /// Endpoints in the order to try them. One that fails moves to the end, so a client stays with a
@@ -29,7 +28,6 @@ struct Endpoint {
     url: Url,
     /// The last failure, unless a request has succeeded since.
     failed: Option<Instant>,
-    /// When the last health check began.
     checked: Option<Instant>,
     /// When the last health check failed, unless one has passed since.
     unhealthy: Option<Instant>,
@@ -95,7 +93,6 @@ impl Endpoints {
         }
     }
 
-    /// Records a response.
     pub(super) fn mark_served(&mut self, url: &Url) {
         if let Some(endpoint) = self.find(url) {
             endpoint.failed = None;
@@ -115,7 +112,6 @@ impl Endpoints {
         is_due
     }
 
-    /// Records the result of a health check.
     pub(super) fn record_check(&mut self, url: &Url, is_healthy: bool, now: Instant) {
         if !is_healthy {
             self.mark_failed(url, now);
@@ -147,7 +143,6 @@ mod tests {
         names.split(' ').map(str::to_owned).collect()
     }
 
-    /// Formats the endpoints as `up | down`.
     fn states(endpoints: &Endpoints, now: Instant) -> String {
         let (up, down) = endpoints.order(now);
         format!("{} | {}", up.join(" "), down.join(" "))

@@ -13,7 +13,6 @@ use quorate_core::V2Index;
 /// The content type of an event stream.
 pub const TYPE: HeaderValue = HeaderValue::from_static("text/event-stream");
 
-/// The prefix of the line that holds an event's document.
 const DATA_PREFIX: &[u8] = b"data: ";
 
 /// Frames an event. `write` must write its document as a single line.

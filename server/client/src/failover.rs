@@ -1,7 +1,4 @@
 //! Sends a request to one member after another until one serves it.
-//!
-//! A *request ID* is a header by which the cluster recognizes a repeated write and applies it only
-//! once. A write without one is never sent again after it may have arrived.
 
 use std::io;
 use std::pin::pin;
@@ -84,10 +81,8 @@ pub enum SendError {
 }
 
 impl Failover {
-    /// Creates a client without endpoints, which waits up to `timeout` for each member.
-    ///
-    /// # Errors
-    /// A TLS file is unreadable or invalid.
+    /// Creates a client without endpoints, which waits up to `timeout` for each member. Fails if a
+    /// TLS file is unreadable or invalid.
     pub fn new(trust: Trust, timeout: Duration) -> Result<Self, String> {
         let connector = Reloader::load(Connector {
             trust,
@@ -103,10 +98,7 @@ impl Failover {
         ))
     }
 
-    /// Sends every request over HTTP/3, without falling back to TCP.
-    ///
-    /// # Errors
-    /// A TLS file is unreadable or invalid.
+    /// Sends every request over HTTP/3, without falling back to TCP. Fails like [`Self::new`].
     pub fn use_http3(&mut self) -> Result<(), String> {
         // Dialing times out before the request does, which shows that nothing was sent.
         let dial_timeout = self.response_timeout.mul_f64(0.9);
@@ -178,10 +170,7 @@ impl Failover {
         request.is_read() || (request.is_for_keys() && has_id(request) && self.is_quorate())
     }
 
-    /// Tries each endpoint at most once.
-    ///
-    /// # Errors
-    /// See [`SendError`]. An HTTP error status is returned as a response.
+    /// Tries each endpoint at most once. An HTTP error status is returned as a response.
     pub async fn send(&self, request: &Outgoing) -> Result<Response<ResponseBody>, SendError> {
         let started = Instant::now();
         let (up, down) = self.endpoints().order(started);
@@ -213,9 +202,6 @@ impl Failover {
     }
 
     /// Sends a request to one endpoint.
-    ///
-    /// # Errors
-    /// The connection failed or timed out.
     pub async fn send_to(
         &self,
         endpoint: &Url,
@@ -339,7 +325,6 @@ fn cannot_serve(request: &Outgoing, status: StatusCode) -> bool {
     }
 }
 
-/// Whether the connection ended before any of the request was written.
 fn closed_before_request(error: &dyn std::error::Error) -> bool {
     let cause = error
         .source()

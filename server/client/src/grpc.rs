@@ -110,18 +110,12 @@ impl GrpcClient {
     /// Part of the error of a call that was not sent; see [`GrpcSettings::reconnects`].
     pub const CLOSED: &str = "the connection has closed";
 
-    /// Creates a client for an `http`, `https`, `unix` or `unixs` URL.
-    ///
-    /// # Errors
-    /// The URL or one of the TLS files is invalid.
+    /// Creates a client for an `http`, `https`, `unix` or `unixs` URL, and reads the TLS files.
     pub fn new(url: &str, trust: &Trust) -> Result<Self, String> {
         Self::with_settings(url, trust, GrpcSettings::default())
     }
 
     /// Like [`Self::new`], with other than the default settings.
-    ///
-    /// # Errors
-    /// The URL or one of the TLS files is invalid.
     pub fn with_settings(url: &str, trust: &Trust, settings: GrpcSettings) -> Result<Self, String> {
         let origin =
             dial::uri(url.trim_end_matches('/')).map_err(|error| format!("{url}: {error}"))?;
@@ -168,10 +162,7 @@ impl GrpcClient {
         })
     }
 
-    /// A client on the same connection that adds this metadata to every call.
-    ///
-    /// # Errors
-    /// The value is not allowed in a header.
+    /// A client on the same connection that adds this metadata, a header value, to every call.
     pub fn with_metadata(&self, name: &'static str, value: &str) -> Result<Self, Status> {
         let invalid = |_| Status::invalid_argument(format!("invalid value for metadata {name}"));
         let mut client = self.clone();
@@ -275,7 +266,6 @@ impl GrpcClient {
     }
 }
 
-/// Reports a transport error as `Unavailable`, with its causes.
 fn explain(status: Status) -> Status {
     match std::error::Error::source(&status) {
         Some(error) => Status::unavailable(causes(error)),

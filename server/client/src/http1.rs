@@ -20,10 +20,7 @@ use crate::dial::{Dialer, server_name};
 pub type HttpClient = Client<HttpsConnector<Dialer>, Full<Bytes>>;
 
 /// Builds a pooled HTTP/1 client that, for `https` URLs, checks servers with `verifier` and
-/// presents `pair`.
-///
-/// # Errors
-/// The cryptography provider supports no TLS version.
+/// presents `pair`. Fails if the cryptography provider supports no TLS version.
 pub fn carrier(
     dialer: impl Into<Dialer>,
     verifier: Verifier,

@@ -180,7 +180,6 @@ impl fmt::Debug for Http3Client {
 /// ignores the packets of its old connections.
 struct Eviction<'a> {
     client: &'a Http3Client,
-    /// `None` once the response has arrived, which keeps the connection.
     address: Option<String>,
 }
 

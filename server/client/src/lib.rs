@@ -3,9 +3,13 @@
 //! This crate is internal to quorate, and promises nothing: any release may change its API.
 //! Other programs should use the crate `etcd-client`.
 //!
+//! Terms:
+//! - A *request ID* is a header by which the cluster applies a repeated write only once.
+//! - A *session* is a v3 connection to one member, together with its login.
+//!
 //! Invariants:
 //! - A request that may have arrived is sent again only if that cannot apply it twice: it is a
-//!   read, or a write with an ID that the cluster deduplicates.
+//!   read, or a write with a request ID.
 //! - A watch yields each event once and in order, or ends. It never skips one.
 
 #![forbid(unsafe_code)]

@@ -1,4 +1,4 @@
-//! Request IDs, by which the cluster recognizes a retried write.
+//! Issues the request IDs of one client.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use http::HeaderValue;
 use quorate_util::random;
 
-/// Issues the IDs of one client session.
 #[derive(Debug)]
 pub(super) struct RequestIds {
     session: u64,
@@ -35,9 +34,8 @@ impl RequestIds {
         }
     }
 
-    /// The next ID and its header, `SESSION:SEQUENCE:ACKED`. No write up to `ACKED` will be
-    /// retried, so the cluster may forget their results. If write 7 is issued while 5 is still
-    /// open, the header ends in `:7:4`.
+    /// The next ID and its header, [`REQUEST`](crate::headers::REQUEST). If write 7 is issued while
+    /// 5 is still open, the header ends in `:7:4`.
     pub(super) fn next(self: &Arc<Self>) -> (RequestId, HeaderValue) {
         let mut issued = self.issued();
         issued.last += 1;

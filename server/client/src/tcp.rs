@@ -19,11 +19,7 @@ pub const KEEPALIVE_RETRIES: u32 = 4;
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to the first of `addresses` that accepts. Attempts overlap, so an unresponsive address
-/// causes only a short delay.
-///
-/// # Errors
-///
-/// The error of the last attempt, or `AddrNotAvailable` if there are no addresses.
+/// causes only a short delay. Fails with the last attempt's error, or else `AddrNotAvailable`.
 pub async fn connect(addresses: impl IntoIterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let mut addresses = addresses.into_iter();
     let mut trying = JoinSet::new();

@@ -1,8 +1,7 @@
-//! A watch that continues on another member when its member fails.
+//! A v2 watch that continues on another member when its member fails.
 //!
-//! This is a v2 watch, and *index* means the v2 index. The member sends server-sent events, and
-//! between them heartbeats with the index that it has reached. A watch on a quiet key can thus
-//! resume from a recent index, even if the history since its last event is gone.
+//! Heartbeats carry the index that the member has reached. A watch on a quiet key can thus resume
+//! from a recent index, even if the history since its last event is gone.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,10 +20,8 @@ use crate::failover::{Failover, ServedBy};
 use crate::headers;
 use crate::outgoing::Outgoing;
 
-/// The default interval between heartbeats.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// After this many missed heartbeats the member counts as failed.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 
 /// What a watch yields.
@@ -50,7 +47,6 @@ pub struct ResumingWatch {
     backoff: Backoff,
 }
 
-/// The connection to one member.
 #[derive(Debug)]
 struct Stream {
     endpoint: Url,

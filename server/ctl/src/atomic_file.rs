@@ -9,7 +9,6 @@ use tempfile::NamedTempFile;
 use crate::doubts;
 use crate::error::{Error, Result};
 
-/// Prefixes an error with the file that it concerns.
 pub(crate) fn in_file<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> Error {
     move |error| Error::new(format!("{}: {error}", path.display()))
 }

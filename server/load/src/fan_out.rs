@@ -2,9 +2,6 @@
 //!
 //! A written value starts with `~` and the number of its request, so that watchers can identify an
 //! event without parsing JSON.
-//!
-//! The *window* is the number of writes whose events may be undelivered at once. A write is *due*
-//! at its scheduled time in a run with a fixed rate, and otherwise when it enters the window.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,14 +15,12 @@ use tokio::time::Instant;
 
 use crate::report::{Failure, Report, record};
 
-/// An established watch.
 pub(super) type Watcher = LocalBoxFuture<'static, Result<(), Failure>>;
 
 const MARKER: u8 = b'~';
 
 pub(super) struct FanOut {
     watchers: usize,
-    /// Limits the writes whose events have not reached every watcher.
     window: Semaphore,
     window_size: u32,
     /// By request number: when the write was due, and how many watchers still lack its event.
@@ -67,7 +62,6 @@ impl FanOut {
         }
     }
 
-    /// Waits until every event is delivered.
     pub(super) async fn drained(&self) {
         drop(self.window.acquire_many(self.window_size).await);
     }

@@ -26,7 +26,6 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 pub(super) struct Endpoint {
     url: String,
     uri: Uri,
-    /// Empty for a Unix socket.
     addresses: Vec<SocketAddr>,
     tls: Option<(TlsConnector, ServerName<'static>)>,
     /// The header lines that every request has.
@@ -123,7 +122,6 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Sends an encoded request and reads the head of the response.
     pub(super) async fn send(&mut self, request: &[u8]) -> io::Result<Head> {
         self.socket.write_all(request).await?;
         self.socket.flush().await?;
@@ -136,7 +134,6 @@ impl Connection {
         }
     }
 
-    /// Passes the body to `sink` as it arrives.
     pub(super) async fn read_body(
         &mut self,
         head: &Head,
@@ -189,7 +186,6 @@ impl Connection {
     }
 }
 
-/// The head and its size in bytes, once it is complete.
 fn parse_head(input: &[u8]) -> io::Result<Option<(usize, Head)>> {
     let mut headers = [httparse::EMPTY_HEADER; 48];
     let mut response = httparse::Response::new(&mut headers);

@@ -111,8 +111,7 @@ pub(super) struct ControlPlane {
     lease: i64,
     /// Incompressible bytes, from which the values are cut.
     noise: Vec<u8>,
-    /// The reference time. Each value starts with the time at which its update was due, in
-    /// nanoseconds since then.
+    /// Each value starts with the time at which its update was due, in nanoseconds since this one.
     epoch: Instant,
     /// Acknowledged updates, and the events that have arrived.
     updates: Cell<usize>,
@@ -151,7 +150,6 @@ pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool)
     Ok(done.map_err(Failure::from)?)
 }
 
-/// Revokes the events' lease, if there is one.
 pub(super) async fn clean_up(session: &Session) {
     let id = lease_id(session);
     let _ = (session.client.lease_revoke(pb::LeaseRevokeRequest { id })).await;
@@ -368,14 +366,12 @@ fn key(session: &Session, resource: usize, object: u64) -> Bytes {
     format!("{}/{resource}/default/{object}", session.prefix).into()
 }
 
-/// The object's number, which is the last component of its key.
 fn number_in(key: &[u8]) -> Option<usize> {
     str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
 }
 
 fn range(session: &Session, resource: &str) -> (Bytes, Bytes) {
     let bound = |end| format!("{}/{resource}{end}", session.prefix).into();
-    // '0' is the byte after '/', so the range holds exactly the keys below `resource/`.
     (bound('/'), bound('0'))
 }
 
@@ -401,8 +397,7 @@ fn value(noise: &[u8], resource: usize, object: u64, due: u64) -> Bytes {
         EVENTS => OBJECT_BYTES_MIN,
         _ => OBJECT_BYTES_MIN + below(object * STRIDE, OBJECT_BYTES_MAX - OBJECT_BYTES_MIN),
     };
-    // The first 8 bytes hold `due`, from which a watcher computes the event's delay. The rest is a
-    // slice of `noise`, at an offset that varies with the object and the update.
+    // The first 8 bytes hold `due`, from which a watcher computes the event's delay.
     let content = &noise[below(due ^ object, noise.len() - length)..][..length - size_of::<u64>()];
     [&due.to_le_bytes(), content].concat().into()
 }

@@ -4,6 +4,12 @@
 //!
 //! It runs on the calling thread alone, because it often shares a machine with the servers.
 //!
+//! Terms:
+//! - In an *open loop*, requests are *due* at a fixed rate. In a *closed loop*, each client sends
+//!   its next request when the last one has ended.
+//! - The *window* is the number of writes whose events may be undelivered at once. In a closed
+//!   loop, a write is due when it enters the window.
+//!
 //! Invariants:
 //! - Only keys below [`Target::prefix`] are read, written or deleted. [`Plan::compacts`] also
 //!   compacts the history of other keys.
@@ -52,10 +58,7 @@ pub struct Generator {
 }
 
 impl Generator {
-    /// Creates a generator without connecting yet.
-    ///
-    /// # Errors
-    /// The target has no endpoint, or its prefix is invalid.
+    /// Creates a generator without connecting yet. Fails without an endpoint or a valid prefix.
     pub fn new(target: Target) -> io::Result<Self> {
         target.validate()?;
         Ok(Self {
@@ -66,9 +69,6 @@ impl Generator {
     }
 
     /// Writes each key of `plan` once.
-    ///
-    /// # Errors
-    /// A write fails.
     pub fn fill(&self, plan: &Plan) -> io::Result<()> {
         plan.validate()?;
         if plan.workload == Workload::Kubernetes {
@@ -91,35 +91,24 @@ impl Generator {
         .check()
     }
 
-    /// Runs `plan` on new connections. Failed requests are counted in the report.
-    ///
-    /// # Errors
-    /// The plan is invalid, a client cannot connect, or a watcher misses an event.
+    /// Runs `plan` on new connections. Failed requests are counted in the report. Fails if the plan
+    /// is invalid, a client cannot connect, or a watcher misses an event.
     pub fn run(&self, plan: &Plan) -> io::Result<Report> {
         self.run_sampling(plan, &mut || {})
     }
 
     /// Runs `plan`, and calls `sample` just before and after the measurement, while connected.
-    ///
-    /// # Errors
-    /// As for [`Self::run`].
     pub fn run_sampling(&self, plan: &Plan, sample: &mut dyn FnMut()) -> io::Result<Report> {
         plan.validate()?;
         self.block_on(run::run(&self.target, plan, &self.interrupted, sample))
     }
 
     /// The cluster's current v3 revision.
-    ///
-    /// # Errors
-    /// The request fails.
     pub fn revision(&self) -> io::Result<i64> {
         self.block_on(within(self.target.timeout, v3::revision(&self.target)))
     }
 
     /// Deletes every key below the prefix, through the first endpoint that works.
-    ///
-    /// # Errors
-    /// The request fails on every endpoint.
     pub fn clean_up(&self) -> io::Result<()> {
         let mut result = Ok(());
         for endpoint in &self.target.endpoints {

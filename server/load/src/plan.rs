@@ -7,10 +7,8 @@ use std::{fmt, io};
 use clap::ValueEnum;
 use quorate_client::{GrpcSettings, Trust};
 
-/// The most clients, connections or watchers.
 const CLIENTS_MAX: usize = 50_000;
 
-/// The most bytes of values in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 30;
 
 /// The protocol of a load.
@@ -195,10 +193,7 @@ impl Plan {
         self.rate = Some(0.14 * f64::from(nodes));
     }
 
-    /// Checks that every setting is in range.
-    ///
-    /// # Errors
-    /// The first setting that is not.
+    /// Checks that every setting is in range, and names the first that is not.
     pub fn validate(&self) -> io::Result<()> {
         for (name, count) in [
             ("clients", self.clients),
@@ -224,7 +219,6 @@ impl Plan {
         )
     }
 
-    /// The key that request `number` uses.
     pub(super) fn key(&self, number: u64) -> u64 {
         let position = match &self.random {
             Some(random) => random.hash_one(number),
@@ -233,7 +227,6 @@ impl Plan {
         self.first_key + position % self.keys
     }
 
-    /// What request `number` does.
     pub(super) const fn operation(&self, number: u64) -> Operation {
         match self.workload {
             Workload::Put | Workload::Watch => Operation::Put,
@@ -245,7 +238,6 @@ impl Plan {
     }
 }
 
-/// What one request does.
 #[derive(Clone, Copy)]
 pub(super) enum Operation {
     Put,

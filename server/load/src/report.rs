@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// Why a request did not succeed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
-    /// The server responded with an error.
     #[error("{0}")]
     Refused(String),
     /// The connection failed or the request timed out.
@@ -83,10 +81,7 @@ impl Report {
         Duration::from_nanos(self.latency.value_at_quantile(quantile))
     }
 
-    /// Checks that every request that was sent succeeded.
-    ///
-    /// # Errors
-    /// The number of errors, and the first one.
+    /// Fails with the number of errors and the first one, unless every sent request succeeded.
     pub fn check(&self) -> io::Result<()> {
         self.first_error.as_ref().map_or(Ok(()), |first| {
             let count = self.refused + self.failed;

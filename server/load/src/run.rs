@@ -1,7 +1,4 @@
 //! Runs a plan: schedules its requests over the clients and records their outcomes.
-//!
-//! In an open loop, requests are due at a fixed rate. In a closed loop, each client sends its next
-//! request when the last one has ended.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -21,13 +18,10 @@ use crate::report::{Failure, Report, record};
 use crate::session::{Dialer, Session};
 use crate::timeout::within;
 
-/// How long a client waits before it reconnects.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How often a waiting client checks for an interruption.
 const INTERRUPT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The state that the clients share.
 struct Run {
     plan: Plan,
     timeout: Duration,
@@ -36,9 +30,7 @@ struct Run {
     /// The number of the next request. Whichever client is free takes it.
     next: Cell<u64>,
     report: Rc<RefCell<Report>>,
-    /// Only in the watch workload: tracks each event until every watcher has it.
     fan_out: Option<Rc<FanOut>>,
-    /// Only in the Kubernetes workload: the simulated API servers.
     control_plane: Option<Rc<ControlPlane>>,
 }
 

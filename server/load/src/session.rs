@@ -42,7 +42,6 @@ impl Dialer {
         Ok(Self { templates })
     }
 
-    /// A connected session for client `number`.
     pub(super) async fn session(&self, number: usize) -> io::Result<Session> {
         Ok(match &self.templates[number % self.templates.len()] {
             Session::V2(template) => Session::V2(template.connect().await?),
@@ -58,7 +57,6 @@ pub(super) enum Session {
 }
 
 impl Session {
-    /// Sends request `number` of `plan` and waits for the response.
     pub(super) async fn send(
         &mut self,
         plan: &Plan,

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-/// Fails `work` if it takes longer than `limit`.
 pub(super) async fn within<T, E: From<io::Error>>(
     limit: Duration,
     work: impl Future<Output = Result<T, E>>,

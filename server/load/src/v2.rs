@@ -8,7 +8,6 @@ use crate::http1::{Connection, Endpoint, Head};
 use crate::plan::{Operation, Plan};
 use crate::report::Failure;
 
-/// How much of an error response is kept.
 const MESSAGE_BYTES_MAX: usize = 300;
 
 pub(super) struct Session {
@@ -97,7 +96,6 @@ impl Session {
         self.endpoint.encode(&mut self.request, method, path, form)
     }
 
-    /// Sends the encoded request.
     async fn begin(&mut self) -> io::Result<(Connection, Head)> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,

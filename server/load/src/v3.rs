@@ -19,7 +19,6 @@ use crate::timeout::within;
 const BATCH_KEYS_MAX: usize = 128;
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// One connection, shared by several clients.
 pub(super) struct Session {
     pub(super) client: GrpcClient,
     pub(super) prefix: String,
@@ -155,7 +154,6 @@ impl Session {
         format!("{}/{number}", self.prefix).into()
     }
 
-    /// The range below the prefix: `0` is the byte after `/`.
     fn all_keys(&self) -> (Bytes, Bytes) {
         (
             format!("{}/", self.prefix).into(),
@@ -171,7 +169,6 @@ pub(super) async fn revision(target: &Target) -> io::Result<i64> {
         .await?)
 }
 
-/// Writes the keys of `plan` in batches.
 pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool) -> io::Result<()> {
     let session = within(
         target.timeout,

@@ -1,22 +1,13 @@
 //! Estimates the age of each full backup cautiously, so that a wall clock that jumps ahead does not
-//! make the writer (the process that maintains the archive) delete one early.
-//!
-//! An object is a file of the archive: a full backup or a piece of the Raft log. A listing (a
-//! [`Catalog`]) holds the objects in log order. Each object's `mark` describes the state at its
-//! end, with two times:
-//! - the date (`time_ms`), a Unix time from a member's wall clock;
-//! - the stamp (`position.stamp`), the cluster's monotonic time in nanoseconds at the last entry.
+//! make the writer delete one early.
 //!
 //! "Now minus the date" is not a safe age. If the clocks of the writer and the members jump a year
 //! ahead, every backup looks expired, and correcting the clocks does not undo the deletion. The
-//! writer cannot rely on noticing the jump, which may have happened before it started. But the
-//! objects record it: two consecutive ones have dates a year apart, whereas a running writer stores
-//! an object at least every `pause_max`, even for an idle cluster. So the age adds up the
-//! differences between consecutive dates, and counts each only up to `pause_max`.
-//!
-//! For example, with a `pause_max` of 100 s and objects dated 0, 60, 9,000,000 and 9,000,010 s, the
-//! first is 60 + 100 + 10 = 170 s older than the last. A real outage of the writer is cut short in
-//! the same way, which only delays a deletion.
+//! jump may have happened before the writer started. But the objects record it: two consecutive
+//! ones have dates a year apart, whereas a running writer stores an object at least every
+//! `pause_max`, even for an idle cluster. So the age adds up the differences between consecutive
+//! dates, and counts each only up to `pause_max`. A real outage of the writer is cut short in the
+//! same way, which only delays a deletion.
 
 use std::time::Duration;
 
@@ -40,8 +31,6 @@ impl Catalog {
     pub(super) fn ages(&self, seen: Observation) -> impl Iterator<Item = (Object, Duration)> {
         let newest = seen.newest.mark;
         let limit_ms = i128::try_from(seen.pause_max.as_millis()).unwrap_or(i128::MAX);
-        // The date of the object that the loop visited last, and the sum of the pauses from that
-        // object to the newest.
         let (mut later_ms, mut pauses_ms) = (i128::from(newest.time_ms), 0_i128);
         let mut ages = Vec::new();
         // `seen_for` does not apply to objects that were stored after `seen.newest`, so skip them.

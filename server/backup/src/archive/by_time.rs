@@ -1,17 +1,9 @@
-//! Finds the log entry that was current at a Unix time, for a restore by time. It uses the same
-//! [`TimeMap`] as members use for their history.
+//! Finds the log entry that was current at a Unix time, with the [`TimeMap`] that members use.
 //!
-//! Each entry has a stamp (monotonic cluster time) and a date (Unix time by the leader's clock).
-//! The search relies on these dates. The times in object names may come from any member's clock, so
-//! they only show how long the cluster stayed idle after an entry.
-//!
-//! An object is a file of the archive, and the catalog lists them. An object's `mark`, which is
-//! part of its name, is the state at its end, and `after` is the entry before its first.
-//!
-//! The search reads log objects into the map, which turns the requested time into a stamp. The
-//! result is the last entry up to that stamp. For example, if entries 7 and 8 are dated 12:00:00
-//! and 12:00:05, then 12:00:03 gives entry 7. If the clock was set back and 12:00:03 occurred in
-//! two different states, the restore is refused as ambiguous.
+//! The search relies on the entries' dates. The times in object names may come from any member's
+//! clock, so they only show how long the cluster stayed idle after an entry. If entries 7 and 8 are
+//! dated 12:00:00 and 12:00:05, then 12:00:03 gives entry 7. If the clock was set back and 12:00:03
+//! occurred in two different states, the restore is refused as ambiguous.
 
 use quorate_core::ClusterTime;
 use quorate_runtime::{Located, LogBatch, LogPosition, TimeMap};
@@ -32,7 +24,6 @@ const DISTANCE_MAX_MS: u64 = 24 * 3_600_000;
 const EXACT_WITHIN_MS: u64 = 10_000;
 const SLACK_MS: u64 = 50;
 
-/// The entry that was current at the requested time.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
     pub(super) index: u64,
@@ -40,8 +31,8 @@ pub(super) struct Target {
     pub(super) revision: i64,
 }
 
-/// Identifies a state, to tell whether two occurrences of a time give the same data. The log is
-/// stored in batches of entries, and revisions are known only at the ends of batches.
+/// Tells whether two occurrences of a time give the same data. Revisions are known only at the ends
+/// of the log's batches.
 #[derive(Clone, Copy, PartialEq)]
 struct State {
     revision: i64,
@@ -66,9 +57,7 @@ struct Part {
     after: LogPosition,
     /// The revision at `after`, or 0 if it is unknown.
     revision: i64,
-    /// The term of the first entry.
     first_term: u64,
-    /// The dates of the first and the last entry.
     first_ms: u64,
     last_ms: u64,
 }
@@ -88,7 +77,6 @@ impl Archive {
         let all: Vec<_> = logs_with_entries(catalog).copied().collect();
         let near = nearest(&all, time_ms);
         let (mut log, mut located) = self.locate(catalog, &near, time_ms)?;
-        // If the nearest objects do not decide it, read the whole log.
         let is_close = |it: &Object| it.mark.time_ms.abs_diff(time_ms) < DISTANCE_MAX_MS;
         if !matches!(located, Located::At(..)) && near.len() < all.len() && all.iter().any(is_close)
         {
@@ -133,7 +121,6 @@ impl Archive {
         Err(Error::Unreachable(format!("cannot reach {time}: {reason}")))
     }
 
-    /// Reads `objects` and looks up `time_ms` among their entries.
     fn locate(
         &self,
         catalog: &Catalog,
@@ -195,7 +182,6 @@ impl Archive {
 }
 
 impl Log {
-    /// Adds the entries of `object` that are not in the map yet. `wanted_ms` is the requested time.
     fn add(&mut self, catalog: &Catalog, object: &Object, batches: Vec<LogBatch>, wanted_ms: u64) {
         let mut last = self.parts.last().map(|it| it.object.mark.position);
         let mut part = None;
@@ -234,10 +220,8 @@ impl Log {
     /// read, if the object names show that it was current at `time_ms`.
     fn idle_state(&self, catalog: &Catalog, time_ms: u64) -> Option<Target> {
         let groups = catalog.objects.chunk_by(|a, b| a.index() == b.index());
-        // Each group holds one state. Keep the groups whose state was current at `time_ms`.
         let mut covering = groups.filter(|objects| {
             let (first, index) = (objects[0].mark, objects[0].index());
-            // Find the part that ends with this state, and the part that continues it.
             let ended = self.parts.partition_point(|it| it.object.index() <= index);
             let ending_part = self.parts[..ended].last();
             let ending_part = ending_part.filter(|it| it.object.index() == index);
@@ -317,7 +301,6 @@ fn logs_with_entries(catalog: &Catalog) -> impl Iterator<Item = &Object> {
     catalog.objects.iter().filter(has_entries)
 }
 
-/// The objects that end with the entry at `index`.
 fn at_index(catalog: &Catalog, index: u64) -> &[Object] {
     let objects = catalog.since(index);
     &objects[..objects.partition_point(|it| it.index() == index)]
@@ -333,8 +316,7 @@ fn idle_until(objects: &[Object]) -> Option<u64> {
 /// The objects whose dates are closest to `time_ms`, in their original order, up to `OBJECTS_MAX`
 /// and `BYTES_MAX`.
 fn nearest(objects: &[Object], time_ms: u64) -> Vec<Object> {
-    // An object covers the time from the previous object's date to its own. Its distance is zero if
-    // `time_ms` is in that range.
+    // An object covers the time from the previous object's date to its own.
     let distance = |&position: &usize| {
         let [a, b] = [position.saturating_sub(1), position].map(|it| objects[it].mark.time_ms);
         time_ms.clamp(a.min(b), a.max(b)).abs_diff(time_ms)

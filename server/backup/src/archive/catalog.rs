@@ -1,9 +1,4 @@
-//! Lists an archive (a continuous backup), and works out from the names of its objects (full
-//! backups and pieces of the log) what can be restored and deleted.
-//!
-//! A timeline is one history of one cluster, and has its own directory. An object's `mark` is the
-//! state at its end, with its date (a Unix time); `index()` is its last log entry, and `after` is
-//! the entry before its first. The writer is the process that maintains the archive.
+//! Lists an archive, and works out from its objects' names what can be restored and deleted.
 
 use std::fs;
 use std::time::Duration;
@@ -49,7 +44,6 @@ pub struct Gap {
     pub next: Object,
 }
 
-/// The limits on deleting old objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retention {
     /// How far back every point stays restorable.
@@ -63,7 +57,6 @@ pub(super) struct Retention {
     pub(super) keep: Option<Object>,
 }
 
-/// The result of deleting old objects.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pruned {
     pub(super) objects: usize,
@@ -93,7 +86,6 @@ impl Catalog {
         self.objects.iter().filter(|object| object.is_full())
     }
 
-    /// The objects that end at or after the entry at `index`.
     pub(super) fn since(&self, index: u64) -> &[Object] {
         &self.objects[self.objects.partition_point(|it| it.index() < index)..]
     }
@@ -152,9 +144,6 @@ impl Catalog {
 
 impl Archive {
     /// The timelines, sorted by cluster ID and number.
-    ///
-    /// # Errors
-    /// The store fails.
     pub fn timelines(&self) -> Result<Vec<Timeline>, Error> {
         let listing = self
             .runtime
@@ -167,10 +156,7 @@ impl Archive {
         Ok(found)
     }
 
-    /// The timelines that have `wanted` as their name or cluster ID, or all of them.
-    ///
-    /// # Errors
-    /// There is none, or the store fails.
+    /// The timelines that have `wanted` as their name or cluster ID, or all. Fails if none does.
     pub fn matching_timelines(&self, wanted: Option<&str>) -> Result<Vec<Timeline>, Error> {
         let mut timelines = self.timelines()?;
         timelines.retain(|it| {
@@ -203,9 +189,6 @@ impl Archive {
     }
 
     /// Lists a timeline.
-    ///
-    /// # Errors
-    /// The store fails.
     pub fn catalog(&self, timeline: Timeline) -> Result<Catalog, Error> {
         let mut catalog = self.full_backups(timeline)?;
         catalog.objects.extend(self.list(timeline, "log", 0)?);
@@ -213,9 +196,6 @@ impl Archive {
     }
 
     /// Lists only the full backups of a timeline, which are few.
-    ///
-    /// # Errors
-    /// The store fails.
     pub fn full_backups(&self, timeline: Timeline) -> Result<Catalog, Error> {
         Ok(Catalog::new(timeline, self.list(timeline, "full", 0)?))
     }
@@ -269,8 +249,7 @@ impl Archive {
         for kind in expired.chunk_by(|a, b| a.is_full() == b.is_full()) {
             self.delete(kind.iter().map(path))?;
         }
-        // A loss marker reports objects that were deleted too early. Whatever was lost before
-        // `base` would have expired by now, so the markers are obsolete.
+        // Whatever was lost before `base` would have expired by now, so the markers are obsolete.
         self.delete(self.loss_markers(timeline)?.into_iter())?;
         pruned.objects = expired.len();
         Ok(pruned)

@@ -1,9 +1,6 @@
 //! Parses the age encryption keys of an archive, and marks each object with a fingerprint of the
-//! public keys that it was encrypted to.
-//!
-//! An archive is a continuous backup, and an object is one of its files. In the terms of the age
-//! file format, a recipient is a public key, an identity is a private key, and a stanza is an entry
-//! in an encrypted file's header.
+//! public keys that it was encrypted to. In age, a recipient is a public key, an identity is a
+//! private key, and a stanza is an entry in an encrypted file's header.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;

@@ -1,13 +1,9 @@
-//! Detects data losses that leave a timeline (one history of one cluster) restorable, and would
-//! therefore go unnoticed.
+//! Detects data losses that leave a timeline restorable, and would therefore go unnoticed.
 //!
 //! - If objects are deleted, the writer takes a new full backup, and the timeline is intact again.
 //!   It therefore leaves a marker, an empty file that is named after the oldest lost state.
 //! - If a cluster restarts empty or from older disks, its new timeline is intact too, but lacks
-//!   writes that an earlier one has.
-//!
-//! The writer is the process that maintains the archive. An object is a full backup or a piece of
-//! the log, and its `mark` is the state at its end. The second kind of loss is called a setback.
+//!   writes that an earlier one has. That is a [`Setback`].
 
 use futures_util::TryStreamExt as _;
 use object_store::path::Path;
@@ -80,9 +76,6 @@ impl Catalog {
 
 impl Archive {
     /// The last object of each timeline, if there are several.
-    ///
-    /// # Errors
-    /// The store fails.
     pub fn timeline_ends(&self) -> Result<Vec<Object>, Error> {
         let (timelines, mut ends) = (self.timelines()?, Vec::new());
         if timelines.len() > 1 {

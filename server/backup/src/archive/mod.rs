@@ -1,14 +1,11 @@
-//! An archive is a continuous backup in a directory or an S3 bucket. Its files, called objects, are
-//! full backups and the Raft log between them.
-//!
-//! A full backup is an exact copy of a member's store, and a log object holds committed entries.
-//! A restore replays them with core's store, so both APIs get exactly the state that they had.
+//! Stores and restores an archive. A restore replays the log with core's store, so both APIs get
+//! exactly the state that they had.
 //!
 //! Invariants:
 //! - An object is written once and completely. Its checksum covers its name, and its name says
 //!   which entries it holds, so writing, listing and deleting need no private key.
-//! - Within a [`Timeline`] (one history of one cluster), an index always means the same entry. Log
-//!   objects may therefore overlap, and several processes can write without a lock.
+//! - Within a [`Timeline`], an index always means the same entry. Log objects may therefore
+//!   overlap, and several processes can write without a lock.
 //! - A restore reaches the requested point, or fails. It never returns an earlier state instead.
 //!
 //! The methods of [`Archive`] block, and must not be called on a worker thread of the runtime.
@@ -130,13 +127,7 @@ impl fmt::Debug for Archive {
 }
 
 impl Archive {
-    /// Checks the settings and reads the keys, without contacting the store.
-    ///
-    /// # Errors
-    /// A setting is invalid, or a file cannot be read.
-    ///
-    /// # Panics
-    /// Outside a tokio runtime.
+    /// Checks the settings and reads the keys, without contacting the store. Panics outside tokio.
     pub fn open(location: &Location) -> Result<Self, Error> {
         let recipients = keys::Recipients::parse(&location.recipients)?.map(Arc::new);
         let identities = location.identity_file.as_deref().map(keys::read_identities);
@@ -165,9 +156,6 @@ impl Archive {
     }
 
     /// Runs `work` on a thread that may block.
-    ///
-    /// # Errors
-    /// Those of `work`.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
@@ -179,13 +167,8 @@ impl Archive {
 }
 
 /// Writes the state at `point` to `output` as an ordinary backup file. `timeline` is a timeline's
-/// name or a cluster ID in hexadecimal, and is needed if the archive has several timelines.
-///
-/// # Errors
-/// See [`Error`].
-///
-/// # Panics
-/// On a runtime with a single thread.
+/// name or a cluster ID in hexadecimal, and is needed if the archive has several timelines. Panics
+/// on a runtime with a single thread.
 pub async fn state_at(
     location: &Location,
     timeline: Option<String>,

@@ -1,9 +1,5 @@
-//! Formats and parses the names of archive objects. A name gives the object's timeline, its range
-//! of log entries, and the state after the last one.
-//!
-//! An object is a file of the archive (a continuous backup): a full backup, or a piece of the Raft
-//! log. The paths are `TIMELINE/full/MARK.qb` and `TIMELINE/log/MARK-AFTER.qb`, with `.age.qb` if
-//! the object is encrypted with age.
+//! Formats and parses the names of objects: `TIMELINE/full/MARK.qb` and
+//! `TIMELINE/log/MARK-AFTER.qb`, with `.age.qb` if the object is encrypted with age.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -84,7 +80,6 @@ impl Object {
         (self.index(), self.mark.time_ms, self.after)
     }
 
-    /// Sets the version from the store's entity tag.
     pub(super) fn with_tag(self, tag: Option<&str>) -> Self {
         let mut hasher = DefaultHasher::new();
         tag.map(|it| it.trim_matches('"')).hash(&mut hasher);

@@ -1,12 +1,8 @@
-//! Writes and reads one object (a full backup or a piece of the log in an archive).
+//! Writes and reads one object.
 //!
 //! An object is `MAGIC`, `VERSION`, its zstd-compressed and optionally age-encrypted contents, and
-//! a SHA-256 of its name and of all those bytes.
-//!
-//! An object's name includes its timeline (one history of one cluster) and its `Mark` (the state at
-//! its end). A full backup holds an image, which is a member's encoded store. A log object holds
-//! batches of Raft entries. Parameters named `prefetched` are the object's first bytes from
-//! `read_ahead`, and may be empty.
+//! a SHA-256 of its name and of all those bytes. Parameters named `prefetched` are its first bytes
+//! from `read_ahead`, and may be empty.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -25,7 +21,6 @@ use super::{Archive, Error, Mark, Object, Timeline, image, other};
 const MAGIC: &[u8; 16] = b"quorate archive\0";
 const VERSION: u32 = 1;
 
-/// How many log objects are requested ahead of the one being read.
 const READ_AHEAD: usize = 16;
 
 /// Bounds the memory for a log object. It is far above what one response of a member holds.
@@ -34,10 +29,8 @@ const LOG_BYTES_MAX: u64 = 2 << 30;
 const BUFFER_BYTES: usize = 128 << 10;
 
 impl Archive {
-    /// Stores the image that a member sends for the state `mark`.
-    ///
-    /// # Errors
-    /// The image is incomplete, or the store fails. No object appears then.
+    /// Stores the image that a member sends for the state `mark`. No object appears if the image is
+    /// incomplete.
     pub fn write_full(
         &self,
         timeline: Timeline,
@@ -49,9 +42,6 @@ impl Archive {
     }
 
     /// Stores the encoded batches that lead from the entry at `after` to the state `mark`.
-    ///
-    /// # Errors
-    /// The store fails.
     pub fn write_log(
         &self,
         timeline: Timeline,
@@ -124,8 +114,7 @@ impl Archive {
         if object.is_encrypted != self.recipients.is_some() {
             return Ok(Some(format!("{object} is not encrypted like new objects")));
         }
-        // The writer has no private key, so it cannot try to decrypt. Instead, it compares the
-        // start of the encryption header with what the current public keys would produce.
+        // The writer cannot decrypt, so it compares the start of the encryption header instead.
         let header = self.recipients.as_ref().map(|it| it.header_start());
         let header = header.unwrap_or_default();
         let expected = [&MAGIC[..], &VERSION.to_le_bytes(), header.as_bytes()].concat();
@@ -296,7 +285,6 @@ struct Download<'a> {
     object: &'a Object,
     /// Where the next request to the store starts.
     offset: u64,
-    /// Bytes that were downloaded but not returned yet.
     unread: Bytes,
     digest: Context,
     /// An error of the store. It is kept here, because the decoders would report it as corruption.

@@ -21,9 +21,6 @@ pub struct Probe {
 
 impl Probe {
     /// Takes the headers of the member list, and the URLs in it that may be used.
-    ///
-    /// # Errors
-    /// A header is missing.
     pub fn new(headers: &HeaderMap, client_urls: Vec<String>) -> Result<Self, Error> {
         Ok(Self {
             cluster_id: cluster_id(headers)?,
@@ -47,9 +44,6 @@ pub struct LogResponse {
 
 impl LogResponse {
     /// `frames` is the body, or `None` if the member no longer has the next entry.
-    ///
-    /// # Errors
-    /// A header is missing.
     pub fn new(headers: &HeaderMap, frames: Option<Bytes>) -> Result<Self, Error> {
         Ok(Self {
             cluster_id: cluster_id(headers)?,
@@ -70,9 +64,6 @@ pub struct Image {
 
 impl Image {
     /// `rows` is read on a thread that may block.
-    ///
-    /// # Errors
-    /// A header is missing.
     pub fn new(headers: &HeaderMap, rows: impl Read + Send + 'static) -> Result<Self, Error> {
         Ok(Self {
             cluster_id: cluster_id(headers)?,

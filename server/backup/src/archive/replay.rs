@@ -1,8 +1,4 @@
 //! Rebuilds the state at a point from a full backup and the log, and verifies an archive.
-//!
-//! The archive's files are called objects, and the catalog lists those of one history of a cluster.
-//! An object's `mark` is the state at its end. A point is the target of a restore, the base is the
-//! full backup from which a replay starts, and a span is a run of objects without gaps.
 
 use std::cmp::Ordering;
 
@@ -32,7 +28,6 @@ pub struct Restored {
     pub after: Option<Neighbor>,
 }
 
-/// Passed to `replay_to` as `revision_limit` to allow a base with any revision.
 const ANY_REVISION: i64 = i64::MAX;
 
 impl Archive {
@@ -49,8 +44,7 @@ impl Archive {
             }
         };
         let mut replay = match replayed {
-            // The archived log does not reach the point, but a full backup may have exactly that
-            // revision or index.
+            // The log does not reach the point, but a full backup may be exactly there.
             Err(Error::Unreachable(reason)) => {
                 let mut equal = catalog.fulls().filter(|it| point.locate(&it.mark).is_eq());
                 let loaded = equal.find_map(|base| self.start(base, point).ok());
@@ -186,11 +180,8 @@ impl Archive {
     }
 
     /// Reads every object, and removes the corrupt ones from `catalog`. Then replays each span for
-    /// which the decryption keys are present. Returns the problems other than gaps. `progress` is
-    /// called for each object that was read.
-    ///
-    /// # Errors
-    /// The store fails, or a key is wrong.
+    /// which the decryption keys are present. Returns the problems other than gaps, and fails if a
+    /// key is wrong. `progress` is called for each object that was read.
     pub fn verify(
         &self,
         catalog: &mut Catalog,
@@ -235,7 +226,6 @@ struct Replay {
     reached: Object,
     /// The index of an expiry entry that is to be applied one key at a time.
     split_expiry_index: Option<u64>,
-    /// Whether the last applied entry expired keys.
     was_expiry: bool,
     /// The time of the last entry that raised the revision, if `cached_last_change` does not
     /// describe that change yet.
@@ -249,7 +239,6 @@ impl Replay {
         Mark::of(&self.store, self.time_ms)
     }
 
-    /// The last change that was replayed.
     fn last_change(&mut self) -> Option<Neighbor> {
         if let Some(time_ms) = self.last_change_ms.take() {
             self.cached_last_change = Neighbor::of(&self.store, self.store.v3_revision(), time_ms);
@@ -266,7 +255,6 @@ impl Replay {
         Neighbor::of(&self.store, revision, self.time_ms)
     }
 
-    /// How the state compares with the point.
     fn compare_with_point(&self) -> Ordering {
         match self.point {
             Point::Revision(_) | Point::Index(_) | Point::Entry(_) => {
@@ -294,7 +282,6 @@ impl Replay {
         }
         // Whether an unreadable object would have led beyond `self.reached`.
         let mut is_end_damaged = false;
-        // `start` holds the object's first bytes, which were fetched ahead.
         for (object, start) in archive.read_ahead(objects) {
             if !object.continues(self.reached.index()) {
                 continue;

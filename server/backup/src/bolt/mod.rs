@@ -25,7 +25,6 @@ const FREELIST: u16 = 0x10;
 /// The flag of a leaf element whose value is a bucket.
 const BUCKET: u32 = 1;
 
-/// Whether `start` is the beginning of a bbolt file.
 pub(super) fn is_database(start: &[u8]) -> bool {
     start.get(HEADER_BYTES..HEADER_BYTES + 4) == Some(&MAGIC.to_le_bytes())
 }

@@ -1,9 +1,5 @@
 //! Scans the buckets of a bbolt file, one node at a time. The work is linear in the file's size,
 //! whatever the file holds.
-//!
-//! bbolt is etcd's database. Each bucket is a B+ tree of branch and leaf nodes. A node fills one or
-//! more pages, and has a header, an array of fixed-size elements, and then their keys and values.
-//! Two meta pages at the start of the file each describe a transaction; the newer one counts.
 
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::mem;
@@ -44,7 +40,6 @@ pub(crate) struct Node {
     offset: u64,
 }
 
-/// An entry of a bucket.
 pub(crate) struct Item<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],
@@ -118,7 +113,6 @@ impl<F: Read + Seek> Database<F> {
         Ok(buckets)
     }
 
-    /// Visits the entries of a bucket in order.
     pub(crate) fn scan(
         &mut self,
         bucket: &Bucket,
@@ -165,7 +159,6 @@ impl<F: Read + Seek> Database<F> {
         Ok(Node { bytes, offset })
     }
 
-    /// Reads `count` pages from the page `first` into `bytes`, and marks them as visited.
     fn append_pages(&mut self, bytes: &mut Vec<u8>, first: u64, count: u64) -> Result<(), String> {
         for id in (0..count).map(|page| first.saturating_add(page)) {
             let visited = usize::try_from(id).ok();
@@ -262,7 +255,6 @@ impl Node {
     }
 }
 
-/// A little-endian number of `width` bytes.
 fn number(bytes: &[u8], offset: usize, width: usize) -> Option<u64> {
     let digits = bytes.get(offset..)?.get(..width)?.iter().rev();
     Some(digits.fold(0, |number, &digit| number << 8 | u64::from(digit)))

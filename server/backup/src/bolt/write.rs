@@ -1,11 +1,8 @@
-//! Writes a bbolt file as a stream.
+//! Writes a bbolt file as a stream: two meta pages, an empty freelist, the root bucket's only leaf,
+//! and then each bucket's B+ tree.
 //!
 //! The meta pages come first and state the file's size, so every tree is planned from the sizes of
 //! its entries before they are read. The file has no free pages.
-//!
-//! bbolt is etcd's database. The layout is: two meta pages, an empty freelist, the root bucket's
-//! only leaf, and then each bucket's B+ tree. A node has a header, an array of fixed-size elements,
-//! and then their keys and values.
 
 use std::collections::VecDeque;
 
@@ -21,10 +18,8 @@ const CHILDREN_MAX: usize = 64;
 const FREELIST_PAGE: u64 = 2;
 const ROOT_PAGE: u64 = 3;
 
-/// A key and its value.
 pub(crate) type Entry = (Vec<u8>, Vec<u8>);
 
-/// A bucket that is planned but not yet written.
 pub(crate) struct Bucket {
     name: &'static str,
     /// The leaves, then each level of branches. The last node is the root.
@@ -81,8 +76,7 @@ impl Bucket {
             leaf.add(key, value);
         }
         nodes.push(leaf);
-        // Add levels of branches until one node is left. `level` is the top level's range in
-        // `nodes`.
+        // Add levels of branches until one node is left. `level` is the top level's range.
         let mut level = 0..nodes.len();
         while level.len() > 1 {
             // Children are spread evenly, because bbolt panics on a branch with only one.
@@ -111,7 +105,6 @@ impl Bucket {
         Self::new(name, sizes.into_iter(), entries.into_iter())
     }
 
-    /// Encodes the nodes in order, starting at the page number `page`.
     fn encode(self, mut page: u64) -> impl Iterator<Item = Vec<u8>> {
         // The first key and the page of each node whose parent is not yet written.
         let mut orphans = VecDeque::new();

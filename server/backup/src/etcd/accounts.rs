@@ -1,7 +1,4 @@
 //! etcd's v3 users and roles, and their conversion to and from quorate's.
-//!
-//! quorate has one set of users and roles ([`Auth`]) for both APIs. A [`Grant`] is its form of a v3
-//! permission: read or write access to a key range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,7 +66,6 @@ impl Accounts {
         self.convert(self.users.values(), self.roles.values())
     }
 
-    /// Converts only one user and that user's roles.
     pub(super) fn permissions_of(&self, name: &str) -> Arc<Auth> {
         let user = self.users.get(name).into_iter();
         let roles = user.clone().flat_map(|user| &user.roles);
@@ -153,10 +149,7 @@ pub fn grant(permission: &pb::Permission) -> Option<Grant> {
     (!key.is_empty()).then(|| Grant::new(key, end, kind != Type::Write, kind != Type::Read))
 }
 
-/// Hashes a password as etcd does by default.
-///
-/// # Errors
-/// The system has no random numbers.
+/// Hashes a password as etcd does by default. Fails if the system has no random numbers.
 pub fn bcrypt_hash(password: &[u8]) -> Result<String, String> {
     const COST: u32 = if cfg!(fuzzing) { 4 } else { 10 };
     let salt = ring::rand::generate(&ring::rand::SystemRandom::new());

@@ -89,9 +89,7 @@ pub struct DataDir {
     pub auth_revision: u64,
 }
 
-/// Reads a data directory. `progress` is called with the size of each file that was read.
-///
-/// # Errors
+/// Reads a data directory. `progress` is called with the size of each file that was read. Fails if
 /// etcd is running, its files are missing or corrupt, or its data does not fit into quorate. The
 /// message names the file or key.
 pub fn read_data_dir(
@@ -145,9 +143,6 @@ pub fn read_data_dir(
 }
 
 /// Reads only the v2 store. This is the released predecessor of [`read_data_dir`].
-///
-/// # Errors
-/// As for [`read_data_dir`].
 #[doc(hidden)]
 pub fn read(
     data_dir: &Path,

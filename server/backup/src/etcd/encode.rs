@@ -1,7 +1,5 @@
-//! Writes a state as an etcd snapshot: a bbolt database, followed by its SHA-256.
-//!
-//! The snapshot has each key's current revision, and no history. What etcd cannot represent, such
-//! as v2 directories, goes into an additional bucket, the "extras".
+//! Writes a state as an etcd snapshot: a bbolt database, followed by its SHA-256. It has each key's
+//! current revision, no history, and the extras.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,12 +1,9 @@
-//! Writes and reads the "extras": an additional bucket in an etcd snapshot, for the data that only
-//! quorate has, such as v2 directories and TTLs.
+//! Writes and reads the extras.
 //!
-//! Its values, joined, are a fingerprint of the other buckets and then a complete quorate backup in
-//! which the names and values of the keys are blank. etcd keeps the bucket but does not update it,
-//! so it is valid only while the fingerprint matches.
-//!
-//! The names and values are blank because etcd's own bucket of keys already has them. Both list the
-//! keys in the same order, by which `restore` pairs them up again.
+//! The bucket's values, joined, are a fingerprint of the other buckets and then a complete quorate
+//! backup. etcd keeps the bucket but does not update it, so it is valid only while the fingerprint
+//! matches. The backup leaves the keys' names and values blank, because etcd's own bucket has them.
+//! Both list the keys in the same order, by which `restore` pairs them up again.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -103,7 +100,6 @@ pub(super) fn restore(store: V3Store) -> Result<Contents, String> {
 
 const MISMATCH: &str = "the database is corrupt: quorate's bucket does not match the keys";
 
-/// Fills in the blank name and value of `record` from etcd's key.
 fn fill(record: &mut Record, name: Value, key: &Key, values: &mut Values) -> Result<(), String> {
     let path = || Path::from_key(name.clone()).ok_or(MISMATCH);
     if let Record::Kv { kv, node, .. } = record {

@@ -24,10 +24,8 @@ pub struct KvHash {
 }
 
 impl KvHash {
-    /// Hashes a snapshot or a database up to `revision`, or else up to its last one.
-    ///
-    /// # Errors
-    /// The file is malformed, or does not have that revision.
+    /// Hashes a snapshot or a database up to `revision`, or else up to its last one. Fails if the
+    /// file is malformed, or does not have that revision.
     pub fn read(mut file: impl Read + Seek, revision: Option<i64>) -> Result<Self, String> {
         let mut compacted = -1;
         scan(&mut file, schema::META, |item| {
@@ -89,7 +87,6 @@ fn scan(
     database.scan(&bucket, visit)
 }
 
-/// The revision in an encoded revision key, and whether the key marks a deletion.
 fn parse(revision: &[u8]) -> Result<(i64, bool), String> {
     schema::parse_revision(revision).ok_or_else(|| "the database has a malformed revision".into())
 }

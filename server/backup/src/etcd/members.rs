@@ -102,7 +102,6 @@ pub(super) fn is_only_voter(store: &Store, id: u64) -> bool {
         .all(|(&other, member)| other == id || member.is_learner)
 }
 
-/// The name with which a member was added, if it had one.
 pub(super) fn name_in(change: &MemberChange) -> Option<String> {
     let member: Member = serde_json::from_slice(&change.member).ok()?;
     Some(member.name).filter(|name| !name.is_empty())

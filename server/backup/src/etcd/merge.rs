@@ -1,9 +1,5 @@
-//! Turns etcd's two stores into the records of quorate's one keyspace.
-//!
-//! This is the last step of importing etcd's data. etcd keeps v2 and v3 keys apart, whereas quorate
-//! shows a v3 key that looks like a path to v2 clients too. A record is one item of a quorate
-//! backup file. "Extras" are data that quorate adds when it exports to etcd's format, to keep what
-//! etcd cannot hold: v2 directories, TTLs and permissions.
+//! Turns etcd's two stores into the records of quorate's one keyspace. etcd keeps v2 and v3 keys
+//! apart, whereas quorate shows a v3 key that looks like a path to v2 clients too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +23,7 @@ pub(super) fn merge(header: Header, v2: Vec<Record>, mut v3: V3Store) -> Result<
     if v3.has_alarm(pb::AlarmType::Corrupt) {
         warnings.push("etcd has a CORRUPT alarm, so this copy may be wrong".to_owned());
     }
-    // There are three cases: an unchanged export from quorate, a cluster that used only v2
-    // (`header.index` is its v2 index), and data that must be merged.
+    // `header.index` is positive if the cluster has used v2.
     let mut contents = if v2.is_empty() && extras::are_current(&v3) {
         extras::restore(v3)?
     } else if header.index > 0 && v3.is_unused() {

@@ -5,7 +5,6 @@
 use prost::{Message, Oneof};
 use quorate_proto as pb;
 
-/// A WAL record.
 #[derive(Message)]
 pub(super) struct Record {
     #[prost(int64, tag = 1)]
@@ -36,7 +35,6 @@ pub(super) struct HardState {
 pub(super) const NORMAL: i32 = 0;
 pub(super) const MEMBER_CHANGE: i32 = 1;
 
-/// A Raft log entry.
 #[derive(Message)]
 pub(super) struct Entry {
     #[prost(int32, tag = 1)]

@@ -1,8 +1,5 @@
-//! Applies etcd's log to its two stores.
-//!
-//! This is part of importing an etcd data directory. The v2 store starts from etcd's last snapshot,
-//! and the v3 store from its database. The two can be at different indexes of the write-ahead log
-//! (WAL), so each gets only the entries that it lacks.
+//! Applies etcd's log to its two stores. The v2 store starts from etcd's last snapshot, and the v3
+//! store from its database. The two can be at different indexes, so each gets only what it lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -27,11 +24,8 @@ pub(super) struct Replayed {
     pub(super) store: Store,
     pub(super) metadata: Metadata,
     pub(super) members: Vec<Peer>,
-    /// The last entry in the log.
     pub(super) last: Position,
-    /// The highest index that the member knew to be committed.
     pub(super) committed: u64,
-    /// Whether the log is as `etcdutl snapshot restore` wrote it.
     pub(super) is_unused_restore: bool,
     /// The leader's clock when it last expired v2 keys, if any key has a TTL.
     pub(super) clock: Option<i64>,
@@ -39,9 +33,7 @@ pub(super) struct Replayed {
 }
 
 /// Computes the v2 store that the member would serve at `now`, in nanoseconds since the Unix epoch.
-///
-/// # Errors
-/// Committed entries are missing or malformed, or a key exceeds quorate's limits.
+/// Fails if committed entries are missing or malformed, or a key exceeds quorate's limits.
 pub fn replay(
     snapshot: Snapshot,
     log: Log,
@@ -55,9 +47,6 @@ pub fn replay(
 }
 
 /// Like [`replay`], for both stores of a member that has only a log. For the fuzz target.
-///
-/// # Errors
-/// As for [`replay`], or the stores cannot be combined.
 pub fn replay_v3(log: Log, now: i64) -> Result<Contents, String> {
     let mut v3 = V3Store::default();
     let replayed = run(Snapshot::default(), log, true, Some(&mut v3))?;

@@ -24,7 +24,6 @@ pub(super) const COMPACTION_SCHEDULED: &[u8] = b"scheduledCompactRev";
 /// Present from etcd 3.6 on.
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
-/// The length of a [`revision_key`].
 pub(super) const REVISION_BYTES: usize = 17;
 /// Follows the revision key of a deletion.
 pub(super) const TOMBSTONE: u8 = b't';

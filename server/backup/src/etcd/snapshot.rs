@@ -37,10 +37,7 @@ struct SavedNode {
 }
 
 impl Snapshot {
-    /// Decodes a snapshot file.
-    ///
-    /// # Errors
-    /// The file is corrupt.
+    /// Decodes a snapshot file, and verifies its checksum.
     pub fn decode(file: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
         let file = proto::SnapshotFile::decode(file)?;
         // Fuzzers cannot guess checksums.

@@ -36,11 +36,8 @@ impl SnapshotFile {
     }
 
     /// Reads the keys, but not yet their values. etcd does not record when it took a snapshot, so
-    /// the caller supplies the Unix time `taken_at`.
-    ///
-    /// # Errors
-    /// The file is truncated or corrupt, has no checksum although it `needs_checksum`, or exceeds
-    /// quorate's limits.
+    /// the caller supplies the Unix time `taken_at`. Fails if the file is truncated or corrupt, has
+    /// no checksum although it `needs_checksum`, or exceeds quorate's limits.
     pub fn open(
         mut file: impl Storage + 'static,
         taken_at: i64,

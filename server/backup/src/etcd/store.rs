@@ -74,7 +74,6 @@ impl Store {
         self.nodes.get(path)
     }
 
-    /// All nodes below a directory, in order.
     pub(super) fn below(&self, path: &[u8]) -> impl Iterator<Item = (&Value, &Node)> + use<'_> {
         // `0` is the byte after `/`.
         let [start, end] = [b"/", b"0"].map(|suffix| Value::from([path, suffix].concat()));
@@ -160,7 +159,7 @@ impl Store {
         allowed
     }
 
-    /// The node at `path`, if it meets the request's conditions. A directory meets none.
+    /// A directory meets no condition.
     fn matching(&self, path: &[u8], request: &Request) -> Option<&Node> {
         self.get(path).filter(|node| match &node.value {
             None => !is_conditional(request),
@@ -193,7 +192,6 @@ fn is_conditional(request: &Request) -> bool {
     request.prev_index != 0 || !request.prev_value.is_empty()
 }
 
-/// Resolves empty names, `.` and `..`. The root becomes empty.
 fn clean(path: &[u8]) -> Vec<u8> {
     let mut names: Vec<&[u8]> = Vec::new();
     for name in path.split(|&byte| byte == b'/') {

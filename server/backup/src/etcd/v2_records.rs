@@ -1,7 +1,4 @@
-//! Converts etcd's v2 store to backup records.
-//!
-//! A record is one item of a quorate backup: a key, a directory, a user or a role. etcd keeps the
-//! clients' keys below `/1`, and users and roles as JSON below `/2`.
+//! Converts etcd's v2 store to backup records. Users and roles are JSON documents there.
 
 use std::time::Duration;
 
@@ -125,7 +122,6 @@ fn auth_records(store: &Store) -> Result<Vec<Record>, String> {
     Ok(records)
 }
 
-/// The JSON values of the keys in a directory, by name.
 fn documents<T: DeserializeOwned>(
     store: &Store,
     directory: &str,

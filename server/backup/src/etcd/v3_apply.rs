@@ -27,7 +27,6 @@ pub(super) fn is_write(entry: &[u8]) -> bool {
         .is_ok_and(|request| request.command.is_some() || request.auth.is_some())
 }
 
-/// Applies a log entry. A request that etcd refused changes nothing.
 pub(super) fn apply(store: &mut V3Store, entry: &[u8]) -> Result<(), Box<dyn Error>> {
     let V3Request {
         header,
@@ -78,7 +77,6 @@ pub(super) fn apply(store: &mut V3Store, entry: &[u8]) -> Result<(), Box<dyn Err
     Ok(())
 }
 
-/// Whether an active alarm refuses the command.
 fn is_blocked(store: &V3Store, command: &V3Command) -> bool {
     let adds_data = match command {
         // Before 3.7, etcd does not look for puts in nested transactions here.
@@ -101,14 +99,14 @@ fn has_put(txn: &pb::TxnRequest, searches_nested: bool) -> bool {
 
 /// Applies an operation as one revision, or not at all.
 fn write(store: &mut V3Store, op: Op) -> Result<(), String> {
-    let mut steps = Vec::new();
-    choose_steps(store, op, &mut steps)?;
-    if !steps.iter().all(|step| can_run(store, step)) {
+    let mut chosen = Vec::new();
+    choose_ops(store, op, &mut chosen)?;
+    if !chosen.iter().all(|op| can_run(store, op)) {
         return Ok(());
     }
     let mut has_changed = false;
-    for step in steps {
-        has_changed |= match step {
+    for op in chosen {
+        has_changed |= match op {
             Op::RequestPut(request) => put(store, &request).map(|()| true)?,
             Op::RequestDeleteRange(delete) => {
                 let keys = V3Store::range(&store.keys, &delete.key, &delete.range_end);
@@ -123,9 +121,9 @@ fn write(store: &mut V3Store, op: Op) -> Result<(), String> {
 }
 
 /// Flattens the branches that are taken. All comparisons see the state before the request.
-fn choose_steps(store: &mut V3Store, op: Op, steps: &mut Vec<Op>) -> Result<(), String> {
+fn choose_ops(store: &mut V3Store, op: Op, chosen: &mut Vec<Op>) -> Result<(), String> {
     let Op::RequestTxn(txn) = op else {
-        steps.push(op);
+        chosen.push(op);
         return Ok(());
     };
     let mut succeeds = true;
@@ -134,7 +132,7 @@ fn choose_steps(store: &mut V3Store, op: Op, steps: &mut Vec<Op>) -> Result<(), 
     }
     let branch = if succeeds { txn.success } else { txn.failure };
     let mut ops = branch.into_iter().filter_map(|op| op.request);
-    ops.try_for_each(|op| choose_steps(store, op, steps))
+    ops.try_for_each(|op| choose_ops(store, op, chosen))
 }
 
 /// Whether a transaction's comparison is true for every key in its range.
@@ -177,9 +175,9 @@ fn holds(store: &mut V3Store, compare: &pb::Compare) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Whether etcd accepts this step: the key, lease or revision that it needs exists.
-fn can_run(store: &V3Store, step: &Op) -> bool {
-    match step {
+/// Whether the key, lease or revision that the operation needs exists.
+fn can_run(store: &V3Store, op: &Op) -> bool {
+    match op {
         Op::RequestPut(put) => {
             let needs_key = put.ignore_value || put.ignore_lease;
             (!needs_key || store.keys.contains_key(&*put.key))

@@ -116,7 +116,6 @@ impl Check<'_> {
     }
 }
 
-/// Applies a change to users or roles, unless etcd refused it.
 pub(super) fn change(
     store: &mut V3Store,
     header: &RequestHeader,

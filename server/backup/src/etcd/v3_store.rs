@@ -1,7 +1,5 @@
-//! Loads etcd's v3 store from its database. The values stay in the file until they are needed.
-//!
-//! The database is a bbolt file. Its bucket of keys holds every uncompacted revision in order, and
-//! loading keeps only the latest one of each key.
+//! Loads etcd's v3 store from its database, which holds every uncompacted revision in order. Only
+//! the latest one of each key is kept, and the values stay in the file until they are needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -17,7 +15,6 @@ use super::accounts::Accounts;
 use super::schema::{self, KeyMeta, Lease, Role, User};
 use crate::bolt::read::{Database, Item};
 
-/// Why a database cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LoadError {
     /// Every way to migrate reads a database, so this advice names no particular command.
@@ -51,7 +48,6 @@ pub(super) struct Key {
     pub(super) value: Location,
 }
 
-/// Where a key's value is: still in the file, or in memory if it was written after loading.
 #[derive(Clone, Debug)]
 pub(super) enum Location {
     /// Within an encoded [`pb::KeyValue`] in the file.
@@ -96,7 +92,6 @@ impl V3Summary {
     }
 }
 
-/// Reads values from the file.
 pub(super) struct Values(Box<dyn Storage>);
 
 impl Values {
@@ -133,10 +128,8 @@ pub(super) struct V3Store {
     pub(super) applied: u64,
     /// The storage version, such as `3.6.0`, which etcd records from 3.6 on.
     storage_version: Option<Vec<u8>>,
-    /// The minor part of `storage_version`.
     pub(super) minor_version: Option<u8>,
-    /// The joined values of the bucket that quorate adds to the snapshots that it writes, for data
-    /// that etcd cannot hold. Empty for other databases.
+    /// The joined values of the extras. Empty unless quorate wrote the database.
     pub(super) extras: Vec<u8>,
     pub(super) totals: Totals,
 }
@@ -245,7 +238,6 @@ impl V3Store {
         Ok(())
     }
 
-    /// Applies one entry of the bucket of keys, which is a put or a deletion at one revision.
     fn load_change(&mut self, item: &Item<'_>) -> Result<(), Box<dyn Error>> {
         let (revision, is_deletion) = schema::parse_revision(item.key).ok_or("not a revision")?;
         let meta = KeyMeta::decode(item.value)?;

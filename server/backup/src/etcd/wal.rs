@@ -32,7 +32,6 @@ pub struct Log {
 }
 
 impl Log {
-    /// An empty log for a member whose v3 database has applied the entries up to `applied`.
     pub(super) fn for_database_at(applied: u64) -> Self {
         Self {
             applied,
@@ -40,10 +39,7 @@ impl Log {
         }
     }
 
-    /// Appends the next segment.
-    ///
-    /// # Errors
-    /// The segment is corrupt, or does not continue the previous one.
+    /// Appends the next segment. Fails if it is corrupt, or does not continue the previous one.
     pub fn read_segment(&mut self, segment: &[u8]) -> Result<(), String> {
         if self.torn {
             return Err("the previous segment is truncated".to_owned());

@@ -1,8 +1,5 @@
-//! Encodes and decodes an image: the body of a full backup, which is the store's rows, each with
-//! its key.
-//!
-//! A row is one key-value record of the store's own serialization. On the wire, the key and the row
-//! each follow a 32-bit little-endian length. An empty key with an empty row ends the image.
+//! Encodes and decodes an image. On the wire, each row's key and value follow a 32-bit
+//! little-endian length. An empty key with an empty value ends the image.
 
 use std::io::{self, Read, Write};
 use std::iter;

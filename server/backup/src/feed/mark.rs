@@ -17,7 +17,7 @@ pub struct Mark {
     pub position: LogPosition,
     /// The v2 index.
     pub v2_index: u64,
-    /// The v3 revision, or 0 before cluster format 3 (the feature level that enables v3).
+    /// The v3 revision, or 0 before cluster format 3.
     pub revision: i64,
     /// A Unix time in milliseconds at which this was the current state.
     pub time_ms: u64,
@@ -29,7 +29,6 @@ impl Mark {
     pub const fn of(store: &Store, time_ms: u64) -> Self {
         Self {
             position: LogPosition::applied(store),
-            // Despite its name, `Store::revision` is the v2 index.
             v2_index: store.revision().0,
             revision: store.v3_revision(),
             time_ms,

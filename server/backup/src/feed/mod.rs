@@ -1,8 +1,6 @@
-//! The protocol between a member and the continuous backup process: the bodies, headers and
-//! parameters of `/admin/backup/image` and `/admin/log`.
-//!
-//! An image is the body of a full backup. The constants name response headers, unless they say
-//! otherwise. A log position is an entry's index, term and stamp (monotonic cluster time).
+//! The protocol between a member and the writer: the bodies, headers and parameters of
+//! `/admin/backup/image` and `/admin/log`. Constants name response headers unless they say
+//! otherwise.
 
 pub mod image;
 mod mark;
@@ -55,7 +53,6 @@ pub fn parse_position(text: &str) -> Option<LogPosition> {
     Some(LogPosition::new(index, term, stamp))
 }
 
-/// Parses exactly `N` numbers that are separated by dashes.
 fn numbers<const N: usize>(text: &str) -> Option<[u64; N]> {
     let numbers = text.splitn(N, '-').map(|number| number.parse().ok());
     numbers.collect::<Option<Vec<u64>>>()?.try_into().ok()

@@ -174,7 +174,6 @@ mod tests {
 
     #[test]
     fn only_outages_and_refusals_are_temporary_and_only_refusals_let_a_write_be_repeated() {
-        // Each row has the gRPC code, the text and the kind.
         let refusals = [
             (14, "client error: the connection has closed", NotServing),
             (14, "etcdserver: no leader", NotServing),
@@ -213,12 +212,12 @@ mod tests {
             (3, "etcdserver: key is not provided", Invalid),
             (8, "etcdserver: mvcc: database space exceeded", Other),
         ];
-        for (rows, is_temporary, had_no_effect) in [
+        for (cases, is_temporary, had_no_effect) in [
             (&refusals[..], true, true),
             (&outages[..], true, false),
             (&permanent[..], false, false),
         ] {
-            for &(code, text, kind) in rows {
+            for &(code, text, kind) in cases {
                 assert_eq!(ErrorKind::of(Code::from(code), text), kind, "{text}");
                 assert_eq!(kind.is_temporary(), is_temporary, "{text}");
                 assert_eq!(kind.had_no_effect(), had_no_effect, "{text}");

@@ -1,13 +1,7 @@
 //! A client for the v3 API of a cluster: failover, login, paged reads and resuming watches.
 //!
-//! Invariants:
-//! - A write that may have arrived is never sent again, unless the caller declares it idempotent.
-//!   Each new connection is health-checked first, so that no write goes to a member that is down.
-//! - A [`Watch`] yields each event once and in order, or ends. It never skips one.
-//! - A [`Scan`] reads all its pages at one revision.
-//!
-//! A *session* is a connection to one member, together with its login. A request's [`Kind`] says
-//! whether it may be repeated, and whether it needs a leader.
+//! A write that may have arrived is never sent again, unless the caller declares it idempotent.
+//! Each new connection is health-checked first, so that no write goes to a member that is down.
 
 mod error;
 mod keys;
@@ -41,7 +35,7 @@ use crate::headers::CONFIRMS_SAVE;
 use crate::tls_fault::TlsFault;
 
 /// The delay between connection attempts to successive endpoints. A member that has stepped aside
-/// (turns clients away because it cannot keep up) delays its handshakes for longer than this.
+/// delays its handshakes for longer than this.
 const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
 const PAUSE_MIN: Duration = Duration::from_millis(25);
@@ -61,13 +55,11 @@ pub struct Client {
 #[derive(Debug, Default)]
 struct State {
     session: Option<Session>,
-    /// The number of sessions opened so far, from which each takes its `number`.
     count: u64,
     /// The endpoint to try first.
     preferred: usize,
 }
 
-/// A connection to one member, after the login.
 #[derive(Clone, Debug)]
 struct Session {
     number: u64,
@@ -216,8 +208,7 @@ impl Client {
         .await
     }
 
-    /// Runs `attempt` on the current session. After a temporary error it opens another session and
-    /// tries again, until the total timeout. A write that may have been executed is not repeated.
+    /// After a temporary error, tries `attempt` again on another session, until the total timeout.
     async fn retry<T, F>(
         &self,
         kind: Kind,
@@ -296,7 +287,6 @@ impl Client {
         Err(error)
     }
 
-    /// The current session, or a new one.
     async fn session(&self, kind: Kind) -> Result<Session, CallError> {
         let mut state = self.state.lock().await;
         if let Some(session) = &state.session {

@@ -32,7 +32,6 @@ impl ClusterPin {
         let ids = clients
             .iter()
             .map(|it| timeout(PIN_TIMEOUT, cluster_id(it)));
-        // The two `flatten` calls skip the endpoints that timed out, and those that failed.
         let mut ids = join_all(ids).await.into_iter().flatten().flatten();
         ids.try_for_each(|id| self.check(id))
     }
@@ -45,14 +44,12 @@ impl ClusterPin {
             // logged-in user may list the members, so this client is not logged in. It can then
             // neither read nor write keys, even if this is the wrong cluster.
             Err(error) if error.kind == ErrorKind::NoUser => Ok(()),
-            // The server does not offer the v3 API. The caller's own request will fail for the same
-            // reason, and that error tells the user what to do.
+            // The server lacks the v3 API. The caller's own request will say what to do.
             Err(error) if error.kind == ErrorKind::Unimplemented => Ok(()),
             id => self.check(id?),
         }
     }
 
-    /// Remembers the first ID that it is given, and fails for any different one.
     fn check(&self, id: u64) -> Result<(), CallError> {
         let first = *self.0.get_or_init(|| id);
         if id == first {

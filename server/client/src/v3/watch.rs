@@ -9,7 +9,6 @@ use tonic::{Code, Streaming};
 use super::{CallError, Client, ErrorKind, Session};
 use crate::backoff::Backoff;
 
-/// After this many failures in a row, `Settings::on_watch_outage` is called.
 const QUIET_FAILURES: u32 = 4;
 
 /// The changes to a range.

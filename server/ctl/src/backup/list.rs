@@ -1,9 +1,4 @@
 //! `backup list` and `backup verify`.
-//!
-//! A continuous backup consists of *objects*: full backups, and pieces of the log between them. A
-//! *catalog* lists the objects of one timeline, and a *span* is a run of them without a gap, within
-//! which every point can be restored. A *mark* is the revision, v2 index and time at which an
-//! object ends.
 
 use quorate_backup::archive::{Archive, Catalog, Mark, Setback, time_text};
 use serde_json::{Value, json};
@@ -13,11 +8,9 @@ use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, outln};
 
-/// The findings about one timeline: an unbroken history of one cluster in the backup.
 struct Report {
     catalog: Catalog,
     problems: Vec<String>,
-    /// Set if this timeline lacks writes of an earlier one, as after a rollback or a data loss.
     setback: Option<Setback>,
     /// Whether `verify` could decrypt everything.
     is_replayed: bool,

@@ -1,8 +1,7 @@
 //! The HTTP requests of `backup run` and `backup full` to a member.
 //!
-//! The backup reads each member's Raft log, and asks the member to *retain* entries for it. That
-//! request expires unless it is renewed. An *image* is a copy of the member's store, from which a
-//! full backup is made. The backup's *age* is the time since its newest restorable point.
+//! The writer asks each member to retain its log, which expires unless it is renewed. It also
+//! reports the backup's *age*: the time since its newest restorable point.
 
 use std::time::Duration;
 
@@ -17,15 +16,12 @@ use crate::client::{Client, MemberList, Request};
 use crate::error::{Error, Result};
 use crate::snapshot::download::Download;
 
-/// A member's log retention is renewed when less than this remains, which is an hour after the last
-/// renewal.
+/// A member's log retention is renewed an hour after the last renewal.
 const RENEW_BELOW: Duration = Duration::from_secs(23 * 3600);
 
-/// The backup's age is sent to a member again when the age that the member reports is off by more
-/// than this many seconds.
+/// The age is sent again when the member's is off by more than this many seconds.
 const AGE_ERROR_MAX: u64 = 30;
 
-/// How long a member may take to copy its store.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Members(pub(super) Client);

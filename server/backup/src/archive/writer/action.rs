@@ -1,8 +1,4 @@
 //! The actions that the writer's state machine gives to its driver, and their outcomes.
-//!
-//! The writer maintains an archive (a continuous backup). Its state machine does no I/O, so the
-//! driver performs these actions on the members and the object store. An object is a file of the
-//! archive, a timeline is one history of one cluster, and a `Mark` identifies a state in it.
 
 use std::time::Duration;
 
@@ -24,23 +20,19 @@ pub(super) enum Lane {
     Log,
     /// Downloading and storing a full backup.
     Full,
-    /// Listing and verifying objects.
     Check,
-    /// Deleting expired objects.
     Prune,
 }
 
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "only a few exist at a time")]
 pub(super) enum Action {
-    /// Request the cluster ID and the member list from each URL.
     ProbeEndpoints(Vec<String>),
     /// Make these members retain their log, and tell them the age of the backup.
     Announce {
         urls: Vec<String>,
         restorable_age: Option<Duration>,
     },
-    /// Request the entries that follow `after`.
     Fetch {
         url: String,
         after: LogPosition,
@@ -78,7 +70,7 @@ pub(super) enum StoreAction {
         /// the full backup is written.
         lost: Option<Mark>,
     },
-    /// Delete expired objects. `seen` lets their ages be estimated without a wall clock.
+    /// Delete expired objects.
     Prune {
         timeline: Timeline,
         retention: Retention,
@@ -108,7 +100,6 @@ pub(super) enum SessionOutcome {
 }
 
 impl StoreAction {
-    /// Carries the action out. Blocks.
     pub(super) fn perform(self, archive: &Archive) -> Outcome {
         Outcome::Session(match self {
             Self::ListTimelines => {

@@ -1,17 +1,11 @@
-//! Checks that the listed objects form a chain without gaps from a full backup (the base) to the
-//! latest state.
-//!
-//! An object is trusted if this process has written or read it, and the listing shows it unchanged.
-//!
-//! Objects are the archive's files: full backups and pieces of the log. A listing is a `Catalog` of
-//! them, and an object's `mark` is the state at its end.
+//! Checks that the listed objects form a chain without gaps from a base to the latest state. An
+//! object is trusted if this process has written or read it, and the listing shows it unchanged.
 
 use std::collections::BTreeMap;
 
 use super::log::{can_follow, is_forced_index_bump};
 use crate::archive::{Catalog, Object};
 
-/// The most objects that one action reads.
 const CHECK_OBJECTS_MAX: usize = 256;
 
 /// `(Object::order(), bytes, version)`. An object that was overwritten gets another key, and is
@@ -22,7 +16,6 @@ const fn key(object: &Object) -> Key {
     (object.order(), object.bytes, object.version)
 }
 
-/// What this process knows about an object: it wrote it, read it successfully, or failed to.
 #[derive(Debug, PartialEq, Eq)]
 enum Condition {
     Written,
@@ -30,7 +23,6 @@ enum Condition {
     Defective(String),
 }
 
-/// The result of [`Chain::examine`].
 #[derive(Debug)]
 pub(super) enum ChainStatus {
     /// These objects must be read first.
@@ -44,7 +36,6 @@ pub(super) enum ChainStatus {
     Broken(String),
 }
 
-/// Remembers which objects this process has written or read.
 #[derive(Debug, Default)]
 pub(super) struct Chain {
     /// The objects since the last intact base.

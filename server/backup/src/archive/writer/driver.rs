@@ -55,10 +55,8 @@ impl Clock {
 }
 
 /// Writes to `archive` until `stop` completes and the last changes are stored. `publish` gets the
-/// status after each step.
-///
-/// # Errors
-/// The last changes cannot be stored, or the settings would add plain text to an encrypted archive.
+/// status after each step. Fails if the last changes cannot be stored, or if the settings would add
+/// plain text to an encrypted archive.
 pub async fn run(
     settings: Settings,
     archive: &Archive,

@@ -1,15 +1,11 @@
-//! Tracks the members' client URLs, and which cluster each one serves.
-//!
-//! The writer of a continuous backup uses this to choose the cluster to back up and the member to
-//! contact. A probe is a request for a URL's cluster ID and member list. URLs are either configured
-//! by the user, or learned from those member lists.
+//! Tracks the members' client URLs, and which cluster each one serves. URLs are either configured
+//! by the user, or learned from the member lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::archive::Error;
 use crate::archive::protocol::Probe;
 
-/// The most URLs that are taken from the member lists.
 const LEARNED_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -19,7 +15,6 @@ pub(super) struct Endpoints {
     configured: BTreeSet<String>,
     /// The configured and the learned URLs. The one that served last comes first.
     urls: Vec<String>,
-    /// The result of the last probe of each URL.
     probes: BTreeMap<String, Result<Probe, Error>>,
 }
 
@@ -57,7 +52,6 @@ impl Endpoints {
             .filter_map(|url| self.cluster_of(url))
     }
 
-    /// The cluster that more than half of the configured endpoints serve.
     pub(super) fn majority(&self) -> Option<u64> {
         let count = |id| self.votes().filter(|&vote| vote == id).count();
         self.votes()
@@ -105,19 +99,16 @@ impl Endpoints {
         urls
     }
 
-    /// The URLs that are known to serve `cluster_id`.
     pub(super) fn members(&self, cluster_id: u64) -> Vec<String> {
         let mut urls = self.all();
         urls.retain(|url| self.cluster_of(url) == Some(cluster_id));
         urls
     }
 
-    /// Whether a URL was learned after the last probe.
     pub(super) fn has_unprobed(&self) -> bool {
         self.urls.iter().any(|url| !self.probes.contains_key(url))
     }
 
-    /// How many configured endpoints serve a cluster other than `cluster_id`.
     pub(super) fn foreign(&self, cluster_id: u64) -> usize {
         self.votes().filter(|&vote| vote != cluster_id).count()
     }
@@ -127,12 +118,10 @@ impl Endpoints {
         self.urls.sort_by_key(|other| other != url);
     }
 
-    /// Moves `url` to the back.
     pub(super) fn demote(&mut self, url: &str) {
         self.urls.sort_by_key(|other| other == url);
     }
 
-    /// The last probe results of the configured endpoints, for an operator.
     pub(super) fn describe(&self) -> String {
         let results = self.configured.iter().filter_map(|url| {
             Some(match self.probes.get(url)? {

@@ -1,11 +1,6 @@
 //! Tracks the last archived log entry, and checks that the entries fetched from a member follow it.
-//!
-//! A [`LogPosition`] identifies one log entry. A [`Mark`] identifies the cluster's state after that
-//! entry: the position, plus the v2 index, the v3 revision and a Unix time.
-//!
-//! The writer is the process that maintains the archive (a continuous backup). It detects here that
-//! a cluster's log "went back": the members restarted from older disks, so that an index may now
-//! hold another entry than the archived one.
+//! This detects that a cluster's log went back: the members restarted from older disks, so that an
+//! index may now hold another entry than the archived one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,7 +21,6 @@ const RECENT_MAX: usize = 1 << 16;
 /// The writer's place in the cluster's log.
 #[derive(Debug)]
 pub(super) struct Cursor {
-    /// The state after the last archived entry.
     mark: Mark,
     /// Later states that are in the archive, or may be, by log index. Fetched entries must match
     /// their positions.
@@ -35,7 +29,6 @@ pub(super) struct Cursor {
     recent: VecDeque<LogPosition>,
 }
 
-/// What a member's response to a fetch means for the cursor.
 #[derive(Debug)]
 pub(super) enum FetchOutcome {
     Page(Page),
@@ -73,7 +66,6 @@ impl Cursor {
         self.mark
     }
 
-    /// The newest state that is known to have existed.
     pub(super) fn newest(&self) -> Mark {
         self.ahead.last_key_value().map_or(self.mark, |(_, it)| *it)
     }
@@ -83,7 +75,6 @@ impl Cursor {
     #[must_use]
     pub(super) fn record_and_check(&mut self, mark: Mark) -> bool {
         let position = mark.position;
-        // The entry known at that index: ahead of the cursor, at it, or among the recent ones.
         let known = match self.mark.position.index.checked_sub(position.index) {
             None => Some(self.ahead.entry(position.index).or_insert(mark).position),
             Some(0) => Some(self.mark.position),

@@ -1,12 +1,5 @@
-//! The state machine of the writer, which keeps a continuous backup up to date. It chooses the
-//! cluster and the timeline (one history of that cluster), issues the actions, and decides when to
-//! exit. A [`Session`] does the work on the chosen timeline.
-//!
-//! The machine does no I/O. It returns an [`Action`], and the driver performs it and passes back
-//! the [`Outcome`]. A [`Lane`] is a class of actions of which at most one is in flight. A probe
-//! asks an endpoint for its cluster ID and member list. An announcement asks the members to retain
-//! their log for the writer, and tells them how old the newest restorable state is. Points in time
-//! of type `Duration` count from the start of the process.
+//! The writer's state machine. It chooses the cluster and the timeline, issues the actions, and
+//! decides when to exit. A [`Session`] does the work on the chosen timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +13,6 @@ use super::session::{Context, End, Session};
 use super::{Moment, Settings, Status};
 use crate::archive::{Catalog, Timeline};
 
-/// How often the endpoints are probed for their cluster ID and member list.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A stopping writer gives up once a task has kept failing for this long.
@@ -29,7 +21,6 @@ const FAILING_MAX: Duration = Duration::from_secs(5);
 /// How long the last changes may take after a signal. Kubernetes kills a pod after 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The error for a writer without a key on an encrypted archive.
 const PLAIN_TEXT: &str = "the backup is encrypted, so this would add plain text to it; pass its \
     public key with --recipient, or choose a new URL for an unencrypted backup";
 
@@ -38,11 +29,9 @@ const PLAIN_TEXT: &str = "the backup is encrypted, so this would add plain text 
 #[derive(Debug)]
 pub(super) struct Machine {
     settings: Settings,
-    /// Whether this process has a public key with which it encrypts what it stores.
     encrypts: bool,
     endpoints: Endpoints,
     report: Report,
-    /// The cluster that is being followed.
     cluster_id: Option<u64>,
     /// The full backups of all timelines, until a session starts.
     timelines: Option<Vec<Catalog>>,
@@ -51,9 +40,7 @@ pub(super) struct Machine {
     epoch: u64,
     /// The epoch and the start of each action in flight.
     running: BTreeMap<Lane, (u64, Moment)>,
-    /// When the next probe of the endpoints is due.
     probe_at: Duration,
-    /// When a failed listing of the timelines may be retried.
     list_timelines_at: Duration,
     is_announcement_due: bool,
     /// Whether the members were asked to retain their log, which must precede a full backup.
@@ -142,7 +129,6 @@ impl Machine {
                 self.select_cluster(now);
                 self.after_probe(now);
             }
-            // The outcome belongs to an earlier session.
             _ if epoch != self.epoch => {}
             Outcome::Announced => self.is_announced = true,
             Outcome::TimelinesListed(Ok(timelines)) => {
@@ -319,8 +305,7 @@ impl Machine {
             End::Diverged => {
                 warn!(%timeline, "the cluster's log went back; starting a new timeline");
                 self.report.status.last_cluster_change = Some(now);
-                // Another process may have started the next timeline, so it may need no full
-                // backup.
+                // Another process may have started the next timeline, with a full backup.
                 let next = Timeline::new(timeline.cluster_id, timeline.number.saturating_add(1));
                 self.replace_session(Some(Session::new(next, self.settings.is_once)));
             }
@@ -346,7 +331,7 @@ impl Machine {
             info!("stopped");
             return Some(Ok(()));
         }
-        // A streak is a task's current run of failures. Only its part since the stop counts.
+        // Only the part of a streak since the stop counts.
         let mut streaks = self.report.streaks();
         let persistent_failure = streaks.find(|it| it.last >= it.first.max(stop_at) + FAILING_MAX);
         let is_timed_out = self.stop_deadline().is_some_and(|at| now.elapsed >= at);

@@ -19,8 +19,7 @@
 //! - The writer moves to another cluster only if a majority of the configured endpoints serve it.
 //! - It keeps no state outside the archive, so it may be killed at any time.
 //!
-//! An archive is a continuous backup. Its files are called objects, a listing is a list of them,
-//! and a timeline is one history of one cluster.
+//! Points in time of type `Duration` count from the start of the process, so zero means "at once".
 
 mod action;
 mod chain;
@@ -69,13 +68,13 @@ impl Settings {
 pub struct Moment {
     /// The monotonic time since the start. All timers use it.
     pub elapsed: Duration,
-    /// The Unix time in milliseconds, which may step.
+    /// The Unix time in milliseconds, which may jump.
     pub unix_ms: u64,
 }
 
 impl Moment {
     /// The time from this moment until `now`. It is the larger of the two clocks' differences, so
-    /// that neither a step back of the wall clock nor a suspended host makes a backup look recent.
+    /// that neither a jump back of the wall clock nor a suspended host makes a backup look recent.
     #[must_use]
     pub fn age(self, now: Self) -> Duration {
         let by_wall_clock = Duration::from_millis(now.unix_ms.saturating_sub(self.unix_ms));

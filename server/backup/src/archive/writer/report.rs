@@ -1,8 +1,4 @@
 //! The writer's status for metrics, and its rate-limited warnings about failures.
-//!
-//! The writer maintains an archive (a continuous backup), whose files are called objects. It
-//! periodically lists them to check that the latest state can be restored. A timeline is one
-//! history of one cluster, and a [`Mark`] identifies a state in it.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -12,7 +8,6 @@ use tracing::{info, warn};
 use super::Moment;
 use crate::archive::{Mark, Timeline};
 
-/// The least time between two warnings about one task.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The writer's state, for its metrics.
@@ -46,7 +41,6 @@ pub struct Status {
     pub foreign_endpoints: usize,
 }
 
-/// The kinds of work that fail and recover separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Task {
     Changes,
@@ -73,7 +67,7 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Records a failure of `task`, and returns the number of consecutive failures.
+    /// Returns the number of consecutive failures.
     pub(super) fn fail(&mut self, now: Moment, task: Task, error: impl Display) -> u32 {
         let (counter, message) = match task {
             Task::Changes => (&mut self.status.failures, "cannot store changes"),
@@ -96,7 +90,7 @@ impl Report {
         streak.count
     }
 
-    /// Records a success of `task`, and returns whether it had been failing.
+    /// Returns whether `task` had been failing.
     pub(super) fn succeed(&mut self, task: Task) -> bool {
         let had_failed = self.streaks[task as usize].take().is_some();
         match task {
@@ -115,7 +109,6 @@ impl Report {
         self.streaks.iter().flatten()
     }
 
-    /// Clears the status fields that say what can be restored.
     pub(super) const fn clear_restorable(&mut self) {
         let status = &mut self.status;
         (status.restorable, status.stored, status.latest) = (None, None, None);

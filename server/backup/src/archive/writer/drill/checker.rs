@@ -1,11 +1,5 @@
-//! The checker of the drill, a simulation test of the backup writer. It compares restores with the
-//! model, and verifies the writer's claims: each update of `Status::restorable` or
-//! `Status::stored`, and each successful exit.
-//!
-//! `restorable` claims that all writes before its time can be restored, as the writer has verified
-//! by listing the archive's objects (files). `stored` claims that they have been stored. A timeline
-//! is one history of one cluster, and a `mark` identifies a state in it. Several writer processes
-//! may run, each with an `id` and possibly an encryption `key`.
+//! Compares restores with the model, and verifies the writer's claims: each update of
+//! `Status::restorable` or `Status::stored`, and each successful exit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,7 +11,6 @@ use crate::archive::catalog::Pruned;
 use crate::archive::writer::Moment;
 use crate::archive::{Archive, Error, Object, Point, Timeline};
 
-/// How many points of each timeline are restored at the end.
 const POINTS: usize = 3;
 
 /// The first claim of health after each fault or new full backup is verified by a restore, and so
@@ -45,7 +38,6 @@ pub(super) struct Checker {
 }
 
 impl World {
-    /// Checks an object that the process `id` has just stored.
     pub(super) fn check_written(&mut self, id: u64, object: &Object) -> Result<(), String> {
         let cluster_id = object.timeline.cluster_id;
         // The first cluster is the unrelated one, which never has a majority of the endpoints.
@@ -107,7 +99,6 @@ impl World {
         Ok(())
     }
 
-    /// Checks the claims that a process has made since the last call.
     pub(super) fn check_process(&mut self, id: u64) -> Result<(), String> {
         let process = self.process(id);
         let (status, exit) = (process.machine.status(), process.machine.exit());
@@ -244,17 +235,17 @@ impl World {
         // The archive knows when a state began and ended only if its log has both entries: the one
         // for this revision and the one for the next.
         let is_logged = |other: &State| {
-            [0, 1].into_iter().all(|step| {
+            [0, 1].into_iter().all(|ahead| {
                 let restored =
-                    archive.restore(&catalog, Point::Revision(other.mark.revision + step));
+                    archive.restore(&catalog, Point::Revision(other.mark.revision + ahead));
                 restored.is_ok_and(|(it, _)| it.warnings.is_empty() && it.users_warning.is_none())
             })
         };
         let (same, mut others): (Vec<_>, Vec<_>) = candidates.partition(|(it, _)| is_same(it));
-        let has_stepped = cluster.offsets.len() > 1;
-        // Any other state at that time is a violation. After a clock step, it is one only if the
+        let has_jumped = cluster.offsets.len() > 1;
+        // Any other state at that time is a violation. After a clock jump, it is one only if the
         // archive has the dates that reveal it.
-        others.retain(|(it, is_dated)| !has_stepped || *is_dated && is_logged(it));
+        others.retain(|(it, is_dated)| !has_jumped || *is_dated && is_logged(it));
         if let Some((other, _)) = others.first() {
             return Err(format!("{point} gives {}, not {}", state.mark, other.mark));
         }
@@ -301,7 +292,7 @@ impl World {
 }
 
 /// The states that the cluster had whenever its leader's clock showed `time_ms`. There is at most
-/// one for each period between two steps of that clock. Each comes with whether it began within its
+/// one for each period between two jumps of that clock. Each comes with whether it began within its
 /// period, so that its entry was dated with the same clock offset.
 fn states_at_time(cluster: &Cluster, time_ms: u64) -> impl Iterator<Item = (&Rc<State>, bool)> {
     let ends = cluster.offsets.iter().skip(1).map(|(at, _)| *at);

@@ -1,8 +1,5 @@
-//! Model clusters for the drill, a simulation test of the backup writer. Each serves a real store,
-//! and has a plain map to compare restores with.
-//!
-//! A `Mark` identifies a state by its log position, v2 index, v3 revision and time. `now` is the
-//! drill's true time, and a clock's `offset_ms` is its error.
+//! Model clusters. Each serves a real store, and has a plain map to compare restores with. `now` is
+//! the drill's true time, and a clock's `offset_ms` is its error.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -41,12 +38,10 @@ pub(super) struct State {
 }
 
 impl State {
-    /// This state and all earlier ones.
     pub(super) fn history(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |state| state.parent.as_deref())
     }
 
-    /// Whether `earlier` is this state or one of its ancestors.
     pub(super) fn includes(&self, earlier: &Self) -> bool {
         self.history().any(|state| std::ptr::eq(state, earlier))
     }
@@ -67,11 +62,10 @@ pub(super) struct Cluster {
     /// An older copy of the disks, for a rollback.
     pub(super) copy: Option<Disks>,
     pub(super) has_quorum: bool,
-    /// The error of the leader's clock.
     pub(super) offset_ms: i64,
     /// Every state that it has had, with the true time at which it began.
     pub(super) states: Vec<(Duration, Rc<State>)>,
-    /// The true time of each step of the leader's clock, and its error from then on.
+    /// The true time of each jump of the leader's clock, and its error from then on.
     pub(super) offsets: Vec<(Duration, i64)>,
 }
 
@@ -115,7 +109,6 @@ impl Cluster {
         cluster
     }
 
-    /// Writes a key, or deletes it.
     pub(super) fn write(&mut self, now: Duration, key: &str, value: Option<String>) {
         let mut keys = self.disks.state.keys.clone();
         let op = match value {
@@ -148,7 +141,7 @@ impl Cluster {
         self.append(now, 1, Payload::Empty, self.disks.state.keys.clone());
     }
 
-    pub(super) fn step_clock(&mut self, now: Duration, offset_ms: i64) {
+    pub(super) fn jump_clock(&mut self, now: Duration, offset_ms: i64) {
         self.offset_ms = offset_ms;
         self.offsets.push((now, offset_ms));
     }
@@ -171,7 +164,6 @@ impl Cluster {
         self.elect(now);
     }
 
-    /// Replaces the disks by their older copy.
     pub(super) fn roll_back(&mut self, now: Duration) {
         if let Some(copy) = self.copy.take() {
             self.disks = copy;

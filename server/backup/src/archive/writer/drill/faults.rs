@@ -1,15 +1,9 @@
-//! The faults of the drill, a simulation test of the backup writer: how each one is injected and
-//! undone.
-//!
-//! The writer is the process that maintains a continuous backup in a store (`bucket`), whose files
-//! are called objects. It has three endpoints, and a fault's `usize` is the index of one. In
-//! `clusters`, the first is an unrelated cluster, and the last (`own`) is the one to back up.
+//! How each fault is injected and undone. A fault's `usize` is the index of an endpoint.
 
 use super::store::Damage;
 use super::world::{Endpoint, Event, World, pick};
 use crate::archive::Object;
 
-/// The offsets that a wrong clock may have, in milliseconds.
 const OFFSETS_MS: [i64; 6] = [5000, -5000, 60_000, -60_000, 3_600_000, -3_600_000];
 const MONTH_MS: i64 = 30 * 24 * 3_600_000;
 
@@ -21,7 +15,6 @@ pub(super) enum Fault {
     NoQuorum,
     /// The members drop their retained log, as after a purge or a long outage.
     DropLog,
-    /// `--force-new-cluster`.
     Force,
     /// `--force-new-cluster` with a small `--bump-revision`.
     Bump,
@@ -32,15 +25,13 @@ pub(super) enum Fault {
     CopyDisks,
     /// Copies the disks, and goes back to that copy when the fault ends.
     RollBack,
-    /// The leader's wall clock steps. The next two do the same to a member's and the writer's.
+    /// The leader's wall clock jumps. The next two do the same to a member's and the writer's.
     LeaderClock,
     MemberClock(usize),
     BackupClock,
     /// Every machine restarts with its clock a month ahead.
     BootAhead,
-    /// All writer processes die at once.
     Kill,
-    /// All writer processes are asked to stop, as by `SIGTERM`.
     Terminate,
     ChangeKey,
     /// The backup is restarted without its encryption key.
@@ -130,7 +121,7 @@ impl World {
                 self.endpoints[at].cluster = own;
             }
             Fault::CopyDisks | Fault::RollBack => cluster.copy = Some(cluster.disks.clone()),
-            Fault::LeaderClock => cluster.step_clock(now, offset_ms),
+            Fault::LeaderClock => cluster.jump_clock(now, offset_ms),
             Fault::MemberClock(at) => self.endpoints[at].offset_ms = offset_ms,
             Fault::BackupClock => self.offset_ms = offset_ms,
             Fault::BootAhead => {
@@ -157,8 +148,7 @@ impl World {
             Fault::StoreUnreliable => self.bucket.unreliability = Some(3),
             Fault::Damage(damage) => {
                 let mut objects = self.bucket.objects();
-                // Choose among the 12 newest objects, on which the latest state most likely
-                // depends.
+                // The latest state most likely depends on the newest objects.
                 objects.drain(..objects.len().saturating_sub(12));
                 let object = *pick(&mut self.rng, &objects);
                 self.damage(&object, damage);
@@ -180,7 +170,7 @@ impl World {
                 cluster.elect(now);
             }
             Fault::RollBack => cluster.roll_back(now),
-            Fault::LeaderClock => cluster.step_clock(now, 0),
+            Fault::LeaderClock => cluster.jump_clock(now, 0),
             Fault::MemberClock(at) => self.endpoints[at].offset_ms = 0,
             Fault::BackupClock => self.offset_ms = 0,
             Fault::BootAhead => self.set_clocks(0),
@@ -227,7 +217,7 @@ impl World {
 
     fn set_clocks(&mut self, offset_ms: i64) {
         let cluster = self.clusters.last_mut().expect("a cluster");
-        cluster.step_clock(self.now, offset_ms);
+        cluster.jump_clock(self.now, offset_ms);
         for endpoint in &mut self.endpoints {
             endpoint.offset_ms = offset_ms;
         }

@@ -1,10 +1,6 @@
-//! The drill is a simulation test of the writer, the process that maintains a continuous backup
-//! (the archive). It runs against model clusters, with seeded faults: endpoints of an unrelated
-//! cluster, clock steps, forced, restored and rolled-back clusters, changed keys, kills, and a
-//! slow, full or lossy store.
-//!
-//! The state machine, the archive's format and the restore are the production code. The checked
-//! property is that whenever the writer reports health or success, a restore equals the model.
+//! A simulation test of the writer. It runs the production state machine, format and restore
+//! against model clusters, with seeded faults. Whenever the writer reports health or success, a
+//! restore must equal the model.
 //!
 //! `QUORATE_DRILL_SEEDS=0..1000` selects the seeds, and `QUORATE_DRILL_TRACE=1` prints each step.
 
@@ -70,8 +66,7 @@ fn whenever_the_backup_reports_health_the_restore_equals_the_model() {
         "{failed} of {total} seeds failed:\n{}",
         failures.join("\n")
     );
-    // A few hand-picked seeds cannot reach every event, so check the coverage only for at least as
-    // many as run by default.
+    // A few chosen seeds cannot reach every event.
     for name in EXPECTED.iter().filter(|_| total >= 40) {
         assert!(counts.contains_key(name), "no {name} in {counts:?}");
     }

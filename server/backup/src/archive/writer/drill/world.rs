@@ -1,10 +1,5 @@
-//! The event loop of the drill, a simulation test of the backup writer: virtual time, the backup
-//! processes, and the effects of their actions.
-//!
-//! Each process is the writer's real state machine. It returns actions, which the loop performs on
-//! model clusters and a model store (`bucket`) after a random delay. The store's files are called
-//! objects. The checker's `damage` counts events that spoil the archive without the writer's
-//! knowledge; a process's claims are verified only if it has listed the archive since the last one.
+//! The event loop: virtual time, the writer processes, and the effects of their actions, which it
+//! performs on the model clusters and the `bucket` after a random delay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +18,6 @@ use crate::archive::writer::machine::Machine;
 use crate::archive::writer::{Moment, Settings, Status};
 use crate::archive::{Archive, Error, other};
 
-/// How long faults occur, and how long the backup then has to recover.
 const FAULT_PERIOD: Duration = Duration::from_secs(120);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(200);
 
@@ -44,7 +38,6 @@ pub(super) struct Process {
     pub(super) key: Option<u32>,
     pub(super) is_once: bool,
     pub(super) stopped_at: Option<Duration>,
-    /// The status that was last checked.
     pub(super) status: Status,
     /// The checker's `damage` count when this process last requested a listing.
     pub(super) damage_at_listing: u64,
@@ -246,7 +239,6 @@ impl World {
         })
     }
 
-    /// Schedules the process's new actions, checks its claims, and sets its next wake-up.
     pub(super) fn poll(&mut self, id: u64) -> Result<(), String> {
         let Some(now) = self.moment(id) else {
             return Ok(());
@@ -368,9 +360,7 @@ impl World {
             self.check_written(id, object)?;
             // An unreliability of `n` affects one write in `n`, in one of two ways.
             match self.bucket.unreliability.map(|it| self.rng.below(2 * it)) {
-                // The write took effect, but is reported as failed.
                 Some(0) => return Ok(lost_response),
-                // The write is acknowledged, but lost.
                 Some(1) => self.damage(object, Damage::Vanish),
                 Some(_) | None => {}
             }
@@ -393,7 +383,6 @@ impl World {
     }
 }
 
-/// The outcome of `action` if the store fails.
 fn failure(action: &StoreAction) -> Outcome {
     let error = other("the store failed");
     Outcome::Session(match action {

@@ -1,10 +1,5 @@
 //! Fetches new log entries and stores them. In each round, the writer tries one member after
-//! another until one supplies a page: the entries that follow the cursor, which marks the last
-//! archived entry.
-//!
-//! A page is stored as one log object (a file of the archive). A `Mark` identifies a state of the
-//! cluster, and an interval is the configured time between two rounds. Times of type `Duration`
-//! count from the start of the process, so `Duration::ZERO` as a due time means "at once".
+//! another until one supplies a page, which is stored as one log object.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,9 +28,7 @@ const FORCED: &str = "the revision moved ahead outside the log, as after --force
 
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    /// When the next round is due.
     pub(super) fetch_at: Duration,
-    /// When the last round began.
     round_at: Option<Duration>,
     round: Option<Round>,
     /// A page to write. The moment is set if the page has every write that was acknowledged before
@@ -48,11 +41,9 @@ pub(super) struct Changes {
     blocked: Option<(Duration, &'static str)>,
     /// A member's Unix time, if the last round reached a member with a quorum.
     pub(super) member_time_ms: Option<u64>,
-    /// Whether writing the last log object failed.
     pub(super) last_write_failed: bool,
 }
 
-/// One attempt to get the next entries.
 #[derive(Debug)]
 struct Round {
     /// The members that have not responded yet.
@@ -66,7 +57,6 @@ struct Round {
 }
 
 impl Changes {
-    /// Since when the log cannot be continued from the cursor.
     pub(super) fn blocked_since(&self) -> Option<Duration> {
         self.blocked.map(|(since, _)| since)
     }
@@ -80,7 +70,6 @@ impl Changes {
 }
 
 impl Session {
-    /// The next action of the round in progress.
     pub(super) fn continue_changes(&mut self, context: &mut Context<'_>) -> Option<Action> {
         let after = self.cursor.as_ref()?.mark().position;
         if let Some((page, _)) = &self.changes.page {
@@ -100,8 +89,7 @@ impl Session {
 
     pub(super) fn start_round(&mut self, context: &mut Context<'_>) -> Option<Action> {
         let (newest, now) = (self.cursor.as_ref()?.newest(), context.now.elapsed);
-        // If no round has begun since a stop was requested, one starts at once. (`None` is less
-        // than any time.) So does a round for which a full backup waits.
+        // If no round has begun since a stop was requested, one starts at once.
         let is_final_round = context.stop_at > self.changes.round_at;
         if now < self.changes.fetch_at && !is_final_round && !self.full.awaits_round() {
             return None;

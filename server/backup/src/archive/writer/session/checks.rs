@@ -1,13 +1,4 @@
-//! Periodically lists the timeline's objects, verifies that the latest state can be restored, and
-//! deletes the objects that are older than the retention. The verification is called the check.
-//!
-//! A timeline is one history of one cluster. Its objects (files) are full backups and pieces of the
-//! log, and a listing of them is a `Catalog`. An object's `mark` is the state at its end. The chain
-//! is a full backup (the base) and the log that follows it without gaps. The cursor is the last
-//! archived entry, and the log is blocked if no member can supply the next one.
-//!
-//! An interval is the configured time between two fetches of entries. Points in time of type
-//! `Duration` count from the start of the process. In comparisons, `None` is less than any value.
+//! Periodically runs the check, and deletes the objects that are older than the retention.
 
 use std::time::Duration;
 
@@ -23,25 +14,21 @@ use crate::archive::writer::chain::ChainStatus;
 use crate::archive::writer::report::Task;
 use crate::archive::{Catalog, Error, Mark, Object};
 
-/// A listing follows the previous one after this many intervals.
 const LIST_INTERVALS: u32 = 5;
 
 /// The pause between listings is also at least this many times the duration of the previous one, to
 /// limit the cost.
 const LIST_PAUSE_FACTOR: u32 = 20;
 
-/// The longest pause between two listings, and before a failed deletion is retried.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The longest pause after a listing or a read has failed.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// When the next listing is due.
     pub(super) list_at: Duration,
     /// The last listing, and when it began.
     catalog: Option<(Catalog, Duration)>,
-    /// The session's state when the listing in progress began. The listing must confirm it.
+    /// The listing in progress must confirm this state.
     listing_start: Option<ListingStart>,
     /// The objects that must be read before the listing can be evaluated.
     unchecked: Option<Vec<Object>>,
@@ -50,7 +37,6 @@ pub(super) struct Checks {
     base_index: Option<u64>,
     /// When the last listing began, even if it failed.
     attempted_at: Option<Duration>,
-    /// The earliest time for the next deletion.
     pub(super) prune_at: Duration,
     /// When a listing first showed the catalog's last object.
     end_seen_at: Duration,
@@ -70,7 +56,6 @@ struct ListingStart {
     confirmed: Option<Moment>,
 }
 
-/// Whether the last check found the latest state restorable.
 #[derive(Clone, Copy, Debug, Default)]
 enum Verdict {
     #[default]
@@ -103,7 +88,6 @@ impl Checks {
 }
 
 impl Session {
-    /// The next listing or read of the check, if one is due.
     pub(super) fn check(&mut self, context: &Context<'_>) -> Option<Action> {
         let checks = &mut self.checks;
         if let Some(objects) = checks.unchecked.take() {
@@ -246,7 +230,6 @@ impl Session {
         }
     }
 
-    /// Sets the verdict from the last listing, unless objects must be read first.
     fn evaluate_listing(&mut self, context: &mut Context<'_>) {
         let checks = &mut self.checks;
         let (Some(listing_start), Some((catalog, _))) = (checks.listing_start, &checks.catalog)
@@ -283,7 +266,6 @@ impl Session {
                 (status.restorable, status.stored) = (listing_start.confirmed, self.confirmed);
                 (status.last_full, status.latest) = (Some(base.mark), Some(end.mark));
                 if !self.wants_full(context) {
-                    // No full backup is needed any more, so clear any failure to take one.
                     context.report.succeed(Task::Full);
                 }
             }

@@ -1,13 +1,8 @@
 //! Takes full backups: the first one, periodic ones, and those that repair the archive.
 //!
-//! The image (the body of a full backup) must belong to the timeline's history, although the
-//! members' disks may be replaced at any time. So the writer requests it between two rounds of
-//! fetching entries, while the cursor (the last archived entry) does not move. It stores the image
-//! only after the next round has found the cursor's entry in the cluster's log.
-//!
-//! A timeline is one history of one cluster, and a `Mark` identifies a state in it. The check is
-//! the periodic listing and verification of the archive, in `checks`. Times of type `Duration`
-//! count from the start of the process.
+//! The image must belong to the timeline's history, although the members' disks may be replaced at
+//! any time. So the writer requests it between two rounds, while the cursor does not move. It
+//! stores the image only after the next round has found the cursor's entry in the cluster's log.
 
 use std::mem;
 use std::time::Duration;
@@ -22,10 +17,8 @@ use crate::archive::writer::log::can_follow;
 use crate::archive::writer::report::Task;
 use crate::archive::{Error, Mark, Object, other};
 
-/// The longest pause after a request that no member accepted.
 const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The longest pause after a download that did not lead to a usable full backup.
 const DOWNLOAD_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -36,7 +29,6 @@ pub(super) struct Full {
     /// The oldest state whose full backup was deleted before it had expired. It is cleared once a
     /// marker file for the loss has been stored with a new full backup.
     pub(super) lost: Option<Mark>,
-    /// When the next periodic full backup is due.
     pub(super) due_at: Duration,
     /// The earliest time for the next request, after a failure or an unverified full backup.
     pub(super) retry_at: Duration,
@@ -92,9 +84,6 @@ impl Full {
 }
 
 impl Session {
-    /// Whether a full backup is needed: it was demanded, a loss must be recorded, a periodic one is
-    /// due, the latest state cannot be restored, or the timeline is empty. It is also needed if no
-    /// member has the next entries, and a later listing has found no state to continue from.
     pub(super) fn wants_full(&self, context: &Context<'_>) -> bool {
         let is_due = context.now.elapsed >= self.full.due_at && context.stop_at.is_none();
         let blocked_since = self.changes.blocked_since();
@@ -106,7 +95,6 @@ impl Session {
             || blocked_since.is_some_and(|since| self.checks.has_listed_since(since))
     }
 
-    /// Requests an image from a member, if a full backup is needed and can be taken now.
     pub(super) fn open_image(&mut self, context: &mut Context<'_>) -> Option<Action> {
         let (now, is_wanted) = (context.now.elapsed, self.wants_full(context));
         // No entries are fetched during the request, and it would fail without a quorum. So make it

@@ -1,14 +1,4 @@
-//! A session writes one timeline (one history of one cluster). Its submodules share the state in
-//! [`Session`]:
-//!
-//! - `changes` fetches and stores log entries.
-//! - `full` takes full backups.
-//! - `checks` lists and verifies the archive, and deletes expired objects.
-//!
-//! The session is part of the writer's state machine (`Machine`), and does no I/O: it returns
-//! actions and is given their outcomes. A lane is a class of actions of which at most one is in
-//! flight. The cursor is the last archived entry, and a `Mark` identifies a state of the cluster.
-//! Times of type `Duration` count from the start of the process.
+//! Writes one timeline. The submodules share the state in [`Session`].
 
 mod changes;
 mod checks;
@@ -33,7 +23,6 @@ use full::Full;
 pub(super) struct Context<'a> {
     pub(super) now: Moment,
     pub(super) settings: &'a Settings,
-    /// Whether this process has a public key with which it encrypts what it stores.
     pub(super) encrypts: bool,
     /// Set if the process is to exit once the writes before this time can be restored.
     pub(super) stop_at: Option<Duration>,
@@ -41,7 +30,6 @@ pub(super) struct Context<'a> {
     pub(super) report: &'a mut Report,
 }
 
-/// Why a session ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum End {
     /// The cluster's log contradicts the timeline.
@@ -53,11 +41,10 @@ pub(super) enum End {
 #[derive(Debug)]
 pub(super) struct Session {
     timeline: Timeline,
-    /// The last archived entry. `None` until the first listing, and while the timeline is empty.
+    /// `None` until the first listing, and while the timeline is empty.
     cursor: Option<Cursor>,
     /// Every write that was acknowledged before this moment is in the cursor's state.
     confirmed: Option<Moment>,
-    /// Which of the archive's files this process has written or read.
     chain: Chain,
     changes: Changes,
     full: Full,
@@ -94,7 +81,6 @@ impl Session {
         .into_iter()
     }
 
-    /// The next action for a lane that has none in flight.
     pub(super) fn poll(&mut self, context: &mut Context<'_>, lane: Lane) -> Option<Action> {
         match lane {
             Lane::Log => self
@@ -108,7 +94,6 @@ impl Session {
         }
     }
 
-    /// Handles the outcome of an action that was issued at `started`.
     pub(super) fn handle(
         &mut self,
         context: &mut Context<'_>,
@@ -127,7 +112,6 @@ impl Session {
         Ok(())
     }
 
-    /// Sets the first cursor, so that the entries after `mark` are fetched.
     fn start_at(&mut self, context: &mut Context<'_>, mark: Mark) {
         info!(timeline = %self.timeline, after = mark.describe(), "storing changes");
         context.report.status.revision = mark.revision;
