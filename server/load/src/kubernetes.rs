@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::v3::{KeyRange, operation};
 use quorate_proto as pb;
 use quorate_proto::request_op::Request;
 use quorate_proto::response_op::Response;
@@ -187,13 +188,8 @@ impl ControlPlane {
         for resource in RESOURCES {
             this.list(&session, resource, plan.limit, timeout).await?;
             for server in 0..API_SERVERS {
-                let (key, range_end) = range(&session, resource);
-                let create = pb::WatchCreateRequest {
-                    key,
-                    range_end,
-                    prev_kv: true,
-                    ..Default::default()
-                };
+                let mut create = range(&session, resource).watch_request(0);
+                create.prev_kv = true;
                 let (session, this) = (dialer.session(server).await?, Rc::clone(&this));
                 let watch = session.v3()?.follow(create, move |it| this.on_event(it));
                 tasks.spawn_local(within(timeout, watch).await?);
@@ -281,13 +277,8 @@ impl ControlPlane {
         limit: u32,
         timeout: Duration,
     ) -> Result<(), Failure> {
-        let (key, range_end) = range(session, resource);
-        let mut request = pb::RangeRequest {
-            key,
-            range_end,
-            limit: limit.into(),
-            ..Default::default()
-        };
+        let mut request = range(session, resource).request();
+        request.limit = limit.into();
         self.listing.set(0);
         loop {
             let sent = Instant::now();
@@ -341,11 +332,7 @@ fn validate(plan: &Plan) -> io::Result<()> {
 
 /// Writes the object if it has the revision `known`, and otherwise reads it.
 fn compare_and_put(put: pb::PutRequest, known: i64) -> pb::TxnRequest {
-    let only = |request| {
-        vec![pb::RequestOp {
-            request: Some(request),
-        }]
-    };
+    let only = |request| vec![operation(request)];
     pb::TxnRequest {
         compare: vec![pb::Compare {
             key: put.key.clone(),
@@ -370,9 +357,8 @@ fn number_in(key: &[u8]) -> Option<usize> {
     str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
 }
 
-fn range(session: &Session, resource: &str) -> (Bytes, Bytes) {
-    let bound = |end| format!("{}/{resource}{end}", session.prefix).into();
-    (bound('/'), bound('0'))
+fn range(session: &Session, resource: &str) -> KeyRange {
+    KeyRange::prefix(format!("{}/{resource}/", session.prefix).as_bytes())
 }
 
 /// Bytes that do not compress, from a linear congruential generator.

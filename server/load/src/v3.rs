@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::GrpcClient;
+use quorate_client::v3::{KeyRange, operation};
 use quorate_proto as pb;
 use tonic::Status;
 
@@ -60,7 +61,10 @@ impl Session {
         let found = match plan.operation(number) {
             Operation::Put => self.client.put(put(key, value)).await.map(|_| true)?,
             Operation::Get => self.client.range(read((key, Bytes::new()))).await?.count > 0,
-            Operation::Range => self.client.range(read(self.all_keys())).await?.count > 0,
+            Operation::Range => {
+                let KeyRange { key, end, .. } = self.all_keys();
+                self.client.range(read((key, end))).await?.count > 0
+            }
             Operation::Txn => {
                 let compare = pb::Compare {
                     key: key.clone(),
@@ -83,13 +87,7 @@ impl Session {
     }
 
     pub(super) async fn watch(&self, fan_out: Rc<FanOut>) -> Result<Watcher, Failure> {
-        let (key, range_end) = self.all_keys();
-        let create = pb::WatchCreateRequest {
-            key,
-            range_end,
-            ..Default::default()
-        };
-        self.follow(create, move |event| {
+        self.follow(self.all_keys().watch_request(0), move |event| {
             if let Some(pair) = &event.kv {
                 EventScanner::default().scan(&pair.value, &fan_out);
             }
@@ -126,10 +124,10 @@ impl Session {
     }
 
     pub(super) async fn delete_all(&self) -> Result<(), Failure> {
-        let (key, range_end) = self.all_keys();
+        let KeyRange { key, end, .. } = self.all_keys();
         let request = pb::DeleteRangeRequest {
             key,
-            range_end,
+            range_end: end,
             ..Default::default()
         };
         self.client.delete_range(request).await?;
@@ -137,10 +135,7 @@ impl Session {
     }
 
     pub(super) async fn revision(&self) -> Result<i64, Failure> {
-        let request = pb::RangeRequest {
-            key: self.key(0),
-            ..Default::default()
-        };
+        let request = KeyRange::single(&self.key(0)).request();
         Ok(self
             .client
             .range(request)
@@ -154,11 +149,8 @@ impl Session {
         format!("{}/{number}", self.prefix).into()
     }
 
-    fn all_keys(&self) -> (Bytes, Bytes) {
-        (
-            format!("{}/", self.prefix).into(),
-            format!("{}0", self.prefix).into(),
-        )
+    fn all_keys(&self) -> KeyRange {
+        KeyRange::prefix(format!("{}/", self.prefix).as_bytes())
     }
 }
 
@@ -202,12 +194,10 @@ fn put_if(
     keys: impl IntoIterator<Item = Bytes>,
     value: &Bytes,
 ) -> pb::TxnRequest {
-    let operation = |key| pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestPut(put(key, value))),
-    };
+    let write = |key| operation(pb::request_op::Request::RequestPut(put(key, value)));
     pb::TxnRequest {
         compare,
-        success: keys.into_iter().map(operation).collect(),
+        success: keys.into_iter().map(write).collect(),
         failure: Vec::new(),
     }
 }

@@ -79,14 +79,7 @@ mod tests {
                 let (stamp_ns, date_ms) = (stamp * 1_000_000_000, date * 1000);
                 let (term, v2_index, revision) = (1, 0, 0);
                 let mark = format!("{index}-{term}-{stamp_ns}-{v2_index}-{revision}-{date_ms}");
-                Object {
-                    timeline,
-                    after: None,
-                    mark: Mark::parse(&mark).unwrap(),
-                    is_encrypted: false,
-                    bytes: 0,
-                    version: 0,
-                }
+                Object::new(timeline, None, Mark::parse(&mark).unwrap())
             });
             let catalog = Catalog::new(timeline, objects.collect());
             let ages = catalog.ages(Observation {

@@ -309,13 +309,9 @@ mod tests {
     /// Builds a catalog from `(after, last index)` pairs. Each object's date equals its last index.
     fn catalog(objects: &[(Option<u64>, u64)]) -> Catalog {
         let timeline = Timeline::new(1, 1);
-        let objects = objects.iter().map(|&(after, index)| Object {
-            timeline,
-            after,
-            mark: Mark::parse(&format!("{index}-1-0-0-0-{index}")).unwrap(),
-            is_encrypted: false,
-            bytes: 0,
-            version: 0,
+        let objects = objects.iter().map(|&(after, index)| {
+            let mark = Mark::parse(&format!("{index}-1-0-0-0-{index}")).unwrap();
+            Object::new(timeline, after, mark)
         });
         Catalog::new(timeline, objects.collect())
     }

@@ -56,6 +56,17 @@ pub struct Object {
 }
 
 impl Object {
+    pub(super) const fn new(timeline: Timeline, after: Option<u64>, mark: Mark) -> Self {
+        Self {
+            timeline,
+            after,
+            mark,
+            is_encrypted: false,
+            bytes: 0,
+            version: 0,
+        }
+    }
+
     /// Whether this is a full backup.
     #[must_use]
     pub const fn is_full(&self) -> bool {
@@ -99,12 +110,9 @@ impl Object {
             }
         };
         let object = Self {
-            timeline: Timeline::parse(timeline)?,
-            after,
-            mark: Mark::parse(mark)?,
             is_encrypted: extension.starts_with("age"),
             bytes,
-            version: 0,
+            ..Self::new(Timeline::parse(timeline)?, after, Mark::parse(mark)?)
         };
         (object.to_string() == path).then_some(object)
     }

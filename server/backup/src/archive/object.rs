@@ -60,12 +60,8 @@ impl Archive {
         fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<Object, Error> {
         let object = Object {
-            timeline,
-            after,
-            mark,
             is_encrypted: self.recipients.is_some(),
-            bytes: 0,
-            version: 0,
+            ..Object::new(timeline, after, mark)
         };
         let mut upload = Upload::new(self, path(&object), digest(&object));
         upload.write_all(MAGIC)?;

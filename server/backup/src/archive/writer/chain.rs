@@ -121,13 +121,9 @@ mod tests {
             ([(None, 5, 8), (Some(4), 5, 9), (Some(5), 7, 9)], false),
             ([(None, 4, 8), (Some(4), 5, 9), (Some(4), 6, 8)], false),
         ] {
-            let objects = objects.map(|(after, index, term)| Object {
-                timeline: Timeline::new(1, 1),
-                after,
-                mark: Mark::parse(&format!("{index}-{term}-0-0-0-0")).unwrap(),
-                is_encrypted: false,
-                bytes: 0,
-                version: 0,
+            let objects = objects.map(|(after, index, term)| {
+                let mark = Mark::parse(&format!("{index}-{term}-0-0-0-0")).unwrap();
+                Object::new(Timeline::new(1, 1), after, mark)
             });
             let mut chain = Chain::default();
             for object in &objects {

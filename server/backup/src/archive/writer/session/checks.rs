@@ -265,7 +265,7 @@ impl Session {
                 let status = &mut context.report.status;
                 (status.restorable, status.stored) = (listing_start.confirmed, self.confirmed);
                 (status.last_full, status.latest) = (Some(base.mark), Some(end.mark));
-                if !self.wants_full(context) {
+                if self.full_reason(context).is_none() {
                     context.report.succeed(Task::Full);
                 }
             }

@@ -53,6 +53,17 @@ enum Stage {
     Writing(Moment, Option<Mark>),
 }
 
+/// Why a full backup is needed.
+pub(super) enum FullReason {
+    Required,
+    LossToRecord,
+    Periodic,
+    Unrestorable,
+    EmptyTimeline,
+    /// No member has the next entries, and a later listing has no state to continue from.
+    StillBlocked,
+}
+
 impl Full {
     pub(super) fn new(is_required: bool) -> Self {
         Self {
@@ -84,19 +95,28 @@ impl Full {
 }
 
 impl Session {
-    pub(super) fn wants_full(&self, context: &Context<'_>) -> bool {
+    pub(super) fn full_reason(&self, context: &Context<'_>) -> Option<FullReason> {
         let is_due = context.now.elapsed >= self.full.due_at && context.stop_at.is_none();
         let blocked_since = self.changes.blocked_since();
-        self.full.is_required
-            || self.full.lost.is_some()
-            || is_due && self.checks.is_intact()
-            || self.checks.is_broken()
-            || self.cursor.is_none()
-            || blocked_since.is_some_and(|since| self.checks.has_listed_since(since))
+        if self.full.is_required {
+            Some(FullReason::Required)
+        } else if self.full.lost.is_some() {
+            Some(FullReason::LossToRecord)
+        } else if is_due && self.checks.is_intact() {
+            Some(FullReason::Periodic)
+        } else if self.checks.is_broken() {
+            Some(FullReason::Unrestorable)
+        } else if self.cursor.is_none() {
+            Some(FullReason::EmptyTimeline)
+        } else if blocked_since.is_some_and(|since| self.checks.has_listed_since(since)) {
+            Some(FullReason::StillBlocked)
+        } else {
+            None
+        }
     }
 
     pub(super) fn open_image(&mut self, context: &mut Context<'_>) -> Option<Action> {
-        let (now, is_wanted) = (context.now.elapsed, self.wants_full(context));
+        let (now, is_wanted) = (context.now.elapsed, self.full_reason(context).is_some());
         // No entries are fetched during the request, and it would fail without a quorum. So make it
         // only if the last round reached a member with a quorum, or if there are no rounds yet.
         let is_possible = self.cursor.is_none() || self.changes.member_time_ms.is_some();
