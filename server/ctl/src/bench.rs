@@ -210,16 +210,15 @@ impl Bench {
     }
 }
 
-/// Runs `work` on another thread. Unless `keep` is set, it then deletes the target's keys, also
-/// after a failure or a signal. The second result is an error if the cleanup failed or a signal cut
-/// the work short.
+/// Runs `work` on another thread, and deletes the target's keys unless `keep` is set. The second
+/// result is an error if the cleanup failed or a signal cut the work short.
 pub(crate) async fn with_generator<T: Send + 'static>(
     target: Target,
     keep: bool,
     work: impl FnOnce(&Generator) -> io::Result<T> + Send + 'static,
 ) -> Result<(T, Result<()>)> {
     let prefix = target.prefix.clone();
-    // Raise the limit on open files, because each v2 client has its own connection.
+    // Each v2 client has its own connection.
     let _limit = quorate::server::raise_files();
     let mut signals = Signals::new()?;
     let interrupted = Arc::new(AtomicBool::new(false));
@@ -257,12 +256,11 @@ pub(crate) async fn with_generator<T: Send + 'static>(
 fn measure(generator: &Generator, plan: &Plan) -> io::Result<Report> {
     let mut setup = plan.clone();
     if matches!(plan.workload, Workload::Put | Workload::Watch) {
-        // These workloads need no existing keys. Write just one, so that an unsupported API or
-        // value size fails before the measurement.
+        // These need no keys. One write makes a wrong API or value size fail before the
+        // measurement.
         setup.keys = 1;
     }
     generator.fill(&setup)?;
-    // Neither a rate nor `--requests` was given; `u64::MAX` is the plan's default for no limit.
     let is_open_ended = plan.rate.is_none() && plan.requests == u64::MAX;
     if plan.workload == Workload::Kubernetes && is_open_ended {
         return search(generator, plan.clone());
@@ -270,7 +268,6 @@ fn measure(generator: &Generator, plan: &Plan) -> io::Result<Report> {
     generator.run(plan)
 }
 
-/// Returns the run at the highest rate that meets the latency limit.
 fn search(generator: &Generator, mut plan: Plan) -> io::Result<Report> {
     let (mut search, limit) = (RateSearch::default(), RateSearch::LIMIT);
     while let Some(rate) = search.next_rate() {

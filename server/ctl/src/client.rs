@@ -1,8 +1,4 @@
-//! The connection to a cluster: endpoint synchronization, and retries within a time limit.
-//!
-//! This is quoratectl's HTTP client, for the v2 API and the `/admin` routes. The *seeds* are the
-//! endpoints that the user gave, and a *sync* adds the client URLs that the members advertise.
-//! `Error::needs_v3` tells the caller to run the command through v3 instead.
+//! The HTTP client for the v2 API and the `/admin` routes: syncs, and retries within a time limit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,9 +31,8 @@ const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tells the members that a snapshot has been stored, so that `doctor` can report when the last
-/// backup was made. Errors are ignored: the file is complete anyway, and etcd and older members
-/// lack the route.
+/// Tells the members that a snapshot has been stored, for `doctor`. Errors are ignored: the file is
+/// complete anyway, and etcd and older members lack the route.
 pub(crate) async fn confirm_save(options: &Options) {
     let Ok(client) = Client::new(options).await else {
         return;
@@ -55,8 +50,7 @@ pub(crate) async fn pin_cluster(options: &Options) -> Result<Options> {
         .endpoints
         .as_ref()
         .is_some_and(|it| it.contains(','));
-    // Errors are ignored here, because the command itself reports bad options and unreachable
-    // endpoints.
+    // The command itself reports bad options and unreachable endpoints.
     if has_several && let Ok(client) = Client::new(&options.anonymous()).await {
         // etcd has only the first route, and quorate without v2 only the second.
         let requests = client.seeds.iter().flat_map(|url| {
@@ -82,12 +76,9 @@ pub(crate) struct Client {
     failover: Arc<Failover>,
     options: Arc<Options>,
     headers: HeaderMap,
-    /// The endpoints from flags or DNS.
     seeds: Arc<[String]>,
-    /// Whether failed requests are retried. False until a member has responded, so that a wrong
-    /// endpoint fails at once.
+    /// False until a member has responded, so that a wrong endpoint fails at once.
     retries: bool,
-    /// Whether a member runs with `--enable-v2=false`.
     is_v2_disabled: Arc<AtomicBool>,
     /// Whether neither `/v2/members` nor `/admin/members` exists, as in etcd without v2.
     lacks_members: Arc<AtomicBool>,
@@ -221,8 +212,7 @@ impl Client {
         Ok(response.json::<MemberList>()?.members)
     }
 
-    /// Requests the member list. After a 404, switches between `/v2/members` and `/admin/members`,
-    /// and tries again.
+    /// After a 404, switches between `/v2/members` and `/admin/members`, and tries again.
     async fn request_members(&self) -> Result<Response> {
         let response = self.send(self.members_request(Method::GET, "")).await?;
         if response.status != StatusCode::NOT_FOUND {
@@ -259,7 +249,6 @@ impl Client {
         Request::new(method, format!("/{api}/members{rest}"))
     }
 
-    /// Sends a request of the keys API.
     pub(crate) async fn keys(&self, request: Request) -> Result<Event> {
         let response = self.send(request).await?;
         let index = etcd_index(&response.headers).unwrap_or(0);

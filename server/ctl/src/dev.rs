@@ -86,7 +86,6 @@ impl Dev {
         result
     }
 
-    /// Assigns names and ports, and checks that the ports are free.
     fn plan(&self, directory: &Path) -> Result<Vec<LocalMember>> {
         let mut reserved = Vec::new();
         let mut url = |offset: u16| {
@@ -184,7 +183,6 @@ fn describe_exit(member: &LocalMember, status: io::Result<ExitStatus>) -> String
     )
 }
 
-/// Announces the cluster once it is healthy, then reports members that exit.
 async fn supervise(
     members: &[LocalMember],
     exits: &mut JoinSet<String>,

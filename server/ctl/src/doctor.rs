@@ -1,8 +1,4 @@
 //! `doctor`: prints the findings of the health checks, with the fix of each problem. It only reads.
-//!
-//! A *survey* is what the members report about themselves. With `--from`, it also covers a
-//! continuous backup (the *archive*), whose *timelines* are the unbroken histories of a cluster. A
-//! *mark* identifies a restored state by its log position, revision and time.
 
 use std::io;
 
@@ -68,8 +64,7 @@ impl Doctor {
 
     async fn examine(&self, client: &Client) -> Result<Vec<Finding>> {
         let location = self.from.as_ref().map(|url| self.read.location(url));
-        // List the backup before querying the members. In the other order, the backup could get
-        // ahead of what a healthy cluster has reported.
+        // List the backup first. Otherwise it could get ahead of what the members have reported.
         let listing = match &location {
             Some(location) => Some(list(location, self.read.timeline.clone()).await),
             None => None,
@@ -128,7 +123,6 @@ async fn list(location: &Location, wanted: Option<String>) -> Result<Vec<Timelin
     Ok(archive.run(describe).await?)
 }
 
-/// Restores the latest state of a timeline in memory.
 async fn test_restore(
     client: &Client,
     survey: &Survey,
@@ -169,8 +163,7 @@ async fn compare_with_log(client: &Client, survey: &Survey, mark: Mark) -> Resul
         return Ok(RestoreTest::Passed(state, lag));
     }
     // The lag is the age, at the time of the survey, of the first write that the backup lacks.
-    // Entries are dated by the member's clock, which may differ from this machine's, so convert the
-    // survey's time to that clock: if the survey was 3 s ago, it is the member's time minus 3 s.
+    // Entries are dated by the member's clock, so convert the survey's time to that clock.
     let member_ms = header(CURRENT_AT).and_then(|it| it.parse().ok());
     let since_survey_ms = now_ms().saturating_sub(survey.now * 1000);
     let surveyed_ms = (member_ms.unwrap_or_else(now_ms)).saturating_sub(since_survey_ms);
@@ -190,13 +183,11 @@ async fn compare_with_log(client: &Client, survey: &Survey, mark: Mark) -> Resul
     Ok(RestoreTest::Passed(state, Lag::None))
 }
 
-/// Whether the member is still starting. `/readyz` has one status for all failures, so the reason
-/// must be read from its text.
+/// `/readyz` has one status for all failures, so the reason must be read from its text.
 fn is_starting(readiness: &Response) -> bool {
     String::from_utf8_lossy(&readiness.body).contains("starting")
 }
 
-/// The endpoints that accept no requests: the member is still starting, or TLS fails.
 async fn closed_endpoints(client: &Client) -> Vec<String> {
     let probe = async |url: &String| {
         let is_closed = match client.send_to(url, Request::get("/readyz/read")).await {
@@ -209,7 +200,6 @@ async fn closed_endpoints(client: &Client) -> Vec<String> {
     found.into_iter().flatten().collect()
 }
 
-/// Explains why no endpoint returned the member list.
 async fn examine_endpoints(client: &Client, closed: &[String], list_error: &Error) -> Vec<Finding> {
     let mut findings = Vec::new();
     for url in client.seeds() {

@@ -18,7 +18,6 @@ pub(crate) fn warn(doubts: impl IntoIterator<Item = String>) {
     }
 }
 
-/// Warns of a key or prefix that is written as a pattern.
 pub(crate) fn warn_of_pattern(key: &[u8]) {
     warn(pattern(&String::from_utf8_lossy(key)));
 }

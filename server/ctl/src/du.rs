@@ -19,7 +19,6 @@ use crate::options::Options;
 use crate::output::{self, counted, errln, outln, printable};
 use crate::snapshot::input::Input;
 
-/// How many single keys the text shows. The JSON has more.
 const KEYS_SHOWN: usize = 5;
 
 #[derive(Args)]

@@ -40,7 +40,6 @@ pub(crate) const KEY_NOT_FOUND: u64 = 100;
 /// The v2 error code for a request that the user's roles do not allow.
 pub(crate) const UNAUTHORIZED: u64 = 110;
 
-/// Why a command failed.
 #[derive(Debug)]
 pub(crate) struct Error {
     message: String,
@@ -88,7 +87,6 @@ impl Error {
         Self::of_kind(Kind::NeedsV3, "the server does not serve v2").with_exit(exit::NO_CONNECTION)
     }
 
-    /// Arguments that a v3 command cannot use.
     pub(crate) fn bad_arguments(message: impl fmt::Display) -> Self {
         Self::new(message).with_exit(exit::v3::BAD_ARGUMENTS)
     }
@@ -163,8 +161,7 @@ impl Error {
         }
     }
 
-    /// Whether the same request may succeed once the cluster has recovered. The v2 error codes 300
-    /// and 301 mean a Raft error and a leader election.
+    /// Whether a retry may succeed. The v2 codes 300 and 301 mean a Raft error and an election.
     pub(crate) const fn is_transient(&self) -> bool {
         matches!(
             self.kind,
@@ -176,12 +173,10 @@ impl Error {
         )
     }
 
-    /// The fix for a connection error, if it is about certificates.
     pub(crate) fn tls_fix(&self) -> Option<&'static str> {
         self.tls_fault.map(|fault| fault.advice)
     }
 
-    /// Prints the error and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if self.kind != Kind::Plain {
             systemd::print(Level::ERROR, format_args!("Error:  {self}"));

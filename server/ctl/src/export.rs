@@ -33,7 +33,6 @@ pub(crate) struct Export {
     hidden: Vec<Path>,
 }
 
-/// A subtree as read through a backup or through v2.
 struct Contents {
     nodes: Tree,
     v3_only: Keys,
@@ -168,15 +167,13 @@ async fn remaining_seconds(client: &v3::Client, id: i64) -> Result<u64> {
     let lease = client
         .call(pb::LeaseTimeToLiveRequest { id, keys: false })
         .await?;
-    // The server rounds the remaining time down, so add a second, but stay within the granted TTL.
-    // An ended lease reports -1, which becomes 0.
+    // The server rounds the remaining time down. An ended lease reports -1.
     let seconds = lease.ttl.saturating_add(1).min(lease.granted_ttl);
     Ok(seconds.max(0).unsigned_abs())
 }
 
-/// The access rules to record in the export, by which `import` checks that it does not widen
-/// access. Only the rights of clients without credentials are recorded, so no role need be read:
-/// with authentication on, v3 allows such clients nothing.
+/// The access rules by which `import` checks that it does not widen access. Only those of guests
+/// are recorded, so no role need be read: with authentication on, v3 allows guests nothing.
 async fn v3_protection(client: &v3::Client, options: &Options) -> Result<Option<Protection>> {
     let is_enabled = match client.call(pb::AuthStatusRequest {}).await {
         Ok(status) => status.enabled,

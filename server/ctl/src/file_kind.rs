@@ -11,7 +11,6 @@ const COMPRESSED: [&[u8]; 5] = [
     b"PK\x03\x04",
 ];
 
-/// Advice for the user if `start` is the beginning of a known kind of binary file.
 pub(crate) fn advice(start: &[u8]) -> Option<&'static str> {
     if start.starts_with(b"quorate backup\n") {
         Some("this is a backup; restore it with `quoratectl snapshot restore`")

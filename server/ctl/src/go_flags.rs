@@ -51,9 +51,8 @@ pub(crate) fn normalize(
     result
 }
 
-/// Spells out the names of the commands, and moves them in front of all flags.
-///
-/// Like etcdctl v3, this assumes that a flag which is unknown so far takes a value.
+/// Spells out the names of the commands, and moves them in front of all flags. Like etcdctl v3,
+/// this assumes that a flag which is unknown so far takes a value.
 pub(crate) fn commands_first(mut root: Command, arguments: &[OsString]) -> Vec<OsString> {
     root.build();
     let mut command = &root;

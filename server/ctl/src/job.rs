@@ -1,7 +1,4 @@
 //! Child processes that cannot outlive quoratectl.
-//!
-//! Each command gets a *guard*: a shell process that reads a pipe from quoratectl, and kills the
-//! command when that pipe closes.
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -12,9 +9,9 @@ use tokio::process::{Child, Command};
 
 use crate::error::{Error, Result};
 
-/// The shell script of the guard process. It reads the command's process ID and waits for end of
-/// input, which comes even if quoratectl dies of SIGKILL. It then kills the command, any group the
-/// command has created, and its own group.
+/// The script of each command's *guard*, a shell that reads a pipe from quoratectl. It reads the
+/// command's process ID and waits for end of input, which comes even if quoratectl dies of SIGKILL.
+/// It then kills the command, any group the command has created, and its own group.
 const GUARD: &str = "trap '' INT TERM HUP TTIN TTOU; read id; read _; \
                      kill -s KILL -- $id ${id:+-$id} 0";
 

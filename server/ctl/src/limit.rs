@@ -116,8 +116,7 @@ impl Set {
     }
 }
 
-/// Parses the rules. A 404 with a JSON body is a missing rule; any other means that the server
-/// lacks the route.
+/// A 404 with a JSON body is a missing rule; any other means that the server lacks the route.
 fn parse(response: &Response) -> Result<Rules> {
     if response.status == StatusCode::NOT_FOUND && response.body.starts_with(b"{") {
         return Err(response.error());
@@ -155,7 +154,6 @@ async fn list(client: &Client) -> Result<Rules> {
     Ok(rules)
 }
 
-/// Adds one member's rules to those of the others.
 pub(crate) fn merge(all: &mut Vec<RuleUse>, own: Vec<RuleUse>) {
     for rule in own {
         match all.iter_mut().find(|it| it.name() == rule.name()) {

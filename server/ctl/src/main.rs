@@ -6,6 +6,25 @@
 //!
 //! This crate is a target of the package `quorate`, under its feature `ctl`. As a package of its
 //! own it would be a dependency of the server library, and each edit would recompile that too.
+//!
+//! # Terms
+//!
+//! The crates `quorate`, `quorate-backup` and `quorate-client` define the other terms.
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Seed | An endpoint that the user gave. A *sync* adds the URLs that members advertise |
+//! | Index | The v2 index |
+//! | Node | A v2 key or directory. Listings omit a *hidden* one, whose name starts with `_` |
+//! | Pattern | A path in a v2 role, such as `/app/*` |
+//! | Access rules | A cluster's users and roles, and whether it requires client certificates |
+//! | Source, target | What an import reads, and the cluster at `--endpoints` that it writes |
+//! | Root | A subtree that an import lists: `--prefix`, or a `--hidden` path |
+//! | Cutover | The last verification of `import --follow`, after which clients move to the target |
+//! | Audit | A read of an import's target, to learn what it really holds |
+//! | Resync | A listing of an import's source, which writes what differs |
+//! | Contender | A client in the *queue* of a lock or an election. A *ticket* is our own place |
+//! | Edit | An undo's plan for one key: to write its *target* (earlier) state, or to skip it |
 
 #![forbid(unsafe_code)]
 
@@ -128,8 +147,8 @@ fn start() -> Result<()> {
     result
 }
 
-/// Runs the v2 form of the command line, if it has one. Runs the v3 form if there is no other, or
-/// if the v2 form finds that the server needs v3.
+/// Runs the v2 form of the command line, or the v3 form if there is no other or the server needs
+/// it.
 async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
     let name = program_name();
     let mut options = Options {

@@ -14,8 +14,7 @@ use crate::output::{self, double_quoted, errln, outln, printable};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long `member replace` retries the addition, which may have to wait for an election or for
-/// the activation of a new cluster format.
+/// The addition may have to wait for an election, or for the activation of a new cluster format.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Subcommand)]
@@ -69,7 +68,6 @@ pub(crate) struct MoveLeader {
     member: String,
 }
 
-/// Which settings to print for a new member.
 #[derive(Clone, Copy)]
 enum Settings {
     /// The settings of etcdctl's v2 `member add`, which leaves out the member's own peer URLs.
@@ -77,7 +75,6 @@ enum Settings {
     Complete,
 }
 
-/// A cluster and its members at the start of the command.
 struct Cluster<'a> {
     client: Client,
     members: Vec<Member>,
@@ -222,8 +219,7 @@ impl<'a> Cluster<'a> {
             ..self.client.send(request).await?.json()?
         };
         let mut members: Vec<_> = self.members.iter().chain([&added]).collect();
-        // IDs are hexadecimal without leading zeros, so sorting by length first gives numeric
-        // order.
+        // IDs are hexadecimal without leading zeros, so this is numeric order.
         members.sort_by_key(|&member| (member.id.len(), &member.id));
         let entries = members.into_iter().flat_map(|member| {
             member

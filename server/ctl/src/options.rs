@@ -40,7 +40,6 @@ pub(crate) enum Format {
     Json,
 }
 
-/// The API that `--api` or `ETCDCTL_API` has selected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Selection {
     #[default]
@@ -207,7 +206,6 @@ impl Options {
         }
     }
 
-    /// These options without the user.
     pub(crate) fn anonymous(&self) -> Self {
         Self {
             username: None,
@@ -227,7 +225,6 @@ impl Options {
         Some(urls.join(","))
     }
 
-    /// Whether one of the given endpoints uses TLS.
     pub(crate) fn has_tls_endpoint(&self) -> bool {
         let mut urls = self.endpoints.iter().flat_map(|list| list.split(','));
         urls.any(|url| uses_tls(url.trim()))
@@ -258,7 +255,6 @@ impl Options {
         }
     }
 
-    /// The TLS files.
     pub(crate) fn trust(&self) -> Result<Trust> {
         if self.cert_file.is_some() != self.key_file.is_some() {
             return Err(Error::plain(
@@ -393,8 +389,7 @@ impl Options {
     }
 }
 
-/// A parser for paths that accepts an empty one, because scripts pass `--ca-file "$CA"` with an
-/// empty variable to mean no file.
+/// Scripts pass `--ca-file "$CA"` with an empty variable to mean no file.
 pub(crate) fn path_or_empty() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }

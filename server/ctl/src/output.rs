@@ -25,7 +25,6 @@ pub(crate) fn stdout_line(line: fmt::Arguments<'_>) {
     exit_on_error(writeln!(io::stdout(), "{line}"));
 }
 
-/// Writes bytes to stdout as they are.
 pub(crate) fn raw(bytes: &[u8]) {
     let mut stdout = io::stdout().lock();
     exit_on_error(stdout.write_all(bytes).and_then(|()| stdout.flush()));
@@ -48,7 +47,6 @@ pub(crate) fn stderr_line(line: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Prints one line of JSON.
 pub(crate) fn json(value: &impl Serialize) {
     outln!("{}", to_json(value));
 }
@@ -97,7 +95,6 @@ pub(crate) fn printable(text: &str) -> String {
     escaped
 }
 
-/// Like [`printable`], for any bytes.
 pub(crate) fn printable_bytes(bytes: &[u8]) -> String {
     printable(&escape_invalid(bytes))
 }

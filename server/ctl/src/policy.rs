@@ -1,8 +1,4 @@
-//! Reads a cluster's access rules (users, roles and required client certificates), as far as the
-//! current user may see them.
-//!
-//! A *guest* is a v2 client without credentials, which has the role `guest`. Rules are built by
-//! applying `AuthEdit`s to an empty set. A `Protection` is the part of them that an export records.
+//! Reads a cluster's access rules, as far as the current user may see them.
 
 use std::sync::Arc;
 
@@ -15,12 +11,10 @@ use crate::error::Result;
 use crate::options::Options;
 use crate::v2::subtree;
 
-/// The access rules of a cluster.
 #[derive(Clone)]
 pub(crate) struct Policy {
     pub(crate) auth: Arc<Auth>,
-    /// False if listing the users and roles needs root. `auth` may then allow less than the cluster
-    /// does.
+    /// False if only root may list the users and roles. `auth` may then allow too little.
     pub(crate) is_complete: bool,
     /// False for etcd's v3 store, which v2 clients cannot reach.
     pub(crate) serves_v2: bool,
@@ -128,7 +122,6 @@ impl Policy {
         Ok(self)
     }
 
-    /// Whether any client is refused anything.
     pub(crate) fn restricts(&self) -> bool {
         self.auth.is_enabled() || self.needs_certificate
     }
@@ -181,7 +174,6 @@ async fn list_users(client: &Client) -> Result<Option<Vec<AuthEdit>>> {
     Ok(Some(edits))
 }
 
-/// Creates a user with these roles.
 pub(crate) fn user_edit(name: String, roles: Vec<String>) -> AuthEdit {
     let user = User {
         password: String::new(),
@@ -190,7 +182,6 @@ pub(crate) fn user_edit(name: String, roles: Vec<String>) -> AuthEdit {
     AuthEdit::User(name, Some(user))
 }
 
-/// The name in `--username`.
 pub(crate) fn user_name(options: &Options) -> Option<&str> {
     options.username.as_deref()?.split(':').next()
 }

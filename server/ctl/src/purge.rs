@@ -39,21 +39,18 @@ pub(crate) struct Purge {
 struct Preview {
     /// The requested revision.
     revision: String,
-    /// The last revision that would be erased. History is removed in whole files, so it may be a
-    /// later one.
+    /// History is removed in whole slices, so the last erased revision may be a later one.
     through: String,
     current: String,
     raises_format: bool,
 }
 
-/// A committed purge.
 #[derive(Deserialize)]
 struct Committed {
     through: String,
     index: u64,
 }
 
-/// One member's progress with a purge.
 #[derive(Serialize)]
 struct Progress {
     name: String,
@@ -85,8 +82,7 @@ impl Purge {
         report(options, &purge, &progress)
     }
 
-    /// Polls until every member has finished the purge at log index `index`, or `--wait` has
-    /// passed.
+    /// Polls until every member has finished the purge at log `index`, or `--wait` has passed.
     async fn wait_for(
         &self,
         client: &Client,

@@ -144,7 +144,6 @@ fn escape(text: impl AsRef<[u8]>) -> String {
     percent_encode(text.as_ref(), ESCAPED).to_string()
 }
 
-/// A response with its complete body.
 pub(crate) struct Response {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
@@ -152,7 +151,6 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// Turns any status but 2xx into an error.
     pub(crate) fn success(self) -> Result<Self> {
         if self.status.is_success() {
             Ok(self)
@@ -161,7 +159,6 @@ impl Response {
         }
     }
 
-    /// Decodes a successful response.
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T> {
         if !self.status.is_success() {
             return Err(self.error());

@@ -1,8 +1,7 @@
 //! Decides whether a command line is meant for the v2 or the v3 commands.
 //!
-//! The two command sets share names but not flags, so each has its own parser, and a command line
-//! is tried with both. Unless v3 is selected, a line that version 0.1.0 could run keeps its
-//! meaning.
+//! The two command sets share names but not flags, so a line is tried with the parser of each.
+//! Unless v3 is selected, a line that version 0.1.0 could run keeps its meaning.
 
 use std::ffi::OsString;
 
@@ -28,8 +27,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
     if program_name() == "etcdutl" {
         return parse_etcdutl(&arguments);
     }
-    // A line that already parses as v2 is left alone: in `set /args --api=v2`, the last word is a
-    // value, not the flag.
+    // A valid v2 line is left alone: in `set /args --api=v2`, the last word is a value.
     let is_valid_v2_line = try_parse::<Cli>(&arguments)
         .is_ok_and(|cli| !matches!(cli.command, Some(Command::Bench(_))));
     let flag = match is_valid_v2_line {
@@ -69,8 +67,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         }
         (Err(_), Ok(v3)) => return invocation(None, Some(v3)),
         (Err(v2), Err(_)) if selection == Selection::V2 => (v2, false),
-        // Report the error of the parser that got further, which is more useful.
-        // On a tie, the second element of each tuple lets v3 win only if it is selected.
+        // Report the error of the parser that got further. v3 wins a tie only if it is selected.
         (Err(v2), Err(v3)) => match (progress(&v3), selection.is_v3()) > (progress(&v2), false) {
             true => (v3, true),
             false => (v2, false),
@@ -202,7 +199,6 @@ fn usage_error(error: &clap::Error, is_v3: bool) -> Error {
     Error::plain(error.to_string().trim_end()).with_exit(exit_code(error, is_v3))
 }
 
-/// etcdctl's exit code for a usage error.
 fn exit_code(error: &clap::Error, is_v3: bool) -> u8 {
     match (error.kind(), is_v3) {
         (ErrorKind::InvalidSubcommand, false) => exit::UNKNOWN_COMMAND,

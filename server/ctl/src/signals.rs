@@ -37,7 +37,6 @@ impl Signals {
     }
 }
 
-/// Catches only SIGINT.
 pub(crate) fn interrupts() -> io::Result<unix::Signal> {
     CATCHES_INTERRUPT.store(true, Ordering::Relaxed);
     signal(SignalKind::interrupt())

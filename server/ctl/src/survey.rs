@@ -1,7 +1,4 @@
 //! Queries all members at once, for `status`, `doctor` and `purge`.
-//!
-//! The result is a `Survey`, with one `Report` for each member. The *seeds* are the endpoints that
-//! the user gave, as opposed to the client URLs that members advertise.
 
 use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -14,7 +11,6 @@ use quorate::admin::status::MemberStatus;
 use crate::client::{Client, Member, MemberList, Request, Response};
 use crate::error::{Error, Result, exit};
 
-/// Collects everything that the members and endpoints can report about their health.
 pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Survey> {
     let advertised = members.iter().flat_map(|member| &member.client_urls);
     let advertised: BTreeSet<String> = advertised.cloned().collect();
@@ -53,7 +49,6 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
             }
         }
         let mut known = BTreeSet::from_iter(survey.reports.iter().map(|it| it.member.id.clone()));
-        // `insert` returns false for a known ID, so this keeps each new member once.
         omitted.retain(|member| known.insert(member.id.clone()));
         let more = query_members(client, omitted, Depth::Health).await?.reports;
         (survey.reports).extend(more.into_iter().filter(|it| it.status().is_some()));
@@ -61,7 +56,6 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
     Ok(survey)
 }
 
-/// Collects only the members' status.
 pub(crate) async fn statuses(client: &Client, members: Vec<Member>) -> Result<Survey> {
     query_members(client, members, Depth::Status).await
 }
@@ -174,8 +168,7 @@ async fn examine(client: &Client, url: &str, mut status: Box<MemberStatus>) -> R
     let mut not_ready = None;
     if status.leader.is_some() {
         not_ready = failed_checks(client, url).await;
-        // Read the status again: the readiness check may have waited for an election, and been
-        // served by another leader.
+        // The readiness check may have waited for an election, so read the status again.
         status = client.send_to(url, status_request()).await?.json()?;
     }
     let metrics = client.send_to(url, Request::get("/metrics")).await;

@@ -1,9 +1,4 @@
 //! Reads the timelines of a continuous backup, for the health checks.
-//!
-//! A timeline is one unbroken history of a cluster. A restore or a loss of data starts a new one.
-//!
-//! A timeline has a *setback* if it lacks writes of an earlier one, because the cluster restarted
-//! empty or from older disks. A *span* is a stretch of a timeline that can be restored.
 
 use std::time::Duration;
 
@@ -20,11 +15,9 @@ use crate::client::{Client, Request};
 use crate::error::Result;
 use crate::survey::member_list;
 
-/// How often the comparison of the timelines is reported again. A member forgets the report when it
-/// restarts, and the operator may remove a timeline.
+/// A member forgets the report when it restarts, and the operator may remove a timeline.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The restorable part of each of the timelines `names`.
 pub(crate) fn describe(
     archive: &Archive,
     names: &[archive::Timeline],
@@ -50,10 +43,8 @@ pub(crate) fn describe(
     Ok(timelines)
 }
 
-/// Runs beside `backup run`, and reports to the members whether their cluster is behind an earlier
-/// timeline. They cannot know that themselves, because they have lost the data that would show it.
-/// It also reports the `doubts` about the backup's settings, for `doctor`. The returned function
-/// takes each status of the writer.
+/// Runs beside `backup run`, and reports the `doubts` and any setback to the members, which have
+/// lost the data that would show it. The returned function takes each status of the writer.
 pub(crate) fn spawn_reporter(
     archive: &Archive,
     client: &Client,

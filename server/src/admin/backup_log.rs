@@ -1,9 +1,6 @@
 //! The routes that a continuous backup reads: `/admin/backup/image` for a full copy of the store,
 //! and `/admin/log` for the Raft log entries after it. A member retains those entries for a limited
 //! time after each request to do so.
-//!
-//! An *image* is such a full copy, and its *mark* names the log position and time at which it was
-//! taken. A *timeline* is the directory of the backup to which one cluster writes.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;

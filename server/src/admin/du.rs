@@ -33,8 +33,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// each range is read, and scaled up to the whole range.
 const HISTORY_SAMPLES: i64 = 8;
 const SAMPLE_BYTES_MAX: usize = 4 << 20;
-/// The changes in such a page. More would often reach into a second slice (a file of history), and
-/// decoding a slice is most of the cost.
+/// More changes would often reach into a second slice, and decoding a slice is most of the cost.
 const SAMPLE_CHANGES_MAX: usize = 2048;
 
 /// The memory that is set aside for the sums, and for the samples of history.
@@ -133,12 +132,10 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
         is_estimate |= page.is_err();
         let page = page.unwrap_or_default();
         is_estimate |= page.next.is_some();
-        // Scale the page up to its range. If it covers 100 of 1,000 revisions, each change counts
-        // ten times.
+        // Scale the page up to its range.
         let revisions = (last + 1 - first).unsigned_abs();
         let read = (page.next).map_or(revisions, |next| next.revision.abs_diff(first).max(1));
         let scaled = |amount: usize| (amount as u64).saturating_mul(revisions) / read;
-        // For each key in this page: its changes, and their bytes.
         let mut sampled = BTreeMap::<Value, (usize, usize)>::new();
         for event in page.events {
             let change = event.change;

@@ -3,8 +3,8 @@
 //! `/livez` fails only if a restart would help, so it passes without a quorum, with a full disk and
 //! during bootstrap. `/readyz` reports whether clients should be sent to this member now.
 //!
-//! A probe consists of named *checks*. Throughout, `which` is the path after the probe's name:
-//! empty for all checks, or a slash and the name of one, as in `/readyz/disk`.
+//! Throughout, `which` is the path after the probe's name: empty for all checks, or a slash and the
+//! name of one, as in `/readyz/disk`.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub use quorate_client::is_probe;
 use crate::http::reply::{self, Reply};
 use crate::state::{App, is_out_of_space};
 
-/// The timeout for each step of a health check.
+/// The timeout for each part of a health check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member that takes longer than this to report its status is stuck, not just busy.
@@ -41,7 +41,6 @@ const ALIASES: [(&str, &str); 5] = [
     ("data_corruption", "state"),
 ];
 
-/// The result of one health check.
 struct Check {
     name: &'static str,
     failure: Option<String>,
@@ -54,7 +53,6 @@ impl Check {
     }
 }
 
-/// Whether a request target, with its query, is that of a liveness probe.
 pub(crate) fn is_liveness(target: &str) -> bool {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     match path.strip_prefix("/livez") {
@@ -126,8 +124,7 @@ fn corruption(node: &Node) -> Option<&'static str> {
     }
 }
 
-/// `GET /livez`: whether the member's event loop responds. `which` is the rest of the path: empty,
-/// or a slash and the name of a single check.
+/// `GET /livez`: whether the member's event loop responds.
 pub async fn live(app: &App, head: &Parts, which: &[u8]) -> Reply {
     let failure = is_stuck(&app.node).await.then_some("not responding");
     report("livez", head, which, &[Check::new("member", failure)])
@@ -141,8 +138,7 @@ async fn is_stuck(node: &Node) -> bool {
         .is_err()
 }
 
-/// `GET /readyz`: whether this member can serve clients, and if not, why. `which` is as in
-/// [`live`].
+/// `GET /readyz`: whether this member can serve clients, and if not, why.
 pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
     check_ready(&app.node, head, which, false).await
 }
@@ -173,7 +169,6 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
     report("readyz", head, which, &checks)
 }
 
-/// The checks of `/readyz`. `unreadable` is the error of the linearizable read, if it failed.
 fn readiness(
     node: &Node,
     view: &View,
@@ -216,7 +211,6 @@ pub(super) enum ReadCheck {
 }
 
 impl ReadCheck {
-    /// Why the read failed, if it did.
     pub(super) async fn failure(self, node: &Node) -> Option<String> {
         let has_leader = node.leader_changes().borrow().is_some();
         match self {
@@ -322,13 +316,11 @@ fn has_parameter(query: &str, name: &str, value: &str) -> bool {
     form_urlencoded::parse(query.as_bytes()).any(|(n, v)| n == name && v == value)
 }
 
-/// A check's own name, and etcd's.
 fn names(check: &str) -> impl Iterator<Item = &str> {
     let aliases = ALIASES.into_iter().filter(move |(_, own)| *own == check);
     aliases.map(|(alias, _)| -> &str { alias }).chain([check])
 }
 
-/// Whether the path after the probe's name asks for a check.
 fn is_selected(check: &str, which: &[u8]) -> bool {
     let single_check = which.strip_prefix(b"/").filter(|name| !name.is_empty());
     single_check.is_none_or(|wanted| names(check).any(|name| name.as_bytes() == wanted))

@@ -47,9 +47,9 @@ impl Metrics {
 
     fn registry(&self) -> Registry {
         let (status, now) = (*self.status(), self.clock.now());
-        // After a restart, `status` has no times of its own until this process has reached the
-        // cluster. So that the gauges do not drop to 0 meanwhile, they use `archived`: the time at
-        // which the existing backup ends, provided that this is before the process started.
+        // After a restart, `status` has no times until this process has reached the cluster. So
+        // that the gauges do not drop to 0 meanwhile, they use the time at which the existing
+        // backup ends.
         let archived = status.latest.map(|mark| seconds(mark.time_ms));
         let archived = archived.filter(|&time| time <= seconds(self.started.unix_ms));
         let time = |moment: Option<Moment>| {

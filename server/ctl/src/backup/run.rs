@@ -25,7 +25,7 @@ use crate::options::Options;
 use crate::signals::Signals;
 use crate::timelines;
 
-/// The write interval of `backup full`, which exits once a check has found its backup restorable.
+/// `backup full` exits once a check has found its backup restorable.
 const FULL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Fewer seconds between full backups, without a unit, were probably meant as hours or minutes.
@@ -116,7 +116,7 @@ impl Run {
         job.run(publish).await.map(drop)
     }
 
-    /// Adds the doubts about the times, and returns the retention, which is zero if it is doubtful.
+    /// Returns the retention, or zero if it is doubtful.
     fn check_times(&self, doubts: &mut Vec<String>) -> Duration {
         let (retention, full_interval) = (&self.retention, &self.full_interval);
         if let Ok(seconds @ ..BARE_INTERVAL_MIN) = full_interval.text.parse::<u64>() {
@@ -147,7 +147,6 @@ impl Run {
 }
 
 impl Destination {
-    /// The doubts about the environment and the destination.
     fn doubts(&self) -> Vec<String> {
         let mut doubts = crate::doubts::variables();
         if self.recipient.is_empty() && doubts.iter().any(|it| it.ends_with("_RECIPIENT?")) {
@@ -168,7 +167,6 @@ impl Destination {
         doubts
     }
 
-    /// `backup full`.
     pub(super) async fn take_full(self, options: &Options) -> Result<()> {
         let level = if options.debug { "debug" } else { "warn" };
         let _log = logging::start(level, LogFormat::Auto);

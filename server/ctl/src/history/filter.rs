@@ -27,7 +27,6 @@ impl KeyFilter {
         KeyRange::prefix(self.prefix.as_encoded_bytes())
     }
 
-    /// The prefix, quoted for a message.
     pub(crate) fn describe(&self) -> String {
         format!("\"{}\"", printable_bytes(self.prefix.as_encoded_bytes()))
     }
@@ -70,10 +69,9 @@ fn is_match(pattern: &[u8], key: &[u8]) -> bool {
     states_after(pattern, key)[pattern.len()]
 }
 
-/// Runs `pattern` on `text` as a nondeterministic automaton. Element `i` of the result tells
-/// whether `pattern[i..]` can be what is left to match after `text`, so the last element means a
-/// full match. For the pattern `a*b` and the text `ax`, elements 1 (`*b` is left) and 2 (`b` is
-/// left) are true. Tracking all positions avoids backtracking, which can take exponential time.
+/// Runs `pattern` on `text` as a nondeterministic automaton, because backtracking can take
+/// exponential time. Element `i` of the result tells whether `pattern[i..]` can be what is left to
+/// match after `text`, so the last element means a full match.
 fn states_after(pattern: &[u8], text: &[u8]) -> Vec<bool> {
     // A star may match nothing, so the position after a reachable star is reachable too.
     let skip_stars = |states: &mut [bool]| {

@@ -20,7 +20,6 @@ use pages::{Change, Kind, Next, Pages};
 use point::{Point, format_time};
 use resolve::{Resolver, advice_for_revision};
 
-/// The most bytes of a value in a line of text.
 const EXCERPT_BYTES: usize = 60;
 
 #[derive(Args)]
@@ -134,8 +133,7 @@ pub(crate) fn set_bytes(object: &mut Value, name: &str, bytes: Option<&[u8]>) {
     }
 }
 
-/// Shortens a value for display. Long text is truncated and followed by its size. A binary value is
-/// shown only as its size.
+/// Shortens a value for display. A binary one is shown only as its size.
 pub(crate) fn excerpt(value: &[u8]) -> String {
     let size = value.len();
     match str::from_utf8(value) {

@@ -18,8 +18,7 @@ const AFTER: &str = "  first change after:";
 pub(super) async fn print(client: &Client, keys: &KeyFilter, revision: i64) -> Result<bool> {
     let mut has_next = false;
     for (label, wanted) in [(BEFORE, revision), (AFTER, revision.saturating_add(1))] {
-        // Reads the changes at revision `wanted`, and whether the cluster has reached that
-        // revision. If it has not, the first page lowers `pages.to` to the current revision.
+        // If the cluster has not reached `wanted`, the first page lowers `pages.to`.
         let read = async |range| {
             let mut pages = Pages::new(client, range, Some(wanted));
             (pages.to, pages.has_values) = (wanted, false);

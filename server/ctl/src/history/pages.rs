@@ -18,7 +18,7 @@ use crate::request::decode;
 /// Large enough that the server's limit in bytes usually ends a page.
 const PAGE_EVENTS: usize = 10_000;
 
-/// One entry of the history: a put or a delete of one key, or a change to a v2 TTL.
+/// One record of the history: a put or a delete of one key, or a change to a v2 TTL.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Change {
@@ -105,7 +105,6 @@ pub(crate) struct Pages<'a> {
     pub(crate) current: Option<i64>,
 }
 
-/// The result of one request.
 pub(crate) enum Next {
     Changes(Vec<Change>),
     /// Revisions are missing, for this reason. Reading may continue after them.

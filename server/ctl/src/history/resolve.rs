@@ -15,7 +15,6 @@ use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 use crate::output::errln;
 
-/// A larger difference between the leader's clock and this machine's gets a warning.
 const SKEW_WARNING_MS: i64 = 2000;
 
 /// How far a time may be ahead of the leader's clock before it counts as in the future. The second
@@ -26,8 +25,7 @@ const AHEAD_OF_MACHINE_MS: i64 = 60_000;
 pub(crate) struct Resolver<'a> {
     client: &'a Client,
     keys: &'a KeyFilter,
-    /// The leader's current time, if it has reported it. Changes get their timestamps from that
-    /// clock.
+    /// The leader's current time, if it has reported it. That clock dates the changes.
     leader_ms: Option<i64>,
     machine_ms: i64,
 }
@@ -49,7 +47,6 @@ struct Found {
 }
 
 impl<'a> Resolver<'a> {
-    /// Reads the leader's clock, if one of the points needs it.
     pub(crate) async fn new(
         client: &'a Client,
         keys: &'a KeyFilter,
@@ -63,8 +60,7 @@ impl<'a> Resolver<'a> {
             None
         };
         let latest_ms = now_ms().max(machine_ms);
-        // The leader read its clock between `machine_ms` and `latest_ms`, so only the distance from
-        // that interval is skew. With an interval of 1000 to 1200, a leader's 1500 is 300 ms ahead.
+        // The leader read its clock within this interval, so only the distance from it is skew.
         let skew = leader_ms.map_or(0, |it| it.saturating_sub(it.clamp(machine_ms, latest_ms)));
         if skew.saturating_abs() > SKEW_WARNING_MS {
             errln!(
@@ -82,8 +78,7 @@ impl<'a> Resolver<'a> {
         })
     }
 
-    /// The Unix time of a point in milliseconds, or `None` for a revision. A duration counts back
-    /// from the leader's clock, if that is known.
+    /// A duration counts back from the leader's clock, if that is known.
     pub(crate) fn time(&self, point: Point) -> Option<i64> {
         point.time(self.leader_ms.unwrap_or(self.machine_ms))
     }
@@ -148,13 +143,11 @@ async fn leader_time(client: &Client) -> Result<Option<i64>> {
     Ok(times.next().await)
 }
 
-/// What to add to a message about a revision that does not exist yet.
 pub(crate) fn advice_for_revision(revision: i64) -> String {
     let general = "`quoratectl history` lists revisions, which differ from v2 indexes";
     advice_for_unix_time(revision).unwrap_or_else(|| general.to_owned())
 }
 
-/// How to write `revision` as a time, if it looks like a Unix time.
 pub(crate) fn advice_for_unix_time(revision: i64) -> Option<String> {
     // The Unix times from 2001 to 2286, in seconds or in milliseconds.
     let time = match revision {

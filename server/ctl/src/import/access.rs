@@ -2,10 +2,6 @@
 //!
 //! Users and roles are not copied, and the target applies its own to both APIs. Its guest role or
 //! its v2 patterns can therefore reach keys that were out of their reach in etcd's v3 store.
-//!
-//! A *guest* is a v2 client without credentials, and is written as the user `None` here. A v2
-//! *pattern* is a role's path, such as `/app/*`. A *hidden* node has a name that starts with `_`,
-//! and v2 listings omit it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,21 +16,18 @@ use crate::policy::{Policy, user_name};
 
 const OVERRIDE: &str = "or pass --allow-wider-access";
 
-/// A message names at most this many clients.
 const FINDINGS_MAX: usize = 5;
 
-/// Compares the rules of an import's source and target.
 pub(super) struct AccessCheck {
     source: Policy,
     target: Policy,
     /// Whether the target's rules could be read. If not, it is assumed to allow everything.
     knows_target: bool,
-    /// The target's users whose access is compared, by name.
+    /// The target's users whose access is compared, by name. A guest is the user `None`.
     users: Vec<String>,
 }
 
 impl AccessCheck {
-    /// Reads the target's rules. Returns `None` if the source restricts nothing.
     pub(super) async fn new(source: Policy, target: &Client) -> Result<Option<Self>> {
         if !source.restricts() {
             return Ok(None);
@@ -43,7 +36,6 @@ impl AccessCheck {
         let mut target = Policy::read(target, &[]).await?;
         let knows_target = target.is_complete;
         if !knows_target {
-            // Unknown rules may allow anything.
             target.auth = Arc::default();
         }
         // The target's administrators are skipped, because they can grant themselves any access.
@@ -59,12 +51,11 @@ impl AccessCheck {
         }))
     }
 
-    /// Replaces the source's rules with newer ones.
     pub(super) fn set_source(&mut self, source: Policy) {
         self.source = source;
     }
 
-    /// Compares only what clients without credentials may do.
+    /// Compares only what guests may do.
     pub(super) fn without_users(self) -> Self {
         Self {
             users: Vec::new(),
@@ -72,12 +63,10 @@ impl AccessCheck {
         }
     }
 
-    /// Whether the target's rules could be read.
     pub(super) const fn knows_target(&self) -> bool {
         self.knows_target
     }
 
-    /// Fails if the target gives any client more access to one of `keys` than the source does.
     pub(super) fn check<'a>(&self, keys: impl IntoIterator<Item = &'a [u8]>) -> Result<()> {
         let findings = self.findings(keys);
         if findings.is_empty() {
@@ -115,7 +104,7 @@ impl AccessCheck {
         )))
     }
 
-    /// One example for each client that gains access. `None` is a client without credentials.
+    /// One example for each client that gains access.
     fn findings<'a>(
         &self,
         keys: impl IntoIterator<Item = &'a [u8]>,
@@ -161,7 +150,6 @@ pub(super) fn values(nodes: &Tree) -> impl Iterator<Item = &[u8]> {
     keys.map(|(path, _)| &**path)
 }
 
-/// Adds "Nothing was changed" to an error that occurred before the first write.
 pub(super) fn note_nothing_changed(error: Error) -> Error {
     Error::new(format!("{error}. Nothing was changed"))
 }
@@ -235,10 +223,9 @@ impl<'a> Permission<'a> {
         result
     }
 
-    /// Whether the client's roles allow a v2 request for `path`. A role may allow it only if the
-    /// node is a key, or only if it is a directory; `is_sufficient` selects the kind that is
-    /// needed. v2 matches patterns against a path as the client spells it, so both spellings are
-    /// tried: with and without a final slash.
+    /// Whether the client's roles allow a v2 request for `path`, as the kind of node that
+    /// `is_sufficient` selects. v2 matches patterns against a path as the client spells it, so it
+    /// is tried with and without a final slash.
     fn allows(&self, path: &Path, recursive: bool, is_sufficient: fn(NodeKinds) -> bool) -> bool {
         let with_slash = [path.strip_suffix(b"/").unwrap_or(path), b"/"].concat();
         [&**path, &with_slash].into_iter().any(|key| {
@@ -269,7 +256,6 @@ mod tests {
     use super::*;
     use crate::policy::user_edit;
 
-    /// Rules in which `name`, as a user and as a role, has these v2 patterns.
     fn patterns(name: &str, read: &[&str], write: &[&str]) -> Policy {
         let list = |patterns: &[&str]| Some(patterns.iter().map(|&it| it.to_owned()).collect());
         let role = Role {

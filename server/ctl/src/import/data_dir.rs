@@ -58,9 +58,8 @@ impl Conversion {
                  save those, use `quoratectl snapshot save --data-dir`"
             );
         }
-        // With `--only`, an empty store is an error, since the user probably chose the wrong one.
-        // The message cannot promise that the other store has keys: that store may be unreadable,
-        // or hold its keys only in the WAL.
+        // The user probably chose the wrong store. The message cannot promise that the other has
+        // keys: it may be unreadable, or hold its keys only in the WAL.
         if let Some(store) = self.only.as_ref().filter(|_| contents.header.keys == 0) {
             return Err(in_file(data_dir)(format!(
                 "the {store} store has no keys, so no key would be imported; leave out --only, and \

@@ -23,7 +23,6 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Concurrent writes share a disk sync.
 const CONCURRENCY: usize = 8;
 
-/// The writes that make the cluster hold the keys.
 pub(super) struct KeyPlan<'a> {
     client: Client,
     wanted: &'a Keys,
@@ -50,8 +49,7 @@ pub(super) fn flatten(nodes: &Tree) -> impl Iterator<Item = (Vec<u8>, Entry)> {
 }
 
 impl<'a> KeyPlan<'a> {
-    /// Compares `wanted` with the cluster. With `--prune`, `pruned` is the subtree in which the
-    /// keys that are not in `wanted` will be deleted.
+    /// With `--prune`, `pruned` is the subtree in which keys that are not `wanted` are deleted.
     pub(super) async fn new(
         client: Client,
         wanted: &'a Keys,
@@ -83,7 +81,6 @@ impl<'a> KeyPlan<'a> {
         })
     }
 
-    /// Makes the writes, and reads the keys back.
     pub(super) async fn apply(&self) -> Result<()> {
         self.write().await.map_err(|error| {
             Error::new(format!(
@@ -207,7 +204,6 @@ fn size(&(key, entry): &Key<'_>) -> usize {
     key.len() + value(entry).len()
 }
 
-/// Splits items into slices that each fit in a transaction.
 fn batches<T>(mut items: &[T], size: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;

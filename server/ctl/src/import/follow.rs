@@ -1,8 +1,7 @@
 //! `import --follow`: applies the source's changes to the target until a signal arrives.
 //!
-//! Changes come from one watch for each root (`--prefix` and each `--hidden` path). When the events
-//! are not enough, as after a gap in history or before a TTL runs out, the source is listed again
-//! and compared with what was copied.
+//! Changes come from one watch for each root. After a gap in history, or before a TTL runs out, the
+//! source is listed again and compared with what was copied.
 
 use std::time::Duration;
 
@@ -25,8 +24,7 @@ use crate::v2::watcher::Watcher;
 
 /// Watches do not report TTL refreshes, so a copied key could expire while the original lives on. A
 /// copy therefore gets this much extra time, and the source is listed again when half of it is used
-/// up: a TTL of 10 s is copied as 70 s, and read again after 40 s. If the original does expire, its
-/// event deletes the copy on time.
+/// up. If the original does expire, its event deletes the copy on time.
 pub(super) const TTL_GRACE: Duration = Duration::from_secs(60);
 
 const TTL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -74,11 +72,9 @@ impl Mirror<'_> {
         }
     }
 
-    /// Updates the target to match a new listing of the source.
     async fn reconcile(&mut self, (nodes, indexes): (Tree, Vec<u64>)) -> Result<()> {
-        // A source that has lost its data keeps its cluster ID, so only a lower v2 index reveals
-        // the loss. Stop then, instead of deleting the target's keys, which may be the only copy
-        // left.
+        // A source that has lost its data keeps its cluster ID, so only a lower index reveals the
+        // loss. Stop then, because the target's keys may be the only copy left.
         let (index, reached) = (indexes.iter().max(), self.indexes.iter().max());
         if index < reached {
             return Err(Error::new(
@@ -129,12 +125,11 @@ impl Mirror<'_> {
             let is_in_sync = tokio::select! {
                 _ = signals.recv() => return Ok(false),
                 _ = ttl_check.tick() => {
-                    // Notice when the source turns authentication on. Until then, reading its rules
-                    // is cheap.
+                    // Notice when the source turns authentication on. Until then, this read is
+                    // cheap.
                     if self.access.is_none() {
                         self.read_rules().await?;
                     }
-                    // A new listing is needed once any copy has less than half of its grace left.
                     let soon = self.target.clock.now() + TTL_GRACE.as_secs() / 2;
                     self.copied.values().all(|entry| entry.ttl.is_none_or(|due| due > soon))
                 }

@@ -1,9 +1,7 @@
 //! `import`: brings in keys from a JSON file, a running etcd or etcd's data directory.
 //!
-//! The *source* is where the keys come from, and the *target* is the cluster at `--endpoints`.
-//! *Nodes* are v2 keys and directories, and *index* means the v2 index. v2 names an in-order key
-//! after the index that created it, so an import raises the target's index above the source's.
-//! Otherwise new in-order keys would sort before the imported ones.
+//! v2 names an in-order key after the index that created it, so an import raises the target's index
+//! above the source's. Otherwise new in-order keys would sort before the imported ones.
 
 mod access;
 mod data_dir;
@@ -121,7 +119,6 @@ impl Import {
         self.prefix.as_deref().map(OsStr::as_encoded_bytes)
     }
 
-    /// `--prefix` as a v2 path.
     fn subtree(&self) -> Result<Option<Path>> {
         let path = self.prefix().map(tree::parse_path).transpose();
         path.map_err(|error| Error::new(format!("invalid --prefix: {error}")))
@@ -140,11 +137,9 @@ impl Import {
         let export = tree::parse_export(&text).map_err(in_file(file))?;
         drop(text);
         let (mut nodes, mut keys) = (export.nodes, export.keys);
-        // A file with only flat keys was exported through v3. Such keys may not be valid v2 paths,
-        // so they are written through v3 too.
+        // A file with only flat keys was exported through v3, and they may not be valid v2 paths.
         let is_v3 =
             options.selection == Selection::V3ByFlag || nodes.is_empty() && !keys.is_empty();
-        // The v2 client, or `None` if everything is to be written through v3.
         let client = match is_v3 {
             true => None,
             false => match Client::connect(&options.requiring_v2()).await {
@@ -191,10 +186,8 @@ impl Import {
         subtree: &Subtree,
         options: &Options,
     ) -> Result<()> {
-        // `raise` is the value to which the target's v2 index must be raised, if any.
         let (plan, raise) = match target {
             Some(target) => self.plan(target, nodes, 0, |_| true).await?,
-            // Without a target, `nodes` is empty, and so is this plan.
             None => (Plan::new(nodes, nodes, false, 0), None),
         };
         let pruned = Some(subtree).filter(|_| self.prune && target.is_none());
@@ -296,9 +289,8 @@ impl Import {
         Ok(())
     }
 
-    /// Returns the writes that make the target hold `wanted`, and the value to which the target's
-    /// v2 index must be raised before them. `source_index` is 0 for a file, which has no index.
-    /// Nodes of the target that fail `is_in_scope` are neither compared nor pruned.
+    /// Returns the writes that make the target hold `wanted`, and the value to which its index must
+    /// be raised first. `source_index` is 0 for a file. Nodes that fail `is_in_scope` are ignored.
     async fn plan(
         &self,
         target: &Target,
@@ -320,7 +312,6 @@ impl Import {
         Ok((plan, raise))
     }
 
-    /// Fails if `names` lists keys that would be replaced, unless `--overwrite` allows that.
     fn check_conflicts(&self, names: Option<String>) -> Result<()> {
         match names.filter(|_| !self.overwrite) {
             Some(names) => Err(Error::new(format!(
@@ -331,7 +322,6 @@ impl Import {
         }
     }
 
-    /// The index that the target must be raised to from `current`, if any.
     fn index_for(&self, nodes: &Tree, source_index: u64, current: u64) -> Option<u64> {
         let needed = nodes
             .keys()
@@ -358,8 +348,7 @@ async fn check_access<'a>(
         }
     };
     if let Some(access) = AccessCheck::new(Policy::from_protection(protection), &client).await?
-        // A user who cannot read the rules may still import into the cluster that the file came
-        // from.
+        // A user who cannot read the rules may still import into the file's own cluster.
         && (access.knows_target() || client.cluster_id().await? != protection.cluster_id)
     {
         access

@@ -19,13 +19,11 @@ impl Clock {
         Self(Instant::now())
     }
 
-    /// Seconds since the start.
     pub(super) fn now(self) -> u64 {
         self.0.elapsed().as_secs()
     }
 
-    /// Converts TTLs that were just read to expiry times on this clock, and extends them by
-    /// `grace`.
+    /// Converts TTLs that were just read to expiry times on this clock, plus `grace`.
     pub(super) fn rebase<'a>(
         self,
         entries: impl IntoIterator<Item = &'a mut Entry>,
@@ -38,8 +36,7 @@ impl Clock {
     }
 }
 
-/// The writes of an import in three phases: `deletes`, `puts` and `directory_ttls`. Within a phase,
-/// they can run in any order.
+/// The writes of an import, in three phases. Within a phase, they can run in any order.
 #[derive(Default)]
 pub(super) struct Plan {
     /// Deleted recursively, first.
@@ -65,14 +62,11 @@ impl Plan {
         let mut plan = Self::default();
         let parents: BTreeSet<Path> = wanted.keys().flat_map(Path::ancestors).collect();
         for (path, old) in current {
-            // `conflict`: the change needs `--overwrite`. `delete`: the old node must be removed
-            // before the puts.
             let (conflict, delete) = match wanted.get(path) {
                 Some(new) => (
                     old.value != new.value || old.ttl.is_some() != new.ttl.is_some(),
-                    // A node is deleted if it changes between key and directory, or is about to
-                    // expire. An expiring directory takes its children with it, so they must all be
-                    // written again.
+                    // An expiring directory takes its children with it, so they are all written
+                    // again.
                     old.value.is_some() != new.value.is_some()
                         || old.ttl.is_some_and(|due| due <= now + ROUNDING),
                 ),
@@ -119,7 +113,6 @@ impl Plan {
     }
 }
 
-/// Whether two nodes have the same value, and TTLs within `slack` seconds of each other.
 pub(super) fn is_same(one: &Entry, other: &Entry, slack: u64) -> bool {
     let ttls_match = match (one.ttl, other.ttl) {
         (Some(one), Some(other)) => one.abs_diff(other) <= slack,

@@ -1,7 +1,4 @@
 //! The running etcd that `import --from` reads through v2, and the flags for connecting to it.
-//!
-//! A v2 listing or watch omits hidden nodes, whose names start with `_`. The source is therefore
-//! read from several *roots*: `--prefix`, and each `--hidden` path.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -54,7 +51,6 @@ pub(super) struct Source {
 }
 
 impl SourceOptions {
-    /// The global options, with the source's endpoints and credentials.
     pub(super) async fn options(&self, urls: &str, options: &Options) -> Result<Options> {
         let mut options = options.for_cluster(urls);
         options.username.clone_from(&self.from_username);
@@ -92,7 +88,6 @@ pub(super) fn is_visible(root: &Path, path: &Path) -> bool {
 }
 
 impl Source {
-    /// Whether a listing of one of the roots includes `path`.
     pub(super) fn covers(&self, path: &Path) -> bool {
         self.roots.iter().any(|root| is_visible(root, path))
     }
@@ -117,7 +112,6 @@ impl Source {
         AccessCheck::new(Policy::read(&self.client, &self.roots).await?, target).await
     }
 
-    /// The source's current index.
     pub(super) async fn index(&self) -> Result<u64> {
         let response = self
             .client
@@ -126,8 +120,7 @@ impl Source {
         Ok(etcd_index(&response.headers).unwrap_or(0))
     }
 
-    /// Lists the roots, and returns their nodes and the v2 index of each listing. TTLs become
-    /// expiry times on `clock`, extended by `grace`.
+    /// Returns the roots' nodes, with expiry times on `clock`, and the index of each listing.
     pub(super) async fn read(&self, clock: Clock, grace: Duration) -> Result<(Tree, Vec<u64>)> {
         let (mut nodes, indexes) = subtree::list(&self.client, &self.roots).await?;
         for root in &self.roots {

@@ -24,13 +24,11 @@ const CONCURRENCY: usize = 64;
 pub(super) struct Target {
     pub(super) client: Client,
     pub(super) clock: Clock,
-    /// The subtrees that the import concerns.
     pub(super) roots: Vec<Path>,
 }
 
 impl Target {
-    /// Reads the subtrees, and returns their nodes and the cluster's v2 index. The nodes include at
-    /// least the hidden ones that `wanted` has.
+    /// Returns the nodes, with at least the hidden ones that `wanted` has, and the index.
     pub(super) async fn read(&self, wanted: &Tree) -> Result<(Tree, u64)> {
         let (mut nodes, index) = match subtree::read_complete(&self.client, &self.roots).await? {
             Some(complete) => (complete.nodes, complete.index),
@@ -54,7 +52,6 @@ impl Target {
         Ok((nodes, index))
     }
 
-    /// Raises the cluster's index to `index`, if it is lower.
     pub(super) async fn advance_index(&self, index: u64) -> Result<()> {
         let request = Request::new(Method::PUT, "/admin/index").json(&json!({ "index": index }));
         let response = self.client.send(request).await?.success();
@@ -134,8 +131,7 @@ async fn send(client: Client, path: Path, write: Write, now: u64) -> Result<()> 
             None => request,
         }
     };
-    // `harmless` lists the v2 error codes that count as success: a node may have expired since it
-    // was read, and a directory may already have been created as the parent of another write.
+    // A node may have expired since it was read, and a directory may exist as another's parent.
     let (request, harmless): (_, &[u64]) = match write {
         Write::Delete => {
             let request = subtree::request(Method::DELETE, &path).query("recursive", true);
@@ -162,7 +158,6 @@ async fn send(client: Client, path: Path, write: Write, now: u64) -> Result<()> 
     }
 }
 
-/// Lists the first few paths, and counts the rest.
 pub(super) fn name_some(paths: &[Path]) -> String {
     let names: Vec<String> = paths.iter().take(5).map(Path::to_string).collect();
     match paths.len() - names.len() {

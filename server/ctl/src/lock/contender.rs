@@ -1,5 +1,4 @@
-//! Types and retries that the v2 and v3 lock queues share. A contender is a client that holds or
-//! waits for a lock or an election.
+//! Types and retries that the v2 and v3 lock queues share.
 
 use std::time::Duration;
 
@@ -19,9 +18,7 @@ pub(crate) struct Contender {
     pub(super) lease: i64,
 }
 
-/// A contender's place in the queue.
 pub(super) struct Position {
-    /// Whether the contender's key still exists.
     pub(super) is_queued: bool,
     /// The key directly before it.
     pub(super) ahead: Option<Bytes>,
@@ -29,7 +26,6 @@ pub(super) struct Position {
     pub(super) index: u64,
 }
 
-/// Repeats an operation until it succeeds or fails for good.
 pub(super) async fn retry_transient<T>(mut operation: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     loop {
         match operation().await {

@@ -1,7 +1,4 @@
-//! Acquires a lock, then runs a command and stops it if the lock is lost.
-//!
-//! A lock has a *queue* of *contenders*, the clients that hold it or wait for it. A *ticket* is
-//! this process's place in a queue, and must be renewed within its TTL. One command may need two
+//! Acquires a lock, then runs a command and stops it if the lock is lost. One command may need two
 //! queues, v3 and then v2, to exclude the clients of both APIs.
 
 use std::ffi::{OsStr, OsString};
@@ -63,8 +60,7 @@ impl Limits {
 
 impl Holder {
     /// Acquires the lock of each queue, in order, and holds them all. The last one supplies the
-    /// fencing token. If there is no command to run, calls `announce` with the contender in the
-    /// first queue.
+    /// fencing token. Without a command to run, calls `announce` with the first queue's contender.
     pub(crate) async fn run(
         &self,
         queues: &[Queue],
@@ -84,8 +80,7 @@ impl Holder {
                         .await
                 }
                 None => tokio::select! {
-                    // Without a command, only this process's exit tells the user that the lock is
-                    // lost, so return without waiting for a release.
+                    // Only this process's exit tells the user of the loss, so skip the release.
                     lost = hold_all(&tickets) => return Err(lost),
                     Err(error) = announce(&tickets[0].contender) => Err(error),
                     _ = signals.recv() => Ok(()),
@@ -110,8 +105,7 @@ impl Holder {
                 lost = hold_all(tickets) => Err(lost),
             };
             match acquired {
-                // The v3 lock is held, and this user may not access the v2 queue. The user cannot
-                // hold the v2 lock elsewhere either, so skip it.
+                // A user who may not access the v2 queue cannot hold that lock elsewhere either.
                 Err(error) if !tickets.is_empty() && error.code() == Some(UNAUTHORIZED) => {}
                 acquired => tickets.push(acquired?),
             }
@@ -128,8 +122,7 @@ impl Holder {
     ) -> Result<Ticket<'a>> {
         loop {
             let ticket = Ticket::join(queue, value, self.limits.ttl()).await?;
-            // After `--wait` has passed, give up only if another contender is ahead or a short
-            // grace period ends. `--wait 0` can thus still take a free lock.
+            // Give up only behind another contender, so that `--wait 0` can still take a free lock.
             let give_up = async {
                 limit.as_mut().await;
                 ticket.blocked().await;
@@ -154,7 +147,6 @@ impl Holder {
         }
     }
 
-    /// Runs the command until it exits or the lock is lost.
     async fn supervise(
         &self,
         command: &mut Command,
@@ -205,7 +197,6 @@ async fn hold_all(tickets: &[Ticket<'_>]) -> Error {
     Error::new(format!("lost the lock {key}: {reason}")).with_exit(exit::LOCK_LOST)
 }
 
-/// Makes the command's exit status that of quoratectl.
 fn propagate(status: ExitStatus) -> Result<()> {
     if status.success() {
         return Ok(());

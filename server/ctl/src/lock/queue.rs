@@ -13,7 +13,6 @@ pub(crate) enum Queue {
 }
 
 impl Queue {
-    /// Adds a contender at the end.
     pub(super) async fn join(&self, value: &[u8], ttl: Duration) -> Result<Contender> {
         match self {
             Self::V2(queue) => queue.join(value, ttl).await,
@@ -46,7 +45,6 @@ impl Queue {
         }
     }
 
-    /// Removes a contender, if it is still there.
     pub(super) async fn leave(&self, contender: &Contender, limit: Duration) -> Result<()> {
         match self {
             Self::V2(queue) => queue.leave(contender, limit).await,

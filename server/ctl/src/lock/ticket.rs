@@ -5,9 +5,6 @@
 //! valid for one TTL from the moment its last successful renewal was *sent*. From that moment, the
 //! next renewal is due at 1/4 of the TTL, the holder gives up at 3/4, and its command is killed by
 //! 9/10.
-//!
-//! With a TTL of 10 s and a renewal sent at 0 s, the next one is due at 2.5 s. If none succeeds,
-//! the command gets SIGTERM at 7.5 s and SIGKILL at 9 s, before another holder can start at 10 s.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -127,7 +124,6 @@ impl<'a> Ticket<'a> {
 
     /// When a command that was just asked to stop must be killed: before the key can expire.
     pub(super) fn kill_deadline(&self) -> Instant {
-        // 3/20 of the TTL is the time between giving up (3/4) and the latest kill (9/10).
         let grace = (self.ttl * 3 / 20).min(Duration::from_secs(5));
         (self.renewed.get() + self.ttl * 9 / 10).min(Instant::now() + grace)
     }

@@ -11,7 +11,6 @@ use crate::error::{KEY_NOT_FOUND, Result};
 use crate::event::Node;
 use crate::v2::watcher::Watcher;
 
-/// The length of an in-order key's name.
 const IN_ORDER_DIGITS: usize = 20;
 
 pub(crate) struct Queue {
@@ -24,8 +23,7 @@ impl Queue {
         Self { client, directory }
     }
 
-    /// Whether the directory exists and the user may read it. It remains after the last contender
-    /// has left.
+    /// Whether the user can read the directory, which remains after the last contender has left.
     pub(crate) async fn exists(&self) -> Result<bool> {
         match self.client.keys(self.listing()).await {
             Ok(listing) => Ok(listing.node.dir),
@@ -116,7 +114,6 @@ impl Queue {
 }
 
 fn request(method: Method, contender: &Contender) -> Request {
-    // The key came from a JSON string and is valid UTF-8, so the lossy conversion loses nothing.
     Request::key(method, &String::from_utf8_lossy(&contender.key))
 }
 

@@ -150,8 +150,7 @@ impl Queue {
         }
     }
 
-    /// Returns at the first change to `range` after `revision`, or after a pause if the watch
-    /// fails.
+    /// Returns at the first change after `revision`, or after a pause if the watch fails.
     async fn range_changed(&self, range: KeyRange, revision: i64) {
         let mut watch = Watch::new(
             &self.client,

@@ -72,7 +72,6 @@ impl Convert {
         Ok(())
     }
 
-    /// The bcrypt hashes of `--set-password`, by user.
     fn hashes(&self, options: &Options) -> Result<BTreeMap<String, String>> {
         let hash = |argument: &String| {
             let prompt = format!("New password for {}: ", output::printable(argument));
@@ -91,8 +90,7 @@ impl Convert {
     }
 }
 
-/// Replaces the password hashes of the users in `hashes`. The records end with an error for each
-/// name that is not a user's.
+/// The records end with an error for each name in `hashes` that is not a user's.
 fn set_passwords(contents: Contents, mut hashes: BTreeMap<String, String>) -> Contents {
     let mut records = contents.records;
     let changed = std::iter::from_fn(move || {

@@ -16,8 +16,7 @@ use crate::atomic_file::in_file;
 use crate::error::{Error, Result};
 use crate::output::errln;
 
-/// The owner of the data directory if that existed before the restore, or else of its nearest
-/// existing ancestor.
+/// The owner of the data directory before the restore, or else of its nearest existing ancestor.
 pub(crate) struct Owner {
     /// Held open, because its owner could replace a path below it with a link at any time.
     directory: File,

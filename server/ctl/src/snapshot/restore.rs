@@ -1,7 +1,7 @@
 //! `snapshot restore`: creates one member's data directory from a backup.
 //!
-//! *Index* means the v2 index. A restore raises it and the v3 revision by the same *bump*, so that
-//! the new cluster reuses no number that clients may have seen after the backup was taken.
+//! A restore raises the index and the v3 revision by the same *bump*, so that the new cluster
+//! reuses no number that clients may have seen after the backup was taken.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -105,11 +105,9 @@ impl Restore {
             None => None,
         };
         let (contents, checksum) = self.read(spooled.as_ref().map_or(&source, |it| it.path()))?;
-        // Delete the temporary file now, so that it cannot outlive the process. The reader keeps it
-        // open.
+        // The reader keeps the file open. Deleted now, it cannot outlive the process.
         drop(spooled);
         let header = contents.header;
-        // The new cluster starts above every index that clients may have seen since the backup.
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),
             None => {
@@ -150,7 +148,6 @@ impl Restore {
         Ok(())
     }
 
-    /// `--data-dir`, or the default of the tool that the program stands in for.
     fn data_dir(&self) -> Result<PathBuf> {
         if let Some(data_dir) = &self.data_dir {
             return Ok(data_dir.clone());
@@ -168,7 +165,6 @@ impl Restore {
         Ok(etcd.into())
     }
 
-    /// Verifies the file, and returns its contents and its checksum.
     fn read(&self, path: &Path) -> Result<(Contents, String)> {
         if path.exists() && !path.is_file() {
             return Err(Error::new(format!(
@@ -222,14 +218,12 @@ impl Restore {
         if let (None, Some(listed)) = (advertised, cluster.members.get(&self.name)) {
             cluster.peer_urls.clone_from(listed);
         }
-        // Check the initial members as the server would.
         cluster.check_founders().map_err(Error::new)?;
         Ok(Some(cluster.members))
     }
 }
 
-/// Warns if the bump takes the revision beyond 32 bits. `from` is the higher of the backup's index
-/// and revision.
+/// `from` is the higher of the backup's index and revision.
 fn warn_beyond_32_bits(from: u64, bump: u64) {
     let to = from.saturating_add(bump);
     if i32::try_from(from).is_ok() && i32::try_from(to).is_err() {

@@ -42,8 +42,7 @@ impl Save {
                 "a backup is binary; redirect standard output, or name a file",
             ));
         }
-        // Connect before installing the signal handlers: connecting may prompt for a password, and
-        // Ctrl-C must still be able to end that prompt.
+        // Connect first: Ctrl-C must still be able to end a prompt for the password.
         let download = match self.data_dir {
             Some(_) => None,
             None => Some(self.request(options).await?),
@@ -59,8 +58,7 @@ impl Save {
         let save = async {
             let Some(download) = download else {
                 let data_dir = self.data_dir.clone().unwrap_or_default();
-                // Keep temporary files next to the backup, because the system's directory is often
-                // small.
+                // The system's temporary directory is often small.
                 let scratch = match &file {
                     Some(file) => file.temporary.path().with_file_name("."),
                     None => std::env::temp_dir(),
@@ -80,8 +78,7 @@ impl Save {
         let failed = |error| Error::new(format!("cannot save {path}: {error}"));
         let (mut summary, age) = saved.map_err(failed)?;
         file.map(AtomicFile::commit).transpose()?;
-        // A state has an age only if no quorum has confirmed it. Such a file is not reported to the
-        // members as a backup.
+        // A state that no quorum has confirmed is not reported to the members as a backup.
         if age.is_none() {
             crate::client::confirm_save(options).await;
         }
@@ -121,7 +118,6 @@ pub(crate) fn warn_unconfirmed(age: Duration) {
     );
 }
 
-/// Writes the backup of a directory to `output`, and returns the age of its state.
 async fn read_directory(
     mut data_dir: PathBuf,
     scratch: &Path,

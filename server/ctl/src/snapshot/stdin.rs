@@ -18,15 +18,14 @@ pub(super) fn temporary_file(data_dir: &Path) -> Result<NamedTempFile> {
     file.map_err(in_file(parent))
 }
 
-/// Copies standard input to a temporary file.
 pub(super) fn spool(data_dir: &Path) -> Result<NamedTempFile> {
     let mut file = temporary_file(data_dir)?;
     let path = file.path().to_owned();
     let copy = || {
         io::copy(&mut io::stdin().lock(), file.as_file_mut())?;
         // A restore raises the index by more the older the snapshot is, and takes an etcd
-        // snapshot's age from the file's modification time. A pipe has no such time, so assume the
-        // oldest. That keeps the restored index above that of any write since the snapshot.
+        // snapshot's age from the file's modification time. A pipe has none, so assume the oldest,
+        // which is safe.
         file.as_file().set_modified(UNIX_EPOCH)?;
         Ok(file)
     };

@@ -17,7 +17,6 @@ use crate::options::{Options, Selection};
 use crate::output::{self, errln, outln, printable};
 use crate::request::clean_path;
 
-/// Longer values are shortened.
 const VALUE_CHARS_MAX: usize = 60;
 
 #[derive(Args)]
@@ -102,7 +101,6 @@ impl Tree {
         label
     }
 
-    /// The part of a key's line that shows its value.
     fn value(&self, value: &[u8]) -> String {
         if self.keys_only {
             return String::new();

@@ -27,7 +27,6 @@ struct Line<'a> {
     is_directory: bool,
 }
 
-/// Turns sorted keys into lines.
 struct Splitter {
     /// The directories of the previous key.
     open: Vec<Vec<u8>>,
@@ -125,7 +124,6 @@ impl Section {
             return Ok(());
         }
 
-        // Second pass: print the lines.
         outln!("{}", self.heading);
         let (mut is_last, mut indents) = (is_last.into_iter(), Vec::new());
         let (mut scan, mut splitter) = start(tree.keys_only);

@@ -1,5 +1,4 @@
-//! Finds v2 directories that would expire or hide restored keys. An undo restores only keys, so it
-//! reports such directories to the user.
+//! Finds v2 directories that would expire or hide restored keys. An undo only reports them.
 
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
@@ -14,8 +13,7 @@ use crate::options::Options;
 use crate::output::printable_bytes;
 use crate::request::{Request, clean_path};
 
-/// Returns a message for each of the `expiring` directories that holds keys, with the command that
-/// removes its TTL.
+/// Returns a message for each of the `expiring` directories that holds keys.
 pub(super) async fn check_expiring(client: &v3::Client, expiring: &[Bytes]) -> Result<Vec<String>> {
     let mut problems = Vec::new();
     for directory in expiring {
@@ -30,8 +28,7 @@ pub(super) async fn check_expiring(client: &v3::Client, expiring: &[Bytes]) -> R
     Ok(problems)
 }
 
-/// Returns a message for each recreated key that v2 clients cannot see, because an empty directory
-/// has the same name.
+/// Returns a message for each recreated key that an empty directory hides from v2 clients.
 pub(super) async fn check_shadowed_keys(
     options: &Options,
     client: &v3::Client,

@@ -25,13 +25,11 @@ const RENEWAL_WAIT: Duration = Duration::from_secs(4);
 const LEASE_SECONDS_MAX: i64 = 60;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Whether Kubernetes controllers may interfere with an undo.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Controllers {
     /// The undo restores no Kubernetes object.
     Irrelevant,
-    /// No controller manager was seen to renew the Lease. One without leader election may still
-    /// run.
+    /// None was seen to renew the Lease. One without leader election may still run.
     NotSeen,
     Running,
 }
@@ -74,8 +72,7 @@ pub(super) async fn check(client: &Client, writes: &[&Step]) -> Result<Controlle
     Ok(controllers)
 }
 
-/// Whether this looks like a Kubernetes object: by its key, or by the start of a value in protobuf,
-/// encrypted or JSON form.
+/// Recognizes an object by its key, or by the start of a protobuf, encrypted or JSON value.
 fn is_object(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(DEFAULT_PREFIX)
         || value.starts_with(b"k8s\0")
@@ -93,16 +90,13 @@ pub(super) fn is_terminating(value: &[u8]) -> bool {
     metadata.is_some_and(|it| it.deletion_timestamp.is_some())
 }
 
-/// Whether a controller manager is running. Waits to see a renewal of the Lease, because the times
-/// in the Lease come from another machine's clock.
+/// Waits to see a renewal, because the times in the Lease come from another machine's clock.
 async fn is_running(client: &Client, object: &[u8]) -> Result<bool, CallError> {
     let Some(lease) = find_lease(client, object).await? else {
         return Ok(false);
     };
     let spec = decode::<Lease>(&lease.value).and_then(|it| it.spec);
-    // If the leading controller manager has stopped, a standby takes over only when the Lease has
-    // ended, so wait for the Lease's remaining seconds too. A Lease of 15 s that was renewed 5 s
-    // ago gives a wait of 10 + 4 s.
+    // A standby takes over only when the Lease has ended, so wait for its remaining seconds too.
     let remaining = spec.map_or(0, |spec| {
         let duration = i64::from(spec.duration_seconds).clamp(0, LEASE_SECONDS_MAX);
         let age = (now_ms() / 1000).saturating_sub(spec.renewed.map_or(0, |it| it.seconds));

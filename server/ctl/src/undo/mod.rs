@@ -1,11 +1,7 @@
 //! `undo`: returns the keys with a prefix to an earlier state, in a running cluster.
 //!
 //! It keeps no state of its own. Keys that already match are left out of the plan, so running it
-//! again finishes an interrupted undo.
-//!
-//! A key's *target* is its earlier state, and a *step* is what the plan does with one key: a write,
-//! or a reason to skip it. All writes go through v3. If v2 had written every restored value, the
-//! keys are then marked as v2's again; `v2_origin` explains why `auth enable` needs that.
+//! again finishes an interrupted undo. All writes go through v3; see `v2_origin`.
 
 mod directories;
 mod kubernetes;
@@ -85,8 +81,7 @@ pub(crate) struct Undo {
 impl Undo {
     pub(crate) async fn run(mut self, options: &Options) -> Result<()> {
         self.keys.check()?;
-        // With `--from`, convert a duration such as `10m` to a time now, by this machine's clock.
-        // Only the cluster's history uses the leader's clock for that.
+        // With `--from`, a duration counts back from this machine's clock, not the leader's.
         if let (Some(_), Some(time)) = (&self.from, self.to.and_then(|it| it.time(now_ms()))) {
             self.to = Some(Point::Time(time));
         }
@@ -97,7 +92,6 @@ impl Undo {
             is_json: options.is_json(),
             ..Report::default()
         };
-        // Compare the earlier state with the current one, and print the plan.
         let (comparison, source) = match (&self.from, self.to) {
             (Some(from), _) => self.compare_backup(&client, from, &mut report).await?,
             (None, Some(to)) => self.compare_history(options, to, &mut report).await?,
@@ -127,7 +121,6 @@ impl Undo {
         for problem in &problems {
             errln!("Warning: {problem}");
         }
-        // Write, and then mark the restored keys as v2's if that API had written them all.
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
             self.confirm()?;
@@ -150,7 +143,6 @@ impl Undo {
                 problems = volumes::find_lost(&client, &writes).await?;
             }
         }
-        // Report, and fail if anything needs the operator's attention.
         report.lost_volumes = problems.len();
         if report.is_json {
             output::json(&report);
@@ -289,8 +281,7 @@ impl Undo {
         Input::from_file(file, from, true)
     }
 
-    /// Tells the user how to finish an interrupted undo. It names an absolute point, because a
-    /// duration such as `10m` would mean a later one by then.
+    /// Names an absolute point, because `10m` would mean a later one by the time of the next run.
     fn advice(&self, report: &Report) -> String {
         let flags = match (report.to, self.to) {
             (Some(to), _) => Some(format!("{to} --until {}", report.until)),

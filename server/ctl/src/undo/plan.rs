@@ -24,8 +24,7 @@ pub(super) struct State {
 pub(super) enum Origin {
     V2,
     V3,
-    /// Not known yet. The value was written at this revision, and the history's entry for that
-    /// revision records the API.
+    /// Not known yet. The history's record for this revision has the API.
     PutAt(i64),
 }
 
@@ -37,8 +36,7 @@ pub(super) enum Expiry {
     Ttl(Instant),
 }
 
-/// The two states of a key: `target` is the earlier one to restore, and `current` is what the
-/// cluster holds. `None` means that the key does not exist in that state.
+/// The two states of a key. `None` means that it does not exist in that state.
 #[derive(Debug, Default)]
 pub(super) struct Difference {
     pub(super) target: Option<State>,
@@ -151,14 +149,12 @@ impl Difference {
         states.any(|state| is_contender(key, state))
     }
 
-    /// Sets `directory_end` to the earliest expiry among the key's ancestors.
     pub(super) fn set_directory_end(&mut self, key: &[u8], directories: &Directories) {
         let slashes = (1..key.len()).filter(|&end| key[end] == b'/');
         let ends = slashes.filter_map(|end| directories.get(&key[..end]));
         self.directory_end = ends.min().copied();
     }
 
-    /// Whether the key is already in its target state.
     pub(super) fn is_empty(&self) -> bool {
         is_restored(self.target.as_ref(), self.current.as_ref())
     }
@@ -189,8 +185,7 @@ pub(super) fn steps(
     let mut steps = Vec::new();
     for (key, mut difference) in differences.into_iter().filter(|it| !it.1.is_empty()) {
         let is_lock = !includes_locks && difference.is_lock(&key);
-        // A key that was in an expiring v2 directory inherits that expiry, unless it ends sooner or
-        // keeps a lease.
+        // A key inherits its v2 directory's expiry, unless it ends sooner or keeps a lease.
         if let Some((target, end)) = difference.target.as_mut().zip(difference.directory_end) {
             target.expiry = match target.expiry {
                 Expiry::Ttl(own) => Expiry::Ttl(own.min(end)),
@@ -221,7 +216,6 @@ pub(super) fn steps(
             });
         }
     }
-    // A delete has no target, and `None` sorts before every revision.
     steps.sort_by_key(|step| {
         let created = |state: &Option<State>| state.as_ref().map(|it| it.create_revision);
         let Difference {

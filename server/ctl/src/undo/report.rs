@@ -1,7 +1,4 @@
 //! Prints the plan of an undo and its result, as text or as lines of JSON.
-//!
-//! A *step* is the plan for one key: its `target` (earlier) state, its `current` state, and a
-//! verdict on whether to write or skip it.
 
 use std::time::Instant;
 
@@ -48,7 +45,6 @@ impl Report {
                 Verdict::Write | Verdict::WritePermanent => (&mut self.planned, lines_max),
                 Verdict::Expired => (&mut self.expired, lines_max),
                 Verdict::Lock => (&mut self.locks, lines_max),
-                // Conflicts are always listed in full.
                 Verdict::Conflict => (&mut self.conflicts, usize::MAX),
             };
             *count += 1;
@@ -169,7 +165,6 @@ impl Report {
     }
 }
 
-/// A count with its noun.
 pub(super) fn keys(count: usize) -> String {
     output::counted(count, "key")
 }

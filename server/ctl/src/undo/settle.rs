@@ -19,8 +19,7 @@ pub(super) const fn default_wait(controllers: Controllers) -> Duration {
     })
 }
 
-/// Reads the keys again, and reports each one that was deleted or has expired. A key that was only
-/// updated is not reported.
+/// Reads the keys again, and reports each one that was deleted or has expired.
 pub(super) async fn check(
     client: &Client,
     restored: &[(&Step, Written)],

@@ -1,8 +1,7 @@
 //! Finds the earlier and the current state of the keys, from history or from a backup.
 //!
-//! The earlier state is a key's *target*. `to` is the revision to restore, and `until` the last
-//! revision to undo. Changes to v2 TTLs have no revisions of their own, so the history lists them
-//! separately. A key also expires with any v2 directory above it, which `directory_end` records.
+//! `to` is the revision to restore, and `until` the last revision to undo. Changes to v2 TTLs have
+//! no revisions of their own, so the history lists them separately.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -22,12 +21,10 @@ use crate::history::point::now_ms;
 use crate::history::resolve::Resolved;
 use crate::output::{self, errln};
 
-/// How the cluster differs from an earlier state.
 pub(super) struct Comparison {
     pub(super) differences: Differences,
     /// The v2 directories that have gained a TTL.
     pub(super) expiring: Vec<Bytes>,
-    /// The current revision.
     pub(super) revision: i64,
 }
 
@@ -93,9 +90,7 @@ fn state(kv: KeyValue, ttl: Option<u64>) -> State {
     }
 }
 
-/// Adds the effects of v2 TTL changes to `differences`. `changes` comes from `ttl_changes`: for
-/// each path, its first TTL change after `to`, and whether it has a TTL now. Returns the
-/// directories that gained a TTL and still have it.
+/// Adds the effects of `ttl_changes`. Returns the directories that gained a TTL and still have it.
 fn apply_ttl_changes(
     changes: BTreeMap<Bytes, (Change, bool)>,
     keys: &KeyFilter,
@@ -106,8 +101,7 @@ fn apply_ttl_changes(
     let (mut removed, mut expiring) = (Directories::new(), Vec::new());
     for (path, (first, has_ttl)) in changes {
         match (first.kind, first.prev_ttl) {
-            // A directory with a TTL was removed. Its restored keys get the expiry that it had,
-            // which has passed if it expired.
+            // The restored keys of a removed directory get the expiry that it had.
             (Kind::Delete, Some(ttl)) => {
                 let ttl = Duration::from_secs(if first.expired { 0 } else { ttl });
                 removed.extend(Instant::now().checked_add(ttl).map(|end| (path, end)));
@@ -143,8 +137,7 @@ fn apply_ttl_changes(
 }
 
 /// Returns, for each path, the first change of its TTL after `to`, and whether it has a TTL after
-/// the last one. TTL changes have no revision of their own, so those at revision `to` count as
-/// later only if `--to` was an earlier time.
+/// the last one. Changes at revision `to` count as later only if `--to` was an earlier time.
 async fn ttl_changes(
     client: &Client,
     keys: &KeyFilter,
@@ -205,7 +198,6 @@ pub(super) fn read_backup(
         } else if let Record::Key { node, value, .. } = &record {
             (&node.path[..], value, 0, node.created.cast_signed())
         } else {
-            // This record is not a key. If it is a directory with a TTL, note when it expires.
             if let Some((node, ttl)) = record.node().and_then(|it| Some((it, it.ttl?))) {
                 let end = Instant::now().checked_add(ttl.saturating_sub(age));
                 directories.extend(end.map(|end| (Bytes::copy_from_slice(&node.path), end)));
@@ -257,8 +249,7 @@ pub(super) async fn compare_with_cluster(
         {
             current.expiry = target.expiry;
         }
-        // A key that exists without a lease expires with its current directory, so the backup's
-        // directory TTL does not apply.
+        // A key without a lease expires with its current directory, not with the backup's.
         if !matches!(current.expiry, Expiry::Lease(_)) {
             difference.directory_end = None;
         }

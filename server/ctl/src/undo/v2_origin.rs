@@ -1,9 +1,8 @@
 //! Marks restored keys as written by v2 again, if that API had written them all.
 //!
 //! An undo writes through v3, and each key records which API wrote it last. If `auth enable` finds
-//! keys that v3 wrote, it protects them by refusing *guests*, the v2 clients without credentials.
-//! An undo could thus lock out the guests of a cluster that uses only v2. A v2 refresh (`PUT` with
-//! `refresh=true`) corrects the record without notifying v2 watchers.
+//! keys that v3 wrote, it refuses guests, so an undo could lock out the guests of a cluster that
+//! uses only v2. A v2 refresh corrects the record without notifying v2 watchers.
 //!
 //! A key that wrongly counts as v2's would be open to guests. So the keys stay v3's unless the
 //! backup or the history records that v2 wrote every restored value.
@@ -38,8 +37,7 @@ impl<'a> V2Keys<'a> {
         keys: &KeyFilter,
         writes: &[&'a Step],
     ) -> Result<Option<Self>> {
-        // `unconfirmed` holds the revision and key of each value whose API must be looked up in the
-        // history.
+        // The revision and key of each value whose API must be looked up in the history.
         let (mut puts, mut unconfirmed) = (Vec::new(), BTreeSet::new());
         for step in writes {
             let Some(target) = &step.difference.target else {

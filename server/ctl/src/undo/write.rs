@@ -1,10 +1,7 @@
-//! Carries out the steps of an undo as guarded v3 writes.
+//! Carries out the edits of an undo. Each applies only if its key has not changed since the plan.
 //!
 //! Each key has its own transaction, and so its own revision. Kubernetes uses the revision as an
 //! object's version, and a client that resumes a watch within a shared one would miss objects.
-//!
-//! A *step* is the plan for one key, and its *target* is the earlier state to restore. *Guarded*
-//! means that the write applies only if the key has not changed since the plan was made.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -40,7 +37,6 @@ pub(super) struct Written {
     pub(super) lease: i64,
 }
 
-/// How many requests for these steps may be in flight.
 pub(super) fn requests_max<'a>(steps: impl Iterator<Item = &'a Step>) -> usize {
     let targets = steps.filter_map(|it| it.difference.target.as_ref());
     let largest = targets.map(|it| it.value.len()).max().unwrap_or(0);
@@ -65,8 +61,7 @@ pub(super) async fn live_leases(
         .await
 }
 
-/// Writes the steps in roughly their order, and reports each outcome. Stops at the first error
-/// that is not about one key.
+/// Writes in roughly the given order. Stops at the first error that is not about one key.
 pub(super) async fn apply<'a>(
     client: &Client,
     steps: &[&'a Step],
@@ -145,8 +140,7 @@ async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Call
         Err(error) if error.kind.is_rejection() => return Ok(Outcome::Refused(error)),
         Err(error) => return Err(error),
     }
-    // The comparison also fails if an earlier attempt succeeded and its response was lost, so check
-    // what the key holds now.
+    // The comparison also fails if an earlier attempt succeeded and its response was lost.
     let mut found = client.call(KeyRange::single(key).request()).await?;
     let revision = found.header.unwrap_or_default().revision;
     let current = found.kvs.pop().map(State::from);

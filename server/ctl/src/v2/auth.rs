@@ -1,5 +1,4 @@
-//! `user`, `role` and `auth` through the v2 API: manage users and roles, and turn authentication on
-//! or off.
+//! `user`, `role` and `auth` through the v2 API.
 
 use clap::{Args, Subcommand};
 use http::Method;

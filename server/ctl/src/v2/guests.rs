@@ -1,8 +1,5 @@
-//! Decides whether `auth enable` without `--api` should use v2 or v3.
-//!
-//! After v2's `auth enable`, clients without credentials ("guests") keep the permissions of the
-//! role `guest`. In quorate, those also cover keys that v3 clients write. v3's command refuses
-//! guests.
+//! Decides whether `auth enable` without `--api` should use v2 or v3. v2's leaves guests their
+//! role, which in quorate also covers keys that v3 clients write. v3's refuses guests.
 
 use quorate_backup::format::Reader;
 use quorate_core::store::backup::Record;

@@ -51,7 +51,6 @@ impl ClusterHealth {
     }
 }
 
-/// Prints the health of each member, and returns whether all are healthy.
 async fn report(client: &Client, members: &[Member], options: &Options) -> bool {
     let (mut lines, mut results, mut healthy) = (Vec::new(), Vec::new(), 0);
     for member in members {

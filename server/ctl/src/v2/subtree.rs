@@ -22,7 +22,6 @@ pub(crate) const NOT_A_DIRECTORY: u64 = 104;
 /// Long enough for etcd to build a large listing, and for a cluster to elect a leader.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Parses a key on the command line.
 pub(crate) fn parse_key(key: &str) -> std::result::Result<Path, String> {
     tree::parse_path(key.as_bytes())
 }
@@ -32,7 +31,6 @@ pub(crate) fn request(method: Method, path: &Path) -> Request {
     Request::new(method, [b"/v2/keys", &**path].concat()).timeout(TIMEOUT)
 }
 
-/// Whether `path` is `root` or below it.
 pub(crate) fn contains(root: &Path, path: &Path) -> bool {
     path == root || path.below(root).is_some()
 }
@@ -67,13 +65,11 @@ pub(crate) async fn list(client: &Client, roots: &[Path]) -> Result<(Tree, Vec<u
     Ok((nodes, indexes))
 }
 
-/// Subtrees as read from a backup.
 pub(crate) struct Complete {
     pub(crate) nodes: Tree,
     pub(crate) index: u64,
     /// The keys in the subtrees that only v3 can see, and that `nodes` therefore lacks.
     pub(crate) v3_only: Keys,
-    /// The users and roles.
     pub(crate) auth: Vec<AuthEdit>,
 }
 

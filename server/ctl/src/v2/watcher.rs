@@ -102,9 +102,8 @@ impl Feed {
                 WatchUpdate::Progress(next) => self.next = Some(next),
             }
         }
-        // The stream has ended without saying why. If the cause is permanent, a long poll from the
-        // same index fails with the error document that etcdctl would print. Otherwise `run` starts
-        // over.
+        // The stream does not say why it ended. If the cause is permanent, a long poll from the
+        // same index fails with the error document that etcdctl would print.
         timeout(EXPLANATION_TIMEOUT, self.long_poll())
             .await
             .unwrap_or(Ok(()))

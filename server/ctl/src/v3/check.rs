@@ -141,8 +141,7 @@ async fn datascale(context: &Context, prefix: &str, flags: &Flags) -> Result<()>
     let Load { clients, keys, .. } = flags.load()?;
     let mut plan = new_keys(clients, DATASCALE_PAIR_BYTES);
     (plan.requests, plan.duration) = (keys, Plan::DURATION_MAX);
-    // The run has no time limit, so stop at a lost connection: a dead member would cost every
-    // remaining key a timeout.
+    // The run has no time limit, and a dead member would cost every remaining key a timeout.
     plan.reconnects = false;
     let (http, runtime) = (
         client::Client::new(&context.options).await?,
@@ -181,7 +180,6 @@ async fn resident_bytes(http: &client::Client) -> Result<f64> {
     found.ok_or_else(|| Error::new(format!("{url}/metrics has no {NAME}")))
 }
 
-/// A plan in which every request creates a key.
 const fn new_keys(clients: usize, value_bytes: usize) -> Plan {
     let mut plan = Plan::new(Workload::Put, clients);
     plan.keys = u64::MAX;

@@ -105,7 +105,6 @@ pub(super) struct Globals {
     debug: bool,
 }
 
-/// The settings that all v3 commands share.
 pub(super) struct Context {
     pub(super) options: Options,
     pub(super) printer: Printer,
@@ -225,7 +224,6 @@ impl Globals {
     }
 }
 
-/// The flag's value, or else that of the variable.
 fn parsed<T>(
     flag: Option<T>,
     name: &str,

@@ -124,8 +124,7 @@ impl Endpoint {
     }
 }
 
-/// Sends a request to all targets at once, and reports the failures. Returns the responses, and the
-/// last failure.
+/// Sends a request to all targets at once. Returns the responses, and the last failure.
 async fn query<'a, R: Rpc>(
     targets: &'a [Target],
     request: R,
@@ -266,8 +265,7 @@ async fn check((endpoint, client): &Target) -> Health<'_> {
     let read = client.call(KeyRange::single(b"health").request()).await;
     let took = format!("{:?}", started.elapsed());
     let error = match read {
-        // "Permission denied" counts as a successful read, as in etcdctl: it also proves that the
-        // member has reached a quorum.
+        // As in etcdctl, "permission denied" also proves that the member has reached a quorum.
         Err(error) if error.kind != ErrorKind::PermissionDenied => Error::from(error).to_string(),
         Ok(_) | Err(_) => match client.call(pb::AlarmRequest::default()).await {
             Ok(response) if response.alarms.is_empty() => String::new(),

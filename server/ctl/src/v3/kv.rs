@@ -281,7 +281,6 @@ impl Compaction {
     }
 }
 
-/// Reads the value of `--consistency`.
 pub(super) fn is_serializable(consistency: &str) -> Result<bool> {
     match consistency {
         "l" => Ok(false),

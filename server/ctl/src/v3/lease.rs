@@ -81,8 +81,7 @@ fn call_failed(error: CallError) -> Error {
     Error::from(error).with_exit(exit::NO_CONNECTION)
 }
 
-/// Prints a lease response. `members` holds the JSON fields that follow the header's fields in the
-/// same object.
+/// `members` holds the JSON fields that follow the header's fields in the same object.
 fn print(
     printer: Printer,
     (response, header): (&impl Message, Option<pb::ResponseHeader>),

@@ -1,5 +1,4 @@
-//! `lock` and `elect` with etcdctl v3's keys and output. `crate::lock` runs and supervises the
-//! child command, as it does for v2.
+//! `lock` and `elect` with etcdctl v3's keys and output. `crate::lock` supervises the command.
 
 use std::ffi::{OsStr, OsString};
 
@@ -111,11 +110,9 @@ async fn hold(
         .await
 }
 
-/// The v2 queue of the same name, if its contenders must be excluded too.
-///
-/// The same `lock` or `elect` command line takes the v2 lock in quoratectl 0.1.0, or when
-/// `ETCDCTL_API=3` is not set. If this process held only the v3 lock, such a client could hold the
-/// v2 lock at the same time, and both would run their commands.
+/// The v2 queue of the same name, if its contenders must be excluded too. The same command line
+/// takes the v2 lock in quoratectl 0.1.0, or when `ETCDCTL_API=3` is not set. If this process held
+/// only the v3 lock, such a client would run its command at the same time.
 async fn v2_queue(
     context: &Context,
     v3_client: &V3Client,
@@ -138,8 +135,7 @@ async fn v2_queue(
     let Some(queue) = client.map(|client| v2::Queue::new(client, directory)) else {
         return Ok(None);
     };
-    // With `ETCDCTL_API=3`, join the v2 queue only if it exists, so that a client that uses only v3
-    // creates no v2 keys.
+    // With `ETCDCTL_API=3`, a client that uses only v3 must create no v2 keys.
     let is_needed = options.selection != Selection::V3ByVariable || queue.exists().await?;
     Ok(is_needed.then_some(queue))
 }

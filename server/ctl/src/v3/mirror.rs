@@ -98,8 +98,7 @@ impl MakeMirror {
 
         let range = KeyRange::prefix(source_prefix);
         let mut start = self.rev;
-        // Without `--rev`, copy the current keys first. Do that for `--rev 1` too: revision 1 is
-        // the empty store, so the result is the same as replaying every change.
+        // Revision 1 is the empty store, so the current keys give the same result as every change.
         if start <= 1 {
             let mut scan = Scan::new(&source, vec![range.clone()]);
             while let Some(kv) = scan.next().await? {

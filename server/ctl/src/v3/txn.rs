@@ -120,7 +120,6 @@ fn comparison(line: &[u8]) -> Result<pb::Compare> {
     })
 }
 
-/// A comparison's target, key, operator and operand.
 type Parts<'a> = (&'a [u8], Vec<u8>, &'a [u8], Vec<u8>);
 
 fn split_comparison(line: &[u8]) -> Option<Parts<'_>> {

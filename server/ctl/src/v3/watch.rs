@@ -62,7 +62,6 @@ enum Line {
     Progress,
 }
 
-/// A watch, and what to do with its events.
 struct Subscription {
     watch: v3::Watch,
     command: Vec<OsString>,
@@ -127,7 +126,6 @@ async fn interact(client: &Client, printer: Printer) -> Result<()> {
     }
 }
 
-/// Carries out a line of input, and returns the watch that it adds.
 fn execute(
     line: &[u8],
     subscriptions: &[Subscription],

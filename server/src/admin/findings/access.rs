@@ -1,7 +1,4 @@
 //! Checks who may read and write without credentials.
-//!
-//! A *guest* is a v2 client without credentials. While authentication is on, it has the permissions
-//! of the role `guest`.
 
 use super::finding::{Advice, Finding};
 use super::survey::Survey;
@@ -67,7 +64,6 @@ fn certificates(survey: &Survey) -> Finding {
     }
 }
 
-/// Checks a cluster with authentication on, and warns of each permission that guests have.
 fn guests(status: &MemberStatus) -> Finding {
     let (mut grants, mut commands) = (Vec::new(), Vec::new());
     for (access, paths) in [("read", &status.guest_read), ("write", &status.guest_write)] {

@@ -1,8 +1,5 @@
-//! Checks whether the cluster has a recent backup, according to its members.
-//!
-//! There are two kinds. A *continuous* backup is a separate process, `quoratectl backup run`, that
-//! tells the members how recent a state it can restore. A *snapshot* is a file that a client has
-//! downloaded. Members report the age of each in the metric `quorate_backup_age_seconds`.
+//! Checks whether the cluster has a recent backup, according to `quorate_backup_age_seconds`: a
+//! *continuous* one, which reports its age to the members, or a *snapshot* that a client has saved.
 
 use super::finding::{Advice, Finding, Severity};
 use super::resources::samples;
@@ -47,7 +44,6 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     [missing].into_iter().chain(emptiness(survey)).collect()
 }
 
-/// The lowest age in seconds that any member reports.
 pub(super) fn age(survey: &Survey, kind: &str) -> Option<u64> {
     let metrics = survey.reports.iter().filter_map(Report::metrics);
     let ages = metrics.flat_map(|text| samples(text, "quorate_backup_age_seconds"));

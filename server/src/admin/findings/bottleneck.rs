@@ -1,17 +1,12 @@
 //! Names what has made a cluster slow in the last minute: a disk, a client, the CPU, a link or a
 //! rate.
-//!
-//! A *finding* is one line of a diagnosis, with a severity and a fix. The input is a `Survey`: the
-//! status that each member has reported, including a summary of its recent load. A *rate* is a
-//! limit set with `quoratectl limit`.
 
 use super::finding::{Advice, Finding, Severity};
 use super::survey::{Member, Survey};
 use super::text::counted;
 use crate::usage::{Report, Row, Summary};
 
-/// A member is slow if at least this many of its key requests took 128 ms or more, and they are at
-/// least one in twenty.
+/// A member is slow if this many key requests, and one in twenty, took 128 ms or more.
 const SLOW_REQUESTS_MIN: u64 = 20;
 
 /// A disk is slow if at least `SYNCS_MIN` syncs took over `SYNC_MS_MAX` on average. It is reported
@@ -20,8 +15,7 @@ const SLOW_REQUESTS_MIN: u64 = 20;
 const SYNCS_MIN: u64 = 10;
 const SYNC_MS_MAX: f64 = 64.0;
 
-/// A member is short of CPU if its busiest thread runs, or waits for a CPU, for more than this
-/// share of the time.
+/// A member is short of CPU if its busiest thread runs or waits to run for more than this share.
 const SATURATION_MAX: f64 = 0.7;
 
 /// A client is reported if it causes more than `CLIENT_SHARE_MAX` of a member's load, and either
@@ -95,7 +89,6 @@ fn assess(loads: &[(&Member, &Report)]) -> Vec<Finding> {
     causes.into_iter().map(finding).collect()
 }
 
-/// A description, and its fix.
 type Cause = (String, &'static str);
 
 fn disk(name: &str, summary: &Summary) -> Option<Cause> {
@@ -137,7 +130,6 @@ fn cpu(name: &str, summary: &Summary) -> Option<Cause> {
     ))
 }
 
-/// The slowest link between two members.
 fn link<'a>(loads: &[(&'a Member, &Report)]) -> Option<(&'a Member, Cause)> {
     let links = loads.iter().flat_map(|&(member, load)| {
         let peers = load.summary.round_trips_ms.iter();

@@ -1,7 +1,4 @@
 //! Checks that compare the members' views: reachability, leadership and consistency.
-//!
-//! The input is a `Survey`, with a `Report` for each member. The output is the *findings* of
-//! `quoratectl doctor`, each with a severity and usually a fix.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +31,6 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// Whether all endpoints serve the same cluster.
 fn identity(survey: &Survey) -> Vec<Finding> {
     // Endpoints that do not respond are reported only if the cluster has a majority. Without one,
     // they probably belong to the lost members, and the member list may be too old to show that.
@@ -183,8 +179,7 @@ fn unreachable_member(
     if let Some(fix) = tls_fix {
         return Finding::failure("member", cause, Advice::CorrectTls.with(fix));
     }
-    // With several clusters, do not advise restarting the member: it may belong to the obsolete
-    // one.
+    // With several clusters, do not advise a restart: the member may belong to the obsolete one.
     if survey.clusters.len() > 1 {
         let cause = survey.cluster_at(member).map_or(cause, |id| {
             format!("the client URL of {name} now belongs to a member of cluster {id}")
@@ -214,7 +209,6 @@ fn unreachable_member(
     }
 }
 
-/// Whether the other members have a QUIC connection to this one.
 fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
     let name = report.member.label();
     let mut links = survey.links_to(&report.member);

@@ -14,7 +14,6 @@ pub enum Severity {
     Failure,
 }
 
-/// Defines [`Advice`] from its variants and their runbooks.
 macro_rules! advice {
     ($($name:ident => $runbook:literal,)*) => {
         /// The kinds of advice. A test in `tests/it/ctl/health` follows each one.

@@ -1,6 +1,4 @@
 //! Checks the quotas of prefixes. A full one affects only its prefix, so no member is unhealthy.
-//!
-//! A *rule* is the quota and rate limit that `quoratectl limit` sets for a prefix or a user.
 
 use super::finding::{Advice, Finding};
 use super::survey::Survey;
@@ -25,7 +23,6 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// Warns of a rule that has used 90% of its quota of bytes or keys.
 fn nearly_full(rule: &RuleUse) -> Option<Finding> {
     // A quota of zero is meant to be full.
     let is_near = |&(used, quota): &(u64, u64)| quota > 0 && used >= quota - quota / 10;

@@ -1,16 +1,12 @@
 //! Compares the members' logs with each other and with the continuous backup, to find out whether
 //! data was lost, and which copy a recovery should start from.
 //!
-//! A *timeline* is a directory of the backup, to which one cluster writes. A restored or rolled
-//! back cluster starts a new one. A *survivor* is a member that runs after the majority was lost.
-//!
 //! Logs are ranked as in an election (Raft §5.4.1): by the term of the last entry, then by its
 //! index. The applied index would not do, because a member that restarts without a quorum applies
 //! nothing beyond its last checkpoint.
 //!
-//! The input is a `Survey`, the status that each member has reported, and the output is the
-//! *findings* of `quoratectl doctor`. A *forced* recovery restarts one survivor with
-//! `--force-new-cluster`. A member that is `repairing` has a corrupt log.
+//! A *survivor* is a member that runs after the majority was lost. A *forced* recovery restarts one
+//! with `--force-new-cluster`.
 
 use std::cmp::Reverse;
 
@@ -147,7 +143,6 @@ fn restore_fix(condition: &str, timeline: &str, otherwise: &str) -> Fix {
     ))
 }
 
-/// The term and the index of a member's last log entry.
 fn last_entry(status: &MemberStatus) -> Option<(u64, u64)> {
     status.last_term.zip(status.last_index)
 }
@@ -240,7 +235,6 @@ fn completeness(survey: &Survey, state: &str, lag: Lag) -> Finding {
     }
 }
 
-/// The finding for the result of the restore test, or for a backup with nothing to test.
 fn restorable(survey: &Survey, timelines: &[Timeline], restore: Option<&RestoreTest>) -> Finding {
     let repair = Advice::RepairBackup.with(REPAIR);
     match restore {

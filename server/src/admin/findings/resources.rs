@@ -123,7 +123,6 @@ fn audit_log(name: &str, metrics: &str) -> Option<Finding> {
     Some(Finding::failure("audit", cause, Advice::RepairAuditLog.with(fix)).unhealthy())
 }
 
-/// Checks the WAL's fsync latency since the member started.
 fn fsync(name: &str, metrics: &str) -> Option<Finding> {
     let buckets = || samples(metrics, "etcd_disk_wal_fsync_duration_seconds_bucket");
     // The buckets are cumulative. The first that holds 99% of the total gives the percentile.

@@ -1,7 +1,4 @@
-//! The source or the target of an import: a v3 client that waits longer, and counts outages.
-//!
-//! An *outage* is a failure of a member or its connection. During one, the source could have been
-//! restored from a snapshot, so `--follow` compares all keys again when the source's count rises.
+//! The source or the target of an import: a v3 client that waits longer, and explains its errors.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -32,7 +29,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(6);
 const PING_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(super) struct Cluster {
-    /// Names the cluster in messages.
     label: String,
     client: Client,
     settings: Settings,
@@ -41,7 +37,6 @@ pub(super) struct Cluster {
     calls: Rc<()>,
     /// The time of the last response, or the start of the calls in progress if that is later.
     waiting_since: Cell<Instant>,
-    /// How often a member or its connection has failed.
     outages: Cell<u64>,
     /// Whether a refusal of the credentials is transient.
     waits_for_access: Cell<bool>,
@@ -99,7 +94,6 @@ impl Cluster {
     /// How long calls have been waiting without any response.
     pub(super) fn silence(&self) -> Duration {
         match Rc::strong_count(&self.calls) {
-            // Only `self.calls` itself is left, so no call is in progress.
             1 => Duration::ZERO,
             _ => self.waiting_since.get().elapsed(),
         }
@@ -155,8 +149,7 @@ impl Cluster {
         response.map_err(|error| self.explain(&error))
     }
 
-    /// Like [`Self::call`], for callers that handle some errors. `--total-timeout` counts from the
-    /// first failure, because an attempt may take longer than that.
+    /// Like [`Self::call`], for callers that handle some errors.
     pub(super) async fn retry<R: Rpc>(
         &self,
         request: R,
@@ -206,12 +199,10 @@ impl Cluster {
         !self.settings.logins.is_empty()
     }
 
-    /// Logs in again before the next call.
     pub(super) async fn forget_login(&self) {
         self.client.forget_login().await;
     }
 
-    /// Continues at the next endpoint.
     pub(super) async fn fail_over(&self) {
         self.count_outage();
         self.client.fail_over().await;
@@ -229,8 +220,7 @@ impl Cluster {
         Rc::clone(&self.calls)
     }
 
-    /// Adds the cluster's label and advice to an error, and marks it as transient if waiting may
-    /// help.
+    /// Adds the label and advice to an error, and marks it as transient if waiting may help.
     #[expect(clippy::wildcard_enum_match_arm, reason = "others need no advice")]
     pub(super) fn explain(&self, error: &CallError) -> Error {
         let (kind, waits) = (error.kind, self.waits_for_access.get());
@@ -270,8 +260,6 @@ impl Cluster {
     }
 }
 
-/// Whether to retry after this error. Besides the temporary errors, an import waits while its
-/// target activates v3, or while certificates are being replaced.
 const fn is_worth_waiting(kind: ErrorKind) -> bool {
     kind.is_temporary() || matches!(kind, ErrorKind::NotCapable | ErrorKind::Tls(_))
 }

@@ -35,7 +35,6 @@ pub(super) async fn read(
     Ok(leases)
 }
 
-/// Whether any of the leases has time left.
 pub(super) async fn any_is_running(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<bool> {
     let reads = stream::iter(ids).map(|&id| time_to_live(cluster, id));
     // The leader may still know a lease whose keys another member has already deleted.

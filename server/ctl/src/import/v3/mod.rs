@@ -28,7 +28,6 @@ use crate::output::{self, errln, outln};
 /// Small requests in flight at once.
 const CONCURRENCY: usize = 128;
 
-/// The flags of `import` that apply to v3.
 pub(super) struct Migration<'a> {
     pub(super) prefix: &'a [u8],
     pub(super) dry_run: bool,
@@ -39,7 +38,6 @@ pub(super) struct Migration<'a> {
     pub(super) skip_users: bool,
 }
 
-/// The source's contents.
 struct Snapshot {
     revision: i64,
     /// Sorted by key.

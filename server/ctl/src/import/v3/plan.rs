@@ -19,7 +19,6 @@ pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct Plan<'a> {
-    /// The source's revision.
     revision: i64,
     /// Whether the target's revision is not yet above the source's.
     is_behind: bool,
@@ -100,8 +99,7 @@ impl<'a> Plan<'a> {
         if self.expect_done().is_ok() {
             return Ok(());
         }
-        // Import no keys, as a probe before any other write: the call fails unless the target runs
-        // quorate and the user is root.
+        // Fails before any other write, unless the target runs quorate and the user is root.
         store(target, self.revision, Vec::new()).await?;
         leases::grant(target, &self.grants).await?;
         let total = self.deletes.len() + self.writes.len();
@@ -140,7 +138,6 @@ impl<'a> Plan<'a> {
         leases::revoke(target, &self.revokes).await
     }
 
-    /// Fails unless the target matches the source.
     pub(super) fn expect_done(&self) -> Result<()> {
         let keys = name_keys(self.writes.iter().map(|kv| &kv.key).chain(&self.deletes));
         let lease = self

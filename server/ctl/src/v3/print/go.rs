@@ -40,8 +40,7 @@ fn is_printable(character: char) -> bool {
     format!("a{character}").escape_debug().count() == 2
 }
 
-/// Reads the literal in double quotes or backticks at the start of `text`. Returns its value and
-/// the rest of the text.
+/// Returns the value of the quoted or backticked literal that starts `text`, and the rest.
 pub(in crate::v3) fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     if let Some(raw) = text.strip_prefix(b"`") {
         let end = raw.iter().position(|&byte| byte == b'`')?;

@@ -14,18 +14,15 @@ use crate::output;
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(pb::DESCRIPTORS).expect("generated descriptors"));
 
-/// A message that has a descriptor.
 pub(in crate::v3) trait Named: Message + Sized {
     const NAME: &'static str;
 }
 
-/// A message that starts with a header.
 pub(in crate::v3) trait Response: Named {
     fn header(&self) -> Option<pb::ResponseHeader>;
 }
 
-/// Implements `Named` and `Response`. Before the semicolon come the types whose protobuf name
-/// differs from their Rust name, each with that name. The other types follow it.
+/// Before the semicolon come the types whose protobuf name differs from their Rust name.
 macro_rules! responses {
     ($($message:ident $name:expr),* ; $($plain:ident)*) => {
         $(responses!(@one $message $name);)*

@@ -53,7 +53,6 @@ impl Format {
     }
 }
 
-/// An error with etcdctl's exit code for an unsupported value or feature.
 pub(super) fn unsupported(message: impl Display) -> Error {
     Error::new(message).with_exit(exit::v3::UNSUPPORTED)
 }
@@ -111,7 +110,6 @@ impl Printer {
         });
     }
 
-    /// Prints a response that has only a header.
     pub(super) fn confirmation(self, response: &impl Response, line: impl AsRef<[u8]>) {
         self.response(response, |text| text.raw_line(line.as_ref()), |_| {});
     }
@@ -127,7 +125,6 @@ impl Printer {
     }
 }
 
-/// Output under construction.
 pub(super) struct Text {
     bytes: Vec<u8>,
     hex: bool,

@@ -1,8 +1,5 @@
 //! Keeps the target from allowing a client more than the source does: by copying the users and
 //! roles, or else by comparing the rules of both sides for each key.
-//!
-//! The *rules* are a cluster's users and roles, and whether it requires client certificates. The
-//! *cutover* is the final verification, after which clients move from the source to the target.
 
 use super::users::{SyncTrigger, Users};
 use crate::client::Client;
@@ -66,7 +63,6 @@ impl<'a> Guard<'a> {
         Ok(guard)
     }
 
-    /// Whether the target has users or roles that the source's would replace.
     pub(super) async fn replaces_users(&self) -> Result<bool> {
         match &self.users {
             Some(users) => users.exist_in_target().await,
@@ -84,8 +80,7 @@ impl<'a> Guard<'a> {
         if let Some(users) = &mut self.users {
             return users.sync(trigger).await;
         }
-        // Until the source restricts access, watch for it to start. Later changes to its rules are
-        // read only at the cutover.
+        // Once the source restricts access, changes to its rules are read only at the cutover.
         let is_due = match trigger {
             _ if self.allows_wider_access => false,
             SyncTrigger::Write => {
@@ -107,7 +102,6 @@ impl<'a> Guard<'a> {
         self.check(copied)
     }
 
-    /// Fails if the target would expose one of the keys.
     pub(super) fn check<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> Result<()> {
         self.access.as_ref().map_or(Ok(()), |it| it.check(keys))
     }

@@ -1,13 +1,9 @@
 //! Writes the source's keys to the target, and tracks what the target holds without keeping values.
 //!
-//! An *audit* reads the target, to learn what it really holds. A *resync* lists the source, and
-//! writes what differs. A *foreign* write is one that another client has made to the target.
-//!
 //! Keys are written with quorate's Import call, which keeps their revisions from the source. An
-//! audit raises the target's own revision far above the source's, by `FOLLOW_HEADROOM`. A foreign
-//! write therefore stands out by its `mod_revision`: with the source at 500 and the target at
-//! 100,000,500, copies have at most about 500, and a foreign put has more than 100,000,500. Foreign
-//! writes are saved to a file (`Undone`) and then replaced.
+//! audit raises the target's own revision far above the source's, by `FOLLOW_HEADROOM`. Another
+//! client's (*foreign*) write therefore stands out by its `mod_revision`. It is saved to a file
+//! (`Undone`) and then replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -33,8 +29,7 @@ use crate::import::v3::plan::{BATCH_BYTES, name_keys};
 use crate::import::v3::{CONCURRENCY, leases};
 use crate::output::{self, errln};
 
-/// The keys that are listed at once, without values. Large, because etcd counts all remaining keys
-/// for each page.
+/// The keys in a listing's page. Large, because etcd counts all remaining keys for each page.
 const LISTED_KEYS: i64 = 20_000;
 /// The keys that are read at once, with values.
 const FETCHED_KEYS: usize = 500;
@@ -61,8 +56,7 @@ struct Copied {
 enum Writers {
     /// Only this process has written, if the target has this revision.
     Alone(i64),
-    /// The revision is not the one that this process's writes explain, but no key that another
-    /// client changed has been found yet.
+    /// This process's writes do not explain the revision, but no foreign write was found yet.
     Unexplained,
     /// Another client has written, or a write of this process has an unknown outcome.
     Unknown,
@@ -90,8 +84,7 @@ pub(super) struct Mirror<'a> {
     pub(super) needs_audit: bool,
     /// Whether `keys` may differ from the source at `revision`.
     pub(super) needs_resync: bool,
-    /// When a change by one of the source's clients was last seen. The end of a lease does not
-    /// count.
+    /// When a client of the source last made a change. The end of a lease does not count.
     pub(super) changed_at: Instant,
 }
 
@@ -130,12 +123,10 @@ impl<'a> Mirror<'a> {
         self.keys.len()
     }
 
-    /// Whether neither an audit nor a resync is needed.
     pub(super) const fn is_settled(&self) -> bool {
         !self.needs_audit && !self.needs_resync && self.source_outages == self.source.outages()
     }
 
-    /// Copies or rereads the source's access rules. Fails if the target exposes a copied key.
     pub(super) async fn sync_access(&mut self, trigger: SyncTrigger) -> Result<()> {
         let keys = self.keys.keys().map(|key| &**key);
         self.guard.sync(trigger, keys).await
@@ -152,23 +143,19 @@ impl<'a> Mirror<'a> {
         self.sync_leases().await
     }
 
-    /// Checks the target's revision, to detect other writers and keys that an expired lease has
-    /// deleted.
+    /// Detects other writers, and keys that an expired lease has deleted.
     pub(super) async fn check_target(&mut self) -> Result<()> {
         let revision = self.target.header(self.prefix).await?.revision;
         self.expect_revision(revision);
         Ok(())
     }
 
-    /// Requests an audit if the target's `revision` is not the one that this process's writes
-    /// explain.
     fn expect_revision(&mut self, revision: i64) {
         if matches!(self.writers, Writers::Alone(expected) if expected != revision) {
             (self.writers, self.needs_audit) = (Writers::Unexplained, true);
         }
     }
 
-    /// Accounts for a write of this process that has raised the target's revision.
     const fn count_revisions(&mut self, count: i64) {
         if let Writers::Alone(expected) = &mut self.writers {
             *expected += count;
@@ -226,9 +213,9 @@ impl<'a> Mirror<'a> {
 
     /// Replaces `keys` with what the target holds.
     async fn audit(&mut self) -> Result<()> {
-        // Raise the target's revision far above the source's. Each later Import call then adds
-        // exactly `IMPORT_STEP`, so any other movement reveals another writer. Also, a client that
-        // moves to the target is told that its revision is compacted, and lists the keys again.
+        // Each later Import call adds exactly `IMPORT_RAISE`, so any other movement reveals another
+        // writer. Also, a client that moves to the target finds its revision compacted, and lists
+        // again.
         let ahead = self.source.header(self.prefix).await?.revision + FOLLOW_HEADROOM.cast_signed();
         self.check_target().await?;
         let writers = std::mem::replace(&mut self.writers, Writers::Unknown);
@@ -301,8 +288,7 @@ impl<'a> Mirror<'a> {
         }
     }
 
-    /// Copies those of the `listed` keys that the target lacks or may hold in another state. One
-    /// request reads the values from the first such key to the last.
+    /// Copies those of the `listed` keys that may differ, with one read from the first to the last.
     async fn fetch(&mut self, listed: &[pb::KeyValue]) -> Result<()> {
         let mut stale = listed.iter().filter(|kv| {
             let copy = self.keys.get(&*kv.key);
@@ -330,7 +316,6 @@ impl<'a> Mirror<'a> {
         self.write_unverified(&changes).await
     }
 
-    /// Writes the changes, and leaves reading them back to the next audit.
     async fn write_unverified(&mut self, changes: &Changes) -> Result<()> {
         self.needs_audit |= !changes.is_empty();
         self.write(changes).await
@@ -449,8 +434,7 @@ impl<'a> Mirror<'a> {
         Ok(found.kvs.pop())
     }
 
-    /// Stores keys that were read at `revision` through the Import call, and returns the target's
-    /// new revision.
+    /// Stores keys that were read at `revision`, and returns the target's new revision.
     async fn import(&self, revision: i64, kvs: Vec<pb::KeyValue>) -> Result<i64> {
         let request = pb::ImportRequest { revision, kvs };
         match self.target.retry(request).await {

@@ -1,14 +1,8 @@
-//! `import --from-v3 --follow`: keeps the target equal to a running source until the cutover, when
-//! the operator stops the writers and the import verifies the copy and exits.
+//! `import --from-v3 --follow`: keeps the target equal to a running source until the cutover.
 //!
-//! The loop applies the source's watch events. Anything unexpected on either side is repaired by
-//! one of two comparisons, neither of which depends on history:
-//!
-//! - An *audit* reads the target, to learn what it really holds.
-//! - A *resync* lists the source, and writes what differs.
-//!
-//! The `Mirror` runs both, and tracks the last copied revision. The *lag* is the number of
-//! revisions by which the source is ahead of that one.
+//! The loop applies the source's watch events. Anything unexpected on either side is repaired by an
+//! audit or a resync, neither of which depends on history. The `Mirror` runs both. The *lag* is the
+//! number of revisions by which the source is ahead of the last copied one.
 
 mod guard;
 mod mirror;
@@ -51,7 +45,6 @@ const CUTOVER_ATTEMPTS: usize = 5;
 /// After this time, a cutover gives up on a cluster that is unavailable.
 const CUTOVER_OUTAGE_MAX: Duration = Duration::from_secs(20);
 
-/// The flags that let an import replace the target's contents, for use in messages.
 const RESUME: &str = "--overwrite --prune --prefix TEXT, where '' stands for everything";
 
 pub(super) async fn run(
@@ -63,12 +56,10 @@ pub(super) async fn run(
     let copies_users = flags.prefix.is_empty() && !flags.skip_users;
     let can_log_in = copies_users && target.inherit_credentials(&source);
     let users = copies_users.then(|| Users::new(&source, &target, can_log_in));
-    // The guard keeps the target from allowing clients more than the source does.
     let guard = Guard::new(&source, &target, users, flags.allow_wider_access).await;
     let guard = guard.map_err(note_nothing_changed)?;
     let is_used = check_contents(flags, &source, &target, &guard).await?;
-    // Import no keys, as a probe before any other write: the call fails unless the target runs
-    // quorate and the user is root.
+    // Fails before any other write, unless the target runs quorate and the user is root.
     plan::store(&target, 0, Vec::new()).await?;
 
     let leases = TargetLeases::new(&source, &target, flags.prefix);
@@ -184,7 +175,6 @@ impl Follower<'_> {
         }
     }
 
-    /// Follows the source until a signal arrives.
     async fn follow(&mut self, signals: &mut Signals) -> Result<Signal> {
         let (mut tick, mut seen) = (Instant::now(), self.mirror.revision);
         loop {
@@ -197,8 +187,8 @@ impl Follower<'_> {
                     let began = Instant::now();
                     let before = std::mem::replace(&mut seen, self.mirror.revision);
                     let outcome = self.tick(before).await;
-                    // No events are applied during a tick. After a slow tick, pause for as long as
-                    // it took, up to five intervals, so that the events get their share of time.
+                    // No events are applied during a tick, so give them as much time after a slow
+                    // one.
                     tick = Instant::now() + TICK.max(began.elapsed().min(5 * TICK));
                     outcome
                 }
@@ -215,7 +205,6 @@ impl Follower<'_> {
         }
     }
 
-    /// Runs any audit or resync that is needed. Returns whether no further one is needed.
     async fn catch_up(&mut self) -> Result<bool> {
         self.mirror.sync_access(SyncTrigger::Tick).await?;
         let revision = self.mirror.revision;
@@ -233,8 +222,7 @@ impl Follower<'_> {
         Ok(self.mirror.is_settled())
     }
 
-    /// Compares the two sides, and prints the lag. `seen` is the revision that had been copied at
-    /// the previous tick.
+    /// Compares the two sides, and prints the lag. `seen` had been copied at the previous tick.
     async fn tick(&mut self, seen: i64) -> Result<()> {
         let (mut latest, began) = (self.source_revision().await?, Instant::now());
         self.mirror.check_target().await?;
@@ -292,8 +280,7 @@ impl Follower<'_> {
         Ok(header.revision)
     }
 
-    /// Verifies the copy and returns its revision. The error is transient if a later cutover may
-    /// succeed.
+    /// Returns the verified revision. The error is transient if a later cutover may succeed.
     async fn cut_over(&mut self) -> Result<i64> {
         // The access rules are read once, in the first attempt that reaches the source.
         let (began, mut has_rules) = (Instant::now(), false);
@@ -416,7 +403,6 @@ async fn next(watch: &mut Option<SourceWatch>) -> Update {
     }
 }
 
-/// Prints a transient error as a warning, and returns any other error.
 fn warn_if_transient(error: Error) -> Result<()> {
     if !error.is_transient() {
         return Err(error);

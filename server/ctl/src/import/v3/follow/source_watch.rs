@@ -56,7 +56,6 @@ impl SourceWatch {
         })
     }
 
-    /// Lets the revision advance while only keys outside the prefix change.
     pub(super) fn request_progress(&self) {
         if !self.is_complete {
             send(
@@ -92,8 +91,7 @@ impl SourceWatch {
         }
     }
 
-    /// Appends a response's events and advances the revision. The error is the update that ends the
-    /// watch.
+    /// The error is the update that ends the watch.
     fn handle_response(
         &mut self,
         response: std::result::Result<Option<pb::WatchResponse>, Status>,

@@ -17,8 +17,7 @@ use crate::import::v3::leases::{self, Leases};
 use crate::import::v3::plan::name_keys;
 use crate::output::errln;
 
-/// The TTL given to a lease that ended in the source before it could be read. The events that
-/// delete its keys arrive soon after.
+/// For a lease that ended in the source before it was read. Its keys' deletions arrive soon after.
 const ENDED_TTL: i64 = 60;
 const RENEWAL_CHECK: Duration = Duration::from_millis(100);
 
@@ -60,8 +59,7 @@ impl<'a> TargetLeases<'a> {
         }
         ids.retain(|id| *id != 0 && !self.held.borrow().contains_key(id));
         let mut wanted = leases::read(self.source, ids.iter()).await?;
-        // The IDs that remain have already ended in the source, but the copied keys still need
-        // them.
+        // The remaining IDs have ended in the source, but the copied keys still need them.
         ids.retain(|id| !wanted.contains_key(id));
         wanted.extend(ids.iter().map(|&id| (id, ENDED_TTL)));
         self.grant(wanted).await?;

@@ -25,8 +25,7 @@ impl Undone {
         self.count
     }
 
-    /// Saves the writes to a file, and prints a warning. The caller must not change the keys unless
-    /// this succeeds.
+    /// The caller must not change the keys unless this succeeds.
     pub(super) fn save(&mut self, kvs: &[pb::KeyValue]) -> Result<()> {
         let Some(names) = name_keys(kvs.iter().map(|kv| &kv.key)) else {
             return Ok(());
@@ -46,7 +45,6 @@ impl Undone {
         Ok(())
     }
 
-    /// Repeats the warning, which may have scrolled away.
     pub(super) fn summarize(&self) {
         if let Some((_, path)) = &self.file {
             errln!(

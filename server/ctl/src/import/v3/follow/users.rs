@@ -105,12 +105,10 @@ impl<'a> Users<'a> {
         Ok(!users.is_empty() || !roles.is_empty())
     }
 
-    /// Copies the users and roles if they have changed.
     pub(super) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
         if trigger == SyncTrigger::Write {
-            // `detects_passwords` is false for etcd 3.4, where `version` takes a request for each
-            // user and role. That is too slow to do before every write. While authentication is
-            // off, only check that it still is.
+            // With etcd 3.4, `version` takes a request for each user and role, which is too slow
+            // before every write. While authentication is off, only check that it still is.
             let is_due = if self.auth.is_enabled() {
                 self.detects_passwords
             } else {
@@ -142,8 +140,7 @@ impl<'a> Users<'a> {
         Ok(())
     }
 
-    /// Returns a fingerprint of the source's users and roles. With etcd 3.4, it does not change
-    /// when a password does.
+    /// A fingerprint of the source's users and roles.
     async fn version(&mut self) -> Result<Vec<u8>> {
         let source = self.source;
         match source.retry(pb::AuthStatusRequest {}).await {
@@ -259,8 +256,7 @@ impl<'a> Users<'a> {
         Ok(())
     }
 
-    /// Writes one user. If it `exists`, this process may be logged in as that user, so it is
-    /// changed in place.
+    /// If the user `exists`, this process may be logged in with it, so it is changed in place.
     async fn write_user(&self, auth: &Auth, name: &str, user: &User, exists: bool) -> Result<()> {
         let target = self.target;
         let has_hash = user.password.starts_with('$');
@@ -275,8 +271,7 @@ impl<'a> Users<'a> {
             };
             call(target, request).await?;
         }
-        // If the source has no bcrypt hash (which starts with `$`) for this user, the empty hash
-        // set here prevents any login by password.
+        // Without a bcrypt hash, the empty one prevents any login by password.
         if exists || !has_hash {
             let request = pb::AuthUserChangePasswordRequest {
                 name: name.to_owned(),
@@ -328,7 +323,6 @@ fn distinct(grants: &[Grant]) -> Vec<Grant> {
     merged.into_values().collect()
 }
 
-/// The names of a cluster's users, and of its roles.
 async fn names(cluster: &Cluster) -> Result<(BTreeSet<String>, BTreeSet<String>)> {
     let users = call(cluster, pb::AuthUserListRequest {}).await?;
     let roles = call(cluster, pb::AuthRoleListRequest {}).await?;
