@@ -12,6 +12,20 @@ use crate::output::{errln, printable};
 const BACKUP_VARIABLES: &str = "BACKUP_TO BACKUP_RECIPIENT BACKUP_INTERVAL BACKUP_FULL_INTERVAL \
                                 BACKUP_RETENTION BACKUP_LISTEN_METRICS";
 
+/// Warnings, and what they show that the user meant to set.
+#[derive(Default)]
+pub(crate) struct Doubts {
+    pub(crate) warnings: Vec<String>,
+    pub(crate) misspells_retention: bool,
+    pub(crate) misspells_recipient: bool,
+}
+
+#[derive(Debug, PartialEq)]
+struct UnknownVariable {
+    warning: String,
+    meant: Option<&'static str>,
+}
+
 pub(crate) fn warn(doubts: impl IntoIterator<Item = String>) {
     for doubt in doubts {
         errln!("Warning: {}", printable(&doubt));
@@ -23,22 +37,28 @@ pub(crate) fn warn_of_pattern(key: &[u8]) {
 }
 
 /// The doubts about the environment. They never quote a value, which may be a password.
-pub(crate) fn variables() -> Vec<String> {
+pub(crate) fn variables() -> Doubts {
     let set = env::vars_os().filter(|(_, value)| !value.is_empty());
-    let mut doubts = Vec::from_iter(set.filter_map(|(name, _)| unknown_variable(name.to_str()?)));
-    doubts.sort();
+    let unknown = Vec::from_iter(set.filter_map(|(name, _)| unknown_variable(name.to_str()?)));
+    let mut warnings = Vec::from_iter(unknown.iter().map(|it| it.warning.clone()));
+    warnings.sort();
     if variable("API").is_some_and(|it| !matches!(&*it, "2" | "v2" | "3" | "v3")) {
-        doubts.push("ignoring ETCDCTL_API, which is neither 2 nor 3".to_owned());
+        warnings.push("ignoring ETCDCTL_API, which is neither 2 nor 3".to_owned());
     }
     if variable("INSECURE_DISCOVERY").is_some_and(|it| parse_bool(&it).is_err()) {
         let doubt = "ETCDCTL_INSECURE_DISCOVERY counts as on unless it is false or 0";
-        doubts.push(doubt.to_owned());
+        warnings.push(doubt.to_owned());
     }
-    doubts
+    let misspells = |name| unknown.iter().any(|it| it.meant == Some(name));
+    Doubts {
+        warnings,
+        misspells_retention: misspells("BACKUP_RETENTION"),
+        misspells_recipient: misspells("BACKUP_RECIPIENT"),
+    }
 }
 
 /// The doubt about a variable that seems meant for quoratectl, but that it does not read.
-fn unknown_variable(variable: &str) -> Option<String> {
+fn unknown_variable(variable: &str) -> Option<UnknownVariable> {
     let uppercase = variable.to_ascii_uppercase();
     let (prefix, name) = uppercase.split_once('_')?;
     let (shared, own) = (VARIABLES.split(' '), BACKUP_VARIABLES.split(' '));
@@ -61,11 +81,11 @@ fn unknown_variable(variable: &str) -> Option<String> {
     let known = shared.chain(own.clone());
     let meant = closest(name, known.clone())
         .or_else(|| known.filter(is_within).max_by_key(|it| it.len()))
-        .or_else(|| closest(&format!("BACKUP_{name}"), own));
+        .or_else(|| closest(&format!("BACKUP_{name}"), own))
+        .or((name.starts_with("BACKUP_") && name.contains("KEEP")).then_some("BACKUP_RETENTION"));
     let fix = match meant {
         // Scripts have variables of their own, such as `ETCDCTL_BIN`.
         None if !name.starts_with("BACKUP_") => return None,
-        None if name.contains("KEEP") => "did you mean QUORATECTL_BACKUP_RETENTION?".to_owned(),
         None if name.contains("S3_") => "use AWS_ENDPOINT_URL or SSL_CERT_FILE".to_owned(),
         None => "quoratectl has no such setting".to_owned(),
         Some(meant) if prefix == "ETCDCTL" && !meant.starts_with("BACKUP_") => {
@@ -73,7 +93,8 @@ fn unknown_variable(variable: &str) -> Option<String> {
         }
         Some(meant) => format!("did you mean QUORATECTL_{meant}?"),
     };
-    Some(format!("ignoring the unknown variable {variable}: {fix}"))
+    let warning = format!("ignoring the unknown variable {variable}: {fix}");
+    Some(UnknownVariable { warning, meant })
 }
 
 #[cfg(test)]
@@ -96,7 +117,7 @@ mod tests {
             ("ETCDCTL_CA_CERT", "ETCDCTL_CACERT?"),
             ("etcdctl_endpoints", "ETCDCTL_ENDPOINTS?"),
         ] {
-            let doubt = unknown_variable(variable).expect(variable);
+            let doubt = unknown_variable(variable).expect(variable).warning;
             assert!(doubt.contains(expected), "{doubt}");
         }
         for variable in [

@@ -158,7 +158,7 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
     // The continuous backup logs and reports these itself.
     let command = v2.as_ref().and_then(|cli| cli.command.as_ref());
     if !matches!(command, Some(Command::Backup(_))) {
-        doubts::warn(doubts::variables());
+        doubts::warn(doubts::variables().warnings);
     }
     if let Some(cli) = v2 {
         if cli.version {

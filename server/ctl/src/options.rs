@@ -1,7 +1,7 @@
 //! Global flags and environment variables, and the endpoints and credentials they select.
 
 use std::env;
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -392,6 +392,19 @@ impl Options {
 /// Scripts pass `--ca-file "$CA"` with an empty variable to mean no file.
 pub(crate) fn path_or_empty() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
+}
+
+/// Fails unless the user agrees. `done` completes "nothing was".
+pub(crate) fn confirm(question: &str, done: &str) -> Result<()> {
+    let _ = write!(io::stderr(), "{question} [y/N] ");
+    let response = io::stdin().lines().next().transpose()?;
+    match response.map(|it| it.trim().to_ascii_lowercase()).as_deref() {
+        Some("y" | "yes") => Ok(()),
+        Some(_) => Err(Error::new(format!("canceled; nothing was {done}"))),
+        None => Err(Error::new(format!(
+            "no response on standard input, so nothing was {done}; --yes skips the question"
+        ))),
+    }
 }
 
 /// The value of `QUORATECTL_NAME` or else `ETCDCTL_NAME`, unless it is empty.

@@ -1,6 +1,5 @@
 //! `purge`: erases old values from all members, and waits until each has finished.
 
-use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -130,15 +129,7 @@ fn confirm(preview: &Preview) -> Result<()> {
     if preview.raises_format {
         errln!("This first purge activates cluster format 4, which earlier releases cannot run.");
     }
-    let _ = write!(io::stderr(), "Purge? [y/N] ");
-    let response = io::stdin().lines().next().transpose()?;
-    match response.map(|it| it.trim().to_ascii_lowercase()).as_deref() {
-        Some("y" | "yes") => Ok(()),
-        Some(_) => Err(Error::new("canceled; nothing was purged")),
-        None => Err(Error::new(
-            "no response on standard input, so nothing was purged; --yes skips the question",
-        )),
-    }
+    crate::options::confirm("Purge?", "purged")
 }
 
 fn report_last(options: &Options, survey: &Survey) -> Result<()> {

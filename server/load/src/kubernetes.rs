@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::v3::{KeyRange, operation};
+use quorate_client::v3::{KeyRange, equals, operation, put_request};
 use quorate_proto as pb;
 use quorate_proto::request_op::Request;
 use quorate_proto::response_op::Response;
@@ -139,11 +139,8 @@ pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool)
     let objects = (0..plan.keys).take_while(|_| !interrupted.load(Ordering::Relaxed));
     let create = |object| {
         let resource = Mix::of(plan).resource(object);
-        let request = pb::PutRequest {
-            key: key(&session, resource, object),
-            value: value(&noise, resource, object, 0),
-            ..Default::default()
-        };
+        let key = key(&session, resource, object);
+        let request = put_request(key, value(&noise, resource, object, 0), 0);
         within(target.timeout, session.client.put(request))
     };
     let puts = stream::iter(objects).map(create).buffer_unordered(64);
@@ -221,12 +218,9 @@ impl ControlPlane {
         let object = self.mix.target(number, objects);
         let resource = self.mix.resource(object);
         let due = u64::try_from((due - self.epoch).as_nanos()).unwrap_or_default();
-        let put = pb::PutRequest {
-            key: key(session, resource, object),
-            value: value(&self.noise, resource, object, due),
-            lease: if resource == EVENTS { self.lease } else { 0 },
-            ..Default::default()
-        };
+        let lease = if resource == EVENTS { self.lease } else { 0 };
+        let value = value(&self.noise, resource, object, due);
+        let put = put_request(key(session, resource, object), value, lease);
         let slot = usize::try_from(object).unwrap_or_default();
         loop {
             let known = self.revisions.borrow()[slot];
@@ -333,17 +327,13 @@ fn validate(plan: &Plan) -> io::Result<()> {
 /// Writes the object if it has the revision `known`, and otherwise reads it.
 fn compare_and_put(put: pb::PutRequest, known: i64) -> pb::TxnRequest {
     let only = |request| vec![operation(request)];
+    let (key, revision) = (
+        put.key.clone(),
+        pb::compare::TargetUnion::ModRevision(known),
+    );
     pb::TxnRequest {
-        compare: vec![pb::Compare {
-            key: put.key.clone(),
-            target: pb::compare::CompareTarget::Mod.into(),
-            target_union: Some(pb::compare::TargetUnion::ModRevision(known)),
-            ..Default::default()
-        }],
-        failure: only(Request::RequestRange(pb::RangeRequest {
-            key: put.key.clone(),
-            ..Default::default()
-        })),
+        failure: only(Request::RequestRange(KeyRange::single(&key).request())),
+        compare: vec![equals(key, revision)],
         success: only(Request::RequestPut(put)),
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::GrpcClient;
-use quorate_client::v3::{KeyRange, operation};
+use quorate_client::v3::{KeyRange, equals, operation, put_request};
 use quorate_proto as pb;
 use tonic::Status;
 
@@ -66,12 +66,7 @@ impl Session {
                 self.client.range(read((key, end))).await?.count > 0
             }
             Operation::Txn => {
-                let compare = pb::Compare {
-                    key: key.clone(),
-                    target: pb::compare::CompareTarget::Value.into(),
-                    target_union: Some(pb::compare::TargetUnion::Value(value.clone())),
-                    ..Default::default()
-                };
+                let compare = equals(key.clone(), pb::compare::TargetUnion::Value(value.clone()));
                 self.client
                     .txn(put_if(vec![compare], [key], value))
                     .await?
@@ -124,12 +119,7 @@ impl Session {
     }
 
     pub(super) async fn delete_all(&self) -> Result<(), Failure> {
-        let KeyRange { key, end, .. } = self.all_keys();
-        let request = pb::DeleteRangeRequest {
-            key,
-            range_end: end,
-            ..Default::default()
-        };
+        let request = self.all_keys().delete_request();
         self.client.delete_range(request).await?;
         Ok(())
     }
@@ -182,11 +172,7 @@ pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool)
 }
 
 fn put(key: Bytes, value: &Bytes) -> pb::PutRequest {
-    pb::PutRequest {
-        key,
-        value: value.clone(),
-        ..Default::default()
-    }
+    put_request(key, value.clone(), 0)
 }
 
 fn put_if(

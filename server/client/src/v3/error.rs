@@ -111,6 +111,11 @@ impl ErrorKind {
         self.is_outage() || self.had_no_effect()
     }
 
+    /// Whether a long wait may help: also while v3 is activated, or certificates are replaced.
+    pub const fn may_pass(self) -> bool {
+        self.is_temporary() || matches!(self, Self::NotCapable | Self::Tls(_))
+    }
+
     /// Whether the member is down, unreachable or unable to serve.
     pub const fn is_outage(self) -> bool {
         matches!(self, Self::Unavailable | Self::TimedOut | Self::NotServing)

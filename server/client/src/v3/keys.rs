@@ -52,6 +52,15 @@ impl KeyRange {
         }
     }
 
+    /// A request to delete its keys.
+    pub fn delete_request(self) -> pb::DeleteRangeRequest {
+        pb::DeleteRangeRequest {
+            key: self.key,
+            range_end: self.end,
+            prev_kv: false,
+        }
+    }
+
     /// A request for the changes from `start_revision` on, or from now if that is 0.
     pub fn watch_request(self, start_revision: i64) -> pb::WatchCreateRequest {
         pb::WatchCreateRequest {

@@ -12,6 +12,7 @@ mod settings;
 mod watch;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -25,11 +26,12 @@ use tonic::{Code, Streaming};
 pub use error::{CallError, ErrorKind};
 pub use keys::{KeyRange, Subtree};
 pub use pin::{ClusterPin, PIN_TIMEOUT};
-pub use rpc::{Kind, Rpc, operation, range_results};
+pub use rpc::{Kind, Rpc, equals, operation, put_request, range_results};
 pub use scan::Scan;
 pub use settings::{Login, Settings};
 pub use watch::Watch;
 
+use crate::Backoff;
 use crate::grpc::GrpcClient;
 use crate::headers::CONFIRMS_SAVE;
 use crate::tls_fault::TlsFault;
@@ -49,6 +51,7 @@ pub struct Client {
     /// The limit for one attempt of a call that may be repeated.
     attempt_timeout: Duration,
     retries: bool,
+    outages: Arc<AtomicU64>,
     state: Arc<Mutex<State>>,
 }
 
@@ -75,8 +78,9 @@ impl Client {
         Self {
             urls: urls.into(),
             attempt_timeout: settings.total_timeout,
+            retries: settings.outage_timeout.is_none(),
             settings: Arc::new(settings),
-            retries: true,
+            outages: Arc::default(),
             state: Arc::default(),
         }
     }
@@ -111,6 +115,12 @@ impl Client {
         &self.urls
     }
 
+    /// Rises whenever the cluster may have been stopped and restored unnoticed. Failed calls count
+    /// only with [`Settings::outage_timeout`].
+    pub fn outages(&self) -> u64 {
+        self.outages.load(Ordering::Relaxed)
+    }
+
     /// Connects and logs in, if there are credentials.
     pub async fn log_in(&self) -> Result<(), CallError> {
         if self.settings.logins.is_empty() {
@@ -126,7 +136,26 @@ impl Client {
 
     /// Sends a write that does no harm if it is applied twice.
     pub async fn call_idempotent<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
-        self.unary(Kind::Repeatable, request).await
+        let Some(limit) = self.settings.outage_timeout else {
+            return self.unary(Kind::Repeatable, request).await;
+        };
+        let (mut backoff, mut deadline, mut failures) = (Backoff::default(), None, 0);
+        loop {
+            let error = match self.unary(Kind::Repeatable, request.clone()).await {
+                Err(error) if error.kind.may_pass() => error,
+                result => return result,
+            };
+            failures += 1;
+            let deadline = *deadline.get_or_insert(Instant::now() + limit);
+            let gives_up = failures >= self.urls.len() && Instant::now() >= deadline;
+            if error.kind.is_outage() || gives_up {
+                self.count_outage();
+            }
+            if gives_up {
+                return Err(error);
+            }
+            backoff.wait().await;
+        }
     }
 
     /// Reads a range through RangeStream, and joins its messages. A retry starts over.
@@ -182,12 +211,14 @@ impl Client {
         path: &'static str,
         requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
     ) -> Result<Streaming<R>, CallError> {
-        let (_, responses) = self.open_stream(path, requests).await?;
+        let opened = self.open_stream(path, requests).await;
+        let (_, responses) = opened.inspect_err(|_| self.count_outage())?;
         Ok(responses)
     }
 
     /// Makes the next call connect and log in again, starting with the next endpoint.
     pub async fn fail_over(&self) {
+        self.count_outage();
         self.state.lock().await.session = None;
     }
 
@@ -390,6 +421,10 @@ impl Client {
             Err(_) => self.no_response(endpoint),
         };
         Err(CallError::new(ErrorKind::Unavailable, reason))
+    }
+
+    fn count_outage(&self) {
+        self.outages.fetch_add(1, Ordering::Relaxed);
     }
 
     fn no_response(&self, endpoint: usize) -> String {

@@ -1,7 +1,9 @@
 //! The table of unary methods: each request's path, response, and whether it may be repeated.
 
+use bytes::Bytes;
 use prost::Message;
 use quorate_proto as pb;
+use quorate_proto::compare::{CompareTarget, TargetUnion};
 use quorate_proto::request_op::Request;
 use quorate_proto::response_op::Response;
 
@@ -113,6 +115,33 @@ impl Rpc for pb::ImportRequest {
 
     fn kind(&self) -> Kind {
         Kind::Write
+    }
+}
+
+/// A put. The lease 0 is none.
+pub fn put_request(key: Bytes, value: Bytes, lease: i64) -> pb::PutRequest {
+    pb::PutRequest {
+        key,
+        value,
+        lease,
+        ..Default::default()
+    }
+}
+
+/// The comparison of one field of `key` with `operand`.
+pub fn equals(key: Bytes, operand: TargetUnion) -> pb::Compare {
+    let target = match operand {
+        TargetUnion::Version(_) => CompareTarget::Version,
+        TargetUnion::CreateRevision(_) => CompareTarget::Create,
+        TargetUnion::ModRevision(_) => CompareTarget::Mod,
+        TargetUnion::Value(_) => CompareTarget::Value,
+        TargetUnion::Lease(_) => CompareTarget::Lease,
+    };
+    pb::Compare {
+        key,
+        target: target.into(),
+        target_union: Some(operand),
+        ..Default::default()
     }
 }
 

@@ -23,6 +23,9 @@ pub struct Settings {
     pub logs_in_when_denied: bool,
     /// Keeps all calls on one cluster.
     pub pin: Option<ClusterPin>,
+    /// Repeats an idempotent call for this long after its first failure, and at least once for each
+    /// endpoint. Each attempt then gets all of `total_timeout`, and other calls are not repeated.
+    pub outage_timeout: Option<Duration>,
     /// Receives a line for each call and each failed attempt.
     pub debug: fn(fmt::Arguments<'_>),
     /// Receives the cause when a watch has failed several times in a row.
@@ -50,6 +53,7 @@ impl Settings {
             token: None,
             logs_in_when_denied: false,
             pin: None,
+            outage_timeout: None,
             debug: |_| {},
             on_watch_outage: |_| {},
         }

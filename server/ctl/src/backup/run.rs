@@ -20,6 +20,7 @@ use super::members::Members;
 use super::metrics::Metrics;
 use crate::archive_flags::S3Options;
 use crate::client::Client;
+use crate::doubts::Doubts;
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::signals::Signals;
@@ -108,7 +109,8 @@ impl Run {
             info!(address = %listener.local_addr()?, "serving metrics");
             tokio::spawn(Arc::clone(&metrics).serve(listener));
         }
-        let publish_timeline = timelines::spawn_reporter(&job.archive, &job.members.0, &doubts);
+        let publish_timeline =
+            timelines::spawn_reporter(&job.archive, &job.members.0, &doubts.warnings);
         let publish = |status| {
             publish_timeline(&status);
             metrics.update(status);
@@ -117,10 +119,10 @@ impl Run {
     }
 
     /// Returns the retention, or zero if it is doubtful.
-    fn check_times(&self, doubts: &mut Vec<String>) -> Duration {
+    fn check_times(&self, doubts: &mut Doubts) -> Duration {
         let (retention, full_interval) = (&self.retention, &self.full_interval);
         if let Ok(seconds @ ..BARE_INTERVAL_MIN) = full_interval.text.parse::<u64>() {
-            doubts.push(format!(
+            doubts.warnings.push(format!(
                 "--full-interval={seconds} has no unit, and means {seconds} seconds; write \
                  {seconds}h for hours or {seconds}s for seconds"
             ));
@@ -136,29 +138,31 @@ impl Run {
             )
         } else if let Some(doubt) = doubts::bare_retention("--retention", &retention.text) {
             doubt
-        } else if doubts.iter().any(|it| it.ends_with("_RETENTION?")) {
+        } else if doubts.misspells_retention {
             "the retention may not be the intended one, so nothing is deleted".to_owned()
         } else {
             return retention.duration;
         };
-        doubts.push(doubt);
+        doubts.warnings.push(doubt);
         Duration::ZERO
     }
 }
 
 impl Destination {
-    fn doubts(&self) -> Vec<String> {
+    fn doubts(&self) -> Doubts {
         let mut doubts = crate::doubts::variables();
-        if self.recipient.is_empty() && doubts.iter().any(|it| it.ends_with("_RECIPIENT?")) {
-            doubts.push("no --recipient is set, so the backups are not encrypted".to_owned());
+        if self.recipient.is_empty() && doubts.misspells_recipient {
+            doubts
+                .warnings
+                .push("no --recipient is set, so the backups are not encrypted".to_owned());
         }
         if !self.to.starts_with("s3://") {
             let directory = Path::new(self.to.trim_start_matches("file://"));
-            doubts.extend(doubts::path("--to", directory));
-            doubts.extend(doubts::purged_with_etcd(directory));
+            doubts.warnings.extend(doubts::path("--to", directory));
+            doubts.warnings.extend(doubts::purged_with_etcd(directory));
             let has_store = std::env::var_os("AWS_ENDPOINT_URL").is_some();
             if self.s3.s3_endpoint.is_some() || has_store && directory.is_relative() {
-                doubts.push(format!(
+                doubts.warnings.push(format!(
                     "--to {directory:?} is a local directory, although an S3 endpoint is set; for \
                      a bucket, write s3://BUCKET/PREFIX"
                 ));
@@ -196,8 +200,8 @@ struct Job {
 }
 
 impl Job {
-    async fn new(destination: &Destination, doubts: &[String], options: &Options) -> Result<Self> {
-        for doubt in doubts {
+    async fn new(destination: &Destination, doubts: &Doubts, options: &Options) -> Result<Self> {
+        for doubt in &doubts.warnings {
             warn!("{doubt}");
         }
         // The objects hold all data and the password hashes.
@@ -259,10 +263,10 @@ mod tests {
         ] {
             let words = ["run", "--to=a"].into_iter().chain(flags.split(' '));
             let matches = Run::augment_args(Command::new("run")).get_matches_from(words);
-            let (run, mut doubts) = (Run::from_arg_matches(&matches).unwrap(), Vec::new());
+            let (run, mut doubts) = (Run::from_arg_matches(&matches).unwrap(), Doubts::default());
             assert_eq!(run.check_times(&mut doubts).as_secs(), seconds, "{flags}");
-            assert_eq!(doubts.is_empty(), expected.is_empty(), "{doubts:?}");
-            assert!(doubts.concat().contains(expected), "{doubts:?}");
+            assert_eq!(doubts.warnings.is_empty(), expected.is_empty(), "{flags}");
+            assert!(doubts.warnings.concat().contains(expected), "{flags}");
         }
     }
 }

@@ -126,14 +126,7 @@ async fn leader_time(client: &Client) -> Result<Option<i64>> {
     } else if let Some(time_ms) = response.json::<Found>()?.time_ms {
         return Ok(Some(time_ms));
     }
-    let mut urls = client.seeds().to_vec();
-    if !client.options().no_sync {
-        let members = client.members().await.unwrap_or_default();
-        let advertised = members.into_iter().flat_map(|member| member.client_urls);
-        urls.extend(advertised.filter(|url| !client.is_downgrade(url)));
-    }
-    urls.sort();
-    urls.dedup();
+    let urls = client.all_urls().await;
     let ask = |url| async move {
         let found = client.send_to(url, request()).await?.json::<Found>()?;
         Ok::<_, Error>(found.time_ms)

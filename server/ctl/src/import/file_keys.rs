@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_backup::tree::{Entry, Keys, Tree};
-use quorate_client::v3::{Client, KeyRange, Scan, Subtree, operation, range_results};
+use quorate_client::v3::{Client, KeyRange, Scan, Subtree, operation, put_request, range_results};
 use quorate_proto as pb;
 use quorate_proto::request_op::Request;
 use tokio::time::Instant;
@@ -122,10 +121,8 @@ impl<'a> KeyPlan<'a> {
         };
         for batch in batches(&self.deletes, Vec::len) {
             let delete = |key: &Vec<u8>| {
-                operation(Request::RequestDeleteRange(pb::DeleteRangeRequest {
-                    key: key.clone().into(),
-                    ..Default::default()
-                }))
+                let request = KeyRange::single(key).delete_request();
+                operation(Request::RequestDeleteRange(request))
             };
             send(batch.iter().map(delete).collect()).await?;
         }
@@ -146,12 +143,8 @@ impl<'a> KeyPlan<'a> {
                 None => 0,
             };
             let put = |&(key, entry): &Key<'_>| {
-                operation(Request::RequestPut(pb::PutRequest {
-                    key: key.clone().into(),
-                    value: Bytes::copy_from_slice(value(entry)),
-                    lease,
-                    ..Default::default()
-                }))
+                let request = put_request(key.clone().into(), value(entry).to_vec().into(), lease);
+                operation(Request::RequestPut(request))
             };
             let batches = stream::iter(batches(&keys, size));
             let writes = batches.map(|batch| send(batch.iter().map(put).collect()));

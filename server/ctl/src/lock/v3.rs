@@ -4,9 +4,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::v3::{Client, ErrorKind, KeyRange, Watch, operation, range_results};
+use quorate_client::v3::{
+    Client, ErrorKind, KeyRange, Watch, equals, operation, put_request, range_results,
+};
 use quorate_proto as pb;
-use quorate_proto::compare::{CompareTarget, TargetUnion};
+use quorate_proto::compare::TargetUnion;
 use quorate_proto::range_request::{SortOrder, SortTarget};
 use quorate_proto::request_op::Request;
 use tokio::time::{sleep, timeout};
@@ -34,18 +36,8 @@ impl Queue {
             .id;
         let key = Bytes::from([&self.prefix, format!("{lease:x}").as_bytes()].concat());
         let value = Bytes::copy_from_slice(value);
-        let is_absent = pb::Compare {
-            key: key.clone(),
-            target: CompareTarget::Create.into(),
-            target_union: Some(TargetUnion::CreateRevision(0)),
-            ..Default::default()
-        };
-        let put = pb::PutRequest {
-            key: key.clone(),
-            value: value.clone(),
-            lease,
-            ..Default::default()
-        };
+        let is_absent = equals(key.clone(), TargetUnion::CreateRevision(0));
+        let put = put_request(key.clone(), value.clone(), lease);
         // A repeated attempt finds the key that the first has created.
         let request = pb::TxnRequest {
             compare: vec![is_absent],

@@ -1,11 +1,12 @@
 //! Finds v2 directories that would expire or hide restored keys. An undo only reports them.
 
 use bytes::Bytes;
-use http::{Method, StatusCode, header};
+use http::{Method, StatusCode};
+use quorate_client::http1::is_quorate;
 use quorate_client::v3::{self, KeyRange};
 use quorate_proto as pb;
 
-use super::plan::Step;
+use super::plan::Edit;
 use crate::client::Client;
 use crate::error::Result;
 use crate::event::Event;
@@ -32,17 +33,16 @@ pub(super) async fn check_expiring(client: &v3::Client, expiring: &[Bytes]) -> R
 pub(super) async fn check_shadowed_keys(
     options: &Options,
     client: &v3::Client,
-    writes: &[&Step],
+    writes: &[&Edit],
 ) -> Result<Vec<String>> {
     let created = writes.iter().filter(|it| it.difference.current.is_none());
-    let names = created.filter_map(|step| str::from_utf8(&step.key).ok());
+    let names = created.filter_map(|edit| str::from_utf8(&edit.key).ok());
     let (v2, mut problems) = (Client::new(options).await?, Vec::new());
     for path in names.filter(|&name| clean_path(name) == name) {
         let request = Request::key(Method::GET, path).query("quorum", true);
         let response = v2.send(request).await?;
         // etcd has separate v2 and v3 stores, so a directory cannot hide a key there.
-        let server = response.headers.get(header::SERVER);
-        if !server.is_some_and(|it| it.as_bytes().starts_with(b"quorate/")) {
+        if !is_quorate(&response.headers) {
             break;
         }
         if response.status.is_server_error() {

@@ -9,7 +9,7 @@ use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange};
 use quorate_proto as pb;
 use tokio::time::{Instant, sleep};
 
-use super::plan::Step;
+use super::plan::Edit;
 use super::report::keys;
 use crate::history::point::now_ms;
 use crate::output::errln;
@@ -35,10 +35,10 @@ pub(super) enum Controllers {
 }
 
 /// Warns of what would delete the restored objects again.
-pub(super) async fn check(client: &Client, writes: &[&Step]) -> Result<Controllers, CallError> {
+pub(super) async fn check(client: &Client, writes: &[&Edit]) -> Result<Controllers, CallError> {
     let targets = || {
-        let steps = writes.iter();
-        steps.filter_map(|it| Some((&it.key, &it.difference.target.as_ref()?.value)))
+        let edits = writes.iter();
+        edits.filter_map(|it| Some((&it.key, &it.difference.target.as_ref()?.value)))
     };
     let Some((key, _)) = targets().find(|(key, value)| is_object(key, value)) else {
         return Ok(Controllers::Irrelevant);

@@ -14,7 +14,7 @@ mod v2_origin;
 mod volumes;
 mod write;
 
-use std::io::{self, Seek as _, Write as _};
+use std::io::Seek as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ use crate::options::Options;
 use crate::output::{self, errln, outln};
 use crate::snapshot::input::Input;
 use kubernetes::Controllers;
-use plan::{Expired, Step};
+use plan::{Edit, Expired};
 use report::{Report, keys};
 use sources::Comparison;
 use v2_origin::V2Keys;
@@ -99,14 +99,14 @@ impl Undo {
         };
         let (differences, expiring) = (comparison.differences, comparison.expiring);
         let leases = write::live_leases(&client, &differences).await?;
-        let steps = plan::steps(
+        let edits = plan::edits(
             differences,
             report.until,
             &leases,
             self.expired,
             self.include_locks,
         );
-        let writes: Vec<_> = steps.iter().filter(|step| step.is_write()).collect();
+        let writes: Vec<_> = edits.iter().filter(|edit| edit.is_write()).collect();
         let controllers = kubernetes::check(&client, &writes).await?;
         if !report.is_json {
             outln!("Restoring the prefix {} to {source}:", self.keys.describe());
@@ -116,14 +116,16 @@ impl Undo {
         } else {
             PREVIEW_LINES
         };
-        report.plan(&steps, lines_max);
+        report.plan(&edits, lines_max);
         let mut problems = volumes::find_lost(&client, &writes).await?;
         for problem in &problems {
             errln!("Warning: {problem}");
         }
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
-            self.confirm()?;
+            if !self.yes {
+                crate::options::confirm("Apply these changes?", "written")?;
+            }
             let wait = self.settle.unwrap_or(settle::default_wait(controllers));
             let v2_keys = V2Keys::find(options, &self.keys, &writes).await;
             result = apply(&client, &writes, wait, &self.advice(&report), &mut report).await;
@@ -291,27 +293,12 @@ impl Undo {
         let flags = flags.map(|flags| format!(" with --to {flags}"));
         format!("repeat the command{}", flags.unwrap_or_default())
     }
-
-    fn confirm(&self) -> Result<()> {
-        if self.yes {
-            return Ok(());
-        }
-        let _ = write!(io::stderr(), "Apply these changes? [y/N] ");
-        let response = io::stdin().lines().next().transpose()?;
-        match response.map(|it| it.trim().to_ascii_lowercase()).as_deref() {
-            Some("y" | "yes") => Ok(()),
-            Some(_) => Err(Error::new("canceled; nothing was written")),
-            None => Err(Error::new(
-                "no response on standard input, so nothing was written; --yes skips the question",
-            )),
-        }
-    }
 }
 
 /// Makes the writes, and checks after `wait` that the restored keys are still there.
 async fn apply(
     client: &v3::Client,
-    writes: &[&Step],
+    writes: &[&Edit],
     wait: Duration,
     advice: &str,
     report: &mut Report,
@@ -319,15 +306,15 @@ async fn apply(
     errln!("Writing. After an interruption, {advice}.");
     let progress = output::count_progress("Writing", Some(writes.len() as u64));
     let mut puts = Vec::new();
-    let written = write::apply(client, writes, |step, outcome| {
+    let written = write::apply(client, writes, |edit, outcome| {
         progress.inc(1);
         if let Outcome::Restored(written) = outcome {
-            if step.difference.target.is_some() {
-                puts.push((step, written));
+            if edit.difference.target.is_some() {
+                puts.push((edit, written));
             }
-            report.outcome(step, outcome);
+            report.outcome(edit, outcome);
         } else {
-            progress.suspend(|| report.outcome(step, outcome));
+            progress.suspend(|| report.outcome(edit, outcome));
         }
     });
     let mut result = written.await;
@@ -335,9 +322,9 @@ async fn apply(
     if result.is_ok() && !puts.is_empty() {
         errln!("Checking in {wait:?} that the restored keys stay.");
         tokio::time::sleep(wait).await;
-        let checked = settle::check(client, &puts, |step, outcome| {
+        let checked = settle::check(client, &puts, |edit, outcome| {
             report.restored -= 1;
-            report.outcome(step, outcome);
+            report.outcome(edit, outcome);
         });
         result = checked.await;
     }

@@ -63,7 +63,7 @@ pub(super) enum Expired {
 }
 
 #[derive(Debug)]
-pub(super) struct Step {
+pub(super) struct Edit {
     pub(super) key: Bytes,
     pub(super) difference: Difference,
     pub(super) verdict: Verdict,
@@ -160,29 +160,29 @@ impl Difference {
     }
 }
 
-impl Step {
+impl Edit {
     pub(super) const fn is_write(&self) -> bool {
         matches!(self.verdict, Verdict::Write | Verdict::WritePermanent)
     }
 }
 
-/// The steps in the order of their writes: deletes with the newest key first, then puts in the
+/// The edits in the order of their writes: deletes with the newest key first, then puts in the
 /// order in which the keys were created. A Kubernetes namespace or owner thus returns before its
 /// dependents.
-pub(super) fn steps(
+pub(super) fn edits(
     differences: Differences,
     until: i64,
     live_leases: &BTreeSet<i64>,
     expired: Expired,
     includes_locks: bool,
-) -> Vec<Step> {
+) -> Vec<Edit> {
     let now = Instant::now();
     let has_ended = |state: &State| match state.expiry {
         Expiry::Never => false,
         Expiry::Lease(id) => !live_leases.contains(&id),
         Expiry::Ttl(end) => end <= now,
     };
-    let mut steps = Vec::new();
+    let mut edits = Vec::new();
     for (key, mut difference) in differences.into_iter().filter(|it| !it.1.is_empty()) {
         let is_lock = !includes_locks && difference.is_lock(&key);
         // A key inherits its v2 directory's expiry, unless it ends sooner or keeps a lease.
@@ -209,19 +209,19 @@ pub(super) fn steps(
         }
         // Check again, because changing the target's expiry above may have removed the difference.
         if !difference.is_empty() {
-            steps.push(Step {
+            edits.push(Edit {
                 key,
                 difference,
                 verdict,
             });
         }
     }
-    steps.sort_by_key(|step| {
+    edits.sort_by_key(|edit| {
         let created = |state: &Option<State>| state.as_ref().map(|it| it.create_revision);
         let Difference {
             target, current, ..
-        } = &step.difference;
+        } = &edit.difference;
         (created(target), Reverse(created(current)))
     });
-    steps
+    edits
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde::Serialize;
 use serde_json::json;
 
-use super::plan::{Expiry, Step, Verdict};
+use super::plan::{Edit, Expiry, Verdict};
 use super::write::Outcome;
 use crate::history::{excerpt, set_bytes};
 use crate::output::{self, outln, printable, printable_bytes};
@@ -35,22 +35,22 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Prints the steps. As text, only `lines_max` writes and as many skipped keys are listed.
-    pub(super) fn plan(&mut self, steps: &[Step], lines_max: usize) {
-        let mut sorted: Vec<_> = steps.iter().collect();
-        sorted.sort_by_key(|step| (!step.is_write(), &step.key));
+    /// Prints the edits. As text, only `lines_max` writes and as many skipped keys are listed.
+    pub(super) fn plan(&mut self, edits: &[Edit], lines_max: usize) {
+        let mut sorted: Vec<_> = edits.iter().collect();
+        sorted.sort_by_key(|edit| (!edit.is_write(), &edit.key));
         let (mut deletes, mut omitted) = (0, 0);
-        for step in sorted {
-            let (count, lines_max) = match step.verdict {
+        for edit in sorted {
+            let (count, lines_max) = match edit.verdict {
                 Verdict::Write | Verdict::WritePermanent => (&mut self.planned, lines_max),
                 Verdict::Expired => (&mut self.expired, lines_max),
                 Verdict::Lock => (&mut self.locks, lines_max),
                 Verdict::Conflict => (&mut self.conflicts, usize::MAX),
             };
             *count += 1;
-            deletes += usize::from(step.is_write() && step.difference.target.is_none());
+            deletes += usize::from(edit.is_write() && edit.difference.target.is_none());
             if *count <= lines_max || self.is_json {
-                self.planned_step(step);
+                self.planned_edit(edit);
             } else {
                 omitted += 1;
             }
@@ -61,7 +61,7 @@ impl Report {
         if omitted > 0 {
             outln!("... and {omitted} more; --dry-run lists all");
         }
-        match (steps.len(), self.planned) {
+        match (edits.len(), self.planned) {
             (0, _) => outln!("Nothing differs."),
             (_, planned) => outln!("{} to write, {deletes} to delete.", keys(planned - deletes)),
         }
@@ -80,23 +80,23 @@ impl Report {
         }
     }
 
-    fn planned_step(&self, step: &Step) {
-        let (target, current) = (&step.difference.target, &step.difference.current);
-        let note = match (step.verdict, target.as_ref().map(|it| it.expiry)) {
+    fn planned_edit(&self, edit: &Edit) {
+        let (target, current) = (&edit.difference.target, &edit.difference.current);
+        let note = match (edit.verdict, target.as_ref().map(|it| it.expiry)) {
             (Verdict::Conflict, _) => {
-                let revision = step.difference.changed_at;
-                return self.line("conflict", step, &format!("changed at revision {revision}"));
+                let revision = edit.difference.changed_at;
+                return self.line("conflict", edit, &format!("changed at revision {revision}"));
             }
-            (Verdict::Lock, _) => return self.line("lock", step, "only its owner may change it"),
+            (Verdict::Lock, _) => return self.line("lock", edit, "only its owner may change it"),
             (Verdict::Expired, Some(Expiry::Ttl(end)))
-                if step.difference.directory_end == Some(end) =>
+                if edit.difference.directory_end == Some(end) =>
             {
-                return self.line("expired", step, "the TTL of its directory has ended");
+                return self.line("expired", edit, "the TTL of its directory has ended");
             }
             (Verdict::Expired, Some(Expiry::Lease(id))) => {
-                return self.line("expired", step, &format!("its lease {id:016x} has ended"));
+                return self.line("expired", edit, &format!("its lease {id:016x} has ended"));
             }
-            (Verdict::Expired, _) => return self.line("expired", step, "its TTL has ended"),
+            (Verdict::Expired, _) => return self.line("expired", edit, "its TTL has ended"),
             (Verdict::WritePermanent, _) => "without its lease or TTL, which has ended".to_owned(),
             (_, Some(Expiry::Lease(id))) => format!("with its lease {id:016x}"),
             (_, Some(Expiry::Ttl(end))) => {
@@ -116,38 +116,38 @@ impl Report {
             (Some(_), None) => "create",
             (Some(_), Some(_)) => "update",
         };
-        self.line(action, step, &note);
+        self.line(action, edit, &note);
     }
 
-    pub(super) fn outcome(&mut self, step: &Step, outcome: Outcome) {
+    pub(super) fn outcome(&mut self, edit: &Edit, outcome: Outcome) {
         match outcome {
             Outcome::Restored(_) => self.restored += 1,
             Outcome::Deleted => {
                 self.deleted_again += 1;
-                self.line("lost", step, "another client deleted it again");
+                self.line("lost", edit, "another client deleted it again");
             }
             Outcome::Conflict => {
                 self.conflicts += 1;
-                self.line("conflict", step, "changed during the undo");
+                self.line("conflict", edit, "changed during the undo");
             }
             Outcome::Expired => {
                 self.expired += 1;
-                self.line("expired", step, "its lease ended during the undo");
+                self.line("expired", edit, "its lease ended during the undo");
             }
             Outcome::Refused(error) => {
                 self.refused += 1;
-                self.line("refused", step, &printable(&error.message));
+                self.line("refused", edit, &printable(&error.message));
             }
         }
     }
 
-    fn line(&self, action: &str, step: &Step, note: &str) {
+    fn line(&self, action: &str, edit: &Edit, note: &str) {
         let is_write = matches!(action, "create" | "update" | "delete");
-        let [target, current] = [&step.difference.target, &step.difference.current]
+        let [target, current] = [&edit.difference.target, &edit.difference.current]
             .map(|state| state.as_ref().filter(|_| is_write).map(|it| &it.value[..]));
         if self.is_json {
             let mut line = json!({ "action": action });
-            set_bytes(&mut line, "key", Some(&step.key));
+            set_bytes(&mut line, "key", Some(&edit.key));
             set_bytes(&mut line, "value", target);
             set_bytes(&mut line, "currentValue", current);
             set_bytes(
@@ -157,7 +157,7 @@ impl Report {
             );
             return output::json(&line);
         }
-        let mut text = format!("{action:8}  {}", printable_bytes(&step.key));
+        let mut text = format!("{action:8}  {}", printable_bytes(&edit.key));
         text.extend(target.map(|value| format!(" = {}", excerpt(value))));
         text.extend(current.map(|value| format!("  [now: {}]", excerpt(value))));
         text.extend((!note.is_empty()).then(|| format!("  [{note}]")));

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use quorate_client::v3::{CallError, Client, KeyRange};
+use quorate_client::v3::{CallError, Client};
 use quorate_proto as pb;
 
-use super::kubernetes::{Controllers, is_terminating};
+use super::kubernetes::{Controllers, get, is_terminating};
 use super::pipeline;
-use super::plan::Step;
+use super::plan::Edit;
 use super::write::{Outcome, Written, requests_max};
 
 pub(super) const fn default_wait(controllers: Controllers) -> Duration {
@@ -22,14 +22,14 @@ pub(super) const fn default_wait(controllers: Controllers) -> Duration {
 /// Reads the keys again, and reports each one that was deleted or has expired.
 pub(super) async fn check(
     client: &Client,
-    restored: &[(&Step, Written)],
-    mut report: impl FnMut(&Step, Outcome),
+    restored: &[(&Edit, Written)],
+    mut report: impl FnMut(&Edit, Outcome),
 ) -> Result<(), CallError> {
     let in_flight = requests_max(restored.iter().map(|it| it.0));
-    let check = |(step, written)| check_key(client, step, written);
-    pipeline::run(restored, in_flight, check, |(step, _), outcome| {
+    let check = |(edit, written)| check_key(client, edit, written);
+    pipeline::run(restored, in_flight, check, |(edit, _), outcome| {
         if let Some(outcome) = outcome {
-            report(step, outcome);
+            report(edit, outcome);
         }
     })
     .await
@@ -37,15 +37,14 @@ pub(super) async fn check(
 
 async fn check_key(
     client: &Client,
-    step: &Step,
+    edit: &Edit,
     written: Written,
 ) -> Result<Option<Outcome>, CallError> {
-    let Some(target) = &step.difference.target else {
+    let Some(target) = &edit.difference.target else {
         return Ok(None);
     };
-    let mut found = client.call(KeyRange::single(&step.key).request()).await?;
     // A key with a later `create_revision` was deleted and created anew, so it counts as deleted.
-    let found = found.kvs.pop();
+    let found = get(client, &edit.key).await?;
     if let Some(kv) = found.filter(|it| it.create_revision <= written.revision) {
         // The key exists, but Kubernetes has marked the object for deletion since it was restored.
         let is_doomed = is_terminating(&kv.value) && !is_terminating(&target.value);

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use http::{Method, StatusCode};
 
 use super::pipeline;
-use super::plan::{Expiry, Origin, State, Step};
+use super::plan::{Edit, Expiry, Origin, State};
 use super::write::requests_max;
 use crate::client::Client;
 use crate::error::Result;
@@ -35,15 +35,15 @@ impl<'a> V2Keys<'a> {
     pub(super) async fn find(
         options: &Options,
         keys: &KeyFilter,
-        writes: &[&'a Step],
+        writes: &[&'a Edit],
     ) -> Result<Option<Self>> {
         // The revision and key of each value whose API must be looked up in the history.
         let (mut puts, mut unconfirmed) = (Vec::new(), BTreeSet::new());
-        for step in writes {
-            let Some(target) = &step.difference.target else {
+        for edit in writes {
+            let Some(target) = &edit.difference.target else {
                 continue;
             };
-            let path = str::from_utf8(&step.key).ok();
+            let path = str::from_utf8(&edit.key).ok();
             let Some(path) = path.filter(|&it| clean_path(it) == it) else {
                 return Ok(None);
             };
@@ -51,7 +51,7 @@ impl<'a> V2Keys<'a> {
                 Origin::V2 => {}
                 Origin::V3 => return Ok(None),
                 Origin::PutAt(revision) => {
-                    unconfirmed.insert((revision, step.key.clone()));
+                    unconfirmed.insert((revision, edit.key.clone()));
                 }
             }
             puts.push((path, target));

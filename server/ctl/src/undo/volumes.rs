@@ -6,24 +6,24 @@ use quorate_client::v3::{CallError, Client, ErrorKind};
 use serde_json::Value;
 
 use super::kubernetes::{decode, get, is_terminating};
-use super::plan::Step;
+use super::plan::Edit;
 use crate::output::printable_bytes;
 
 const CLAIMS: &[u8] = b"/persistentvolumeclaims/";
 
 /// Returns a message for each claim among `writes` whose volume is lost, or is being deleted.
-pub(super) async fn find_lost(client: &Client, writes: &[&Step]) -> Result<Vec<String>, CallError> {
+pub(super) async fn find_lost(client: &Client, writes: &[&Edit]) -> Result<Vec<String>, CallError> {
     let mut problems = Vec::new();
-    for step in writes {
+    for edit in writes {
         let Some((at, target)) =
-            memchr::memmem::find(&step.key, CLAIMS).zip(step.difference.target.as_ref())
+            memchr::memmem::find(&edit.key, CLAIMS).zip(edit.difference.target.as_ref())
         else {
             continue;
         };
         let Some(name) = volume_name(&target.value) else {
             continue;
         };
-        let key = [&step.key[..at], b"/persistentvolumes/", name.as_bytes()].concat();
+        let key = [&edit.key[..at], b"/persistentvolumes/", name.as_bytes()].concat();
         let restored = writes
             .iter()
             .find(|it| it.key == key)
@@ -43,7 +43,7 @@ pub(super) async fn find_lost(client: &Client, writes: &[&Step]) -> Result<Vec<S
                 "Kubernetes has deleted the volume {} of the claim {}, or has begun to; its data \
                  needs a backup of the volume",
                 printable_bytes(name.as_bytes()),
-                printable_bytes(&step.key[at + CLAIMS.len()..]),
+                printable_bytes(&edit.key[at + CLAIMS.len()..]),
             ));
         }
     }

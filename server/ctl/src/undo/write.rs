@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange, operation};
+use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange, equals, operation, put_request};
 use quorate_proto as pb;
-use quorate_proto::compare::{CompareTarget, TargetUnion};
+use quorate_proto::compare::TargetUnion;
 use quorate_proto::request_op::Request;
 
 use super::pipeline;
-use super::plan::{Differences, Expiry, State, Step, is_restored};
+use super::plan::{Differences, Edit, Expiry, State, is_restored};
 
 /// The most requests in flight, and the most bytes of values in them.
 const REQUESTS_MAX: usize = 32;
@@ -37,8 +37,8 @@ pub(super) struct Written {
     pub(super) lease: i64,
 }
 
-pub(super) fn requests_max<'a>(steps: impl Iterator<Item = &'a Step>) -> usize {
-    let targets = steps.filter_map(|it| it.difference.target.as_ref());
+pub(super) fn requests_max<'a>(edits: impl Iterator<Item = &'a Edit>) -> usize {
+    let targets = edits.filter_map(|it| it.difference.target.as_ref());
     let largest = targets.map(|it| it.value.len()).max().unwrap_or(0);
     (BYTES_MAX / largest.max(1)).clamp(1, REQUESTS_MAX)
 }
@@ -64,10 +64,10 @@ pub(super) async fn live_leases(
 /// Writes in roughly the given order. Stops at the first error that is not about one key.
 pub(super) async fn apply<'a>(
     client: &Client,
-    steps: &[&'a Step],
-    report: impl FnMut(&'a Step, Outcome),
+    edits: &[&'a Edit],
+    report: impl FnMut(&'a Edit, Outcome),
 ) -> Result<(), CallError> {
-    let targets = || steps.iter().filter_map(|it| it.difference.target.as_ref());
+    let targets = || edits.iter().filter_map(|it| it.difference.target.as_ref());
     // Keys whose TTLs end in the same second share a new lease.
     let start = Instant::now();
     let seconds = |end: Instant| end.saturating_duration_since(start).as_secs() + 1;
@@ -83,9 +83,9 @@ pub(super) async fn apply<'a>(
     let grants = stream::iter(ttls.collect::<BTreeSet<_>>()).map(grant);
     let leases: BTreeMap<_, _> = grants.buffered(REQUESTS_MAX).try_collect().await?;
 
-    let attempt = |step: &'a Step| {
+    let attempt = |edit: &'a Edit| {
         // The lease ID to write with, where 0 is no lease. `None` means that the key has expired.
-        let lease = match step.difference.target.as_ref().map(|it| it.expiry) {
+        let lease = match edit.difference.target.as_ref().map(|it| it.expiry) {
             Some(Expiry::Lease(id)) => Some(id),
             // The TTL may have ended while the user was reading the plan.
             Some(Expiry::Ttl(end)) => (end > Instant::now()).then(|| leases[&seconds(end)]),
@@ -93,27 +93,19 @@ pub(super) async fn apply<'a>(
         };
         async move {
             match lease {
-                Some(lease) => write(client, step, lease).await,
+                Some(lease) => write(client, edit, lease).await,
                 None => Ok(Outcome::Expired),
             }
         }
     };
-    pipeline::run(steps, requests_max(steps.iter().copied()), attempt, report).await
+    pipeline::run(edits, requests_max(edits.iter().copied()), attempt, report).await
 }
 
-async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, CallError> {
-    let (key, difference) = (&step.key, &step.difference);
+async fn write(client: &Client, edit: &Edit, lease: i64) -> Result<Outcome, CallError> {
+    let (key, difference) = (&edit.key, &edit.difference);
     let request = match &difference.target {
-        Some(target) => Request::RequestPut(pb::PutRequest {
-            key: key.clone(),
-            value: target.value.clone(),
-            lease,
-            ..Default::default()
-        }),
-        None => Request::RequestDeleteRange(pb::DeleteRangeRequest {
-            key: key.clone(),
-            ..Default::default()
-        }),
+        Some(target) => Request::RequestPut(put_request(key.clone(), target.value.clone(), lease)),
+        None => Request::RequestDeleteRange(KeyRange::single(key).delete_request()),
     };
     // A key that does not exist compares as `mod_revision` 0.
     let expected = match difference.current {
@@ -121,12 +113,7 @@ async fn write(client: &Client, step: &Step, lease: i64) -> Result<Outcome, Call
         None => 0,
     };
     let txn = pb::TxnRequest {
-        compare: vec![pb::Compare {
-            key: key.clone(),
-            target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(expected)),
-            ..Default::default()
-        }],
+        compare: vec![equals(key.clone(), TargetUnion::ModRevision(expected))],
         success: vec![operation(request)],
         failure: Vec::new(),
     };

@@ -253,11 +253,9 @@ impl Get {
 
 impl Del {
     pub(super) fn request(&self) -> Result<pb::DeleteRangeRequest> {
-        let range = self.keys.range()?;
         Ok(pb::DeleteRangeRequest {
-            key: range.key,
-            range_end: range.end,
             prev_kv: self.prev_kv,
+            ..self.keys.range()?.delete_request()
         })
     }
 }

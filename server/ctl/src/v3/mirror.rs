@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::parse_bool;
-use quorate_client::v3::{Client, KeyRange, Scan, Watch};
+use quorate_client::v3::{Client, KeyRange, Scan, Watch, put_request};
 use quorate_proto as pb;
 use quorate_proto::event::EventType;
 
@@ -141,17 +141,10 @@ impl Destination<'_> {
         let rest = kv.key.strip_prefix(self.source_prefix).unwrap_or(&kv.key);
         let key = Bytes::from([self.prefix, rest].concat());
         if change == EventType::Put {
-            let request = pb::PutRequest {
-                key,
-                value: kv.value,
-                ..Default::default()
-            };
+            let request = put_request(key, kv.value, 0);
             self.client.call_idempotent(request).await?;
         } else {
-            let request = pb::DeleteRangeRequest {
-                key,
-                ..Default::default()
-            };
+            let request = KeyRange::single(&key).delete_request();
             self.client.call_idempotent(request).await?;
         }
         self.copied += 1;

@@ -1,8 +1,9 @@
 //! `txn`: reads comparisons and two lists of requests from standard input.
 
 use clap::{Args, Parser};
+use quorate_client::v3::equals;
 use quorate_proto as pb;
-use quorate_proto::compare::{CompareResult, CompareTarget, TargetUnion};
+use quorate_proto::compare::{CompareResult, TargetUnion};
 use quorate_proto::request_op::Request;
 use quorate_proto::response_op::Response;
 
@@ -100,23 +101,17 @@ fn comparison(line: &[u8]) -> Result<pb::Compare> {
         let text = str::from_utf8(&operand).unwrap_or_default();
         i64::from_str_radix(text, radix).map_err(|_| refuse("invalid txn compare request"))
     };
-    let (target, union) = match target {
-        b"ver" | b"version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
-        b"c" | b"create" => (
-            CompareTarget::Create,
-            TargetUnion::CreateRevision(number(10)?),
-        ),
-        b"m" | b"mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
-        b"lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
-        b"val" | b"value" => (CompareTarget::Value, TargetUnion::Value(operand.into())),
+    let operand = match target {
+        b"ver" | b"version" => TargetUnion::Version(number(10)?),
+        b"c" | b"create" => TargetUnion::CreateRevision(number(10)?),
+        b"m" | b"mod" => TargetUnion::ModRevision(number(10)?),
+        b"lease" => TargetUnion::Lease(number(16)?),
+        b"val" | b"value" => TargetUnion::Value(operand.into()),
         _ => return Err(malformed()),
     };
     Ok(pb::Compare {
         result: result.into(),
-        target: target.into(),
-        key: key.into(),
-        target_union: Some(union),
-        ..Default::default()
+        ..equals(key.into(), operand)
     })
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::Stream;
 use prost::Message;
+use quorate_client::GrpcSettings;
 use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange, Login, Rpc, Settings};
-use quorate_client::{Backoff, GrpcSettings};
 use quorate_proto as pb;
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -37,7 +37,6 @@ pub(super) struct Cluster {
     calls: Rc<()>,
     /// The time of the last response, or the start of the calls in progress if that is later.
     waiting_since: Cell<Instant>,
-    outages: Cell<u64>,
     /// Whether a refusal of the credentials is transient.
     waits_for_access: Cell<bool>,
 }
@@ -57,6 +56,7 @@ impl Cluster {
         let mut settings = Settings::new(trust, grpc, attempt_timeout);
         settings.pin.clone_from(&options.pin);
         settings.logs_in_when_denied = true;
+        settings.outage_timeout = Some(options.total_timeout);
         let clients = urls.iter().map(|url| Ok(settings.connection(url)?));
         let clients = clients.collect::<Result<Vec<_>>>()?;
         if let (Some(pin), [_, _, ..]) = (&options.pin, &clients[..]) {
@@ -72,12 +72,11 @@ impl Cluster {
         }
         Ok(Self {
             label: format!("{role} {}", urls.join(",")),
-            client: Client::new(urls, settings.clone()).without_retries(),
+            client: Client::new(urls, settings.clone()),
             settings,
             options,
             calls: Rc::default(),
             waiting_since: Cell::new(Instant::now()),
-            outages: Cell::new(0),
             waits_for_access: Cell::new(false),
         })
     }
@@ -100,8 +99,8 @@ impl Cluster {
     }
 
     /// A count that rises whenever the cluster may have been stopped and restored unnoticed.
-    pub(super) const fn outages(&self) -> u64 {
-        self.outages.get()
+    pub(super) fn outages(&self) -> u64 {
+        self.client.outages()
     }
 
     /// Makes later refusals of the credentials transient: users and roles can change at any time.
@@ -154,27 +153,12 @@ impl Cluster {
         &self,
         request: R,
     ) -> std::result::Result<R::Response, CallError> {
-        let (mut backoff, mut deadline, mut failures) = (Backoff::default(), None, 0);
         let _call = self.begin_call();
-        loop {
-            let error = match self.client.call_idempotent(request.clone()).await {
-                Err(error) if is_worth_waiting(error.kind) => error,
-                result => {
-                    self.waiting_since.set(Instant::now());
-                    return result;
-                }
-            };
-            failures += 1;
-            let deadline = *deadline.get_or_insert(Instant::now() + self.options.total_timeout);
-            let gives_up = failures >= self.client.urls().len() && Instant::now() >= deadline;
-            if error.kind.is_outage() || gives_up {
-                self.count_outage();
-            }
-            if gives_up {
-                return Err(error);
-            }
-            backoff.wait().await;
+        let result = self.client.call_idempotent(request).await;
+        if !result.as_ref().is_err_and(|error| error.kind.may_pass()) {
+            self.waiting_since.set(Instant::now());
         }
+        result
     }
 
     /// Opens a stream, without retrying. A member that loses its leader ends it.
@@ -184,10 +168,8 @@ impl Cluster {
         requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
     ) -> Result<Streaming<R>> {
         let _call = self.begin_call();
-        self.client.stream(path, requests).await.map_err(|error| {
-            self.count_outage();
-            self.explain(&error)
-        })
+        let responses = self.client.stream(path, requests).await;
+        responses.map_err(|error| self.explain(&error))
     }
 
     /// Also accepts the credentials of `source`, whose users are about to be copied here. Returns
@@ -195,7 +177,7 @@ impl Cluster {
     pub(super) fn inherit_credentials(&mut self, source: &Self) -> bool {
         self.settings.logins.extend(source.settings.logins.clone());
         let urls = self.client.urls().to_vec();
-        self.client = Client::new(urls, self.settings.clone()).without_retries();
+        self.client = Client::new(urls, self.settings.clone());
         !self.settings.logins.is_empty()
     }
 
@@ -204,12 +186,7 @@ impl Cluster {
     }
 
     pub(super) async fn fail_over(&self) {
-        self.count_outage();
         self.client.fail_over().await;
-    }
-
-    fn count_outage(&self) {
-        self.outages.update(|count| count + 1);
     }
 
     /// Counts a call as in progress until the result is dropped.
@@ -252,16 +229,12 @@ impl Cluster {
         };
         let message = output::printable(without_url.unwrap_or(&error.message));
         let message = format!("{}: {message}{advice}", self.label);
-        if is_worth_waiting(kind) || waits && kind.is_denial() {
+        if kind.may_pass() || waits && kind.is_denial() {
             Error::unavailable(message)
         } else {
             Error::new(message)
         }
     }
-}
-
-const fn is_worth_waiting(kind: ErrorKind) -> bool {
-    kind.is_temporary() || matches!(kind, ErrorKind::NotCapable | ErrorKind::Tls(_))
 }
 
 /// The first page of the keys that start with `prefix`.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
+use quorate_client::v3::KeyRange;
 use quorate_proto as pb;
 use serde_json::json;
 
@@ -106,11 +107,7 @@ impl<'a> Plan<'a> {
         let progress = output::count_progress("Writing", Some(total as u64));
         let deletes = stream::iter(&self.deletes).map(|key| {
             progress.inc(1);
-            let request = pb::DeleteRangeRequest {
-                key: key.clone(),
-                ..Default::default()
-            };
-            target.call(request)
+            target.call(KeyRange::single(key).delete_request())
         });
         deletes
             .buffer_unordered(CONCURRENCY)

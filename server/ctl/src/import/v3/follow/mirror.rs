@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use quorate_client::v3::ErrorKind;
+use quorate_client::v3::KeyRange;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_proto as pb;
 use quorate_proto::event::EventType;
@@ -34,7 +35,7 @@ const LISTED_KEYS: i64 = 20_000;
 /// The keys that are read at once, with values.
 const FETCHED_KEYS: usize = 500;
 /// How far each Import call raises the revision of a target that is ahead of the source.
-const IMPORT_STEP: i64 = 2;
+const IMPORT_RAISE: i64 = 2;
 
 /// New states by key. `None` is a deletion.
 type Changes = BTreeMap<Bytes, Option<pb::KeyValue>>;
@@ -123,7 +124,7 @@ impl<'a> Mirror<'a> {
         self.keys.len()
     }
 
-    pub(super) const fn is_settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         !self.needs_audit && !self.needs_resync && self.source_outages == self.source.outages()
     }
 
@@ -356,13 +357,8 @@ impl<'a> Mirror<'a> {
         self.save_foreign(changes).await?;
 
         let deleted = || changes.iter().filter(|(_, kv)| kv.is_none()).map(|it| it.0);
-        let deletes = stream::iter(deleted()).map(|key| {
-            let request = pb::DeleteRangeRequest {
-                key: key.clone(),
-                ..Default::default()
-            };
-            self.target.call(request)
-        });
+        let deletes = stream::iter(deleted())
+            .map(|key| self.target.call(KeyRange::single(key).delete_request()));
         deletes
             .buffer_unordered(CONCURRENCY)
             .map_ok(drop)
@@ -382,7 +378,7 @@ impl<'a> Mirror<'a> {
             }
             let newest = batch.iter().map(|kv| kv.mod_revision).max();
             let revision = self.import(newest.unwrap_or(0), batch.clone()).await?;
-            self.count_revisions(IMPORT_STEP);
+            self.count_revisions(IMPORT_RAISE);
             self.expect_revision(revision);
             for kv in batch {
                 self.keys.insert(Box::from(&*kv.key), self.copy_of(&kv));
@@ -426,11 +422,7 @@ impl<'a> Mirror<'a> {
     }
 
     async fn read(&self, key: &Bytes) -> Result<Option<pb::KeyValue>> {
-        let request = pb::RangeRequest {
-            key: key.clone(),
-            ..Default::default()
-        };
-        let mut found = self.target.call(request).await?;
+        let mut found = self.target.call(KeyRange::single(key).request()).await?;
         Ok(found.kvs.pop())
     }
 

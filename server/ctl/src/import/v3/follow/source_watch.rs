@@ -2,13 +2,14 @@
 
 use futures_util::{FutureExt as _, stream};
 use prost::Message as _;
+use quorate_client::v3::KeyRange;
 use quorate_proto as pb;
 use quorate_proto::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use crate::error::Result;
-use crate::import::v3::cluster::{Cluster, prefix_range};
+use crate::import::v3::cluster::Cluster;
 
 /// Responses that have already arrived are joined up to this size.
 const BATCH_BYTES: usize = 4 << 20;
@@ -36,15 +37,9 @@ pub(super) struct SourceWatch {
 impl SourceWatch {
     /// Watches the changes after `revision`.
     pub(super) async fn open(source: &Cluster, prefix: &[u8], revision: i64) -> Result<Self> {
-        let range = prefix_range(prefix);
-        let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
-            key: range.key,
-            range_end: range.range_end,
-            start_revision: revision + 1,
-            ..Default::default()
-        });
+        let create = KeyRange::prefix(prefix).watch_request(revision + 1);
         let (requests, mut receiver) = mpsc::channel(1);
-        send(&requests, create);
+        send(&requests, RequestUnion::CreateRequest(create));
         let unsent = stream::poll_fn(move |context| receiver.poll_recv(context));
         let responses = source.stream("/etcdserverpb.Watch/Watch", unsent).await?;
         Ok(Self {
