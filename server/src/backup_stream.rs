@@ -30,7 +30,6 @@ const ELECTION_WAIT: Duration = Duration::from_secs(1);
 /// The size of one entry in the sorted list of keys that etcd's format needs.
 const SORTED_KEY_BYTES: usize = 32;
 
-/// Brings this member up to date, and returns whether a quorum has confirmed that.
 pub(crate) async fn reaches_quorum(node: &Node) -> bool {
     // Give up if no leader is known at any time after the wait.
     let leaderless = async {
@@ -89,8 +88,7 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
     encode: impl FnOnce(Header, Snapshot) -> I,
 ) -> Option<Reply> {
     let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
-    // Count the download as a backup once its last chunk is sent, unless the client has announced
-    // that it will confirm when it has saved the file.
+    // The download counts as a backup at its last chunk, unless the client will confirm the save.
     let is_counted = !head.headers.contains_key(CONFIRMS_SAVE);
     let taken = is_counted.then(|| (Instant::now(), age.unwrap_or_default()));
     let source = Source {
@@ -120,8 +118,7 @@ struct Source<I> {
     chunks: I,
     /// The rest of a chunk that a large value made too long.
     unsent: Bytes,
-    /// When the snapshot was taken, and how old its state was then. After the last chunk, this is
-    /// recorded as the member's latest backup. `None` if the client confirms the save instead.
+    /// When the snapshot was taken, and its age then. `None` if the client confirms the save.
     taken: Option<(Instant, Duration)>,
     node: Node,
     process: Arc<ProcessMetrics>,

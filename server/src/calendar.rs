@@ -1,5 +1,4 @@
-//! Converts cluster time, the replicated clock by which TTLs expire, to wall-clock dates. The dates
-//! are only displayed; expiry never uses them.
+//! Converts cluster time to wall-clock dates. They are only displayed; expiry never uses them.
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,11 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_core::ClusterTime;
 
-/// How far, in nanoseconds, the wall clock and cluster time may drift apart before the offset
-/// between them is updated.
-///
-/// Cluster time runs up to 0.1% slow. Without this tolerance, a key's expiration date would differ
-/// between two reads.
+/// How many nanoseconds the clocks may drift apart before their offset is updated. Cluster time
+/// runs up to 0.1% slow, so a key's expiration date would otherwise differ between two reads.
 const DRIFT_MAX: u64 = 100_000_000;
 
 /// Maps cluster time to wall-clock time.
@@ -80,7 +76,6 @@ pub fn write_rfc3339(out: &mut Vec<u8>, unix_nanos: u128) {
     out.push(b'Z');
 }
 
-/// Converts days since the Unix epoch to a Gregorian year, month and day.
 const fn civil_from_days(days: u64) -> (u64, u64, u64) {
     // Count from 0000-03-01, 719,468 days before the epoch, so that leap days end a year. An era is
     // 400 years, or 146,097 days. The divisions by 1460, 36,524 and 146,096 remove the leap days of

@@ -18,7 +18,6 @@ use crate::config::{Options, memory};
 /// Holds a decimal number of bytes. Earlier releases ignore the file.
 const FILE: &str = "default-quota";
 
-/// The default quota that a data directory began with.
 #[derive(Debug)]
 pub(crate) struct DefaultQuota {
     bytes: u64,
@@ -27,15 +26,13 @@ pub(crate) struct DefaultQuota {
 }
 
 impl DefaultQuota {
-    /// Reads the recorded default, or computes it if there is none. Call this before the member
-    /// starts, which changes the directory.
+    /// Call this before the member starts, which changes the directory.
     pub(crate) fn load(options: &Options) -> Self {
         let path = options.data_dir.join(FILE);
         // An error is ignored here, because starting the member reports it.
         let state = DirectoryState::read(&options.data_dir).unwrap_or_default();
         // A directory without the file may come from a 0.1 release, whose default was always
-        // `QUOTA_MAX`. Those releases never reached cluster format 5 (the version of the stored
-        // data), so an initialized directory below that format is treated as theirs.
+        // `QUOTA_MAX`. Those releases never reached cluster format 5.
         let is_from_0_1 = state.is_initialized && !state.has_format_5;
         let mut quota = Self {
             bytes: if is_from_0_1 {
@@ -61,8 +58,8 @@ impl DefaultQuota {
         quota
     }
 
-    /// The quota to enforce: the flag's value if it is given, and otherwise the higher of the
-    /// recorded default and today's.
+    /// The flag's value if it is given, and otherwise the higher of the recorded default and
+    /// today's.
     pub(crate) fn resolve(&self, options: &Options) -> Option<u64> {
         let extended = options.extended();
         if !extended.has_default_quota {
@@ -81,8 +78,7 @@ impl DefaultQuota {
         Some(quota)
     }
 
-    /// Writes the file if it is missing. The directory must exist. A failure is logged, and the
-    /// next call tries again.
+    /// Writes the file if it is missing. After a failure, the next call tries again.
     pub(crate) fn store(&mut self) {
         let Some(path) = &self.unwritten else {
             return;

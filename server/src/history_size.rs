@@ -2,10 +2,6 @@
 //!
 //! The limit is replicated, and the members' disks may differ. It is therefore chosen only once,
 //! before any member has published its attributes. Restarts, elections and new members keep it.
-//!
-//! *History* is the record of past changes, which serves watches and reads at old revisions. Each
-//! member publishes its attributes (name and client URLs) when it first starts, so `view.members`
-//! is empty in a new cluster.
 
 use quorate_core::RequestError;
 use quorate_core::store::Settings;
@@ -22,7 +18,6 @@ const BYTES_MAX: u64 = 32 << 30;
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 
 /// The settings to propose, if the cluster is new and the disk allows more than the initial limit.
-/// `files` is the limit on open files.
 pub(crate) async fn settings(
     node: &Node,
     view: &View,
@@ -49,9 +44,8 @@ pub(crate) async fn settings(
     }))
 }
 
-/// The history limit for a disk with `available` free bytes: a quarter of them, in whole slices
-/// (the files of history). A snapshot transfer keeps each slice open, so their number is also
-/// limited to a quarter of `files`, the limit on open files.
+/// A quarter of the `available` bytes, in whole slices. A snapshot transfer keeps each slice open,
+/// so their number is also limited to a quarter of `files`, the limit on open files.
 fn share_of(available: u64, files: usize) -> u64 {
     let initial = Settings::default();
     let slices = (available / initial.slice_bytes).min(files as u64) / 4;

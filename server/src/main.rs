@@ -127,8 +127,7 @@ fn worker_threads(options: &Options) -> usize {
 
 fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
     let (_, _flush_guard) = logging::start(&options.log_level, options.log_format);
-    // Raise the open file limit, and set 64 descriptors aside for other uses. Each relayed
-    // connection needs two: one for the client, one for the member.
+    // Set 64 descriptors aside. Each relayed connection needs two.
     let connections = server::raise_files().saturating_sub(64) / 2;
     info!(connections, "starting gateway");
     let runtime = tokio::runtime::Runtime::new()?;
@@ -149,7 +148,6 @@ fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
     served
 }
 
-/// Returns a future that completes on SIGINT or SIGTERM.
 fn stop_signal() -> io::Result<impl Future<Output = ()>> {
     // SIGHUP must not end the process: certificate rotation tools send it even if TLS is unused.
     let hangup = signal(SignalKind::hangup())?;

@@ -1,8 +1,7 @@
 //! `/admin/history` lists changes with their times, and `/admin/revision` finds the revision at a
 //! time. docs/admin-api.md describes both.
 //!
-//! The member keeps history beyond a compaction, which only hides it, and root may still read that
-//! part. Pages count against the memory budget that all clients share (see `crate::admission`).
+//! Root may still read the history that a compaction has hidden.
 
 use std::io::Write as _;
 use std::str::FromStr;
@@ -39,7 +38,6 @@ enum At {
     Time(i64),
 }
 
-/// `GET /admin/history`.
 pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
@@ -53,15 +51,13 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
         true => PAGE_BYTES,
         false => SCARCE_PAGE_BYTES,
     };
-    // Base64 turns three bytes into four.
     let _charge = reserve(head, query.bytes_max / 3 * 4).await?;
     let owner = owner::of_permit(&permit, None);
     let read = app.node.read_history_for(owner, move |history| {
         let view = history.view();
         let oldest = match is_root {
             true => view.oldest,
-            // Other users start after the compacted revision, because its own events carry the
-            // previous values, which the compaction has hidden.
+            // The compacted revision's own events carry the previous values, which are hidden.
             false => view.oldest.max(view.compacted + 1),
         };
         query.from = from.unwrap_or(HistoryPosition::new(oldest, 0));
@@ -80,8 +76,7 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
         Ok(reply::json(StatusCode::OK, out))
     });
     let reply: Result<Reply, Failure> = read.await.map_err(unavailable)?;
-    // The read has caught up with the leader, which may have enabled authentication or revoked a
-    // permission. So authorize the request again before responding.
+    // Catching up may have enabled authentication or revoked a permission.
     let need = if is_root {
         Need::Root
     } else {
@@ -94,7 +89,6 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     Ok(reply)
 }
 
-/// `GET /admin/revision`.
 pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
@@ -209,8 +203,7 @@ pub(super) fn number<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| !text.starts_with('-'))
 }
 
-/// The 410 response for a revision `from` that is below `oldest`. `is_retained` means that the
-/// member still has it, but only for root.
+/// `is_retained` means that the member still has the revision `from`, but only for root.
 fn gone(from: i64, oldest: i64, is_retained: bool) -> Reply {
     let reason = match is_retained {
         true => "has been compacted, and only the root role may read it",

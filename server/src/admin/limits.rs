@@ -1,5 +1,4 @@
-//! `/admin/limits`: lists, sets and removes the quotas and rates of prefixes and users. Also their
-//! metrics.
+//! `/admin/limits`: lists, sets and removes rules. Also their metrics.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -174,7 +173,6 @@ metrics! {
     }
 }
 
-/// Adds the metrics of these rules to the registry of one scrape.
 pub(super) fn register_metrics(registry: &mut Registry, rules: &[RuleUse]) {
     if rules.is_empty() {
         return;

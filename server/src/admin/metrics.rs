@@ -1,5 +1,4 @@
-//! `/metrics`: the member's registry in the Prometheus text format. Also `/admin/health`, whose
-//! checks read those metrics.
+//! `/metrics` in the Prometheus text format, and `/admin/health`, whose checks read those metrics.
 
 use std::sync::Arc;
 
@@ -16,7 +15,6 @@ use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::telemetry::scrape::Scraper;
 
-/// The memory that is set aside for a response before it is encoded.
 const RESPONSE_BYTES: usize = 128 << 10;
 
 /// Like [`serve`], once the client has memory for the response.

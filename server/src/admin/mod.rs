@@ -21,7 +21,6 @@ use http::request::Parts;
 use crate::admission::{Charge, ChargeKind, Record};
 use crate::http::reply::Failure;
 
-/// Waits for the memory of a response.
 async fn reserve(head: &Parts, bytes: usize) -> Result<Option<Charge>, Failure> {
     let Some(record) = Record::of(head) else {
         return Ok(None);

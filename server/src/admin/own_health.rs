@@ -1,8 +1,5 @@
-//! A member's findings about itself: `GET /admin/health` for the console, and the metric
-//! `quorate_health` for the alerts.
-//!
-//! A *finding* is the result of one check of `quoratectl doctor`. Those checks read a *survey*,
-//! normally the status of all members. Here a member builds one from its own status alone.
+//! A member's findings about itself, from a survey of its own status alone: `GET /admin/health` for
+//! the console, and the metric `quorate_health` for the alerts.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -49,8 +46,7 @@ impl OwnSurvey {
             Audience::Root { serves_v2 } => (true, serves_v2),
         };
         let node = &app.node;
-        // Make the test read before taking the status, so that the status names the leader that
-        // served the read.
+        // Read first, so that the status names the leader that served the read.
         let read_failure = read.failure(node).await;
         let (view, diagnostics) = (node.view().await?, node.diagnostics().await?);
         let mut status = status::describe(app, &view, &diagnostics, serves_v2).await;
@@ -130,7 +126,6 @@ impl OwnSurvey {
         findings
     }
 
-    /// The response of `/admin/health`.
     pub(super) fn reply(mut self, metrics: &str) -> Reply {
         let findings = self.findings(metrics);
         let leader = self.survey.leader().map(|report| &report.member.id);
@@ -138,8 +133,7 @@ impl OwnSurvey {
         reply::json(StatusCode::OK, format!("{document}\n"))
     }
 
-    /// Encodes `quorate_health` and the metrics of the quotas and rates. `metrics` is the text of
-    /// all other metrics, which the checks read.
+    /// Encodes `quorate_health` and the rules' metrics. The checks read all other `metrics`.
     pub(super) fn encode(mut self, metrics: &str) -> String {
         let mut worst = BTreeMap::new();
         // The findings are sorted, so the first of each check is its most severe.

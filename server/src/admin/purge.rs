@@ -1,12 +1,9 @@
-//! `/admin/purge`: removes history, and every other copy of old values, from all members.
+//! `/admin/purge`: `GET` previews a purge and `POST` commits it. Each member then works by itself,
+//! and reports its progress in `/admin/status`.
 //!
-//! `GET` previews a purge and `POST` commits it. Each member then works by itself, and reports its
-//! progress in `/admin/status`.
-//!
-//! A purge needs *cluster format* 4 (the version of what members store and send), and raises an
-//! older cluster to it. It can reach beyond the requested revision, because history is deleted in
-//! whole files. The preview reports that *extent* as `through`, and a `POST` may repeat it to
-//! confirm it.
+//! A purge raises an older cluster to format 4. It can reach beyond the requested revision, because
+//! history is deleted in whole slices. The preview reports that as `through`, for a `POST` to
+//! confirm.
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -92,8 +89,7 @@ where
     let permit = app.admit_root(head).await?;
     node.v3_ready().await.map_err(rejected)?;
     let current = node.v3_header().revision;
-    // Validate the revision before raising the cluster format, so that a bad request does not cause
-    // that irreversible change.
+    // A bad request must not raise the cluster format, which is irreversible.
     let revision = check_revision(wanted.as_ref(), current)?;
     let raises_format = node.membership().format() < ClusterFormat::V4;
     let document = if head.method == Method::GET {
@@ -146,9 +142,8 @@ fn check_revision(wanted: Option<&Value>, current: i64) -> Result<i64, Failure> 
     }
 }
 
-/// Fails if the purge would now remove more than the operator confirmed. History is stored in files
-/// called slices, and one that is no longer appended to is removed as a whole. The slice with
-/// `revision` may have been closed since the preview, with later revisions in it.
+/// Fails if the purge would now remove more than the operator confirmed. The slice with `revision`
+/// may have been closed since the preview, with later revisions in it.
 async fn check_extent(node: &Node, revision: i64, confirmed: i64) -> Result<(), Failure> {
     let extent = node.purge_extent(revision).await;
     let extent = extent.map_err(|error| unavailable(&error))?;

@@ -158,8 +158,7 @@ pub(super) async fn describe(
     serves_v2: bool,
 ) -> MemberStatus {
     let (node, inputs) = (&app.node, &app.process.health);
-    // The log that is retained for a continuous backup is locked while it is written. A timeout
-    // therefore also means that a backup is expected.
+    // The retained log is locked while it is written, so a timeout also means a backup.
     let retention = timeout(RETENTION_TIMEOUT, node.backup_log_remaining()).await;
     let (raft, disk) = (&view.status, &diagnostics.disk);
     let auth = node.auth();

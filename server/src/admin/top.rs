@@ -1,5 +1,4 @@
-//! `GET /admin/top`: the clients, prefixes and methods that load this member. The counts are kept
-//! in frames of a few seconds (see `usage::Activity`), which the task [`sample`] closes.
+//! `GET /admin/top`: the clients, prefixes and methods that load this member.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -108,7 +107,6 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
     }
 }
 
-/// Cumulative measurements of the process and its disk.
 struct Meters {
     at: Instant,
     /// The number of WAL syncs, and their total duration.

@@ -85,8 +85,7 @@ async fn collect(node: &Node, process: &ProcessMetrics) -> Value {
     json!({ "points": points, "missing": missing })
 }
 
-/// One point of the charts: the sum of the frames (periods of `FRAME`) that the members had open
-/// `age` ago. `age` is at least `FRAME`, because later frames may be incomplete.
+/// Sums the frames that were open `age` ago. Those within the last `FRAME` may be incomplete.
 fn point(members: &[Vec<Interval>], age: Duration) -> Option<Value> {
     let covers = |it: &&Interval| it.end < age && age <= it.start;
     let frames = Vec::from_iter(members.iter().filter_map(|it| it.iter().find(covers)));

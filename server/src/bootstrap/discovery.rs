@@ -1,11 +1,8 @@
 //! Client for etcd's v2 and v3 discovery protocols, which use a key prefix in another cluster.
 //!
-//! The operator stores the cluster size N there. Each member registers its name and peer URLs and
-//! waits. The first N to register become the initial members.
-//!
-//! A *token* names that prefix: a URL in v2, a key prefix in v3. Each registration is stored under
-//! the member's *disk ID*, the random ID of its data directory, so a restarted member finds its
-//! own.
+//! A *token* names that prefix: a URL in v2, a key prefix in v3. The operator stores the cluster
+//! size N there, and the first N members to register become the initial members. Each registers
+//! under its data directory's disk ID, so that a restarted member finds its own registration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,16 +19,13 @@ use super::BootstrapError;
 use super::v3::V3Service;
 use crate::config::{BootstrapMethod, Cluster, UsageError, parse_members};
 
-/// The timeout for a request to a v2 discovery service.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to watch for new registrations before listing them again, in case an event is missed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The initial backoff after a failed request. It doubles with each failure.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
 
-/// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// Redirects followed per request, as in etcd's client.
@@ -43,7 +37,6 @@ const NEW_TOKEN_HINT: &str = ", or create a token with GET /new?size=3 on a quor
 const KEY_NOT_FOUND: u64 = 100;
 const KEY_EXISTS: u64 = 105;
 
-/// A client for one discovery token.
 #[derive(Debug)]
 pub(super) struct Discovery {
     service: Service,
@@ -59,14 +52,12 @@ enum Service {
     V3(Box<V3Service>),
 }
 
-/// A client for the directory at a token URL.
 #[derive(Debug)]
 struct V2Service {
     client: ApiClient,
     url: String,
 }
 
-/// The member that is registering.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     /// Unique, and stable across restarts.
@@ -75,10 +66,8 @@ pub(super) struct Candidate {
     pub(super) peer_urls: Vec<String>,
 }
 
-/// The contents of a token's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Registrations {
-    /// The cluster size.
     size: usize,
     /// The registrations, oldest first.
     entries: Vec<Entry>,
@@ -86,7 +75,6 @@ struct Registrations {
     index: u64,
 }
 
-/// One member's registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     id: String,
@@ -155,12 +143,10 @@ pub enum DiscoveryError {
     Tls(String),
 }
 
-/// Whether `url` is the key prefix of a v3 token.
 fn is_v3(url: &str) -> bool {
     url.starts_with('/')
 }
 
-/// The flag that names the token at `url`.
 pub(super) fn flag_of(url: &str) -> &'static str {
     if is_v3(url) {
         "--discovery-token"
@@ -223,7 +209,6 @@ impl Discovery {
         Err(self.full_error(&registrations).into())
     }
 
-    /// The peer URLs of the initial members registered so far.
     pub(super) async fn peer_urls(&mut self) -> Result<Vec<String>, BootstrapError> {
         let registrations = self.read().await?;
         let initial_members = registrations.initial_members().into_iter();
@@ -256,8 +241,7 @@ impl Discovery {
         let candidate = &candidate;
         self.check(&registrations, candidate)?;
         let known = registrations.members_of(&candidate.id);
-        // This member's old registration. A lagging service may still return it after the update,
-        // and it must not be mistaken for a takeover by another member.
+        // A lagging service may still return the old registration, which is no takeover.
         let mut replaced = known.cloned();
         // Register, or update a registration that has another name or other URLs.
         if known != Some(&candidate.members()) {
@@ -351,8 +335,7 @@ impl Discovery {
         }
     }
 
-    /// The error for a registration that `other` has overwritten. Registrations are keyed by disk
-    /// ID, so the other member must have a copy of this data directory.
+    /// Registrations are keyed by disk ID, so `other` must have a copy of this data directory.
     fn taken_over_error(&self, other: &BTreeMap<String, Vec<String>>) -> UsageError {
         let (flag, url) = (flag_of(&self.url), &self.url);
         UsageError::new(format!(
@@ -398,7 +381,6 @@ impl Discovery {
         Ok(())
     }
 
-    /// Deletes a registration, if the service allows it.
     async fn withdraw(&mut self, id: &str) {
         match &mut self.service {
             Service::V2(service) => {
@@ -424,7 +406,6 @@ impl Discovery {
     }
 }
 
-/// The registrations in a v3 response, and its revision.
 fn v3_entries(url: &str, found: &RangeResponse) -> Result<(Vec<Entry>, u64), DiscoveryError> {
     let mut entries = Vec::new();
     for kv in &found.kvs {
@@ -452,7 +433,6 @@ impl V2Service {
         Ok(Self { client, url })
     }
 
-    /// The stored cluster size, if there is one.
     async fn size(&self) -> Result<Option<String>, DiscoveryError> {
         let size = self.request(Method::GET, "/_config/size", "").await?;
         if size.error() == Some(KEY_NOT_FOUND) {
@@ -516,8 +496,7 @@ impl V2Service {
         }
     }
 
-    /// Sends a request and follows redirects. Like etcd's client, it repeats the method and body
-    /// whatever the status.
+    /// Like etcd's client, this repeats the method and body whatever the redirect's status.
     async fn request_with_redirects(
         &self,
         method: Method,
@@ -542,7 +521,6 @@ impl V2Service {
         Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
-    /// The `node` of a successful response.
     fn node<'a>(&self, response: &'a ApiResponse) -> Result<&'a Value, DiscoveryError> {
         if response.status.is_success() && response.body["node"].is_object() {
             return Ok(&response.body["node"]);
@@ -593,15 +571,13 @@ impl Candidate {
 }
 
 impl Registrations {
-    /// The name and peer URLs registered under `id`.
     fn members_of(&self, id: &str) -> Option<&BTreeMap<String, Vec<String>>> {
         let mut entries = self.entries.iter();
         let entry = entries.find(|entry| entry.id == id)?;
         Some(&entry.members)
     }
 
-    /// The first `size` registrations, skipping any that share a name or URL with an earlier one.
-    /// Such duplicates withdraw.
+    /// The first `size` registrations, without the duplicates, which withdraw.
     fn initial_members(&self) -> Vec<&Entry> {
         let mut initial_members: Vec<&Entry> = Vec::new();
         for entry in &self.entries {
@@ -616,14 +592,12 @@ impl Registrations {
         initial_members
     }
 
-    /// A name or URL that `candidate` shares with an earlier registration.
     fn conflict_with_earlier(&self, candidate: &Candidate) -> Option<String> {
         let own = candidate.entry();
         let mut before = self.entries.iter().take_while(|entry| entry.id != own.id);
         before.find_map(|entry| entry.conflict(&own))
     }
 
-    /// A name or URL that `candidate` shares with any other registration.
     fn conflict_with_any(&self, candidate: &Candidate) -> Option<String> {
         let own = candidate.entry();
         let mut others = self.entries.iter().filter(|entry| entry.id != own.id);
@@ -632,7 +606,6 @@ impl Registrations {
 }
 
 impl Entry {
-    /// Parses a registration under the token at `url`.
     fn parse(url: &str, key: &str, value: &str, created: u64) -> Result<Self, DiscoveryError> {
         let members = parse_members(value)
             .ok()

@@ -42,10 +42,6 @@ pub use initial_members as founders;
 
 /// Determines the initial members for an uninitialized member. Waits as long as necessary for the
 /// discovery service or DNS.
-///
-/// # Errors
-///
-/// See [`BootstrapError`].
 pub async fn initial_members(
     cluster: &Cluster,
     member: &quorate_runtime::Options,
@@ -60,11 +56,7 @@ pub async fn initial_members(
 }
 
 /// Finds the cluster's peer URLs from the flags, the discovery service or DNS, without registering
-/// as a member. Used by proxies.
-///
-/// # Errors
-///
-/// A one-line message if the lookup fails.
+/// as a member. Used by proxies. An error is one line.
 pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
     match &cluster.way {
         BootstrapMethod::Listed => Ok(cluster.members.values().flatten().cloned().collect()),
@@ -79,12 +71,8 @@ pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
     }
 }
 
-/// Checks that a new proxy's discovery token is valid. Passes if the service does not
-/// respond in time.
-///
-/// # Errors
-///
-/// The token is not valid, or the service refuses the credentials.
+/// Fails if a new proxy's discovery token is not valid, or the service refuses the credentials.
+/// Passes if the service does not respond in time.
 pub async fn check_token(cluster: &Cluster) -> Result<(), BootstrapError> {
     if let BootstrapMethod::Discovery { url, .. } = &cluster.way {
         let mut discovery = Discovery::new(url, cluster)?;
@@ -96,7 +84,6 @@ pub async fn check_token(cluster: &Cluster) -> Result<(), BootstrapError> {
     Ok(())
 }
 
-/// Registers this member with the discovery service, and waits for the other initial members.
 async fn discover_members(
     url: &str,
     cluster: &Cluster,

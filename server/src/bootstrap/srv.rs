@@ -19,13 +19,10 @@ use crate::net::dns::{Dns, DnsError, Target};
 /// How long the records must stay unchanged before they are used.
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
-/// The initial backoff while the records are missing. It doubles with each attempt.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
 
-/// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// The members listed in DNS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct DnsMembers {
     /// `host:port` of each member.
@@ -34,20 +31,14 @@ struct DnsMembers {
     own: String,
 }
 
-/// Why a lookup did not yield the initial members.
 #[derive(Debug)]
 enum SrvError {
-    /// A temporary failure, which is retried.
     Temporary(String),
-    /// A configuration error.
     Permanent(UsageError),
 }
 
-/// Waits until the SRV records of `domain` list the initial members.
-///
-/// # Errors
-///
-/// The records contradict the configuration in `cluster`.
+/// Waits until the SRV records of `domain` list the initial members. Fails if they contradict
+/// `cluster`.
 pub(super) async fn initial_members(
     cluster: &Cluster,
     domain: &str,
@@ -83,7 +74,6 @@ pub(super) async fn initial_members(
     }
 }
 
-/// The cluster of the members in `found`, each named by its `host:port`.
 fn cluster_of(cluster: &Cluster, domain: &str, found: DnsMembers) -> Result<Cluster, UsageError> {
     let scheme = cluster.scheme();
     let member = |address: String| (address.clone(), vec![format!("{scheme}://{address}")]);

@@ -1,7 +1,5 @@
-//! The requests to a v3 discovery service.
-//!
-//! The service is another etcd or quorate cluster. A *token* names a key prefix in it, below which
-//! `_config/size` has the cluster size, and `members/ID` each member's registration.
+//! The requests to a v3 discovery service. Below a token's prefix, `_config/size` has the cluster
+//! size, and `members/ID` each member's registration.
 
 use std::time::Duration;
 
@@ -14,8 +12,7 @@ use tracing::warn;
 
 use crate::config::{DiscoveryOptions, UsageError};
 
-/// The shortest ping interval, as in Go's gRPC client. etcd disconnects a client that pings too
-/// often.
+/// As in Go's gRPC client. etcd disconnects a client that pings too often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// A client for the keys of one token. A request is retried until the service serves or refuses it.
@@ -47,7 +44,6 @@ impl V3Service {
         })
     }
 
-    /// The stored cluster size, if there is one.
     pub(super) async fn size(&self) -> Result<Option<String>, UsageError> {
         let key = KeyRange::single(format!("{}/_config/size", self.prefix).as_bytes());
         let found = self.call(key.request()).await?;
@@ -55,7 +51,6 @@ impl V3Service {
         Ok(size.map(|size| String::from_utf8_lossy(&size.value).into_owned()))
     }
 
-    /// All registrations.
     pub(super) async fn members(&self) -> Result<pb::RangeResponse, UsageError> {
         self.call(self.member_range().request()).await
     }

@@ -21,11 +21,7 @@ pub enum Hosts {
 }
 
 impl Origins {
-    /// Parses `*` or a comma-separated list of origins.
-    ///
-    /// # Errors
-    ///
-    /// An entry is not a valid origin.
+    /// Parses `*` or a comma-separated list of origins, and fails for an invalid one.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text == "*" {
             return Ok(Self::Any);

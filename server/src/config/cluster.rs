@@ -112,12 +112,8 @@ impl Cluster {
         })
     }
 
-    /// Checks that the flags for a new cluster are consistent. They are irrelevant once the member
-    /// is initialized.
-    ///
-    /// # Errors
-    ///
-    /// The first inconsistency.
+    /// Checks that the flags for a new cluster are consistent, and returns the first inconsistency.
+    /// They are irrelevant once the member is initialized.
     pub fn check_founders(&self) -> Result<(), UsageError> {
         if self.way != BootstrapMethod::Listed {
             return Ok(());
@@ -127,11 +123,7 @@ impl Cluster {
     }
 
     /// Returns a copy with the discovered initial `members`. `listed_as` is this member's key among
-    /// them, and `listed_in` names their source.
-    ///
-    /// # Errors
-    ///
-    /// Their URLs would not let all members reach each other.
+    /// them, and `listed_in` names their source. Fails unless all members could reach each other.
     pub fn founded_by(
         &self,
         members: BTreeMap<String, Vec<String>>,
@@ -154,7 +146,6 @@ impl Cluster {
         if is_tls { "https" } else { "http" }
     }
 
-    /// Checks that `--initial-cluster` lists this member with its advertised peer URLs.
     fn check_listed(&self) -> Result<(), UsageError> {
         let name = &self.name;
         let Some(listed) = self.members.get(name) else {
@@ -183,7 +174,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that the members' URLs let them reach each other.
     fn check_urls(&self) -> Result<(), UsageError> {
         self.check_distinct()?;
         if self.members.len() == 1 {
@@ -263,7 +253,6 @@ fn resolve(url: &str) -> ResolvedUrl {
     (is_https(url), found.unwrap_or_default())
 }
 
-/// Selects the bootstrap method from the flags.
 fn bootstrap_method(
     flags: &Flags,
     v3_discovery: Option<&DiscoveryOptions>,
@@ -306,11 +295,7 @@ fn bootstrap_method(
     }
 }
 
-/// Parses `name=url,name2=url2`. A name may be repeated to give it several URLs.
-///
-/// # Errors
-///
-/// An entry is malformed or has an invalid URL.
+/// Parses `name=url,name2=url2`, and validates the URLs. A repeated name gets several URLs.
 pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<String>>, UsageError> {
     let mut members: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for member in text.split(',').map(str::trim).filter(|m| !m.is_empty()) {
@@ -326,7 +311,6 @@ pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<String>>, UsageE
     Ok(members)
 }
 
-/// The peer TLS settings that restrict which peers are accepted.
 struct Restrictions {
     trusted_ca: Option<PathBuf>,
     client_cert_auth: bool,
@@ -359,7 +343,6 @@ impl Restrictions {
     }
 }
 
-/// Derives the peer TLS configuration from the flags and the scheme of the listen URLs.
 fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<PeerTls, UsageError> {
     let refused = |why: String| Err(UsageError::new(why));
     let https_count = listen.iter().filter(|url| is_https(url)).count();

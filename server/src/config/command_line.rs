@@ -10,11 +10,6 @@ use super::{UsageError, hints, table, values};
 /// Unicode dashes that word processors and web pages substitute for hyphens.
 const LONG_DASHES: [char; 4] = ['\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
 
-/// Parses the arguments after the program's name.
-///
-/// # Errors
-///
-/// An argument is not a known flag, or a flag lacks its value.
 pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setting>, UsageError> {
     let mut given: Vec<Setting> = Vec::new();
     let mut args = args.into_iter().peekable();
@@ -77,7 +72,6 @@ fn split(arg: &OsStr) -> Option<(String, Option<&OsStr>)> {
     Some((String::from_utf8_lossy(name).into_owned(), value))
 }
 
-/// The error for an unknown flag.
 fn unknown_flag(arg: &str, name: &str) -> UsageError {
     if name.contains(char::is_whitespace) {
         return UsageError::new(format!(
@@ -91,7 +85,6 @@ fn unknown_flag(arg: &str, name: &str) -> UsageError {
     })
 }
 
-/// The error for an argument that is neither a flag nor the value of the `previous` flag.
 fn unexpected_argument(arg: &str, previous: Option<&Setting>) -> UsageError {
     let name = arg.split('=').next().unwrap_or_default();
     if let Some(flag) = arg.strip_prefix(LONG_DASHES) {

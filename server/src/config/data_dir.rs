@@ -1,9 +1,6 @@
 //! Finds etcd's data directory, and prevents starting with an empty store while the data is in
-//! another directory.
-//!
-//! That can happen when quorate replaces etcd: etcd ignores flags and variables when it has a
-//! configuration file, its default directory is `NAME.etcd`, and its image has another working
-//! directory.
+//! another directory. etcd ignores flags and variables when it has a configuration file, its
+//! default directory is `NAME.etcd`, and its image has another working directory.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -29,7 +26,6 @@ pub(super) struct Bypassed {
     is_in_volume: bool,
 }
 
-/// Where to look for etcd's data, and whether to convert it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EtcdData {
     pub(crate) converts: bool,
@@ -52,8 +48,8 @@ impl EtcdData {
         };
         let (etcd_dir, own_dir) = (working_dir.join(etcd_path(flags)), flags.path("data-dir"));
         let is_used = |path: &Path| {
-            // `--import-etcd-data` creates this subdirectory, and the operator may have deleted
-            // etcd's files since.
+            // The operator may have deleted etcd's files since `--import-etcd-data` created
+            // `quorate`.
             holds_etcd_data(path) || is_formatted(path) || path.join("quorate").is_dir()
         };
         if !is_used(&etcd_dir) {
@@ -104,12 +100,10 @@ fn chosen_dir(flags: &Flags) -> Option<PathBuf> {
     flags.path("data-dir").filter(|_| !is_default)
 }
 
-/// The data directory that etcd would use with these flags.
 fn etcd_path(flags: &Flags) -> PathBuf {
     chosen_dir(flags).unwrap_or_else(|| format!("{}.etcd", flags.text("name")).into())
 }
 
-/// etcd's default data directory, unless the user has set `--data-dir`.
 fn default_dir(flags: &Flags) -> Option<PathBuf> {
     chosen_dir(flags).is_none().then(|| etcd_path(flags))
 }
@@ -239,8 +233,7 @@ pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageE
     Ok(())
 }
 
-/// Whether `path` is an etcd data directory. Early versions had `snap` and `wal` at the top level
-/// instead of below `member`.
+/// Early versions had `snap` and `wal` at the top level instead of below `member`.
 fn holds_etcd_data(path: &Path) -> bool {
     path.join("member").is_dir() || path.join("snap").is_dir() && path.join("wal").is_dir()
 }

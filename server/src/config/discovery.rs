@@ -11,7 +11,6 @@ use super::urls::member_urls;
 use super::v3::interval;
 use super::warnings::Warnings;
 
-/// The flags that select a bootstrap method.
 pub(super) const METHOD_FLAGS: [&str; 4] = [
     "initial-cluster",
     "discovery",
@@ -38,7 +37,6 @@ pub(crate) struct DiscoveryOptions {
 }
 
 impl DiscoveryOptions {
-    /// Returns `None` unless the flags select v3 discovery.
     pub(super) fn check(
         flags: &Flags,
         warnings: &mut Warnings,

@@ -18,8 +18,7 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// The value as the command line would have it, with commas between the items of a list.
-    /// `None` if it contains keys.
+    /// The value as the command line would have it, or `None` if it contains keys.
     pub(super) fn text(&self) -> Option<String> {
         match self {
             Self::Scalar(Value::Null) => Some(String::new()),

@@ -1,8 +1,6 @@
-//! Recognizes *doubtful* settings: valid ones whose likeliest misreading deletes or exposes data.
-//!
-//! A release has accepted them, so none is refused. Each gets a *doubt*, a warning with the cause
-//! and the fix, which goes to stderr and to `quoratectl doctor`. A doubtful retention deletes
-//! nothing. This module is public only for `quoratectl`, and may change in any release.
+//! Recognizes doubtful settings. A release has accepted them, so none is refused. Each gets a
+//! warning with the cause and the fix, on stderr and in `quoratectl doctor`. A doubtful retention
+//! deletes nothing. This module is public only for `quoratectl`, and may change in any release.
 
 use std::fs;
 use std::net::IpAddr;
@@ -131,7 +129,6 @@ fn is_purged(root: &Path, directory: &Path) -> bool {
     (real.ancestors().filter_map(inode)).any(|it| purged.contains(&it))
 }
 
-/// The value of `text`, if it is only a number, above zero and below `limit`.
 fn bare_number(text: &str, limit: u64) -> Option<u64> {
     text.parse().ok().filter(|it| (1..limit).contains(it))
 }

@@ -9,10 +9,7 @@ use super::{UsageError, hints, table, values};
 
 const UNKNOWN: &str = "ignoring unknown environment variables";
 
-/// Returns the settings in the environment, and warns of variables that name no flag.
-///
-/// # Errors
-/// A variable is a misspelling of one that restricts access.
+/// Warns of variables that name no flag, and fails if one misspells a flag that restricts access.
 pub(super) fn read(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     warnings: &mut Warnings,
@@ -34,8 +31,6 @@ pub(super) fn read(
             }
             continue;
         }
-        // The variable names no flag. If it resembles one that restricts access, a misspelling is
-        // an error and any other resemblance gets its own warning.
         let misspelled = hints::misspelled(&name);
         let meant = misspelled.or_else(|| embedded_restriction(&name));
         let meant = meant.or_else(|| hints::near(&name));

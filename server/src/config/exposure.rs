@@ -50,10 +50,7 @@ const LIMITS: [(&str, Relaxes); 29] = [
     ("discovery-cacert", is_other_file),
 ];
 
-/// Compares each variable that affects access with the file's setting.
-///
-/// # Errors
-/// The first variable that exposes more than the file.
+/// Fails at the first variable that exposes more than the file.
 pub(super) fn check(flags: &Flags) -> Result<(), UsageError> {
     let clients = ["listen-client-urls", "listen-client-http-urls"];
     let client_tls = ["cert-file", "auto-tls"];

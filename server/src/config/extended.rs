@@ -26,8 +26,7 @@ pub struct Extended {
     /// Whether this member keeps its data but becomes the only member of a new cluster.
     pub force_new_cluster: bool,
     pub(crate) bump_revision: Option<u64>,
-    /// The highest cluster format (a cluster-wide feature level) that this member agrees to
-    /// activate.
+    /// The highest cluster format that this member agrees to activate.
     pub cluster_format: ClusterFormat,
     /// Further restrictions and certificates for peer TLS.
     pub peer_tls: PeerTlsOptions,

@@ -12,7 +12,6 @@ use super::table::{self, Flag};
 use super::warnings::Warnings;
 use super::{UsageError, hints};
 
-/// One of etcd's sections.
 struct Section {
     name: &'static str,
     /// The prefixes that turn a key into a flag name. The first that gives a known flag is used.
@@ -39,7 +38,6 @@ const SECTIONS: [Section; 3] = [
     },
 ];
 
-/// etcd's nested section for v3 discovery.
 const DISCOVERY_SECTION: &str = "discovery-config";
 
 /// The path of each key in that section, and its flag.
@@ -66,9 +64,6 @@ const SECURITY_KEYWORDS: [&str; 8] = [
 ];
 
 /// Reads the settings in a file: TOML if its name ends in `.toml`, otherwise YAML.
-///
-/// # Errors
-/// The file cannot be read or parsed, or sets an unknown key.
 pub(super) fn read(path: &Path, warnings: &mut Warnings) -> Result<Vec<Setting>, UsageError> {
     let mut file = File { path, warnings };
     let root = file.parse()?;
@@ -151,8 +146,7 @@ impl File<'_> {
                     settings.extend(self.discovery_settings(&format!("{path}.{name}"), value)?);
                 }
             }
-            // These limits are ignored, because discovery's messages are far smaller than any
-            // useful one.
+            // Discovery's messages are far smaller than any useful limit.
             ".client.max-request-bytes" | ".client.max-recv-bytes" => {}
             _ => {
                 let known = DISCOVERY_KEYS.iter().find(|(known, _)| *known == path);
@@ -163,8 +157,7 @@ impl File<'_> {
         Ok(settings)
     }
 
-    /// Converts a key and its value to a setting. `None` if the value is empty or the key is
-    /// ignored.
+    /// `None` if the value is empty or the key is ignored.
     fn setting(
         &mut self,
         key: &str,
@@ -195,8 +188,7 @@ impl File<'_> {
             let is_on_by_default = near.is_some_and(|flag| flag.default == "true");
             let near = near.and_then(|flag| flag.name.strip_prefix(prefixes[0]));
             let hint = near.map_or_else(String::new, |key| format!(": did you mean {key}?"));
-            // Experimental flags differ between etcd versions, and each version ignores unknown
-            // ones.
+            // Experimental flags differ between etcd versions, which ignore unknown ones.
             let is_experiment = key.starts_with("experimental-")
                 && section.is_none()
                 && !key.split('-').any(|word| SECURITY_KEYWORDS.contains(&word));

@@ -1,8 +1,4 @@
 //! Merges flag values from all sources by precedence, and provides typed access to them.
-//!
-//! Each source (the command line, a family of environment variables, or the file) is a [`Layer`].
-//! [`Flags::add`] takes the [`Setting`]s of all layers, [`Flags::validate`] checks the ones that
-//! won, and the accessors then return values or the defaults from `table`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -13,14 +9,12 @@ use super::UsageError;
 use super::table::{self, Flag, State};
 use super::{hints, values};
 
-/// One value of one flag.
 #[derive(Debug)]
 pub(super) struct Setting {
     pub flag: &'static Flag,
     pub value: OsString,
     pub layer: Layer,
-    /// Where it was set, as a clause for error messages, such as "ETCD_NAME is set". Empty for the
-    /// command line, which needs no hint.
+    /// A clause for error messages, such as "ETCD_NAME is set". Empty for the command line.
     pub origin: String,
 }
 
@@ -43,8 +37,7 @@ impl Setting {
 /// A source of flags. Later variants override earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Layer {
-    /// `QUORATE_DEFAULT_*`: variables for images and service units, which must not override a
-    /// user's file.
+    /// `QUORATE_DEFAULT_*`, for images and service units, which must not override a user's file.
     Default,
     /// `--config-file`.
     File,
@@ -56,7 +49,6 @@ pub(super) enum Layer {
 }
 
 impl Layer {
-    /// What precedes a flag's name in this layer.
     pub(super) const fn prefix(self) -> &'static str {
         match self {
             Self::Default => "QUORATE_DEFAULT_",
@@ -67,7 +59,6 @@ impl Layer {
         }
     }
 
-    /// The name of a flag in this layer.
     pub(super) fn spell(self, flag: &Flag) -> String {
         let name = format!("{}{}", self.prefix(), flag.name);
         if self.is_environment() {
@@ -91,9 +82,8 @@ const CLEARABLE: [&str; 5] = [
     "discovery-srv-name",
 ];
 
-/// The values of all flags, with defaults for those that are not set.
-///
-/// The accessors panic on a name that is not in the flag table. Such a bug would break every start.
+/// The values of all flags. The accessors panic on a name that is not in the flag table, which
+/// would break every start.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
     /// The setting in effect for each flag that is set, by the flag's current name.
@@ -105,11 +95,8 @@ pub(super) struct Flags {
 }
 
 impl Flags {
-    /// Adds one value. Within a layer the last one counts. An empty one counts as not given, except
-    /// for boolean, refused and `CLEARABLE` flags.
-    ///
-    /// # Errors
-    /// The same layer also sets the flag under an alias.
+    /// Adds one value. Within a layer the last one counts, but an alias is an error. An empty one
+    /// counts as not given, except for boolean, refused and `CLEARABLE` flags.
     pub(super) fn add(&mut self, setting: Setting) -> Result<(), UsageError> {
         let (flag, name) = (setting.flag, setting.flag.current_name());
         let clears = CLEARABLE.contains(&name) || flag.state == State::Refused;
@@ -147,7 +134,6 @@ impl Flags {
         }
     }
 
-    /// The settings of a flag that lost to a higher layer.
     pub(super) fn overridden(&self, name: &'static str) -> impl Iterator<Item = &Setting> {
         self.overridden
             .iter()
@@ -167,8 +153,7 @@ impl Flags {
         setting.filter(|setting| setting.layer.is_environment())
     }
 
-    /// The scheme for a URL flag that is given as `HOST:PORT`. As in etcd 2, a certificate implies
-    /// TLS.
+    /// The scheme for a `HOST:PORT` value. As in etcd 2, a certificate implies TLS.
     pub(super) fn implied_scheme(&self, name: &str) -> &'static str {
         let side = if name.contains("peer") { "peer-" } else { "" };
         if self.is_given(&format!("{side}cert-file")) {
@@ -178,8 +163,7 @@ impl Flags {
         }
     }
 
-    /// Warnings about empty flags, and about settings that override the file. etcd would use the
-    /// file's value for those.
+    /// Warnings about empty flags, and about overrides of the file, whose value etcd would use.
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (name, used) in &self.current {
@@ -207,14 +191,10 @@ impl Flags {
 
     /// Validates each value on its own, once all are added, and gives each `HOST:PORT` alias its
     /// scheme. Returns the names of ignored flags.
-    ///
-    /// # Errors
-    /// The first invalid or unsupported value.
     pub(super) fn validate(&mut self) -> Result<Vec<&'static str>, UsageError> {
         self.current
             .retain(|name, given| !(given.value.is_empty() && CLEARABLE.contains(name)));
-        // Drop an image's default for the advertised URLs if the file sets the listen URLs, because
-        // it would contradict them.
+        // An image's default for the advertised URLs would contradict the file's listen URLs.
         let is_default = |setting: &Setting| setting.layer == Layer::Default;
         if self.in_layer("listen-client-urls", Layer::File).is_some() {
             self.current
@@ -242,12 +222,10 @@ impl Flags {
         Ok(ignored_flags)
     }
 
-    /// Whether the flag was set in any layer.
     pub(super) fn is_given(&self, name: &str) -> bool {
         self.current.contains_key(name)
     }
 
-    /// The flag's value, or its default.
     pub(super) fn text(&self, name: &str) -> &str {
         let given = self
             .current
@@ -263,7 +241,6 @@ impl Flags {
             .map(|given| PathBuf::from(&given.value))
     }
 
-    /// The value of a boolean flag.
     pub(super) fn is_on(&self, name: &str) -> bool {
         values::boolean(self.text(name)) == Ok(true)
     }
@@ -280,10 +257,6 @@ impl Flags {
     }
 
     /// Parses the flag's value, or its default, with `read`.
-    ///
-    /// # Errors
-    ///
-    /// The value is invalid.
     pub(super) fn read<T>(
         &self,
         name: &str,
@@ -306,11 +279,6 @@ impl Flags {
         Ok(value)
     }
 
-    /// Parses the flag's value with `read`, if it is set.
-    ///
-    /// # Errors
-    ///
-    /// The value is invalid.
     pub(super) fn read_given<T>(
         &self,
         name: &str,
@@ -320,11 +288,6 @@ impl Flags {
         given.transpose()
     }
 
-    /// Parses a number with `read` and checks it against `range`.
-    ///
-    /// # Errors
-    ///
-    /// The value is invalid or out of range.
     pub(super) fn number<T: TryFrom<u64>>(
         &self,
         name: &str,
@@ -344,7 +307,6 @@ impl Flags {
         }
     }
 
-    /// The origins of the flags that were set outside the command line.
     pub(super) fn origins(&self) -> Origins {
         let outside_command_line = self
             .current
@@ -383,8 +345,7 @@ fn check_refused(given: &Setting) -> Result<(), UsageError> {
     Err(UsageError::new(text))
 }
 
-/// Validates a supported flag's value against the table, and detects quoting and expansion
-/// mistakes.
+/// Validates a value against the table, and detects quoting and expansion mistakes.
 fn check_value(name: &str, given: &Setting) -> Result<(), UsageError> {
     let flag = table_entry(name);
     let invalid = |why: &str| {
@@ -421,7 +382,6 @@ fn check_value(name: &str, given: &Setting) -> Result<(), UsageError> {
     Ok(())
 }
 
-/// Where each flag was set, for error messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Origins(BTreeMap<&'static str, String>);
 

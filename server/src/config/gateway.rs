@@ -10,7 +10,6 @@ use super::values::{boolean, duration};
 use super::{LogFormat, UsageError};
 use crate::net::dns::Target;
 
-/// The port of an endpoint that names none.
 const DEFAULT_CLIENT_PORT: u16 = 2379;
 
 /// A TCP proxy that gives clients one stable address for a cluster.
@@ -129,11 +128,7 @@ pub enum Invocation {
     Print(String),
 }
 
-/// Parses the arguments after `gateway`.
-///
-/// # Errors
-///
-/// A flag is unknown or has an invalid value.
+/// Parses the arguments after `gateway`. Fails for an unknown flag or an invalid value.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, UsageError> {
     let name = OsString::from("quorate gateway");
     let flags = match Flags::try_parse_from(std::iter::once(name).chain(args)) {

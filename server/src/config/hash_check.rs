@@ -11,7 +11,6 @@ use super::{UsageError, values};
 /// The shortest time between checks.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// When a member compares its state hash with its peers'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HashCheckOptions {
     /// Whether startup waits for the first comparison.

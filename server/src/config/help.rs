@@ -43,7 +43,6 @@ pub enum Program {
     Etcd,
 }
 
-/// The width of the help text.
 const COLUMNS: usize = 100;
 
 /// The column at which a flag's description starts.
@@ -61,7 +60,6 @@ overrides the environment, which overrides the file. Flags marked * are specific
 others are etcd's. Defaults are in brackets.
 ";
 
-/// The output of `--help`.
 pub(super) fn help() -> String {
     let mut help = INTRODUCTION.to_owned();
     for (title, flags) in GROUPS {
@@ -100,7 +98,6 @@ pub(super) fn help() -> String {
     help
 }
 
-/// What a flag does, its values and its default.
 fn describe(flag: &Flag) -> String {
     let text = flag.text.trim_end_matches('.');
     let words = flag
@@ -131,7 +128,6 @@ pub(super) fn version(program: Program, given: impl Iterator<Item = Setting>) ->
     }
 }
 
-/// Wraps `text` at spaces.
 pub(super) fn wrap(text: &str, columns: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {

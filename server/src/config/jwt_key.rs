@@ -223,8 +223,7 @@ fn key_info(file: &[u8]) -> Option<Vec<u8>> {
 /// The key in a `SubjectPublicKeyInfo`, if `algorithm` can use it.
 fn public_key(der: &[u8], algorithm: &dyn SignatureVerificationAlgorithm) -> Option<Vec<u8>> {
     let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
-    // Accept RSA keys of 2048 to 8192 bits. Their moduli have 256 to 1024 bytes, and DER adds a
-    // byte because the highest bit is set.
+    // RSA moduli of 2048 to 8192 bits have 256 to 1024 bytes, and DER adds one.
     if let Ok(PublicKey::RSA(rsa)) = info.parsed()
         && !(257..=1025).contains(&rsa.modulus.len())
     {

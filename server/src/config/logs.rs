@@ -10,7 +10,6 @@ use super::UsageError;
 use super::flags::Flags;
 use super::warnings::Warnings;
 
-/// The destinations of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LogOptions {
     /// Without duplicates.
@@ -18,7 +17,6 @@ pub(crate) struct LogOptions {
     pub(crate) rotation: Option<Rotation>,
 }
 
-/// One item of `--log-outputs`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LogOutput {
     Stderr,
@@ -26,7 +24,6 @@ pub(crate) enum LogOutput {
     File(PathBuf),
 }
 
-/// When a log file is replaced, and which of the old ones are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rotation {
     pub(crate) bytes_max: u64,

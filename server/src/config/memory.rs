@@ -1,5 +1,4 @@
-//! The defaults that depend on the memory of the machine or cgroup: the client budget (the memory
-//! that all clients together may make a member hold) and the quota.
+//! The defaults that depend on the memory of the machine or cgroup: the budget and the quota.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +8,6 @@ use super::values;
 /// A smaller budget would refuse a single request of the default maximum size.
 const BYTES_MIN: u64 = 16 << 20;
 
-/// The bounds of the default.
 const DEFAULT_BYTES_MIN: u64 = 64 << 20;
 const DEFAULT_BYTES_MAX: u64 = 4 << 30;
 
@@ -26,7 +24,6 @@ const WORKING_BYTES_MAX: u64 = 1 << 30;
 const MAX: &str = "memory.max";
 const HIGH: &str = "memory.high";
 
-/// Parses `--client-memory-bytes`.
 pub(super) fn client_bytes(text: &str) -> Result<usize, String> {
     let bytes = match values::bytes(text)? {
         0 => default_bytes(memory_limit()),
@@ -74,7 +71,6 @@ fn quota_within(limit: u64, client_bytes: u64) -> u64 {
     rest.max(limit / 8).min(QUOTA_MAX)
 }
 
-/// The default client budget, which is a quarter of the memory `limit`.
 fn default_bytes(limit: Option<u64>) -> u64 {
     limit.map_or(FALLBACK_BYTES, |limit| {
         (limit / 4).clamp(DEFAULT_BYTES_MIN, DEFAULT_BYTES_MAX)
@@ -90,8 +86,7 @@ fn read_file(path: &Path) -> Option<String> {
     fs::read_to_string(path).ok()
 }
 
-/// The lowest of the machine's memory and the limits of this process's cgroups. `v2_files` names
-/// the files to read in a version 2 cgroup.
+/// The lowest of the machine's memory and the limits of this process's cgroups.
 fn lowest_limit(
     physical: Option<u64>,
     v2_files: &[&str],

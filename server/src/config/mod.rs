@@ -86,11 +86,7 @@ impl UsageError {
 }
 
 /// Parses the arguments after the program's name, the environment, and any configuration file that
-/// they name.
-///
-/// # Errors
-///
-/// A flag is unknown, unsupported or invalid.
+/// they name. Fails if a flag is unknown, unsupported or invalid.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -139,7 +135,6 @@ pub fn parse_as(
     Ok(Invocation::Serve(Box::new(options)))
 }
 
-/// Merges `given` and the configuration file into `flags`.
 fn collect(
     flags: &mut Flags,
     given: impl Iterator<Item = Setting>,

@@ -262,7 +262,6 @@ impl Options {
     }
 }
 
-/// Validates and returns the heartbeat interval and the election timeout.
 fn timing(flags: &Flags) -> Result<(Duration, Duration), UsageError> {
     const ELECTION_MAX: Duration = Duration::from_secs(50);
     let heartbeat = flags.read("heartbeat-interval", values::millis)?;

@@ -74,7 +74,6 @@ impl ProxyOptions {
     }
 }
 
-/// Whether `--proxy` enables proxy mode.
 pub(super) fn is_wanted(flags: &Flags) -> bool {
     flags.text("proxy") != "off"
 }

@@ -5,7 +5,6 @@ use super::table::{self, State};
 use super::values;
 use super::warnings::Warnings;
 
-/// Returns `setting` with its value in quorate's spelling.
 pub(super) fn normalize(mut setting: Setting, warnings: &mut Warnings) -> Setting {
     let flag = table::find(setting.flag.current_name()).unwrap_or(setting.flag);
     let Some(text) = setting.value.to_str().filter(|text| !text.is_empty()) else {

@@ -7,11 +7,9 @@ use super::discovery::METHOD_FLAGS;
 use super::flags::Flags;
 use super::urls::is_https;
 
-/// This pod's place in its StatefulSet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StatefulSet {
     pub(crate) name: String,
-    /// This pod's ordinal.
     pub(crate) ordinal: u32,
     /// The part of every pod's peer URL before its ordinal.
     url_prefix: String,

@@ -6,22 +6,18 @@
 
 use State::{Address, Ignored, Own, Refused, Renamed, Supported};
 
-/// One flag.
 #[derive(Debug)]
 pub(super) struct Flag {
-    /// The name, without leading dashes.
     pub name: &'static str,
     /// The value's placeholder in `--help`. `a|b` lists all allowed values; empty means boolean.
     pub takes: &'static str,
     /// The default value. Empty if there is none or it is computed.
     pub default: &'static str,
-    /// How quorate treats the flag.
     pub state: State,
     /// The help text or, for a refused flag, the reason.
     pub text: &'static str,
 }
 
-/// How quorate treats a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     /// An etcd flag that behaves as in etcd.
@@ -39,7 +35,6 @@ pub(super) enum State {
 }
 
 impl Flag {
-    /// The flag's name after resolving an alias.
     pub(super) fn current_name(&self) -> &'static str {
         match self.state {
             Renamed(name) | Address(name) => name,
@@ -53,7 +48,6 @@ impl Flag {
         format!("--{}{off}", self.name)
     }
 
-    /// Whether it is a boolean flag, which needs no value.
     pub(super) fn is_switch(&self) -> bool {
         self.takes.is_empty()
     }
@@ -68,7 +62,6 @@ impl Flag {
         matches!(self.name, "discovery-user" | "discovery-password")
     }
 
-    /// The allowed values of an enumerated flag.
     pub(super) fn words(&self) -> Option<impl Iterator<Item = &'static str> + use<>> {
         self.takes.contains('|').then(|| self.takes.split('|'))
     }
@@ -83,7 +76,6 @@ pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|(_, flags)| *flags)
 }
 
-/// Whether the flag restricts access.
 pub(super) fn restricts(flag: &Flag) -> bool {
     SECURITY.iter().any(|one| one.name == flag.name)
 }

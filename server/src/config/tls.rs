@@ -125,7 +125,6 @@ impl ClientTls {
         self.restriction().is_some()
     }
 
-    /// The first flag that restricts which clients are accepted.
     fn restriction(&self) -> Option<&'static str> {
         first_given([
             ("client-cert-auth", self.client_cert_auth),
@@ -155,7 +154,6 @@ impl ClientTls {
     }
 }
 
-/// The first of these flags that is set.
 pub(super) fn first_given<const N: usize>(
     flags: [(&'static str, bool); N],
 ) -> Option<&'static str> {
@@ -268,7 +266,6 @@ fn has_name(suite: &SupportedCipherSuite, wanted: &str) -> bool {
     name == wanted || name.strip_suffix("_SHA256") == Some(wanted)
 }
 
-/// The suite's IANA name.
 fn name(suite: &SupportedCipherSuite) -> String {
     let name = suite.suite().as_str().unwrap_or_default();
     name.replace("TLS13_", "TLS_")

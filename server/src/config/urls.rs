@@ -40,7 +40,6 @@ struct Url<'a> {
     port: u16,
 }
 
-/// Splits and validates a comma-separated list of `http` or `https` URLs.
 pub(super) fn member_urls(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
     let urls = split(flag, urls)?;
     for url in &urls {
@@ -64,7 +63,6 @@ fn socket_path(url: &str) -> Option<&Path> {
     matches!(scheme, "unix" | "unixs").then(|| Path::new(path))
 }
 
-/// Validates a discovery token URL.
 pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
     const FORM: &str = "http://host:2379/v2/keys/discovery/TOKEN";
     let url = clean(url);
@@ -88,7 +86,6 @@ pub(super) fn clean(url: &str) -> String {
     }
 }
 
-/// Whether a validated URL uses TLS.
 pub(super) fn is_https(url: &str) -> bool {
     url.starts_with("https://") || url.starts_with("unixs://")
 }
@@ -121,7 +118,6 @@ pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, Usag
     Ok(listens)
 }
 
-/// Whether binding both addresses would conflict.
 fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
     let (a, b) = (one.ip(), other.ip());
     let is_wildcard = a.is_unspecified() || b.is_unspecified();
@@ -154,12 +150,10 @@ pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<St
     ))
 }
 
-/// Whether a validated URL has a wildcard address, which cannot be connected to.
 pub(super) fn is_wildcard(url: &str) -> bool {
     address(url).is_some_and(|ip| ip.is_unspecified())
 }
 
-/// Whether a validated URL's host is an IP address.
 pub(super) fn has_address(url: &str) -> bool {
     address(url).is_some()
 }
@@ -183,7 +177,6 @@ fn split(flag: &str, urls: &str) -> Result<Vec<String>, UsageError> {
     Ok(split)
 }
 
-/// Parses `http://host:port`.
 fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
     const SCHEMES: &str = "http:// or https://";
     let invalid = |why: &str| UsageError::new(format!("--{flag}: {url}: {why}"));
@@ -254,7 +247,6 @@ pub(super) fn addresses(flag: &str, url: &str) -> Result<Vec<SocketAddr>, UsageE
         .collect())
 }
 
-/// Parses `host` as an IP address, with or without brackets and zone.
 fn host_address(host: &str) -> Option<IpAddr> {
     bare_host(host).parse().ok()
 }

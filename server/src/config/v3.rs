@@ -40,7 +40,6 @@ pub struct V3Options {
     pub(crate) etcd_version: EtcdVersion,
 }
 
-/// Settings of HTTP/2 client connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Http2Options {
     pub(crate) streams_max: u32,
@@ -58,8 +57,7 @@ impl V3Options {
         let is_jwt = flags.text("auth-token").starts_with("jwt");
         let keys = key_options(flags.text("auth-token"));
         let is_verify_only = is_jwt && keys.public.is_some() && keys.private.is_none();
-        // An unusable key only gets a warning, because a member that ran 0.1 with these options
-        // must still start.
+        // Only warn, because a member that ran 0.1 with these options must still start.
         let jwt_key = jwt_key(is_jwt, keys).unwrap_or_else(|error| {
             let logins = if is_verify_only {
                 "v3 logins"
@@ -118,7 +116,6 @@ pub(super) fn interval(text: &str) -> Result<Duration, String> {
     Ok(duration.min(INTERVAL_MAX))
 }
 
-/// The `ttl=` option of `--auth-token`.
 fn ttl_option(text: &str) -> Result<Option<Duration>, String> {
     let mut parts = text.split(',');
     if !matches!(parts.next(), Some("simple" | "jwt")) {
@@ -131,7 +128,6 @@ fn ttl_option(text: &str) -> Result<Option<Duration>, String> {
         .filter(|ttl| !ttl.is_zero()))
 }
 
-/// The options of `--auth-token` that concern its key.
 fn key_options(text: &str) -> KeyOptions {
     let option = |name: &str| {
         let value = text.split(',').find_map(|it| it.strip_prefix(name));
@@ -144,7 +140,6 @@ fn key_options(text: &str) -> KeyOptions {
     }
 }
 
-/// The key that the options name, if any.
 fn jwt_key(is_jwt: bool, options: KeyOptions) -> Result<Option<JwtKey>, String> {
     if options == KeyOptions::default() {
         return Ok(None);

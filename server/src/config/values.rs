@@ -12,20 +12,11 @@ pub(super) fn quota(text: &str) -> Result<Option<u64>, String> {
     bytes(text).map(Some)
 }
 
-/// Parses an unsigned integer.
-///
-/// # Errors
-///
-/// The text is malformed, or the number overflows.
 pub(super) fn count(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| "expected a number".to_owned())
 }
 
 /// Parses a bare integer as milliseconds, as etcd does, or else a Go duration.
-///
-/// # Errors
-///
-/// The text is neither.
 pub(super) fn millis(text: &str) -> Result<Duration, String> {
     match text.parse::<u64>() {
         Ok(millis) => Ok(Duration::from_millis(millis)),

@@ -9,9 +9,6 @@
 //! newest of the initial members' logs has all committed entries (Raft §5.4.1). A member only ever
 //! exchanges its copy for a newer one, and bootstrap needs all initial members to have the same
 //! checksum.
-//!
-//! For example, if the logs of a, b and c end at (term, index) (5, 100), (5, 102) and (4, 110),
-//! then a and c adopt the copy of b.
 
 use std::collections::BTreeMap;
 
@@ -184,8 +181,7 @@ pub(super) fn members_to_query(
     members.filter(|&(id, _)| id != me).collect()
 }
 
-/// The next step of a member that has no bootstrap record yet. `me` is its ID in etcd, and `held`
-/// is its current copy.
+/// Decides for a member without a bootstrap record. `me` is its ID in etcd, and `held` its copy.
 pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     let newest = newer_copies(held, reports).pop().unwrap_or(held);
     let is_initial = |copy: &EtcdCopy| copy.members.initial.contains_key(&me);
@@ -195,8 +191,7 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     for &id in others {
         match reports.get(&id) {
             None => unreachable_ids.push(id),
-            // The peer's cluster has formed without this member. Had this member taken part, it
-            // would have a bootstrap record, and would not be deciding.
+            // Had this member taken part in that cluster, it would have a bootstrap record.
             Some(Report::Initialized) => return Step::TooLate(id),
             Some(Report::Bootstrapping(checksum)) => {
                 if checksum.as_ref().is_none_or(|it| *it == held.checksum()) {
@@ -220,15 +215,12 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
                       restore";
         is_abandoned(newest, (me, held), reports).then_some(reason)
     });
-    // In order of precedence: follow a bootstrap, leave, report a conflict, wait for all reports,
-    // adopt the newest copy, and wait until all others have.
     if is_peer_bootstrapping && is_initial(held) {
         // The peer began to bootstrap only after it saw the same copy on all members, so there is
         // no need to wait for their reports. Bootstrap compares the checksums again.
         Step::Bootstrap
     } else if !is_initial(newest) && (behind.is_empty() || newest.origin != me) {
-        // The origin of the newest copy stays until the others have downloaded it, even if it is
-        // not an initial member itself.
+        // The origin of the newest copy stays until the others have downloaded it.
         Step::LeftOut
     } else if let Some(reason) = own_conflict {
         Step::Conflict(newest.origin, reason)

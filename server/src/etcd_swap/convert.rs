@@ -1,9 +1,5 @@
-//! Writes the converted directory (the subdirectory `quorate` of etcd's data directory), either
-//! from etcd's files or from the data that another member sends.
-//!
-//! A conversion is written to a *staging* directory, and then *installed* by a rename. A *copy*
-//! (`EtcdCopy`) describes one member's etcd data, and to *adopt* one is to replace the own data
-//! with it. A *receipt* records which etcd data was converted; see the module `receipt`.
+//! Writes the converted directory, from etcd's files or from the data that another member sends. A
+//! conversion is written to a staging directory, and then installed by a rename.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -38,7 +34,6 @@ const DESCRIPTION: &str = "etcd-copy";
 /// What the quota counts for a key, directory or lease besides its name and value.
 const OVERHEAD_BYTES: u64 = 128;
 
-/// The peer URLs of each member, by name.
 type PeerUrls = BTreeMap<String, Vec<String>>;
 
 /// Describes the converted directory.
@@ -83,7 +78,6 @@ impl Converter {
         serde_json::from_slice(&text).ok()
     }
 
-    /// Converts etcd's files.
     pub(super) async fn convert(&self) -> Result<Converted, String> {
         self.run(Directory::convert).await
     }
@@ -114,7 +108,6 @@ impl Converter {
         Ok(format::encode(contents.header, records))
     }
 
-    /// Deletes the converted directory.
     pub(super) async fn discard(&self) -> Result<(), String> {
         self.run(|directory| Ok(directory.discard()?)).await
     }
@@ -229,8 +222,7 @@ impl Directory {
         let staging = self.path.join(STAGING);
         remove(&staging)?;
         let digest = RefCell::new(Context::new(&SHA256));
-        // Start with the size of the root directory `/`, which counts toward the quota but has no
-        // record.
+        // The root directory `/` counts toward the quota, but has no record.
         let live_bytes = Cell::new(OVERHEAD_BYTES + 1);
         let records = records.map(|record| {
             let record = record?;
@@ -268,7 +260,6 @@ impl Directory {
         Ok((own.name.clone(), members))
     }
 
-    /// Makes the staging directory the converted one.
     fn install(&self, converted: &Converted) -> Result<(), Box<dyn Error>> {
         let (staging, target) = (self.path.join(STAGING), self.path.join(CONVERTED));
         let transaction = etcd::last_transaction(&self.path)?.unwrap_or(0);
@@ -349,7 +340,6 @@ fn add(digest: &mut Context, record: &Record) {
     digest.update(&bytes.expect("plain data encodes"));
 }
 
-/// What a record will count toward the quota.
 fn quota_bytes(record: &Record) -> u64 {
     let name = if let Record::Kv { kv, .. } = record {
         kv.key.len()

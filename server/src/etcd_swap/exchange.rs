@@ -1,10 +1,6 @@
-//! Does the I/O for the [agreement](super::agreement): polls the other members, and transfers the
-//! newest copy of etcd's data between them.
-//!
-//! When quorate starts on etcd's data directories, each member converts its own etcd data, and the
-//! result is its *copy*. All *initial members* (those of the new cluster) must *adopt*, that is
-//! download, the newest copy before they bootstrap. Until then, each publishes its status on its
-//! peer URLs through a `Rendezvous`, and a member that sees its own copy wanted sends it.
+//! Does the I/O for the [agreement](super::agreement). Until it bootstraps, each member publishes
+//! its status on its peer URLs through a `Rendezvous`, polls the others, and sends its copy to
+//! those that want it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,14 +18,12 @@ use crate::config::Options;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a member that is not among the newest copy's initial members waits for a still newer
-/// copy that includes it. It then exits with an error.
+/// How long a member that the newest copy leaves out waits for a newer one, before it fails.
 const LEFT_OUT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const REJOIN: &str = "run `member add` there (after `member remove`, if this member is listed), \
                       and start this member with --initial-cluster-state existing";
 
-/// How the member starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// The member starts on the converted directory.
@@ -38,12 +32,10 @@ pub(super) enum Outcome {
     Join,
 }
 
-/// The status that a member publishes to the others.
 #[derive(Serialize, Deserialize)]
 struct Status {
     holds: Converted,
-    /// The copy that the member waits for: the etcd ID of the member that wrote it, and its
-    /// checksum.
+    /// The origin and the checksum of the copy that the member waits for.
     wants: Option<(u64, String)>,
 }
 
@@ -95,8 +87,7 @@ pub(super) async fn agree(
 }
 
 impl Exchange<'_> {
-    /// Polls and acts until there is an outcome. `may_join` is whether the flags let this member
-    /// join a cluster that is already running.
+    /// Polls and acts until there is an outcome. With `may_join`, a running cluster is one.
     async fn run(&mut self, may_join: bool) -> Result<Outcome, String> {
         let mut last_included_at = Instant::now();
         loop {
@@ -239,8 +230,7 @@ impl Exchange<'_> {
                 self.own = adopted;
                 self.rendezvous.publish(encode(&self.own, None));
             }
-            // The transfer failed, perhaps because the sender was restarted. Either the old or the
-            // new copy may be on disk now, so reload its description.
+            // Either the old or the new copy may be on disk now, so reload its description.
             Err(error) => {
                 warn!(error, "cannot adopt the copy from {origin}; retrying");
                 self.own = self.converter.load().ok_or(error)?;

@@ -1,8 +1,7 @@
-//! Implements `--import-etcd-data`, which converts etcd's data directory at startup. This lets an
-//! operator stop an etcd cluster and start quorate in its place, which is called a swap.
+//! Implements a swap, in which `--import-etcd-data` converts etcd's data directory at startup.
 //!
 //! The result is a restored data directory in the subdirectory `quorate`, which appears by a rename
-//! once it is complete. etcd's own files are only read.
+//! once it is complete. etcd's own files, in `member`, are only read.
 //!
 //! | File | Job |
 //! |---|---|
@@ -10,9 +9,6 @@
 //! | `convert` | Write the converted directory, from etcd's files or from another member |
 //! | `agreement`, `exchange` | Choose whose data the cluster starts with; the I/O for that |
 //! | `passwords` | Make the members' password hashes identical once the cluster runs |
-//!
-//! A *receipt* is a file with a *fingerprint* of the etcd data that this member saw last. A later
-//! start compares the two, to notice that etcd has run or was restored since.
 
 mod agreement;
 mod convert;
@@ -43,10 +39,8 @@ pub(crate) struct Swap {
 }
 
 /// Returns a [`Swap`] if the member is to run in a subdirectory of etcd's data directory, and the
-/// receipt to write after startup. Changes nothing. `state` is that of `--data-dir`.
-///
-/// # Errors
-/// Starting would ignore etcd's data, or convert it a second time.
+/// receipt to write after startup. Changes nothing. `state` is that of `--data-dir`. Fails if
+/// starting would ignore etcd's data, or convert it a second time.
 pub(crate) fn inspect(
     options: &Options,
     state: &DirectoryState,
@@ -67,8 +61,7 @@ impl Swap {
     }
 
     /// Converts etcd's data and agrees with the other members on whose data to use, unless that is
-    /// already done. Returns `true` if the member starts on the converted data, and `false` if it
-    /// must join a running cluster as a new member instead.
+    /// done. Returns `false` if the member must join a running cluster as a new member instead.
     pub(crate) async fn prepare(self, options: &Options) -> Result<bool, UsageError> {
         let name = self.etcd_dir.display().to_string();
         let failed = |error| {

@@ -10,11 +10,8 @@ use quorate_runtime::Node;
 pub(super) const UNSHARED: &str = "etcd-passwords";
 
 /// Writes this member's users through the log once after a conversion, and returns whether nothing
-/// is left to do.
-///
-/// Each member of etcd 3.4 hashes a password with its own salt. The hashes are equivalent, but the
-/// members' states must be identical. A token from one member would also be invalid at the others
-/// if they differed.
+/// is left to do. Each member of etcd 3.4 hashes a password with its own salt, but the members'
+/// states must be identical, and a token from one must be valid at the others.
 pub(crate) async fn share_passwords(node: &Node, data_dir: &Path) -> bool {
     const USERS_PER_ENTRY: usize = 64;
     let marker = data_dir.join(UNSHARED);

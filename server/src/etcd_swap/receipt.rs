@@ -23,7 +23,6 @@ pub(super) const RECEIPT: &str = "quorate.etcd-source";
 /// Its name in the converted directory until then.
 pub(super) const PROVISIONAL_RECEIPT: &str = "etcd-source";
 
-/// The contents of a receipt file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Receipt {
     /// `None` if there was no etcd data.
@@ -48,7 +47,6 @@ pub(super) struct Fingerprint {
     stamp: Stamp,
 }
 
-/// The modification time and the identity of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp {
     modified: Duration,
@@ -58,7 +56,6 @@ struct Stamp {
 }
 
 impl Receipt {
-    /// Returns `None` if there is no such file.
     pub(super) fn load(path: &Path) -> io::Result<Option<Self>> {
         let text = match fs::read(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -92,8 +89,7 @@ impl Receipt {
     /// Whether `found` is the recorded data, or was copied together with this receipt.
     pub(super) fn covers(&self, found: &Fingerprint) -> bool {
         self.etcd.as_ref().is_some_and(|recorded| {
-            // A changed time or inode of etcd's file means a restore only if the receipt's own is
-            // unchanged. If both have changed, the whole directory was copied.
+            // If the receipt's own time or inode has changed too, the whole directory was copied.
             let is_rewritten = self.kept_time && recorded.stamp.modified != found.stamp.modified;
             let is_replaced = self.kept_inode && recorded.stamp.inode != found.stamp.inode;
             recorded.sha256 == found.sha256 && !is_rewritten && !is_replaced
@@ -107,8 +103,7 @@ impl Receipt {
 }
 
 impl Fingerprint {
-    /// Fingerprints etcd's data in `etcd_dir`. Reuses the checksum in `receipt` if the file is
-    /// untouched.
+    /// Reuses the checksum in `receipt` if etcd's file is untouched.
     pub(super) fn take(etcd_dir: &Path, receipt: Option<&Receipt>) -> io::Result<Option<Self>> {
         let member = etcd_dir.join("member");
         if fs::read_dir(&member).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied) {

@@ -1,13 +1,9 @@
-//! Decides at startup whether to convert, ignore or refuse etcd's data in the data directory. It
-//! compares that data with the [`Receipt`], a record of the etcd data that this member saw last.
+//! Decides at startup whether to convert, ignore or refuse etcd's data, by comparing it with the
+//! [`Receipt`]. A *provisional* receipt lies in the converted directory, and takes precedence until
+//! the member has started and stored the final one.
 //!
 //! Invariants: a member never starts silently beside etcd data that it has not converted, and data
 //! from which a cluster was formed is not converted again.
-//!
-//! etcd keeps its data in the subdirectory `member`, and a conversion writes the subdirectory
-//! `quorate` (`CONVERTED`) beside it. A `Fingerprint` identifies one state of etcd's data. A
-//! *provisional* receipt lies inside `quorate`, and takes precedence until the member has started
-//! and stored the final one.
 
 use std::fmt::Display;
 use std::fs;
@@ -36,7 +32,6 @@ pub(super) enum Task {
     Join,
 }
 
-/// How etcd's data compares with the receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EtcdData {
     Absent,
@@ -45,7 +40,6 @@ enum EtcdData {
     Changed,
 }
 
-/// The state of the subdirectory `quorate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Subdirectory {
     Absent,
@@ -55,12 +49,10 @@ enum Subdirectory {
     Bootstrapping,
     /// Created empty, to join a running cluster.
     Joining,
-    /// It has been part of a cluster, or was restored by `quoratectl`. Either way it is never
-    /// replaced.
+    /// It has been part of a cluster, or was restored by `quoratectl`, and is never replaced.
     Initialized,
 }
 
-/// Why the member must not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refusal {
     /// etcd's data has changed since it was converted, so each side may have writes of its own.
@@ -117,8 +109,7 @@ fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
     let path = data_dir.join(RECEIPT);
     let receipt = match Receipt::load(&path) {
         Ok(receipt) => receipt,
-        // An unreadable receipt is harmless if there is no etcd data to compare it with. It is
-        // written again after startup.
+        // Harmless without etcd data to compare it with. It is written again after startup.
         Err(_) if !has_member(etcd_dir)? => None,
         Err(error) => return Err(unreadable(&path, error)),
     };
@@ -178,8 +169,7 @@ fn inspect_etcd(
         (Some(_), Some(_)) => EtcdData::Changed,
         (Some(found), None) => compare_without_receipt(etcd_dir, &state, found, options)?,
     };
-    // Restoring a snapshot that quorate wrote is not a migration, so it needs no
-    // `--import-etcd-data`.
+    // Restoring a snapshot that quorate wrote needs no `--import-etcd-data`.
     let may_convert = settings.converts
         || subdirectory != Subdirectory::Initialized
             && options.cluster.statefulset.is_none()
@@ -207,8 +197,7 @@ fn inspect_etcd(
     }
 }
 
-/// Chooses the task. `None` means that there is none: the member goes through the usual startup of
-/// a new member, which refuses a directory that holds etcd's data.
+/// `None` leads to the usual startup of a new member, which refuses etcd's data.
 const fn decide(
     subdirectory: Subdirectory,
     etcd_data: EtcdData,
@@ -247,9 +236,8 @@ fn compare_without_receipt(
     if found.is_readable() && transaction()?.is_some_and(|now| now.to_string() != recorded) {
         return Ok(EtcdData::Changed);
     }
-    // An equal transaction number does not rule out a restore, because all restored snapshots can
-    // have the same one. So the data must also be no newer than the conversion, or not be a fresh
-    // restore.
+    // All restored snapshots can have the same transaction number. So the data must also be no
+    // newer than the conversion, or not be a fresh restore.
     let wal_dir = options.extended().etcd_data.wal_dir.as_deref();
     if modified(&path).is_some_and(|at| found.modified() <= at)
         || found.is_readable() && !etcd::is_unused_restore(etcd_dir, wal_dir)

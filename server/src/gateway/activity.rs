@@ -10,7 +10,6 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::time::Instant;
 
-/// When one side of a connection last sent data.
 #[derive(Debug, Default)]
 pub(super) struct LastActivity(Mutex<Option<Instant>>);
 
@@ -25,7 +24,6 @@ impl LastActivity {
     }
 }
 
-/// Wraps `stream` so that its reads are recorded in `activity`.
 pub(super) fn track<'a>(
     stream: &'a mut TcpStream,
     activity: &'a LastActivity,
@@ -34,7 +32,6 @@ pub(super) fn track<'a>(
     join(TrackedReader { reader, activity }, writer)
 }
 
-/// A reader that records the time of each read.
 #[derive(Debug)]
 pub(super) struct TrackedReader<'a> {
     reader: ReadHalf<'a>,

@@ -36,7 +36,6 @@ use verify::Verifier;
 pub use Invocation as Asked;
 pub use source::SourceError;
 
-/// How long an endpoint may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an endpoint may leave a client's first request unanswered before it is probed. A
@@ -81,7 +80,6 @@ pub struct Gateway {
     endpoints: Endpoints,
 }
 
-/// State shared by all connections.
 #[derive(Debug)]
 struct Relay {
     /// The gateway's own listen address.
@@ -94,10 +92,6 @@ struct Relay {
 
 impl Gateway {
     /// Binds the listener and finds the endpoints.
-    ///
-    /// # Errors
-    ///
-    /// See [`GatewayError`].
     pub async fn start(options: Options) -> Result<Self, GatewayError> {
         Self::start_boxed(options).await
     }
@@ -141,10 +135,6 @@ impl Gateway {
     }
 
     /// The address that the gateway listens on.
-    ///
-    /// # Errors
-    ///
-    /// The socket's address cannot be read.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -175,7 +165,6 @@ impl Gateway {
     }
 }
 
-/// Listens on the first address that `address` resolves to.
 async fn bind(address: &str) -> io::Result<TcpListener> {
     // As in Go, `:port` means all interfaces.
     let address = match address.strip_prefix(':') {
@@ -212,7 +201,6 @@ async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usi
     }
 }
 
-/// Periodically checks whether failed endpoints have recovered.
 async fn retry_failed_endpoints(relay: &Relay, retry_delay: Duration) {
     loop {
         sleep(retry_delay.max(Duration::from_millis(10))).await;
@@ -231,7 +219,6 @@ impl Relay {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the endpoints for new connections.
     fn set_endpoints(&self, endpoints: Vec<Endpoint>) {
         let host_ports: Vec<_> = endpoints.iter().map(Endpoint::address).collect();
         if self.pool().replace(endpoints) {
@@ -276,8 +263,6 @@ impl Relay {
         let mut client = activity::track(&mut client, &client_activity);
         let mut server = activity::track(&mut server, &server_activity);
         let mut copying = pin!(copy_bidirectional(&mut client, &mut server));
-        // Copy, and check after each `RESPONSE_TIMEOUT` whether the endpoint has ignored the
-        // client. The checks end once it has responded or has been marked as down.
         let ended = loop {
             if let Ok(ended) = timeout(RESPONSE_TIMEOUT, &mut copying).await {
                 break ended;
@@ -321,11 +306,7 @@ impl Relay {
         timeout(CONNECT_TIMEOUT, response).await.is_err()
     }
 
-    /// Connects to an endpoint, after verifying its certificate if that is required.
-    ///
-    /// # Errors
-    ///
-    /// The endpoint is unreachable, or its certificate fails verification.
+    /// Verifies the endpoint's certificate first, if that is required.
     async fn connect(&self, endpoint: &Endpoint) -> Result<TcpStream, String> {
         if self.pool().needs_verification(endpoint) {
             self.verifier.check(&endpoint.target).await?;
@@ -339,7 +320,6 @@ impl Relay {
     }
 }
 
-/// Why an endpoint cannot be used.
 #[derive(Debug, thiserror::Error)]
 enum EndpointError {
     #[error("the endpoint is this gateway itself")]
@@ -374,11 +354,6 @@ async fn addresses(
     Ok(found)
 }
 
-/// Resolves `address` and connects to it.
-///
-/// # Errors
-///
-/// The lookup or the connection failed or timed out.
 async fn connect(address: &str) -> Result<TcpStream, String> {
     let connecting = async { connect_tcp(lookup_host(resolvable(address)).await?).await };
     with_timeout(connecting).await

@@ -10,7 +10,6 @@ pub(super) struct Endpoint {
     pub(super) needs_verification: bool,
 }
 
-/// The endpoints and their health.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     entries: Vec<Entry>,
@@ -28,8 +27,7 @@ struct Entry {
 }
 
 impl Pool {
-    /// Replaces the endpoints, keeping the state of those that remain. Returns whether the list
-    /// changed.
+    /// Keeps the state of the endpoints that remain. Returns whether the list changed.
     pub(super) fn replace(&mut self, endpoints: Vec<Endpoint>) -> bool {
         let known = |endpoint: &Endpoint| {
             let mut entries = self.entries.iter();
@@ -50,7 +48,6 @@ impl Pool {
         has_changed
     }
 
-    /// All endpoints, in their original order.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.entries.iter().map(|entry| &entry.endpoint)
     }
@@ -84,7 +81,6 @@ impl Pool {
         self.mark_up(endpoint);
     }
 
-    /// Marks `endpoint` as reachable and verified.
     pub(super) fn mark_up(&mut self, endpoint: &Endpoint) {
         if let Some(entry) = self.entry_mut(endpoint) {
             (entry.is_down, entry.is_verified) = (false, true);
@@ -98,13 +94,11 @@ impl Pool {
         }
     }
 
-    /// The endpoints that are marked as down.
     pub(super) fn down(&self) -> Vec<Endpoint> {
         let down = self.entries.iter().filter(|entry| entry.is_down);
         down.map(|entry| entry.endpoint.clone()).collect()
     }
 
-    /// Whether the endpoint's certificate still needs to be verified.
     pub(super) fn needs_verification(&self, endpoint: &Endpoint) -> bool {
         let mut entries = self.entries.iter();
         let entry = entries.find(|entry| entry.endpoint == *endpoint);
@@ -118,21 +112,18 @@ impl Pool {
 }
 
 impl Endpoint {
-    /// `host:port`.
     pub(super) fn address(&self) -> String {
         self.target.place()
     }
 }
 
 impl Entry {
-    /// Entries with a lower rank are tried first.
     fn rank(&self) -> (bool, u16) {
         (self.is_down, self.endpoint.target.priority)
     }
 }
 
-/// Picks one of `entries` at random by weight (RFC 2782). One with weight 0 is rarely picked,
-/// unless all have weight 0.
+/// Picks by weight (RFC 2782). Weight 0 is rarely picked, unless all entries have it.
 fn choose(entries: &[&Entry], random_below: &mut impl FnMut(u64) -> u64) -> usize {
     let weight = |entry: &Entry| u64::from(entry.endpoint.target.weight);
     let sum: u64 = entries.iter().map(|entry| weight(entry)).sum();

@@ -15,16 +15,12 @@ use super::pool::Endpoint;
 use crate::config::gateway::{Options, Source, target};
 use crate::net::dns::{Dns, DnsError};
 
-/// The total time allowed for the DNS lookups at startup.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before a failed DNS lookup is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How often the member list is fetched.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The timeout for fetching the member list from one endpoint.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Limits the warnings about members that refuse to list the cluster.
@@ -41,14 +37,12 @@ pub enum SourceError {
     System(String),
 }
 
-/// The endpoints, and when their DNS records expire.
 #[derive(Debug)]
 pub(super) struct Endpoints {
     pub(super) all: Vec<Endpoint>,
     valid_until: Option<Instant>,
 }
 
-/// Finds the endpoints at startup.
 pub(super) async fn initial_endpoints(options: &Options) -> Result<Endpoints, SourceError> {
     let Source::Dns {
         domain,
@@ -200,7 +194,6 @@ const fn is_inconclusive(error: &Option<DnsError>) -> bool {
     matches!(error, Some(DnsError::Unknown { .. }))
 }
 
-/// The member list as one member reported it.
 struct Members {
     client: ApiClient,
     urls: Vec<String>,

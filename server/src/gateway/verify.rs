@@ -26,9 +26,6 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    /// # Errors
-    ///
-    /// `endpoints` need verification, and the CAs cannot be read.
     pub(super) fn new(options: &Options, endpoints: &Endpoints) -> Result<Self, SourceError> {
         let domain = match &options.source {
             Source::Dns { domain, .. } => domain.clone(),
@@ -49,10 +46,6 @@ impl Verifier {
     }
 
     /// Checks that the certificate at `target` is valid for its host or for the discovery domain.
-    ///
-    /// # Errors
-    ///
-    /// The connection or the verification failed.
     pub(super) async fn check(&self, target: &Target) -> Result<(), String> {
         let by_host = handshake(self.recording_verifier()?, target, &target.host).await;
         let Err(error) = by_host else {
@@ -94,8 +87,7 @@ async fn handshake(recorder: RecordingVerifier, target: &Target, name: &str) -> 
     };
     match result {
         Ok(_) => Ok(()),
-        // The server passed verification, and only then refused to go on without a client
-        // certificate.
+        // The server passed verification before it asked for a client certificate.
         Err(error)
             if wants_certificate(&error) && recorder.is_server_verified.load(Ordering::Relaxed) =>
         {
@@ -105,7 +97,6 @@ async fn handshake(recorder: RecordingVerifier, target: &Target, name: &str) -> 
     }
 }
 
-/// Whether the server sent an alert about the client's certificate.
 fn wants_certificate(error: &std::io::Error) -> bool {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     matches!(
@@ -117,7 +108,7 @@ fn wants_certificate(error: &std::io::Error) -> bool {
 }
 
 impl RecordingVerifier {
-    /// Records the result of the handshake signature check, the last step of verifying a server.
+    /// Records the result of the handshake signature check, which verifies a server last.
     fn record(
         &self,
         signature: Result<HandshakeSignatureValid, TlsError>,

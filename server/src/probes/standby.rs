@@ -1,13 +1,9 @@
-//! Responds to liveness probes on a client port while the client threads accept no connections.
+//! Responds to liveness probes on a client port while the client threads accept no connections, so
+//! that an overloaded member is not restarted.
 //!
 //! The probe thread then accepts them instead. If a connection's first request is a liveness probe
 //! in plain HTTP/1, the probe thread serves it. It then hands the connection to the client threads.
 //! Inspecting every connection in this way would cost each of them a thread switch.
-//!
-//! The *client threads* are the runtime that serves all client requests. The *probe thread* is a
-//! separate one, so that an overloaded member is not restarted for failing a liveness probe. A
-//! `Standby` is the probe thread's handle to a client listener. A *slot* is a permit to hold one
-//! connection until the client threads take it.
 
 use std::convert::Infallible;
 use std::io;
@@ -32,18 +28,15 @@ use crate::http::cross_site::PAGE_HEADERS;
 use crate::net::standby::Standby;
 use crate::router::Router;
 
-/// The client threads count as stalled once they have left a connection waiting for this long.
 const STALL: Duration = Duration::from_millis(50);
 
-/// How long to wait for a connection's first request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Larger requests are left to the client threads.
 const HEAD_BYTES_MAX: usize = 2048;
 const HEADERS_MAX: usize = 16;
 
-/// The most connections that are accepted on behalf of the client threads. Beyond that, probes wait
-/// with the others.
+/// The most connections held for the client threads. Beyond that, probes wait with the others.
 const HELD_MAX: usize = 128;
 
 /// The limit on held connections, which is lower if file descriptors are scarce.
@@ -51,7 +44,6 @@ pub(super) fn slots(connections_max: usize) -> Arc<Semaphore> {
     Arc::new(Semaphore::new((connections_max / 16).clamp(1, HELD_MAX)))
 }
 
-/// Watches one listener until `stop` becomes true.
 pub(super) async fn serve(
     standby: Standby,
     router: Arc<Router>,
@@ -78,8 +70,7 @@ async fn accept(
     let listener = AsyncFd::new(standby.listener().as_fd())?;
     loop {
         let mut ready = listener.readable().await?;
-        // A connection is waiting. Note how many the client threads have accepted, and give them
-        // `STALL` to accept another.
+        // A connection is waiting. Give the client threads `STALL` to accept one.
         let accepted = standby.accepted();
         sleep(STALL).await;
         // Take over for as long as the client threads have accepted nothing since the pause began.
@@ -140,10 +131,8 @@ async fn respond(router: Arc<Router>, request: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
-/// A complete request for liveness.
 #[derive(Debug, PartialEq, Eq)]
 struct Probe {
-    /// The size of the request in bytes.
     length: usize,
     /// Whether the client expects the connection to close after the response.
     is_last: bool,

@@ -17,32 +17,24 @@ use super::Proxy;
 use crate::bootstrap;
 use crate::config::{BootstrapMethod, Cluster, Options};
 
-/// The timeout for fetching the member list from one URL.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout for finding members through DNS or a discovery service.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The retry interval while no member responds. While some member has no client URL yet, the
 /// interval doubles each time, because that member may never start.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The outcome of a refresh of the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refresh {
-    /// No member returned a list.
     Failed,
-    /// The list was fetched, but some members have not published client URLs yet.
+    /// Some members have not published client URLs yet.
     Partial,
-    /// The list was fetched, and every member has a client URL.
     Complete,
 }
 
-/// A source of URLs from which to fetch the member list.
 enum MemberSources {
-    /// The known client URLs.
     Clients,
-    /// The known peer URLs.
     Peers,
     /// The peer URLs from the flags, DNS or the discovery service.
     Configured,
@@ -58,7 +50,6 @@ struct ListedMembers {
     is_complete: bool,
 }
 
-/// Keeps the proxy's member list current.
 #[derive(Debug)]
 pub(super) struct Finder {
     cluster: Cluster,
@@ -69,7 +60,6 @@ pub(super) struct Finder {
     known: MemberUrls,
     /// The version of `known`, if the members support long polls.
     version: Option<String>,
-    /// The file in which `known` is saved.
     saved_path: PathBuf,
     throttle: LogThrottle<&'static str>,
 }
@@ -122,15 +112,14 @@ impl Finder {
                     continue;
                 }
                 () = sleep(pause) => {}
-                // A request has failed on every endpoint, so refresh early. Still pause briefly,
-                // because many requests may report that at once.
+                // A request has failed on every endpoint. Pause, since many may report that at
+                // once.
                 () = proxy.failover.exhausted.notified() => sleep(PAUSE.min(pause)).await,
             }
             found = self.refresh(proxy).await;
         }
     }
 
-    /// Refreshes the member list once.
     pub(super) async fn refresh(&mut self, proxy: &Proxy) -> Refresh {
         let members = match self.query_sources(proxy).await {
             Ok(members) => members,
@@ -154,7 +143,6 @@ impl Finder {
         }
     }
 
-    /// Stores the member list, on disk too if it changed.
     fn store(&mut self, urls: MemberUrls, version: Option<String>) {
         self.version = version;
         if urls != self.known {
@@ -166,11 +154,7 @@ impl Finder {
         }
     }
 
-    /// Tries each source of URLs in order, and returns the first member list.
-    ///
-    /// # Errors
-    ///
-    /// The failure of each URL that was tried.
+    /// Returns the first source's member list, or the failure of each URL that was tried.
     async fn query_sources(&self, proxy: &Proxy) -> Result<ListedMembers, Vec<String>> {
         let (for_clients, for_peers) = proxy.api_clients();
         let mut member_sources = [
@@ -179,7 +163,6 @@ impl Finder {
             MemberSources::Configured,
         ];
         if self.prefers_configured {
-            // Move `Configured` to the front.
             member_sources.rotate_right(1);
         }
         let mut reasons = Vec::new();
@@ -199,7 +182,6 @@ impl Finder {
         Err(reasons)
     }
 
-    /// The peer URLs from the flags, DNS or the discovery service.
     async fn configured_urls(&self) -> Vec<String> {
         let urls = timeout(DISCOVERY_TIMEOUT, bootstrap::peer_urls(&self.cluster)).await;
         let timed_out = |_| Err(format!("timed out after {DISCOVERY_TIMEOUT:?}"));
@@ -217,11 +199,7 @@ pub(crate) fn saved_members_path(data_dir: &Path) -> PathBuf {
     data_dir.join("proxy/cluster")
 }
 
-/// Queries all `urls` in parallel, and returns the first member list.
-///
-/// # Errors
-///
-/// The failure of each URL.
+/// Queries all `urls` in parallel. Returns the first member list, or the failure of each.
 async fn query_all(client: &ApiClient, urls: Vec<String>) -> Result<ListedMembers, Vec<String>> {
     let mut requests = JoinSet::new();
     for url in urls {
@@ -240,11 +218,7 @@ async fn query_all(client: &ApiClient, urls: Vec<String>) -> Result<ListedMember
     Err(reasons)
 }
 
-/// Fetches the member list from `url`, which may be a peer URL or a client URL.
-///
-/// # Errors
-///
-/// The request failed, or no member has a client URL.
+/// `url` may be a peer URL or a client URL. Fails if no member has a client URL.
 async fn fetch_members(client: &ApiClient, url: &str) -> Result<ListedMembers, String> {
     for path in ["/members", "/v2/members", "/admin/members"] {
         let url = format!("{}{path}", url.trim_end_matches('/'));

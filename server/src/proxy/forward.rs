@@ -1,8 +1,5 @@
 //! Translates between a client's request and the failover client: hop-by-hop headers, etcd's
 //! proxy errors, and the relayed body.
-//!
-//! The *failover client* (`self.failover`) sends a request to one member after another until one
-//! responds.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -39,7 +36,6 @@ const HOP_BY_HOP: [HeaderName; 8] = [
 ];
 
 impl Proxy {
-    /// Prepares a client's request for the members.
     pub(super) fn outgoing(&self, head: &Parts, body: Bytes) -> Outgoing {
         let mut headers = head.headers.clone();
         strip_hop_by_hop(&mut headers);
@@ -116,7 +112,6 @@ fn no_response(tried: usize) -> Reply {
     Failure::new(StatusCode::BAD_GATEWAY, text).reply()
 }
 
-/// Removes hop-by-hop headers.
 fn strip_hop_by_hop(headers: &mut HeaderMap) {
     let named = headers.get_all(header::CONNECTION).iter();
     let named = named.filter_map(|names| names.to_str().ok());

@@ -55,7 +55,6 @@ impl Counts {
         }
     }
 
-    /// Counts a received request.
     pub(super) fn received(&self, method: &Method) {
         let method = name(method);
         self.requests
@@ -64,14 +63,12 @@ impl Counts {
             .inc();
     }
 
-    /// Counts a completed request.
     pub(super) fn completed(&self, method: &Method, status: StatusCode) {
         let (method, code) = (name(method), status.as_u16());
         let label = StatusLabel { code, method };
         self.requests.handled.get_or_create(&label).inc();
     }
 
-    /// Counts a request to which no member responded.
     pub(super) fn dropped(&self, method: &Method) {
         let method = name(method);
         self.requests
@@ -80,15 +77,13 @@ impl Counts {
             .inc();
     }
 
-    /// Encodes all metrics in the Prometheus text format.
     pub(super) fn text(&self) -> String {
         self.process.look();
         encode_metrics(&self.registry.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// The label for a method. Unknown methods share one, so that clients cannot create unlimited
-/// series.
+/// Unknown methods share one label, so that clients cannot create unlimited series.
 fn name(method: &Method) -> &'static str {
     const KNOWN: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS"];
     let known = KNOWN.into_iter().find(|known| method == known);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::*;
 
-/// A temporary file that is removed on drop.
 pub(super) struct File(PathBuf);
 
 impl File {

@@ -1,5 +1,4 @@
-//! Tests which member's copy of etcd's data a swap chooses, mostly on the logs that a randomized
-//! model of etcd leaves when it is killed.
+//! Tests which copy a swap chooses, mostly on the logs that a killed model of etcd leaves.
 
 use std::collections::BTreeSet;
 
@@ -252,8 +251,7 @@ impl Etcd {
         }
     }
 
-    /// One random action of the leader `id`: a membership change, a write, or replication to a
-    /// peer.
+    /// One random action of the leader `id`: a membership change, a write, or replication.
     fn lead(&mut self, id: u64, write: u64, random: &mut Random) {
         let peers = self.active_peers(id);
         let other = &peers[random.index(peers.len())];
