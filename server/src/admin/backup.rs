@@ -148,6 +148,6 @@ where
     ))
 }
 
-fn unavailable(error: RequestError) -> Failure {
+pub(super) fn unavailable(error: RequestError) -> Failure {
     Failure::busy(error.to_string())
 }

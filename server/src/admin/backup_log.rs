@@ -13,12 +13,12 @@ use http::{Method, StatusCode};
 use quorate_backup::feed::{
     self, APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK, Mark, image, now_ms,
 };
-use quorate_core::RequestError;
 use quorate_runtime::{BackupKind, Owner};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tracing::info;
 
+use super::backup::unavailable;
 use crate::admission::{Limit, Record};
 use crate::backup_stream::reaches_quorum;
 use crate::http::reply::{self, Failure, Reply};
@@ -172,10 +172,6 @@ fn with_headers(
         headers.insert(name, value.try_into().expect("digits and dashes"));
     }
     reply
-}
-
-fn unavailable(error: RequestError) -> Failure {
-    Failure::busy(error.to_string())
 }
 
 struct Source {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
-use quorate_client::v3::{Client, KeyRange, Rpc, Settings};
+use quorate_client::v3::{Client, KeyRange, Rpc, Settings, put_request};
 use quorate_client::{Backoff, GrpcSettings};
 use quorate_proto as pb;
 use quorate_proto::watch_request::RequestUnion;
@@ -57,19 +57,12 @@ impl V3Service {
 
     /// Creates a registration, or updates it, which keeps its create revision and so its position.
     pub(super) async fn write(&self, id: &str, value: String) -> Result<(), UsageError> {
-        let request = pb::PutRequest {
-            key: self.member_key(id).into(),
-            value: value.into(),
-            ..Default::default()
-        };
+        let request = put_request(self.member_key(id).into(), value.into(), 0);
         self.call(request).await.map(drop)
     }
 
     pub(super) async fn delete(&self, id: &str) -> Result<(), UsageError> {
-        let request = pb::DeleteRangeRequest {
-            key: self.member_key(id).into(),
-            ..Default::default()
-        };
+        let request = KeyRange::single(self.member_key(id).as_bytes()).delete_request();
         self.call(request).await.map(drop)
     }
 

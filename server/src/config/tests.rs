@@ -482,10 +482,10 @@ fn every_flag_of_etcd_is_in_the_table_once() {
     for name in flags_of_etcd() {
         let flag = table::find(name);
         let is_etcds = flag.is_some_and(|flag| flag.state != State::Own);
-        assert!(is_etcds, "--{name} needs a row in config/table.rs");
+        assert!(is_etcds, "--{name} needs an entry in config/table.rs");
     }
     let names: BTreeSet<_> = table::all().map(|flag| flag.name).collect();
-    assert_eq!(names.len(), table::all().count(), "a flag has two rows");
+    assert_eq!(names.len(), table::all().count(), "a flag has two entries");
 }
 
 #[test]

@@ -132,7 +132,6 @@ fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
 
 /// Returns a warning if clients could not reach an advertised URL.
 pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<String> {
-    let ip = |url: &str| host_address(url.split_once("://")?.1.rsplit_once(':')?.0);
     if let Some(url) = advertised.iter().find(|url| is_wildcard(url)) {
         return Some(format!(
             "advertising {url}, a wildcard address that clients cannot connect to; set \
@@ -141,7 +140,7 @@ pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<St
     }
     let mut addresses = listen.iter().flat_map(|listen| &listen.addresses);
     let is_local = addresses.all(|address| address.ip().is_loopback());
-    let is_remote = |url: &&String| ip(url).is_some_and(|ip| !ip.is_loopback());
+    let is_remote = |url: &&String| address(url).is_some_and(|ip| !ip.is_loopback());
     let url = advertised.iter().find(is_remote).filter(|_| is_local)?;
     let listen: Vec<_> = listen.iter().map(|listen| listen.url.as_str()).collect();
     Some(format!(

@@ -71,7 +71,7 @@ pub(super) type Reports = BTreeMap<u64, Report>;
 
 /// What a member does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum Next {
     /// These members have not responded.
     Await(Vec<u64>),
     /// These members have yet to adopt the newest copy.
@@ -182,7 +182,7 @@ pub(super) fn members_to_query(
 }
 
 /// Decides for a member without a bootstrap record. `me` is its ID in etcd, and `held` its copy.
-pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
+pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Next {
     let newest = newer_copies(held, reports).pop().unwrap_or(held);
     let is_initial = |copy: &EtcdCopy| copy.members.initial.contains_key(&me);
     let others = newest.members.initial.keys().filter(|&&id| id != me);
@@ -192,18 +192,18 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
         match reports.get(&id) {
             None => unreachable_ids.push(id),
             // Had this member taken part in that cluster, it would have a bootstrap record.
-            Some(Report::Initialized) => return Step::TooLate(id),
+            Some(Report::Initialized) => return Next::TooLate(id),
             Some(Report::Bootstrapping(checksum)) => {
                 if checksum.as_ref().is_none_or(|it| *it == held.checksum()) {
                     is_peer_bootstrapping = true;
                 } else {
                     let reason = "that member is already bootstrapping with other data";
-                    conflict = Some(Step::Conflict(id, reason));
+                    conflict = Some(Next::Conflict(id, reason));
                 }
             }
             Some(Report::Holds(copy)) => {
                 if let Some(reason) = copy.conflict_with(newest) {
-                    conflict = Some(Step::Conflict(id, reason));
+                    conflict = Some(Next::Conflict(id, reason));
                 } else if !copy.is_equivalent(newest) {
                     behind.push(id);
                 }
@@ -218,22 +218,22 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Step {
     if is_peer_bootstrapping && is_initial(held) {
         // The peer began to bootstrap only after it saw the same copy on all members, so there is
         // no need to wait for their reports. Bootstrap compares the checksums again.
-        Step::Bootstrap
+        Next::Bootstrap
     } else if !is_initial(newest) && (behind.is_empty() || newest.origin != me) {
         // The origin of the newest copy stays until the others have downloaded it.
-        Step::LeftOut
+        Next::LeftOut
     } else if let Some(reason) = own_conflict {
-        Step::Conflict(newest.origin, reason)
+        Next::Conflict(newest.origin, reason)
     } else if let Some(conflict) = conflict {
         conflict
     } else if !unreachable_ids.is_empty() {
-        Step::Await(unreachable_ids)
+        Next::Await(unreachable_ids)
     } else if !held.is_equivalent(newest) {
-        Step::Adopt(newest.clone())
+        Next::Adopt(newest.clone())
     } else if !behind.is_empty() {
-        Step::AwaitAdoption(behind)
+        Next::AwaitAdoption(behind)
     } else {
-        Step::Bootstrap
+        Next::Bootstrap
     }
 }
 

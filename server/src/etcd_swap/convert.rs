@@ -357,7 +357,7 @@ fn remove(directory: &Path) -> io::Result<()> {
     ignore_missing(fs::remove_dir_all(directory))
 }
 
-fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,

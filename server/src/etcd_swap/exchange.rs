@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::{AbortHandle, JoinSet};
 use tracing::{error, info, warn};
 
-use super::agreement::{self, EtcdCopy, InitialMember, Report, Reports, Step};
+use super::agreement::{self, EtcdCopy, InitialMember, Next, Report, Reports};
 use super::convert::{Converted, Converter};
 use crate::config::Options;
 
@@ -60,7 +60,7 @@ pub(super) async fn agree(
     options: &Options,
 ) -> Result<Outcome, String> {
     // The only initial member of a cluster needs no reports.
-    if agreement::decide(own.member_id, &own.copy, &Reports::new()) == Step::Bootstrap {
+    if agreement::decide(own.member_id, &own.copy, &Reports::new()) == Next::Bootstrap {
         warn_of_left_out(&own.copy);
         return Ok(Outcome::Agreed);
     }
@@ -92,25 +92,25 @@ impl Exchange<'_> {
         let mut last_included_at = Instant::now();
         loop {
             self.poll().await;
-            let step = agreement::decide(self.own.member_id, &self.own.copy, &self.reports);
-            if step != Step::LeftOut {
+            let next = agreement::decide(self.own.member_id, &self.own.copy, &self.reports);
+            if next != Next::LeftOut {
                 last_included_at = Instant::now();
             }
             let mut wanted = None;
-            match step {
-                Step::Bootstrap => {
+            match next {
+                Next::Bootstrap => {
                     warn_of_left_out(&self.own.copy);
                     return Ok(Outcome::Agreed);
                 }
-                Step::Adopt(copy) => wanted = Some(copy),
+                Next::Adopt(copy) => wanted = Some(copy),
                 // The operator may be restoring the members one at a time, so keep waiting.
-                Step::TooLate(id) if self.own.copy.is_unused_restore => {
+                Next::TooLate(id) if self.own.copy.is_unused_restore => {
                     if self.throttle.allow("late") {
                         let peer = self.describe(id);
                         warn!("{peer} still runs another cluster; restore the snapshot there too");
                     }
                 }
-                Step::TooLate(id) => {
+                Next::TooLate(id) => {
                     self.converter.discard().await?;
                     if may_join {
                         self.converter.mark_outdated().await?;
@@ -119,7 +119,7 @@ impl Exchange<'_> {
                     let peer = self.describe(id);
                     return Err(format!("{peer} already runs a quorate cluster; {REJOIN}"));
                 }
-                Step::LeftOut if last_included_at.elapsed() >= LEFT_OUT_TIMEOUT => {
+                Next::LeftOut if last_included_at.elapsed() >= LEFT_OUT_TIMEOUT => {
                     return Err(format!(
                         "this member was removed from etcd's cluster, is a learner or never \
                          started, so the new cluster forms without it. Once that runs, {REJOIN}. \
@@ -127,15 +127,15 @@ impl Exchange<'_> {
                     ));
                 }
                 // A newer copy may yet include this member.
-                Step::LeftOut => {}
-                Step::Await(ids) => self.log_waiting(&ids),
-                Step::AwaitAdoption(ids) => {
+                Next::LeftOut => {}
+                Next::Await(ids) => self.log_waiting(&ids),
+                Next::AwaitAdoption(ids) => {
                     if self.throttle.allow("adoption") {
                         let peers = Vec::from_iter(ids.iter().map(|&id| self.describe(id)));
                         info!("waiting for {} to adopt the newest copy", peers.join(", "));
                     }
                 }
-                Step::Conflict(id, reason) => {
+                Next::Conflict(id, reason) => {
                     if self.throttle.allow("conflict") {
                         error!(
                             "etcd's data at {} conflicts with that of another member: {reason}. \

@@ -340,10 +340,8 @@ impl PendingReceipt {
         let path = directory.join(RECEIPT);
         let storing = tokio::task::spawn_blocking(move || {
             Receipt::store(&directory, RECEIPT, self.etcd_data)?;
-            match fs::remove_file(directory.join(CONVERTED).join(PROVISIONAL_RECEIPT)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                result => result,
-            }
+            let provisional = directory.join(CONVERTED).join(PROVISIONAL_RECEIPT);
+            convert::ignore_missing(fs::remove_file(provisional))
         });
         if let Ok(Err(error)) = storing.await {
             warn!(%error, "cannot write {}", path.display());

@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 use super::Relay;
 use super::pool::Endpoint;
 use crate::config::gateway::{Options, Source, target};
-use crate::net::dns::{Dns, DnsError};
+use crate::net::dns::{Dns, DnsError, Target};
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,13 +44,13 @@ pub(super) struct Endpoints {
 }
 
 pub(super) async fn initial_endpoints(options: &Options) -> Result<Endpoints, SourceError> {
-    let Source::Dns {
-        domain,
-        name,
-        insecure,
-    } = &options.source
-    else {
-        return Ok(listed(options));
+    let (domain, name, insecure) = match &options.source {
+        Source::Dns {
+            domain,
+            name,
+            insecure,
+        } => (domain, name, insecure),
+        Source::Listed(targets) => return Ok(listed(targets)),
     };
     let dns = Dns::of_system().map_err(SourceError::System)?;
     let mut last_error = None;
@@ -136,17 +136,13 @@ async fn refresh_from_dns(options: &Options, known: Endpoints) -> Endpoints {
     })
 }
 
-fn listed(options: &Options) -> Endpoints {
-    let listed = match &options.source {
-        Source::Listed(listed) => listed.clone(),
-        Source::Dns { .. } => Vec::new(),
-    };
+fn listed(targets: &[Target]) -> Endpoints {
     let to_endpoint = |target| Endpoint {
         target,
         needs_verification: false,
     };
     Endpoints {
-        all: listed.into_iter().map(to_endpoint).collect(),
+        all: targets.iter().cloned().map(to_endpoint).collect(),
         valid_until: None,
     }
 }

@@ -60,8 +60,8 @@ fn a_copy_from_before_a_restore_is_not_adopted() {
         let holds = |copy: &EtcdCopy| (copy.origin, Report::Holds(copy.clone()));
         for own in &copies {
             let others = copies.iter().filter(|it| it.origin != own.origin);
-            let step = decide(own.origin, own, &others.map(holds).collect());
-            assert!(matches!(step, Step::Conflict(2, _)), "{step:?}");
+            let next = decide(own.origin, own, &others.map(holds).collect());
+            assert!(matches!(next, Next::Conflict(2, _)), "{next:?}");
         }
     }
 }
@@ -89,8 +89,8 @@ fn unrelated_copies_are_a_conflict_at_both_members() {
         let copies = [copy(0, |_| {}), copy(1, edit)];
         for (own, other) in [(&copies[0], &copies[1]), (&copies[1], &copies[0])] {
             let reports = [(other.origin, Report::Holds(other.clone()))].into();
-            let step = decide(own.origin, own, &reports);
-            assert!(matches!(step, Step::Conflict(..)), "{other:?}: {step:?}");
+            let next = decide(own.origin, own, &reports);
+            assert!(matches!(next, Next::Conflict(..)), "{other:?}: {next:?}");
         }
     }
 }
@@ -398,9 +398,9 @@ impl Swap {
         if is_restarted {
             reports.clear();
         }
-        let step = decide(id, &member.held, &reports);
+        let next = decide(id, &member.held, &reports);
         let mut held = member.held.clone();
-        if let Step::Adopt(copy) = &step {
+        if let Next::Adopt(copy) = &next {
             let origin = self.members.get(&copy.origin);
             let sends = origin.is_some_and(|it| {
                 let polls = members_to_query(copy.origin, &it.held, &it.reports).contains_key(&id);
@@ -411,7 +411,7 @@ impl Swap {
                 self.adoptions += 1;
             }
         }
-        let is_bootstrapping = step == Step::Bootstrap;
+        let is_bootstrapping = next == Next::Bootstrap;
         let member = Member {
             held,
             reports,
