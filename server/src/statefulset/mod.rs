@@ -5,10 +5,6 @@
 //! no credentials when authentication is on, and adds no route that changes anything.
 //!
 //! A pod with an initialized data directory starts without contacting Kubernetes or other pods.
-//!
-//! A pod is identified by its *ordinal*, the number at the end of its name, and the *scale* is the
-//! StatefulSet's number of replicas. A *surplus* pod has an ordinal at or above the scale. The
-//! decisions are in the module `plan`; this one gathers their inputs and carries them out.
 
 mod plan;
 mod requests;
@@ -33,17 +29,15 @@ use tracing::{debug, info, warn};
 use crate::config::{Cluster, Options, StatefulSet};
 use crate::http::reply::{self, Reply};
 use crate::net::json_client::JsonClient;
-use plan::{Change, Members, Pods, State, Step};
+use plan::{Change, Members, Next, Pods, State};
 use requests::Kubernetes;
 use volume::Volume;
 
-/// The path of the report on the peer port.
 pub(crate) const REPORT_PATH: &str = "/pod";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a stopping pod tries to read the scale.
 const SCALE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After a scale-down, how long a surplus pod keeps voting while it waits for its removal.
@@ -52,7 +46,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The largest cluster that core accepts.
 const REPLICAS_MAX: u32 = 64;
 
-/// The response to `GET /pod`.
 #[derive(Serialize, Deserialize)]
 struct Report {
     /// The sender's peer URL. A stale DNS record can lead to a different pod.
@@ -60,7 +53,6 @@ struct Report {
     state: State,
 }
 
-/// This process as a pod of its StatefulSet.
 pub(crate) struct Pod {
     set: StatefulSet,
     kubernetes: Kubernetes,
@@ -75,7 +67,6 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
-    /// Returns `None` without `--statefulset`.
     pub(crate) fn new(
         options: &Options,
         member: quorate_runtime::Options,
@@ -100,7 +91,6 @@ impl Pod {
         })))
     }
 
-    /// `GET /pod`.
     pub(crate) fn report(&self) -> Reply {
         let Some(state) = self.state() else {
             return reply::empty(StatusCode::SERVICE_UNAVAILABLE);
@@ -116,16 +106,16 @@ impl Pod {
             return Ok(());
         }
         let pods = loop {
-            match self.next_step().await {
-                Step::Bootstrap(pods) => break self.initial.get_or_init(|| pods).clone(),
-                Step::Resume(pods) => break pods,
-                Step::Join(pods) => {
+            match self.decide().await {
+                Next::Bootstrap(pods) => break self.initial.get_or_init(|| pods).clone(),
+                Next::Resume(pods) => break pods,
+                Next::Join(pods) => {
                     // A directory that took part in a failed bootstrap would retry it forever.
                     self.volume.discard().await?;
                     self.inspect().await?;
                     break pods;
                 }
-                Step::Wait(reason) => {
+                Next::Wait(reason) => {
                     if self.throttle.allow("wait") {
                         info!("waiting to join or bootstrap a cluster: {reason}");
                     }
@@ -133,14 +123,12 @@ impl Pod {
                 }
             }
         };
-        // Only a pod that bootstraps may create a new cluster.
         cluster.may_format = self.initial.get().is_some();
         let entry = |pod| (self.set.pod_name(pod), vec![self.set.peer_url(pod)]);
         cluster.members = pods.into_iter().map(entry).collect();
         Ok(())
     }
 
-    /// Waits until it is known whether `--force-new-cluster` is safe, and returns that.
     pub(crate) async fn may_force(&self) -> bool {
         loop {
             let scale = self.kubernetes.scale(&self.set.name).await;
@@ -161,7 +149,6 @@ impl Pod {
         }
     }
 
-    /// Awaits the member's `start`, then manages the membership in the background.
     pub(crate) async fn supervise(
         self: &Arc<Self>,
         start: impl Future<Output = Result<(Node, Running), StartError>>,
@@ -180,17 +167,16 @@ impl Pod {
         };
         loop {
             sleep(POLL_INTERVAL).await;
-            match self.next_step().await {
-                Step::Bootstrap(pods) if pods == *initial => {}
-                Step::Resume(_) | Step::Wait(_) => {}
-                Step::Bootstrap(_) | Step::Join(_) => {
+            match self.decide().await {
+                Next::Bootstrap(pods) if pods == *initial => {}
+                Next::Resume(_) | Next::Wait(_) => {}
+                Next::Bootstrap(_) | Next::Join(_) => {
                     return io::Error::other("the StatefulSet changed during bootstrap; exiting");
                 }
             }
         }
     }
 
-    /// Reconciles the membership whenever `node` is the leader, until it shuts down.
     fn manage(self: &Arc<Self>, node: &Node) {
         let (pod, node) = (
             Arc::clone(self),
@@ -266,23 +252,20 @@ impl Pod {
         state.clone()
     }
 
-    /// Reads the state of the volume, and keeps it for the reports.
     async fn inspect(&self) -> io::Result<State> {
         let state = self.volume.inspect().await?;
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state.clone());
         Ok(state)
     }
 
-    /// Queries Kubernetes and the other pods, and decides how this pod starts. An error becomes a
-    /// reason to wait.
-    async fn next_step(&self) -> Step {
-        let step = async {
+    async fn decide(&self) -> Next {
+        let next = async {
             let own = self.state().ok_or("the volume has not been inspected")?;
             let scale = self.kubernetes.scale(&self.set.name).await?;
             let replicas = scale.spec.replicas.min(REPLICAS_MAX);
             let others = self.other_pods(replicas.max(scale.status.replicas)).await;
-            let step = plan::next_step(self.set.ordinal, &own, replicas, &others);
-            if let Step::Bootstrap(_) = step
+            let next = plan::decide(self.set.ordinal, &own, replicas, &others);
+            if let Next::Bootstrap(_) = next
                 && let Some(claim) = self.kubernetes.surplus_claim(&scale).await?
             {
                 return Err(format!(
@@ -290,9 +273,9 @@ impl Pod {
                      it and recover its data (see docs/helm.md), or delete it"
                 ));
             }
-            Ok(step)
+            Ok(next)
         };
-        step.await.unwrap_or_else(Step::Wait)
+        next.await.unwrap_or_else(Next::Wait)
     }
 
     /// Makes the first change that the cluster accepts. Returns whether there was one.
@@ -324,7 +307,6 @@ impl Pod {
         outcome
     }
 
-    /// The members that are pods of this StatefulSet, and their IDs.
     fn members(&self, membership: &Membership) -> (Members, BTreeMap<u32, NodeId>) {
         let pods = membership.members().iter().filter_map(|(&id, member)| {
             let mut urls = member.peer_urls.iter();
@@ -335,7 +317,6 @@ impl Pod {
         pods.unzip()
     }
 
-    /// The states of the other pods below the ordinal `count`.
     async fn other_pods(&self, count: u32) -> Pods {
         let others = (0..count.min(REPLICAS_MAX)).filter(|&pod| pod != self.set.ordinal);
         let reports = others.map(|pod| async move {

@@ -3,8 +3,7 @@
 //! These choices affect availability only. Core still decides whether a bootstrap completes and
 //! whether a change keeps the quorum.
 //!
-//! A pod is identified by its *ordinal*, and `replicas` is the StatefulSet's scale. A `disk` is the
-//! random ID of a data directory. A *view* is the member list as one pod reports it.
+//! A `disk` is the ID of a data directory, and a *view* is the member list as one pod reports it.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +13,6 @@ use serde::{Deserialize, Serialize};
 /// for a member that was added and has not joined yet.
 pub(super) type Members = BTreeMap<u32, Option<String>>;
 
-/// The states of the pods that responded, by ordinal.
 pub(super) type Pods = BTreeMap<u32, State>;
 
 /// The contents of a pod's volume.
@@ -25,14 +23,12 @@ pub(super) enum State {
     Empty(String),
     /// Like `Empty`, but the volume also holds other data, such as that of a removed member.
     Removed(String),
-    /// A restored backup.
     Restored,
     /// A member with this view of the cluster. The view is empty until the member has started.
     Member(Members),
 }
 
 impl State {
-    /// The ID of the data directory, if the pod can join a cluster.
     fn joining_disk(&self) -> Option<&String> {
         match self {
             Self::Empty(disk) | Self::Removed(disk) => Some(disk),
@@ -41,26 +37,23 @@ impl State {
     }
 }
 
-/// The next step of a pod whose data directory is not initialized.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    /// Bootstrap a new cluster of these pods.
+pub(super) enum Next {
     Bootstrap(Vec<u32>),
     /// Join the cluster of these pods, whose leader has added this one.
     Join(Vec<u32>),
     /// Finish an interrupted bootstrap or join: the cluster already lists this data directory.
     Resume(Vec<u32>),
-    /// Wait, for this reason.
     Wait(String),
 }
 
-/// The next step of pod `me`, which is in the state `own`.
+/// Decides for pod `me`, which is in the state `own`.
 ///
-/// A new cluster needs proof that there is no old one, so every pod must report an empty volume.
-/// An unreachable pod may hold the only copy of the data.
-pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> Step {
+/// A new cluster needs proof that there is no old one, so every pod must report an empty volume. An
+/// unreachable pod may hold the only copy of the data.
+pub(super) fn decide(me: u32, own: &State, replicas: u32, others: &Pods) -> Next {
     if me >= replicas {
-        return Step::Wait("the StatefulSet was scaled down below this pod".to_owned());
+        return Next::Wait("the StatefulSet was scaled down below this pod".to_owned());
     }
     let views = others.values().filter_map(|state| match state {
         State::Member(members) => Some(members),
@@ -76,9 +69,9 @@ pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> S
         };
         // A lagging member may not know yet that this data directory has joined, so a view that
         // lists the directory wins.
-        let resume = members_if_listed_as(Some(disk)).map(Step::Resume);
-        if let Some(step) = resume.or_else(|| members_if_listed_as(None).map(Step::Join)) {
-            return step;
+        let resume = members_if_listed_as(Some(disk)).map(Next::Resume);
+        if let Some(next) = resume.or_else(|| members_if_listed_as(None).map(Next::Join)) {
+            return next;
         }
     }
     // No cluster lists this pod. It may bootstrap one only if all other pods are empty.
@@ -97,15 +90,15 @@ pub(super) fn next_step(me: u32, own: &State, replicas: u32, others: &Pods) -> S
             "this pod holds a restored backup, but other pods hold a cluster; delete their volumes"
         }
         _ if has_cluster => "the cluster has not added this pod yet, which needs a quorum",
-        (_, Some(obstacle)) => return Step::Wait(obstacle),
-        (State::Empty(_), None) => return Step::Bootstrap((0..replicas).collect()),
+        (_, Some(obstacle)) => return Next::Wait(obstacle),
+        (State::Empty(_), None) => return Next::Bootstrap((0..replicas).collect()),
         // A restored pod bootstraps alone. The other pods then join, and receive its data.
-        (State::Restored, None) => return Step::Bootstrap(vec![me]),
+        (State::Restored, None) => return Next::Bootstrap(vec![me]),
         (State::Removed(_) | State::Member(_), None) => {
             "this pod holds the data of a former member"
         }
     };
-    Step::Wait(reason.to_owned())
+    Next::Wait(reason.to_owned())
 }
 
 /// Whether pod `me` may force a new cluster, or `None` until all other pods have responded. If
@@ -118,11 +111,9 @@ pub(super) fn may_force(me: u32, replicas: u32, others: &Pods) -> Option<bool> {
     (0..replicas).all(is_known).then_some(true)
 }
 
-/// A membership change, by the pod's ordinal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Add(u32),
-    /// The pod and the reason.
     Remove(u32, &'static str),
 }
 
@@ -137,7 +128,6 @@ pub(super) fn changes(leader: u32, replicas: u32, members: &Members, pods: &Pods
     }
     let joining = |ordinal: u32| pods.get(&ordinal).and_then(State::joining_disk);
     let mut changes = Vec::new();
-    // Remove each member whose pod now has another, empty data directory.
     for (&ordinal, disk) in members.range(..replicas) {
         if disk.is_some() && joining(ordinal).is_some_and(|found| Some(found) != disk.as_ref()) {
             changes.push(Change::Remove(ordinal, "its pod has lost the data"));
@@ -155,7 +145,7 @@ pub(super) fn changes(leader: u32, replicas: u32, members: &Members, pods: &Pods
         _ => {}
     }
     let mut surplus: Vec<_> = members.range(replicas..).map(|(&it, _)| it).collect();
-    // Remove the members beyond the scale. The leader goes last, which saves elections.
+    // The leader goes last, which saves elections.
     surplus.sort_by_key(|&ordinal| ordinal == leader);
     let remove = |ordinal| Change::Remove(ordinal, "the StatefulSet was scaled down");
     changes.extend(surplus.into_iter().map(remove));
@@ -190,11 +180,10 @@ mod tests {
             .collect()
     }
 
-    /// The step of pod 0 among three replicas, unless it waits.
-    fn step(text: &str, view: &str) -> Option<Step> {
+    fn next(text: &str, view: &str) -> Option<Next> {
         let mut others = pods(text, view);
         let own = others.remove(&0).expect("pod 0");
-        Some(next_step(0, &own, 3, &others)).filter(|step| !matches!(step, Step::Wait(_)))
+        Some(decide(0, &own, 3, &others)).filter(|next| !matches!(next, Next::Wait(_)))
     }
 
     fn plan(replicas: u32, view: &str, text: &str) -> String {
@@ -208,35 +197,35 @@ mod tests {
 
     #[test]
     fn a_new_cluster_needs_every_volume_to_be_empty() {
-        assert_eq!(step("abc", ""), Some(Step::Bootstrap(vec![0, 1, 2])));
+        assert_eq!(next("abc", ""), Some(Next::Bootstrap(vec![0, 1, 2])));
         for text in ["ab-", "a--", "abM", "abX", "abR", "Xbc", "abcM"] {
-            assert_eq!(step(text, ""), None, "{text}");
+            assert_eq!(next(text, ""), None, "{text}");
         }
     }
 
     #[test]
     fn a_single_restored_backup_starts_the_cluster() {
-        assert_eq!(step("Rbc", ""), Some(Step::Bootstrap(vec![0])));
+        assert_eq!(next("Rbc", ""), Some(Next::Bootstrap(vec![0])));
         for text in ["Rb-", "RbR", "RbX", "RMM"] {
-            assert_eq!(step(text, "?bc"), None, "{text}");
+            assert_eq!(next(text, "?bc"), None, "{text}");
         }
     }
 
     #[test]
     fn a_pod_joins_only_once_it_was_added() {
-        assert_eq!(step("nMM", "abc"), None);
-        assert_eq!(step("nMM", "-bc"), None);
-        assert_eq!(step("nM-", "?bc"), Some(Step::Join(vec![0, 1, 2])));
-        assert_eq!(step("XM-", "?b"), Some(Step::Join(vec![0, 1])));
-        assert_eq!(step("nMM", "nbc"), Some(Step::Resume(vec![0, 1, 2])));
+        assert_eq!(next("nMM", "abc"), None);
+        assert_eq!(next("nMM", "-bc"), None);
+        assert_eq!(next("nM-", "?bc"), Some(Next::Join(vec![0, 1, 2])));
+        assert_eq!(next("XM-", "?b"), Some(Next::Join(vec![0, 1])));
+        assert_eq!(next("nMM", "nbc"), Some(Next::Resume(vec![0, 1, 2])));
     }
 
     #[test]
     fn a_view_that_lists_the_directory_overrides_a_lagging_one() {
         let mut others = pods("-M", "?bc");
         others.extend(pods("--M", "nbc"));
-        let step = next_step(0, &State::Empty("n".to_owned()), 3, &others);
-        assert_eq!(step, Step::Resume(vec![0, 1, 2]));
+        let next = decide(0, &State::Empty("n".to_owned()), 3, &others);
+        assert_eq!(next, Next::Resume(vec![0, 1, 2]));
     }
 
     #[test]
@@ -248,8 +237,8 @@ mod tests {
 
     #[test]
     fn a_surplus_pod_waits() {
-        let step = next_step(1, &State::Empty("b".to_owned()), 1, &pods("a", ""));
-        assert!(matches!(step, Step::Wait(_)), "{step:?}");
+        let next = decide(1, &State::Empty("b".to_owned()), 1, &pods("a", ""));
+        assert!(matches!(next, Next::Wait(_)), "{next:?}");
     }
 
     #[test]

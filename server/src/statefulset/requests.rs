@@ -17,9 +17,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// cannot pass for a scale of zero.
 #[derive(Debug, Deserialize)]
 pub(super) struct Scale {
-    /// The desired pods.
     pub(super) spec: Replicas,
-    /// The existing pods.
     pub(super) status: Replicas,
 }
 
@@ -30,7 +28,6 @@ pub(super) struct Replicas {
     selector: String,
 }
 
-/// The Kubernetes API, with the pod's service account.
 pub(super) struct Kubernetes {
     client: JsonClient,
     origin: String,

@@ -13,7 +13,6 @@ use super::plan::{Members, State};
 #[derive(Clone, Debug)]
 pub(super) struct Volume {
     options: quorate_runtime::Options,
-    /// `DATA_DIR.removed`, where the data of a removed member is set aside.
     removed: PathBuf,
 }
 
@@ -61,7 +60,6 @@ impl Volume {
         .await
     }
 
-    /// Deletes a data directory that was never initialized.
     pub(super) async fn discard(&self) -> io::Result<()> {
         self.on_thread(|volume| {
             // Rename before deleting: a crash must not leave half a data directory, which would
@@ -93,7 +91,6 @@ fn has_other_data(data_dir: &Path) -> io::Result<bool> {
         match DirectoryState::read(&entry?.path()) {
             Ok(state) if !state.is_initialized && !state.is_restored => {}
             Err(error @ StartError::Io { .. }) => return Err(io::Error::other(error)),
-            // The directory holds a member or a backup, or data that cannot be used.
             Ok(_) | Err(_) => return Ok(true),
         }
     }

@@ -20,7 +20,7 @@ use super::requests::Kubernetes;
 use super::{POLL_INTERVAL, REPLICAS_MAX};
 use crate::config::Trust;
 use crate::net::json_client::JsonClient;
-use plan::{Health, Pod, Step, View};
+use plan::{Health, Next, Pod, View};
 
 /// Names the rollout that may act on the StatefulSet. Helm changes the StatefulSet and this pod at
 /// different times, and a rollback may return the StatefulSet to Kubernetes' own updates.
@@ -36,7 +36,6 @@ pub struct Rollout {
     id: String,
     kubernetes: Kubernetes,
     members: JsonClient,
-    /// Since when Kubernetes has reported no pod as ready.
     outage_since: Option<Instant>,
 }
 
@@ -51,10 +50,8 @@ pub struct Progress {
 }
 
 impl Rollout {
-    /// Manages the StatefulSet `name` for as long as its annotation has the value `id`.
-    ///
-    /// # Errors
-    /// This process has no service account.
+    /// Manages the StatefulSet `name` for as long as its annotation has the value `id`. Fails if
+    /// this process has no service account.
     pub fn new(name: String, id: String) -> Result<Self, String> {
         let kubernetes = Kubernetes::from_environment()
             .map_err(|error| format!("this needs a pod with a service account token: {error}"))?;
@@ -71,7 +68,7 @@ impl Rollout {
     pub async fn run(mut self, mut report: impl FnMut(&Progress)) -> Infallible {
         let mut last = None;
         loop {
-            let progress = self.step().await.unwrap_or_else(Progress::pending);
+            let progress = self.pass().await.unwrap_or_else(Progress::pending);
             if last.as_ref() != Some(&progress) {
                 report(last.insert(progress));
             }
@@ -80,8 +77,8 @@ impl Rollout {
     }
 
     /// Reads the StatefulSet and its pods, and deletes at most one outdated pod.
-    async fn step(&mut self) -> Result<Progress, String> {
-        // Clear the start of the outage. It is put back below only if this step sees it continue.
+    async fn pass(&mut self) -> Result<Progress, String> {
+        // The outage is put back below only if this pass sees it continue.
         let outage_since = self.outage_since.take();
         let set = self.request_set(Method::GET, None).await?;
         let (metadata, spec, status) = (&set["metadata"], &set["spec"], &set["status"]);
@@ -118,8 +115,8 @@ impl Rollout {
             outage: self.outage_since.map_or(Duration::ZERO, |it| it.elapsed()),
         };
         let name = &self.name;
-        Ok(Progress::pending(match plan::next_step(&view) {
-            Step::Replace(ordinal) => {
+        Ok(Progress::pending(match plan::decide(&view) {
+            Next::Replace(ordinal) => {
                 // The UID keeps a late request from deleting the pod's successor.
                 let options = json!({"preconditions": {"uid": uids[ordinal]}});
                 let path = format!("pods/{name}-{ordinal}");
@@ -127,11 +124,11 @@ impl Rollout {
                 deleted.await?;
                 format!("replacing the pod {name}-{ordinal}")
             }
-            Step::Wait(Some(ordinal)) => {
+            Next::Wait(Some(ordinal)) => {
                 let reason = describe(view.pods[ordinal].health);
                 format!("waiting for the pod {name}-{ordinal}, which {reason}")
             }
-            Step::Wait(None) => "waiting for minReadySeconds, or for surplus pods".to_owned(),
+            Next::Wait(None) => "waiting for minReadySeconds, or for surplus pods".to_owned(),
         }))
     }
 
@@ -158,7 +155,6 @@ impl Rollout {
             .ok_or_else(|| format!("there is no StatefulSet {}", self.name))
     }
 
-    /// The state of a pod, and its UID.
     async fn inspect(&self, ordinal: u64, revision: &Value) -> Result<(Pod, Value), String> {
         let path = format!("pods/{}-{ordinal}", self.name);
         let found = (self.kubernetes).request(Method::GET, "api/v1", &path, Value::Null);
@@ -216,7 +212,6 @@ fn probe_address(pod: &Value) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port.try_into().ok()?))
 }
 
-/// The item of a list that has this value in `field`, or null.
 fn find<'a>(list: &'a Value, field: &str, value: &str) -> &'a Value {
     let mut items = list.as_array().into_iter().flatten();
     items.find(|it| it[field] == value).unwrap_or(&Value::Null)

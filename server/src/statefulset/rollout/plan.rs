@@ -12,7 +12,6 @@ const OUTAGE_MIN: Duration = Duration::from_secs(60);
 pub(super) enum Health {
     /// The pod is terminating, or has not been created again yet.
     Absent,
-    /// Its container is not running.
     Stopped,
     Unready,
     /// Kubernetes reports it ready, but it does not respond as a ready voter. Kubernetes takes
@@ -23,31 +22,27 @@ pub(super) enum Health {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pod {
-    /// Whether it has the StatefulSet's latest template.
     pub(super) is_updated: bool,
     pub(super) health: Health,
 }
 
-/// What the decision depends on.
 #[derive(Debug)]
 pub(super) struct View {
     /// The desired pods, by ordinal.
     pub(super) pods: Vec<Pod>,
     /// Whether no surplus pod is left, and all others have been ready for `minReadySeconds`.
     pub(super) is_settled: bool,
-    /// How long Kubernetes has reported no pod as ready.
     pub(super) outage: Duration,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum Next {
     Replace(usize),
     /// Waits for this pod, or for the StatefulSet to settle.
     Wait(Option<usize>),
 }
 
-/// Replaces the outdated pod with the highest ordinal that can safely be stopped, if there is one.
-pub(super) fn next_step(view: &View) -> Step {
+pub(super) fn decide(view: &View) -> Next {
     let pods = &view.pods;
     let count = |health| pods.iter().filter(|pod| pod.health == health).count();
     let updated = || pods.iter().filter(|pod| pod.is_updated);
@@ -68,7 +63,7 @@ pub(super) fn next_step(view: &View) -> Step {
         .iter()
         .rposition(|it| !it.is_updated && may_replace(it));
     let awaited = || pods.iter().rposition(|pod| pod.health != Health::Ready);
-    next.map_or_else(|| Step::Wait(awaited()), Step::Replace)
+    next.map_or_else(|| Next::Wait(awaited()), Next::Replace)
 }
 
 #[cfg(test)]
@@ -97,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_serving_member_is_stopped_only_while_all_others_serve() {
-        use Step::{Replace, Wait};
+        use Next::{Replace, Wait};
 
         for (pods, outage_seconds, expected) in [
             ("r", 0, Replace(0)),
@@ -125,10 +120,10 @@ mod tests {
             ("uuU", 70, Replace(1)),
             ("ssU", 0, Replace(1)),
         ] {
-            assert_eq!(next_step(&view(pods, outage_seconds)), expected, "{pods}");
+            assert_eq!(decide(&view(pods, outage_seconds)), expected, "{pods}");
         }
         let mut unsettled = view("rrR", 0);
         unsettled.is_settled = false;
-        assert_eq!(next_step(&unsettled), Wait(None));
+        assert_eq!(decide(&unsettled), Wait(None));
     }
 }
