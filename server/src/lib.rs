@@ -22,7 +22,35 @@
 //! feature `ctl` adds the program `quoratectl`, with the load generator, S3, age and zstd. A
 //! program that embeds the server can set `default-features = false`.
 //!
-//! Invariants:
+//! # Terms
+//!
+//! [`quorate_core`] defines cluster format, cluster time, checkpoint, slice, purge and stepping
+//! aside, and `quorate-backup` defines image, mark and timeline.
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Guest | A client without credentials. v2's guest role applies to it |
+//! | Budget | The memory that all clients together may hold (`--client-memory-bytes`) |
+//! | Record, charge | The account of a connection or request; bytes that count against it |
+//! | Backstop | Measures the process, to catch uncharged memory, and closes the likely *suspects* |
+//! | Rule | The quota and rate that `quoratectl limit` sets for a prefix or a user |
+//! | Client threads | The runtime that serves clients. The *probe thread* has its own |
+//! | Index | v2's counter of changes |
+//! | Initialized | Of a data directory: its member has bootstrapped or joined a cluster |
+//! | Announce | To propose this member's name, client URLs and history limits |
+//! | Doubt | A warning about a valid setting whose likeliest misreading deletes or exposes data |
+//! | Finding | The result of one check of `quoratectl doctor`, with a severity and a fix |
+//! | Survey | The reports of all members, which those checks read |
+//! | Frame | The request counts of five seconds, for `top` |
+//! | Upstream | From a proxy or gateway to a member |
+//! | Swap | Starting on etcd's data directory. A member converts it to its own *copy* |
+//! | Adopt | To replace the own copy with another member's, so that all start with the same |
+//! | Receipt | A file with the *fingerprint* of the etcd data that this member saw last |
+//! | Ordinal, scale | The number that ends a pod's name; its StatefulSet's number of replicas |
+//! | Surplus | Of a pod: its ordinal is at or above the scale |
+//!
+//! # Invariants
+//!
 //! - etcd's quirks stay in this crate. The member receives core commands with explicit options.
 //! - Parameters are validated before the member sees a request, so their errors carry index 0.
 //! - Connections, request headers, request bodies and undelivered watch events are bounded.

@@ -1,8 +1,4 @@
 //! Starts a member or proxy with its listeners, and shuts it down gracefully.
-//!
-//! A data directory is *initialized* once its member has bootstrapped or joined a cluster. The
-//! `Node` is the handle through which requests reach the member, and `Running` is the handle that
-//! stops it. To *announce* is to propose this member's name, client URLs and history limits.
 
 use std::future::Future;
 use std::io;
@@ -36,20 +32,16 @@ use crate::statefulset::Pod;
 use crate::telemetry::logging::LogLevel;
 use crate::tls::{Audience, DeferredTls, Tls, TlsError};
 
-/// How long responses in progress may take to finish at shutdown.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// The initial delay between attempts to publish this member's attributes. It doubles while another
-/// member is the leader.
+/// The first delay between attempts to announce. It doubles while another member is the leader.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(20);
 
-/// The maximum of that delay.
 const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The connection limit of the peer URLs' TCP listeners, in addition to the limit for clients.
 const PEER_CONNECTIONS_MAX: usize = 64;
 
-/// The memory for the TCP connections to the peer ports.
 const PEER_BYTES_MAX: usize = 8 << 20;
 
 /// How many election timeouts startup waits for a leader. After that, clients are served as far as
@@ -59,7 +51,6 @@ const LEADER_WAIT_ELECTIONS: u32 = 4;
 /// The shutdown grace period of a proxy. It is short because most of its clients are idle watchers.
 const PROXY_GRACE: Duration = Duration::from_secs(1);
 
-/// How long a removed member keeps sending its last responses.
 const REMOVED_GRACE: Duration = Duration::from_secs(2);
 
 /// A running member or proxy, with its listeners.
@@ -67,11 +58,9 @@ const REMOVED_GRACE: Duration = Duration::from_secs(2);
 pub struct Server {
     serving: Serving,
     mode: Mode,
-    /// Set if the member runs in a Kubernetes StatefulSet and follows its membership.
     pod: Option<Arc<Pod>>,
 }
 
-/// The backend that the listeners serve.
 #[derive(Debug)]
 enum Mode {
     Member(Running),
@@ -141,10 +130,8 @@ impl Server {
     /// then, for a limited time, until it knows a leader. Requests other than probes are queued
     /// meanwhile. Dropping the future stops the member.
     ///
-    /// # Errors
-    ///
-    /// See [`ServeError`]. Nothing has changed then, except that bootstrap may have begun, or even
-    /// finished if only generating a certificate failed.
+    /// After an error nothing has changed, except that bootstrap may have begun, or even finished
+    /// if only generating a certificate failed.
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
         Self::start_boxed(options, log_level).await
     }
@@ -157,14 +144,11 @@ impl Server {
         Box::pin(Self::start_backend(options, log_level))
     }
 
-    /// The steps of [`Self::start`]. Becomes a proxy if the flags or discovery call for one.
     async fn start_backend(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
         let is_proxy = options.proxy.is_wanted;
         let state = (!is_proxy).then(|| DirectoryState::read(&options.data_dir));
         let mut state = state.transpose()?.unwrap_or_default();
-        // `swap` is set if `--data-dir` is etcd's. The member then runs on a converted copy in a
-        // subdirectory. `receipt` is a fingerprint of any etcd data in the directory. It is stored
-        // once the member runs, so that a later start notices if that data was replaced.
+        // If `--data-dir` is etcd's, the member runs on a converted copy in a subdirectory.
         let (swap, receipt) = etcd_swap::inspect(options, &state)?;
         let mut options = options.clone();
         if let Some(swap) = &swap {
@@ -193,8 +177,6 @@ impl Server {
         let versions = &options.extended().tls_versions;
         let load =
             |tls| Tls::load_for(Audience::Clients, tls, versions, &options.data_dir).map(Arc::new);
-        // `pair` has the paths of a given certificate and key. Without it, `--auto-tls` generates
-        // them, which has to wait until the member has started.
         let configured_tls = client_tls.filter(|tls| tls.pair.is_some());
         let configured_tls = configured_tls.map(load).transpose()?;
         let pod = Pod::new(options, runtime_options(options))?;
@@ -211,7 +193,6 @@ impl Server {
                 .extend(serving.first_url(&options));
         }
 
-        // Determine the initial members, unless a directory converted from etcd's lists them.
         let is_converted = match swap {
             Some(swap) => swap.prepare(&options).await?,
             None => false,
@@ -272,7 +253,6 @@ impl Server {
         Ok(Self { serving, mode, pod })
     }
 
-    /// Starts as a proxy.
     async fn proxy(
         options: &Options,
         mut serving: Serving,
@@ -311,10 +291,6 @@ impl Server {
 
     /// Serves until `stop` completes, or until the member fails or is removed from the cluster.
     /// Except after a failure, responses in progress get a grace period.
-    ///
-    /// # Errors
-    ///
-    /// The member's fatal error.
     pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
         // `stop` is generic, so a channel relays it to the boxed future, which is compiled once.
         let (stopping, stopped) = oneshot::channel();
@@ -333,7 +309,6 @@ impl Server {
         Box::pin(self.serve_and_close(stop))
     }
 
-    /// Serves until `stop`, then closes HTTP/3 and lets a pod clean up after a removal.
     async fn serve_and_close(self, stop: oneshot::Receiver<()>) -> Result<(), ServeError> {
         let endpoints = self.serving.http3.clone();
         let pod = self.pod.clone();
@@ -404,7 +379,6 @@ impl Server {
 }
 
 impl Serving {
-    /// Binds all listeners and starts accepting connections.
     fn begin(options: &Options, router: &Router, tls: &DeferredTls) -> Result<Self, ServeError> {
         let mut clients = Listeners::bind(&options.listen)?.with_http2(options.extended().http2);
         let http3 = if options.extended().http3 {
@@ -451,14 +425,12 @@ impl Serving {
         })
     }
 
-    /// The URL of the first TCP listener for clients, with the port that it has bound.
     fn first_url(&self, options: &Options) -> Option<String> {
         let url = (options.listen.iter()).find(|url| url.socket_path().is_none())?;
         let scheme = if url.is_https() { "https" } else { "http" };
         Some(format!("{scheme}://{}", self.addresses.first()?))
     }
 
-    /// Provides the TLS state that handshakes are waiting for, and starts reloading it.
     fn install_tls(&mut self, deferred: &DeferredTls, tls: Arc<Tls>) {
         self.tls_reloads
             .spawn(Arc::clone(&tls).reload_forever(self.handles_sighup));
@@ -527,8 +499,6 @@ fn bind_peer_listeners(
     Ok((listeners, router, deferred))
 }
 
-/// Determines the initial members. Returns `None` if this process is to be a proxy, by
-/// configuration or because discovery found the cluster full.
 async fn initial_members(options: &Options) -> Result<Option<Cluster>, BootstrapError> {
     let cluster = &options.cluster;
     if options.proxy.is_wanted {
@@ -553,7 +523,6 @@ async fn initial_members(options: &Options) -> Result<Option<Cluster>, Bootstrap
     }
 }
 
-/// Whether this process becomes a proxy if discovery finds the cluster full.
 const fn falls_back_to_proxy(cluster: &Cluster) -> bool {
     matches!(
         cluster.way,
@@ -561,8 +530,7 @@ const fn falls_back_to_proxy(cluster: &Cluster) -> bool {
     )
 }
 
-/// Spawns the tasks that probe the peers, publish this member's settings and compare state hashes.
-/// The returned future completes when clients need not wait for them any longer.
+/// The returned future completes when clients need not wait for these tasks any longer.
 fn spawn_startup_tasks(node: &Node, options: &Options) -> impl Future<Output = ()> + use<> {
     let (may_serve, announced) = oneshot::channel();
     tokio::spawn(crate::peer_probe::run(node.clone()));
@@ -579,11 +547,8 @@ fn spawn_startup_tasks(node: &Node, options: &Options) -> impl Future<Output = (
     }
 }
 
-/// Proposes the settings from this member's flags: the cluster-wide limits, and its own name and
-/// client URLs. Retries until the replicated state matches them, or the member stops.
-///
-/// Startup waits for this function to return. If an attempt fails while another member is the
-/// leader, `may_serve` ends that wait early.
+/// Retries until the replicated state matches the flags, or the member stops. Startup waits for
+/// that, unless `may_serve` is sent: when an attempt fails while another member is the leader.
 async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) {
     let mut may_serve = Some(may_serve);
     let mut end_startup_wait = move || {
@@ -593,8 +558,6 @@ async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) 
     };
     let mut pause = ANNOUNCE_PAUSE;
     while let Ok(view) = node.view().await {
-        // Each round proposes at most one operation: a new cluster's history size first, and then
-        // whatever still differs from the flags.
         let leader = view.status.leader;
         // Raising the open file limit again changes nothing, but returns the limit.
         let files_max = raise_files();
@@ -670,7 +633,6 @@ async fn check_hashes(
     let _ = done.send(());
 }
 
-/// The next operation needed to make the replicated state match the flags, if any.
 fn pending_announcement(node: &Node, view: &View, options: &Options) -> Option<Operation> {
     let settings = options.settings(&view.settings);
     if settings != view.settings {
@@ -696,8 +658,7 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
         checkpoint_bytes: options.checkpoint_bytes,
         log_bytes_max: options.log_bytes_max,
         checkpoint_interval: options.checkpoint_interval,
-        // Set no limit on the number of watches. The memory budget for clients limits them instead,
-        // and unlike a count it keeps a reserve for the root user.
+        // The budget limits watches instead. Unlike a count, it keeps a reserve for the root user.
         watches_max: usize::MAX,
         ..Config::default()
     };
@@ -725,7 +686,6 @@ fn runtime_options(options: &Options) -> quorate_runtime::Options {
 
 fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     let mut extended = quorate_runtime::ExtendedOptions::default();
-    // A member that may not create a new cluster must join an existing one.
     extended.join = !options.cluster.may_format;
     extended.force_new_cluster = options.extended().force_new_cluster;
     extended.bump_revision = options.extended().bump_revision;
@@ -747,11 +707,8 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
 }
 
 /// Raises the open file limit to its maximum, and returns how many client connections it allows, up
-/// to `connections_max`.
-///
-/// # Errors
-///
-/// The limit is too low for the member itself, which must not run out during a write.
+/// to `connections_max`. Fails if the limit is too low for the member itself, which must not run
+/// out during a write.
 pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
     let files = raise_files();
     let may_be_proxy = options.proxy.is_wanted
@@ -791,11 +748,9 @@ pub fn raise_files() -> usize {
     } else {
         limit.current
     };
-    // `None` means unlimited.
     in_effect.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
 }
 
-/// How many of `files` descriptors are available for connections.
 fn connections(files: usize) -> Result<usize, ServeError> {
     /// Descriptors set aside for the WAL, the tables and history.
     const OTHER_FILES: usize = 512;

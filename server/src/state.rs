@@ -103,7 +103,6 @@ impl App {
         self.node.with_failover(v2_failover(headers))
     }
 
-    /// Attributes a request that is not a v3 call to its client.
     pub(crate) fn identify(&self, head: &Parts) {
         if let Some(record) = Record::of(head) {
             let metadata = Metadata::of(&head.headers);
@@ -112,27 +111,18 @@ impl App {
     }
 
     /// Authorizes an access to a key.
-    ///
-    /// # Errors
-    /// See [`Denied`].
     pub async fn admit(&self, head: &Parts, access: Access<'_>) -> Result<Permit, Denied> {
         let need = Need::Kinds(access, NodeKinds::ALL);
         self.authorizer(head).admit(need).await
     }
 
     /// Authorizes a request that needs the root role.
-    ///
-    /// # Errors
-    /// See [`Denied`].
     pub async fn admit_root(&self, head: &Parts) -> Result<Permit, Denied> {
         self.authorizer(head).admit(Need::Root).await
     }
 
     /// Authorizes a completed read again if users or roles changed after `permit` was granted, so
     /// that the response reveals nothing that the user may no longer read.
-    ///
-    /// # Errors
-    /// See [`Denied`].
     pub async fn confirm(
         &self,
         head: &Parts,

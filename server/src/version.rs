@@ -1,7 +1,5 @@
-//! The etcd version reported to clients, in `/version` and as metrics.
-//!
-//! It depends on the *cluster format*, the version of what members store and send. Format 3 adds
-//! the v3 API. `reported` is the etcd version that this member is configured to report.
+//! The etcd version reported to clients, in `/version` and as metrics. It depends on the cluster
+//! format, and on the version that this member is configured to report.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -17,7 +15,6 @@ use crate::config::EtcdVersion;
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 
-/// The versions of a member and of its cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Versions {
     pub(crate) server: &'static str,
@@ -49,7 +46,6 @@ impl Versions {
         Self { server, cluster }
     }
 
-    /// `GET /version`.
     pub(crate) fn serve(self, method: &Method) -> Reply {
         if *method != Method::GET {
             return reply::not_allowed("GET");
@@ -70,7 +66,6 @@ pub fn serve(method: &Method) -> Reply {
     Versions::in_format(ClusterFormat::LATEST, EtcdVersion::V3_7).serve(method)
 }
 
-/// etcd's metrics that carry the versions as labels.
 #[derive(Debug)]
 struct VersionMetrics {
     app: Weak<App>,

@@ -40,13 +40,11 @@ enum MemberSources {
     Configured,
 }
 
-/// A member list, as returned by one member.
 struct ListedMembers {
     urls: MemberUrls,
     version: Option<String>,
     /// Whether the member runs quorate rather than etcd. This is not about a quorum.
     is_quorate: bool,
-    /// Every member has a client URL.
     is_complete: bool,
 }
 
@@ -65,7 +63,6 @@ pub(super) struct Finder {
 }
 
 impl Finder {
-    /// Starts from the member list saved in the data directory, if there is one.
     pub(super) fn new(options: &Options) -> Self {
         let saved_path = saved_members_path(&options.data_dir);
         let known = match fs::read(&saved_path) {
@@ -154,7 +151,6 @@ impl Finder {
         }
     }
 
-    /// Returns the first source's member list, or the failure of each URL that was tried.
     async fn query_sources(&self, proxy: &Proxy) -> Result<ListedMembers, Vec<String>> {
         let (for_clients, for_peers) = proxy.api_clients();
         let mut member_sources = [
@@ -199,7 +195,6 @@ pub(crate) fn saved_members_path(data_dir: &Path) -> PathBuf {
     data_dir.join("proxy/cluster")
 }
 
-/// Queries all `urls` in parallel. Returns the first member list, or the failure of each.
 async fn query_all(client: &ApiClient, urls: Vec<String>) -> Result<ListedMembers, Vec<String>> {
     let mut requests = JoinSet::new();
     for url in urls {
@@ -241,7 +236,6 @@ async fn fetch_members(client: &ApiClient, url: &str) -> Result<ListedMembers, S
     Err(format!("{url}: no member advertises a client URL"))
 }
 
-/// Replaces the saved member list atomically and durably.
 fn write(path: &Path, urls: &MemberUrls) -> io::Result<()> {
     let directory = path.parent().expect("a file in a directory");
     fs::create_dir_all(directory)?;

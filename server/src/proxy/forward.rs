@@ -67,7 +67,6 @@ impl Proxy {
         request
     }
 
-    /// Sends a request to the members and relays the response.
     pub(super) async fn forward(&self, request: &Outgoing) -> Reply {
         let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_owned() else {
             let text = "httpproxy: too many requests in flight";
@@ -124,7 +123,6 @@ fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// A member's response body, streamed to the client.
 #[derive(Debug)]
 struct Relayed {
     body: ResponseBody,

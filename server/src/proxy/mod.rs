@@ -52,7 +52,6 @@ pub(crate) use discovery::saved_members_path;
 /// How long startup waits for the first member list before it serves clients anyway.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the TLS files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The v3 gateway paths that a read-only proxy forwards, although they use POST.
@@ -78,14 +77,11 @@ pub struct Proxy {
     enable_gateway: bool,
     enable_ui: bool,
     read_timeout: Option<Duration>,
-    /// Enforces `--cors` and `--host-whitelist`.
     pub(crate) gatekeeper: AccessPolicy,
     body_reader: BodyReader,
-    /// The client that sends a request to one member after another until one responds.
     failover: Arc<Failover>,
     /// Limits the requests in flight to members, each of which needs a connection.
     in_flight: Arc<Semaphore>,
-    /// Connects to the members' peer URLs, to fetch the member list.
     for_peers: Reloader<Connector>,
     own: OwnAddresses,
     /// This proxy's `Via` header, by which it detects forwarding loops.
@@ -103,11 +99,8 @@ pub struct ProxyError(String);
 
 impl Proxy {
     /// Waits briefly for the member list. The returned tasks keep it and the certificates current
-    /// until they are dropped. `listening` has the proxy's own client addresses.
-    ///
-    /// # Errors
-    ///
-    /// A TLS file is unreadable or invalid.
+    /// until they are dropped. `listening` has the proxy's own client addresses. Fails if a TLS
+    /// file is unreadable or invalid.
     pub async fn start(
         options: &Options,
         listening: Vec<SocketAddr>,
@@ -172,8 +165,6 @@ impl Proxy {
         self.respond_to(&head, body).await
     }
 
-    /// Makes the buffered events of shared watches count against `budget`, the limit on the memory
-    /// held for all clients.
     pub(crate) fn charge_events_to(&self, budget: &Arc<Budget>) {
         self.watches.buffered.charge_to(budget);
     }
@@ -261,8 +252,7 @@ impl Proxy {
         };
         let request = self.outgoing(head, body);
         let watch_request = watches::parse_shareable(head);
-        // Sharing a watch needs extensions that only quorate members have. `is_quorate` says that
-        // the members run quorate rather than etcd; it is not about a quorum.
+        // Sharing a watch needs quorate's extensions, which etcd members lack.
         let reply = match watch_request {
             Some(watch_request) if self.failover.is_quorate() => {
                 self.watch(&request, watch_request).await
@@ -279,7 +269,6 @@ impl Proxy {
         reply
     }
 
-    /// `GET /v2/config/local/proxy`: lists the available endpoints.
     fn configuration(&self, method: &Method) -> Reply {
         if *method != Method::GET {
             return reply::not_allowed("GET");
@@ -296,7 +285,6 @@ impl Proxy {
         scrape.await.map(Body::Full)
     }
 
-    /// The clients for the proxy's own requests: one for client URLs, one for peer URLs.
     fn api_clients(&self) -> (ApiClient, ApiClient) {
         let client = |connector: &Reloader<Connector>| {
             ApiClient::from_client((*connector.current()).clone())
@@ -304,8 +292,6 @@ impl Proxy {
         (client(&self.failover.connector), client(&self.for_peers))
     }
 
-    /// Replaces the endpoints with `urls`, except those that point back at this proxy. `is_quorate`
-    /// is whether the members run quorate rather than etcd.
     fn set_endpoints(&self, urls: &[String], is_quorate: bool) {
         let (own, others): (Vec<_>, Vec<_>) = urls
             .iter()
@@ -326,7 +312,6 @@ impl Proxy {
         }
     }
 
-    /// Reloads the TLS files periodically. Never returns.
     async fn reload_tls(self: Arc<Self>) {
         loop {
             sleep(RELOAD_INTERVAL).await;

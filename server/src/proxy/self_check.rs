@@ -6,11 +6,9 @@ use http::Uri;
 
 use crate::net::tcp::points_to_self;
 
-/// The addresses of this process.
 #[derive(Debug)]
 pub(super) struct OwnAddresses {
     listening: Vec<SocketAddr>,
-    /// `--advertise-client-urls`.
     advertised: Vec<String>,
 }
 
@@ -37,7 +35,6 @@ impl OwnAddresses {
     }
 }
 
-/// The IP address and port of a URL whose host is an address or `localhost`.
 fn ip_and_port(url: &str) -> Option<(IpAddr, u16)> {
     let url: Uri = url.parse().ok()?;
     let host = url.host()?.trim_matches(['[', ']']);

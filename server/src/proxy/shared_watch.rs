@@ -2,10 +2,6 @@
 //!
 //! Subscribers read a shared buffer of recent events at their own pace. One that falls behind the
 //! buffer continues on a dedicated upstream watch.
-//!
-//! These are v2 watches, and an *index* is v2's counter of changes. *Upstream* means from the proxy
-//! to a member. A subscriber's `Form` is how it receives events: `Poll` is a long poll for one
-//! event, `Documents` a stream of JSON objects, and `Events` a server-sent event stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -27,13 +23,12 @@ use crate::http::body::{Aborted, Body, EventSource};
 use crate::http::reply::Reply;
 use crate::v2::event_stream;
 use crate::v2::heartbeat::Heartbeat;
-use crate::v2::watch::{EMPTY_LINE, Form};
+use crate::v2::watch::{EMPTY_LINE, Form, last_id_before};
 
 /// How long the upstream watch outlives its last subscriber, which may be about to poll again. It
 /// holds a connection to a member meanwhile.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The most events that a channel buffers.
 const EVENTS_MAX: usize = 1024;
 
 /// The most bytes that a channel buffers. The newest event is kept whatever its size.
@@ -42,14 +37,13 @@ const BYTES_MAX: usize = 1 << 20;
 /// The limit on bytes in all channels. Above it, a channel that publishes drops its own events.
 const TOTAL_BYTES_MAX: usize = 256 << 20;
 
-/// The bytes buffered in all channels.
 #[derive(Debug, Default)]
 pub(super) struct BufferedBytes(Mutex<Buffered>);
 
 #[derive(Debug, Default)]
 struct Buffered {
     bytes: usize,
-    /// The memory budget for all clients. The buffers count against it, and may take a quarter.
+    /// The buffers count against it, and may take a quarter.
     budget: Option<Arc<Budget>>,
 }
 
@@ -78,13 +72,11 @@ impl BufferedBytes {
     }
 }
 
-/// An upstream watch and its buffer of recent events.
 #[derive(Debug)]
 pub(super) struct Channel {
     pub(super) topic: Topic,
     /// Notified when the last subscriber leaves, or when the watch starts without any.
     became_idle: Notify,
-    /// Whether a member accepted the upstream watch.
     accepted: SetOnce<bool>,
     buffered: Arc<BufferedBytes>,
     state: Mutex<State>,
@@ -94,12 +86,9 @@ pub(super) struct Channel {
 struct State {
     /// Every event from this index on is in `recent` or has yet to arrive.
     covered_from: u64,
-    /// The buffered events with their indexes, oldest first.
     recent: VecDeque<(u64, Bytes)>,
     bytes: usize,
-    /// The subscribers, by ID.
     clients: BTreeMap<u64, Subscriber>,
-    /// The last subscriber ID that was assigned.
     last_id: u64,
     /// Since when the established watch has had no subscribers.
     idle_since: Option<Instant>,
@@ -116,7 +105,6 @@ struct Subscriber {
 }
 
 impl Channel {
-    /// Creates a channel for the events from `covered_from` on. The upstream watch is not started.
     pub(super) fn new(topic: Topic, covered_from: u64, buffered: Arc<BufferedBytes>) -> Self {
         Self {
             topic,
@@ -139,29 +127,24 @@ impl Channel {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The lowest index from which the channel can deliver every event.
     pub(super) fn from(&self) -> u64 {
         self.state().covered_from
     }
 
-    /// Whether the channel can deliver every event from `since` on.
     pub(super) fn covers(&self, since: u64) -> bool {
         let state = self.state();
         !state.is_over && state.covered_from <= since
     }
 
-    /// Records that a member has accepted the upstream watch.
     pub(super) fn mark_accepted(&self) {
         // Hold the lock, so that the first subscriber clears `idle_since` after it is set here.
         let mut state = self.state();
-        // Later calls have no effect.
         if self.accepted.set(true).is_ok() {
             state.idle_since = Some(Instant::now());
             self.became_idle.notify_one();
         }
     }
 
-    /// Waits until the upstream watch is accepted or fails, and returns whether it was accepted.
     pub(super) async fn wait_accepted(&self) -> bool {
         *self.accepted.wait().await
     }
@@ -174,7 +157,6 @@ impl Channel {
         let _ = self.accepted.set(false);
     }
 
-    /// Waits until the channel has had no subscribers for `LINGER`, and then ends it.
     pub(super) async fn end_when_idle(&self) {
         loop {
             let Some(since) = self.state().idle_since else {
@@ -192,14 +174,12 @@ impl Channel {
         }
     }
 
-    /// Buffers the event with the v2 index `index` and wakes the subscribers.
     pub(super) fn publish(&self, index: u64, event: Bytes) {
         let mut state = self.state();
         state.bytes += event.len();
         self.buffered.change(|buffered| buffered + event.len());
         state.recent.push_back((index, event));
-        // Enforce this channel's limits on events and bytes, and the limit for all channels. Only
-        // the last of these may drop the new event too.
+        // Only the limit for all channels may drop the new event too.
         while state.recent.len() > EVENTS_MAX
             || state.bytes > BYTES_MAX && state.recent.len() > 1
             || self.buffered.is_excessive() && !state.recent.is_empty()
@@ -227,10 +207,9 @@ impl Channel {
         }
     }
 
-    /// The index at which `client` resumes after reading everything below `next`. It skips the
-    /// indexes that are known to have no matching event, because the members' history may no longer
-    /// reach back to `next`. For example, a client whose last event was 10, and that was waiting
-    /// during a progress notification for 5000, resumes at 5000 instead of 11.
+    /// The index at which `client` resumes after reading everything below `next`. It skips those
+    /// known to have no matching event, because the members' history may no longer reach back to
+    /// `next`.
     fn resume_index(&self, client: u64, next: u64) -> u64 {
         let state = self.state();
         let client = state.clients.get(&client);
@@ -243,7 +222,6 @@ impl Channel {
         }
     }
 
-    /// Drops the oldest event.
     fn drop_oldest(&self, state: &mut State) {
         let (index, event) = state.recent.pop_front().expect("one of several");
         state.bytes -= event.len();
@@ -251,8 +229,7 @@ impl Channel {
         state.covered_from = index + 1;
     }
 
-    /// Subscribes to the events from `since` on, or to the first one for a long poll. Returns
-    /// `None` if the channel cannot deliver them all.
+    /// `None` if the channel cannot deliver all events from `since` on.
     pub(super) fn subscribe(
         self: Arc<Self>,
         proxy: &Arc<Proxy>,
@@ -268,7 +245,8 @@ impl Channel {
         state.clients.insert(client, Subscriber::default());
         state.idle_since = None;
         drop(state);
-        let opening = || event_stream::opening(&event_stream::position(last_id_before(since)));
+        let opening =
+            || event_stream::opening(&event_stream::position(last_id_before(V2Index(since))));
         Some(Subscription {
             opening: (watch_request.form == Form::Events).then(opening),
             next: since,
@@ -332,15 +310,8 @@ impl State {
     }
 }
 
-/// The position to report to a client that resumes at `next`.
-const fn last_id_before(next: u64) -> V2Index {
-    V2Index(next.saturating_sub(1))
-}
-
-/// One client's stream of events.
 #[derive(Debug)]
 pub(super) struct Subscription {
-    /// The preamble of a server-sent event stream, until it is sent.
     opening: Option<Bytes>,
     /// The lowest index that has not been delivered.
     next: u64,
@@ -352,14 +323,10 @@ pub(super) struct Subscription {
     proxy: Arc<Proxy>,
 }
 
-/// Where the events come from.
 #[derive(Debug)]
 enum Source {
-    /// The shared channel, under this subscriber ID.
     Shared { client: u64 },
-    /// A dedicated watch that is being requested from a member.
     Connecting(JoinSet<Reply>),
-    /// An established dedicated watch.
     Dedicated(Body),
 }
 
@@ -369,7 +336,6 @@ impl Subscription {
         Poll::Ready(Some(Err(Aborted)))
     }
 
-    /// Yields a heartbeat once the stream has been idle for the heartbeat interval.
     fn poll_heartbeat(
         &mut self,
         client: u64,
@@ -383,7 +349,7 @@ impl Subscription {
             Form::Poll | Form::Documents => EMPTY_LINE,
             Form::Events => {
                 let next = self.channel.resume_index(client, self.next);
-                event_stream::heartbeat(last_id_before(next))
+                event_stream::heartbeat(last_id_before(V2Index(next)))
             }
         })))
     }

@@ -2,10 +2,6 @@
 //!
 //! A member authorizes each client and supplies its starting index. Events then come from the
 //! proxy's own watch, which resumes on another member after a failure.
-//!
-//! These are v2 watches, and an *index* is v2's counter of changes. A `Channel` is one upstream
-//! watch with a buffer of its recent events. `Form::Events` is a server-sent event stream, as
-//! browsers use.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,11 +23,10 @@ use crate::v2::headers;
 use crate::v2::params::Params;
 use crate::v2::watch::Form;
 
-/// The limit on topics with shared watches. Watches on further topics are forwarded individually.
+/// Watches on further topics are forwarded individually.
 const TOPICS_MAX: usize = 16_384;
 
-/// The limit on shared watches per topic, which start at different indexes. Further watches are
-/// forwarded individually.
+/// A topic's channels start at different indexes. Further watches are forwarded individually.
 const CHANNELS_MAX: usize = 8;
 
 /// What clients must have in common to share a watch: the key, recursion and credentials.
@@ -42,25 +37,21 @@ pub(super) struct Topic {
     authorization: Option<HeaderValue>,
 }
 
-/// All shared watches.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     topics: Mutex<BTreeMap<Topic, Vec<Arc<Channel>>>>,
     pub(super) buffered: Arc<BufferedBytes>,
 }
 
-/// The parameters of a client's watch request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatchRequest {
     recursive: bool,
     /// The first index to deliver. `None` means from the next event on.
     since: Option<u64>,
     pub(super) form: Form,
-    /// The heartbeat interval.
     pub(super) heartbeat: Option<Duration>,
 }
 
-/// Parses a request that is a watch and can be shared. Returns `None` for any other.
 pub(super) fn parse_shareable(head: &Parts) -> Option<WatchRequest> {
     let path = head.uri.path();
     let is_plain = head.method == Method::GET
@@ -90,7 +81,6 @@ pub(super) fn parse_shareable(head: &Parts) -> Option<WatchRequest> {
 }
 
 impl Proxy {
-    /// Serves a watch, from a shared upstream watch if possible.
     pub(super) async fn watch(
         self: &Arc<Self>,
         request: &Outgoing,
@@ -171,19 +161,16 @@ impl Proxy {
     }
 }
 
-/// The `X-Etcd-Index` of a successful watch response.
 pub(super) fn index(reply: &Reply) -> Option<u64> {
     etcd_index(reply.headers()).filter(|_| reply.status() == StatusCode::OK)
 }
 
-/// Runs the upstream watch of a channel, and ends the channel when dropped.
 struct UpstreamWatch {
     proxy: Arc<Proxy>,
     channel: Arc<Channel>,
 }
 
 impl UpstreamWatch {
-    /// Publishes events to the channel until the watch cannot continue.
     async fn run(&self) {
         let Ok(_permit) = self.proxy.in_flight.try_acquire() else {
             return;
@@ -228,7 +215,6 @@ impl Topic {
         }
     }
 
-    /// The request for a client's dedicated watch, from the index `since` on.
     pub(super) fn request(&self, since: u64, watch_request: WatchRequest) -> Outgoing {
         let mut extra_query = format!("&stream={}", watch_request.form == Form::Documents);
         if let Some(heartbeat) = watch_request.heartbeat {

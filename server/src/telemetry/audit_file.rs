@@ -4,9 +4,7 @@
 //! failed write is retried. Backpressure bounds the queue instead: while the queue is full or the
 //! file cannot be written, no new request that needs a record starts.
 //!
-//! *Optional* records, such as those of logins and refused requests, are dropped when the queue is
-//! half full. A queued record is *charged*: it counts against its client's part of the client
-//! memory budget (see `crate::admission`).
+//! *Optional* records, of logins and refused requests, are dropped when the queue is half full.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -35,7 +33,6 @@ const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Optional records are dropped beyond this, so that refused requests cannot block writes.
 const OPTIONAL_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 
-/// Records are joined into writes of about this size.
 const BATCH_BYTES: usize = 64 << 10;
 
 /// How long a request waits for a full queue, and a stopping member for the queued records.
@@ -63,10 +60,8 @@ pub(crate) struct Stalled;
 /// How far the writer thread is behind. Requests read this to decide whether they may start.
 #[derive(Debug, Default)]
 struct Backlog {
-    /// The size of the queued records.
     bytes: AtomicUsize,
     is_failing: AtomicBool,
-    /// Wakes the waiting requests after each write.
     has_shrunk: Notify,
     /// [`Backlog::is_stalled`], as of the last write or refusal.
     stalled: Gauge,
@@ -99,7 +94,6 @@ struct Writer {
 }
 
 impl AuditFile {
-    /// Opens or creates the file, which only its owner may read.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let (this, writer, jobs) = Self::with_writer(path)?;
         thread::Builder::new()
@@ -139,7 +133,6 @@ impl AuditFile {
         self.backlog.stalled.clone()
     }
 
-    /// Waits briefly until the queue has space and the file can be written.
     pub(super) async fn admit(&self) -> Result<(), Stalled> {
         let has_space = async {
             loop {
@@ -167,7 +160,6 @@ impl AuditFile {
         }
     }
 
-    /// Like [`AuditFile::append`], but drops and counts the line if the writer has fallen behind.
     pub(super) fn append_optional(&self, line: String, record: Option<&Record>) {
         if self.backlog.bytes.load(Ordering::Relaxed) < OPTIONAL_BYTES_MAX {
             self.append(line, record);
@@ -176,7 +168,6 @@ impl AuditFile {
         }
     }
 
-    /// Waits briefly until the queued records are written.
     pub(super) async fn flush(&self) {
         let (done, flushed) = oneshot::channel();
         let _ = self.queue.send(Job::Flush(done));
@@ -278,7 +269,6 @@ fn open(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// The field `time` of a record.
 pub(super) fn now() -> Option<String> {
     OffsetDateTime::now_utc().format(&Rfc3339).ok()
 }

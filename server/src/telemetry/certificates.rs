@@ -85,7 +85,6 @@ impl Collector for CertificateFiles {
     }
 }
 
-/// Parses a certificate file, and checks that its key matches.
 fn load(path: &Path, key: Option<&Path>) -> Result<(), String> {
     let file = PemFile::read(path)?;
     match key {

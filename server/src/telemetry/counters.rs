@@ -19,13 +19,11 @@ use crate::telemetry::timing::{Kind, Times};
 /// Counters since the start of the process.
 #[derive(Debug)]
 pub struct Counters {
-    /// Non-recursive and recursive reads.
     reads: [Reads; 2],
     watchers: Arc<AtomicU64>,
     /// Indexed by `Kind`.
     requests: [Requests; Kind::ALL.len()],
     metrics: Metrics,
-    /// The durations of the three `Phases`, with `--metrics extensive`.
     phases: Option<[Histogram; 3]>,
 }
 
@@ -47,14 +45,12 @@ metrics! {
     }
 }
 
-/// Counts of successful and failed reads.
 #[derive(Debug)]
 struct Reads {
     succeeded: Counter,
     failed: Counter,
 }
 
-/// Requests of one kind.
 #[derive(Debug)]
 struct Requests {
     received: Counter,

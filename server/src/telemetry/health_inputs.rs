@@ -43,7 +43,6 @@ impl HealthInputs {
         }
     }
 
-    /// Reads the flags, and the records of the last snapshot and of a forced recovery.
     pub(crate) fn load(&self, node: &Node, options: &Options) {
         // Without `--trusted-ca-file`, a member accepts certificates that anyone can obtain.
         let has_ca = (options.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
@@ -65,23 +64,20 @@ impl HealthInputs {
         self.forced_from.get()
     }
 
-    /// Whether every client URL requires a certificate of `--trusted-ca-file`.
     pub(crate) fn requires_certificates(&self) -> bool {
         self.requires_certificates.load(Ordering::Relaxed)
     }
 
-    /// The name of a timeline (the directory to which a continuous backup writes one cluster) with
-    /// writes that this cluster lacks. The backup process sets it through `PUT /admin/log`.
+    /// A timeline with writes that this cluster lacks. The backup sets it through `PUT /admin/log`.
     pub(crate) fn lost_timeline(&self) -> MutexGuard<'_, Option<String>> {
         (self.lost_timeline.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The warnings about this member's doubtful settings.
     pub(crate) fn doubts(&self) -> Vec<String> {
         self.doubts.get().cloned().unwrap_or_default()
     }
 
-    /// The same for the backup process, which sets them through `PUT /admin/log`.
+    /// The doubts of the backup process, which sets them through `PUT /admin/log`.
     pub(crate) fn backup_doubts(&self) -> MutexGuard<'_, Vec<String>> {
         (self.backup_doubts.lock()).unwrap_or_else(PoisonError::into_inner)
     }
@@ -105,8 +101,7 @@ impl HealthInputs {
         }
     }
 
-    /// The age of the snapshot in the file. `None` if the file is missing, belongs to another
-    /// cluster or has a time in the future.
+    /// `None` if the file is missing, belongs to another cluster or has a time in the future.
     fn recorded_snapshot_age(&self, cluster_id: u64) -> Option<Duration> {
         let record = fs::read_to_string(&self.snapshot_file).ok()?;
         let taken_at = record.strip_prefix(&format!("{cluster_id:x} "))?;

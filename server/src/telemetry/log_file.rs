@@ -40,8 +40,7 @@ impl LogFile {
         Ok(this)
     }
 
-    /// Renames the file after the current time, or a later one if that name is taken, and opens a
-    /// new file.
+    /// Renames the file after the current time, or a later one if that name is taken.
     fn rotate(&mut self) -> io::Result<()> {
         let mut time = OffsetDateTime::now_utc();
         let backup = loop {
@@ -112,7 +111,6 @@ fn time_format() -> Vec<BorrowedFormatItem<'static>> {
     format_description::parse_borrowed::<1>(format).expect("a valid format")
 }
 
-/// The text before and after the time in the name of a rotated file.
 fn affixes(path: &Path) -> (String, String) {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
     let extension = path.extension().map(|it| format!(".{}", it.display()));
@@ -132,7 +130,6 @@ fn compressed(backup: &Path) -> PathBuf {
     name.into()
 }
 
-/// Removes the rotated files beyond the limits, and compresses the others if that is wanted.
 fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
     let ((prefix, suffix), format) = (affixes(path), time_format());
     let time_of = |name: &str| {
@@ -191,7 +188,6 @@ mod tests {
         compresses: false,
     };
 
-    /// Writes `lines` to `etcd.log`, and returns the contents of all files in name order.
     fn contents_after(directory: &Path, rotation: Rotation, lines: &[&str]) -> Vec<String> {
         let mut file = LogFile::open(&directory.join("etcd.log"), Some(rotation)).unwrap();
         for line in lines {

@@ -11,10 +11,8 @@ use std::sync::{Arc, LazyLock, mpsc};
 use prometheus_client::metrics::counter::Counter;
 use tracing::{error, warn};
 
-/// The memory for lines that wait for one output.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 
-/// The approximate size of one write.
 const BATCH_BYTES: usize = 64 << 10;
 
 /// The lines dropped by all outputs. Like the log, it belongs to the process.
@@ -40,7 +38,6 @@ enum Job {
 }
 
 impl LogQueue {
-    /// Starts the thread that writes to `output`. `name` identifies the output in messages.
     pub(super) fn start(name: String, output: impl Write + Send + 'static) -> io::Result<Self> {
         let (jobs, receiver) = mpsc::channel();
         let counts = Arc::<Counts>::default();
@@ -51,7 +48,6 @@ impl LogQueue {
         Ok(Self { jobs, counts })
     }
 
-    /// Returns a channel that signals when the lines queued so far have been written.
     pub(super) fn flushed(&self) -> mpsc::Receiver<()> {
         let (done, flushed) = mpsc::channel();
         let _ = self.jobs.send(Job::Flush(done));
@@ -82,7 +78,6 @@ impl Counts {
     }
 }
 
-/// The body of the output's thread: writes the queued lines in batches until all senders are gone.
 fn drain(name: &str, mut output: impl Write, jobs: &mpsc::Receiver<Job>, counts: &Counts) {
     let mut has_failed = false;
     while let Ok(first) = jobs.recv() {

@@ -43,7 +43,6 @@ impl fmt::Debug for LogLevel {
     }
 }
 
-/// How long an exiting process waits for its log outputs.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Flushes buffered log lines when dropped, for at most a second. Keep it until the process exits.
@@ -73,10 +72,8 @@ impl Drop for FlushGuard {
     }
 }
 
-/// Starts logging to standard error. Logging must be started only once.
-///
-/// # Panics
-/// The operating system cannot start a thread.
+/// Starts logging to standard error. Logging must be started only once. Panics if the operating
+/// system cannot start a thread.
 pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
     let options = LogOptions {
         outputs: vec![LogOutput::Stderr],
@@ -85,10 +82,8 @@ pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
     start_outputs(level, format, &options).expect("the log thread starts")
 }
 
-/// Starts logging as the flags specify. Logging must be started only once.
-///
-/// # Errors
-/// The thread of an output cannot be started.
+/// Starts logging as the flags specify. Logging must be started only once. Fails if the thread of
+/// an output cannot be started.
 pub fn start_with(options: &Options) -> io::Result<(LogLevel, FlushGuard)> {
     let outputs = &options.extended().logs;
     let (level, guard) = start_outputs(options.log_level, options.log_format, outputs)?;
@@ -101,7 +96,6 @@ pub fn start_with(options: &Options) -> io::Result<(LogLevel, FlushGuard)> {
     Ok((level, guard))
 }
 
-/// Starts the queue of an output, and returns whether the output is a terminal.
 fn open(output: &LogOutput, rotation: Option<Rotation>) -> io::Result<(LogQueue, bool)> {
     Ok(match output {
         LogOutput::Stderr => (
@@ -194,7 +188,6 @@ fn start_outputs(
     Ok((level, FlushGuard { queues, has_stderr }))
 }
 
-/// The queue of an output that is connected to the journal, and the level of the lines to write.
 struct JournalWriter(LogQueue, Level);
 
 impl MakeWriter<'_> for JournalWriter {
@@ -230,7 +223,6 @@ fn targets(level: LevelFilter) -> Targets {
         .with_target("quorate", level)
 }
 
-/// Parses any of the level names in etcd's flags and logs, ignoring case.
 fn parse(level: &str) -> Option<LevelFilter> {
     Some(match level.to_ascii_lowercase().as_str() {
         "trace" | "t" | "5" => LevelFilter::TRACE,

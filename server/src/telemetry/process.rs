@@ -27,18 +27,14 @@ use crate::admission::Rules;
 use crate::net::json_client::JsonClient;
 use crate::usage::Activity;
 
-/// The last response of `/admin/traffic`, and when it was built.
 type CachedTraffic = Option<(Instant, Bytes)>;
 
 /// The process metrics, and the state that the monitoring endpoints share.
 #[derive(Debug)]
 pub struct ProcessMetrics {
-    /// Encodes `/metrics` for the client ports.
     pub(crate) scraper: Scraper,
     pub(crate) health: HealthInputs,
-    /// The request counts behind `/admin/top`.
     pub(crate) activity: Arc<Activity>,
-    /// Enforces the quotas and rates of `quoratectl limit`, and counts their use.
     pub(crate) rules: Arc<Rules>,
     /// The client with which `/admin/traffic` queries the other members' peer URLs.
     pub(crate) peers: OnceLock<JsonClient>,
@@ -140,7 +136,6 @@ fn set(gauge: &Gauge, number: u64) {
     gauge.set(i64::try_from(number).unwrap_or(i64::MAX));
 }
 
-/// Converts a field of `/proc/self/status`, such as `VmRSS: 1024 kB`, to bytes.
 fn status_field_bytes(status: &str, field: &str) -> Option<i64> {
     let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let number: i64 = line.trim().strip_suffix(" kB")?.parse().ok()?;

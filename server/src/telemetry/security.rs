@@ -29,8 +29,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// is high, so that a script that sets up users is logged in full.
 const CHANGES_MAX: u32 = 1000;
 
-/// The limit on log lines for each other combination of kind and outcome, per client address and
-/// window.
+/// The same for each other combination of kind and outcome.
 const OTHERS_MAX: u32 = 10;
 
 /// A continuous backup downloads every second, so repeated downloads are logged once per window.
@@ -39,12 +38,10 @@ const EXPORT_WINDOW: Duration = Duration::from_secs(60);
 /// Longer fields are cut, except the action and request of a complete audit record.
 const FIELD_BYTES_MAX: usize = 1024;
 
-/// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// Changes nothing, or only renews a lease.
     Read,
-    /// Changes keys or leases.
     Write,
     Login,
     /// Changes users, roles, members or settings, or takes a backup.
@@ -54,7 +51,6 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Whether such a request may take effect only with a record in the audit log.
     const fn needs_record(self) -> bool {
         matches!(self, Self::Write | Self::Admin | Self::Export)
     }
@@ -70,7 +66,6 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// How a request ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Event {
     pub(crate) kind: Kind,
@@ -80,10 +75,8 @@ pub(crate) struct Event {
     pub(crate) is_identified: bool,
 }
 
-/// How much of a request to describe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Extent {
-    /// Every name and key.
     Complete,
     /// A prefix of bounded size, so that a refused request costs little memory and disk space.
     Excerpt,
@@ -105,13 +98,11 @@ pub(crate) struct Details<'a> {
     pub(crate) result: Value,
 }
 
-/// The destination of the events of one member.
 #[derive(Debug)]
 pub(crate) struct SecurityLog {
     changes: LogThrottle<Option<IpAddr>>,
     /// Keyed so that a flood of one kind of event, or from one client, hides no others.
     others: LogThrottle<(Option<IpAddr>, Kind, Outcome)>,
-    /// Keyed by client address, user and action.
     exports: LogThrottle<(Option<IpAddr>, Option<String>, String)>,
     failed_logins: Counter,
     denials: Counter,
@@ -180,18 +171,14 @@ impl SecurityLog {
         }
         let ip = event.client.map(|address| address.ip());
         let admit_other = || self.others.admit_key((ip, kind, outcome), Instant::now());
-        // `None` if the event is not logged. Otherwise, the number of events that the throttle has
-        // suppressed.
         let mut suppressed = match (kind, outcome) {
             (Kind::Admin, Outcome::Ok) => self.changes.admit_key(ip, Instant::now()),
             (Kind::Admin, _) | (Kind::Login, Outcome::Ok) | (_, Outcome::Denied) => admit_other(),
             _ => None,
         };
-        // The audit log must not drop the record of a request that may have taken effect.
         let is_required = kind.needs_record() && matches!(outcome, Outcome::Ok | Outcome::Unknown);
-        // Clients without credentials must not fill the disk with requests that have no effect, so
-        // their failures are throttled. A failed `Admin` request has already met the throttle
-        // above.
+        // Guests must not fill the disk with requests that have no effect, so their failures are
+        // throttled. A failed `Admin` request has already met the throttle above.
         let is_failure_audited = || {
             (kind.needs_record() && outcome == Outcome::Failed)
                 && (event.is_identified || kind != Kind::Admin && admit_other().is_some())
@@ -206,7 +193,7 @@ impl SecurityLog {
             return;
         }
         // A request with an unknown outcome is described in full only if its client was identified,
-        // so that clients without credentials cannot write large records.
+        // so that guests cannot write large records.
         let may_have_effect = is_required && (outcome == Outcome::Ok || event.is_identified);
         let extent = if may_have_effect {
             Extent::Complete
@@ -235,7 +222,6 @@ impl SecurityLog {
         }
     }
 
-    /// Waits briefly until the audit log is written.
     pub(crate) async fn flush(&self) {
         if let Some(audit) = &self.audit {
             audit.flush().await;
@@ -310,7 +296,6 @@ impl Outcome {
     }
 }
 
-/// Truncates a client's text to at most `FIELD_BYTES_MAX` bytes.
 pub(crate) fn shorten(text: &str) -> &str {
     let mut prefixes = (0..=FIELD_BYTES_MAX.min(text.len())).rev();
     prefixes.find_map(|end| text.get(..end)).unwrap_or_default()

@@ -77,9 +77,7 @@ impl Kind {
 #[derive(Debug)]
 pub struct RequestTimer {
     started_at: Instant,
-    /// When the request was fully read and validated.
     parsed: Option<(Kind, Instant)>,
-    /// When the member's reply arrived.
     replied_at: Option<Instant>,
 }
 
@@ -152,7 +150,6 @@ impl RequestTimer {
 /// Logs slow requests.
 #[derive(Clone, Debug)]
 pub struct SlowRequests {
-    /// `None` disables logging.
     threshold: Option<Duration>,
     throttle: Arc<LogThrottle>,
 }
@@ -217,7 +214,6 @@ impl SlowRequests {
             let mut candidate = Candidate::new(head, status, *times, record.client());
             let (log, started) = (self.clone(), record.started().into_std());
             let now = started + whole;
-            // The start and end of the time that the member spent on the request.
             let pending = match times.parts {
                 Some((_, it)) => Some((it.body, it.body + it.member)),
                 None => (facts.submitted).map(|from| (from, facts.replied.unwrap_or(whole))),
@@ -228,7 +224,6 @@ impl SlowRequests {
                 candidate.disk = Some(disk);
                 candidate.replication = Some((to - from).saturating_sub(disk));
             }
-            // This runs once the client has taken the whole response, or has gone.
             facts.set_epilogue(move |facts| {
                 let reader = if waits_for_client {
                     now.elapsed()
@@ -295,7 +290,6 @@ impl Candidate {
     }
 }
 
-/// Truncates a path for the log.
 fn shortened(path: &str) -> &str {
     const CHARS_MAX: usize = 256;
     let end = path.char_indices().nth(CHARS_MAX);

@@ -15,7 +15,6 @@ use super::H2;
 use super::server_name::{RestoringVerifier, restoring_suite};
 use crate::config::ClientTls;
 
-/// Whether a listener is configured by the client or the peer flags.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Audience {
     Clients,
@@ -38,7 +37,6 @@ impl Audience {
     }
 }
 
-/// The paths of the TLS files, and the settings that apply to them.
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) tls: ClientTls,
@@ -48,7 +46,6 @@ pub(super) struct Files {
     pub(super) key: PathBuf,
 }
 
-/// The contents of the TLS files.
 #[derive(PartialEq, Eq)]
 pub(super) struct Read {
     cert: PemFile,
@@ -57,17 +54,14 @@ pub(super) struct Read {
     revoked: Option<PemFile>,
 }
 
-/// The configuration for new handshakes.
 pub(super) struct Serving {
     pub(super) config: Arc<ServerConfig>,
     /// For a client whose invalid server name is hidden from rustls. See `super::server_name`.
     pub(super) config_for_hidden_name: Arc<ServerConfig>,
-    /// The certificate that clients see.
     pub(super) cert: CertificateDer<'static>,
 }
 
 impl Files {
-    /// The verifier for client certificates, if they are required.
     fn verifier(&self, read: &Read) -> Result<Option<Verifier>, String> {
         let Some(trusted_ca) = &read.trusted_ca else {
             return Ok(None);
@@ -156,7 +150,6 @@ impl Source for Files {
         Ok(Read {
             cert: PemFile::read(&self.cert)?,
             key: PemFile::read(&self.key)?,
-            // `asks` is whether clients must present a certificate.
             trusted_ca: self.tls.asks().then(trusted_ca).transpose()?,
             revoked: revoked.map(PemFile::read).transpose()?,
         })

@@ -33,7 +33,6 @@ use files::Files;
 use refusal::Refusal;
 use server_name::Hello;
 
-/// The time allowed from a client's first byte to the end of its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 thread_local! {
@@ -47,10 +46,8 @@ thread_local! {
 /// How long to keep a refused connection open, so that the client can read the alert.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the TLS files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The ALPN name of HTTP/2.
 const H2: &[u8] = b"h2";
 
 /// The common name in the client's certificate, or empty if it has none. With `--client-cert-auth`
@@ -62,7 +59,6 @@ pub struct CommonName(pub Arc<str>);
 #[derive(Debug)]
 pub struct Tls {
     files: Reloader<Files>,
-    /// Throttles the logging of failed handshakes, by client address and reason.
     throttle: LogThrottle<(IpAddr, String)>,
 }
 
@@ -73,7 +69,6 @@ pub type DeferredTls = Arc<SetOnce<Arc<Tls>>>;
 #[doc(hidden)]
 pub use DeferredTls as LaterTls;
 
-/// A client connection after a successful handshake.
 #[derive(Debug)]
 pub(crate) struct Secured {
     pub(crate) stream: TlsStream<Stream>,
@@ -88,16 +83,11 @@ pub struct TlsError(String);
 
 impl Tls {
     /// Reads the TLS files. The `--auto-tls` certificate is kept in `data_dir`, and generated if it
-    /// is missing. Blocks.
-    ///
-    /// # Errors
-    ///
-    /// A message that names the file and the problem.
+    /// is missing. Blocks. An error names the file and the problem.
     pub fn load(tls: &ClientTls, data_dir: &Path) -> Result<Self, TlsError> {
         Self::load_for(Audience::Clients, tls, ALL_VERSIONS, data_dir)
     }
 
-    /// Like [`Tls::load`], for either kind of listener and only the given protocol versions.
     pub(crate) fn load_for(
         audience: Audience,
         tls: &ClientTls,
@@ -123,12 +113,10 @@ impl Tls {
         })
     }
 
-    /// Whether every client must present a trusted certificate.
     pub(crate) fn requires_certificate(&self) -> bool {
         self.files.source().tls.asks()
     }
 
-    /// Reloads the files periodically, and at once on SIGHUP if `handles_sighup`.
     pub(crate) async fn reload_forever(self: Arc<Self>, handles_sighup: bool) {
         let mut ticks = interval(RELOAD_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -185,8 +173,6 @@ impl Tls {
         // can go now. A slow client therefore never holds one.
         drop(permit);
         let serving = self.files.current();
-        // The name is hidden from rustls if it is invalid, which needs a special configuration. See
-        // the module `server_name`.
         let config = if hello.is_name_hidden {
             &serving.config_for_hidden_name
         } else {
@@ -211,7 +197,6 @@ impl Tls {
         })
     }
 
-    /// The user that a verified certificate chain identifies under `--client-cert-auth`.
     fn user(&self, chain: &[CertificateDer<'_>]) -> Option<CommonName> {
         let cert = chain
             .first()
@@ -263,7 +248,6 @@ mod tests {
 
     use super::*;
 
-    /// A server that trusts alice's certificate, and alice as its client.
     fn server_and_alice(client_cert_auth: bool) -> (Tls, ClientConfig) {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
         params.distinguished_name.push(DnType::CommonName, "alice");
@@ -308,7 +292,6 @@ mod tests {
         (client, server)
     }
 
-    /// The common name that the server derives from alice's client certificate.
     async fn name_of_alice(client_cert_auth: bool) -> Option<CommonName> {
         let (tls, config) = server_and_alice(client_cert_auth);
         let (client, server) = sockets().await;

@@ -13,7 +13,6 @@ use super::refusal::Refusal;
 use super::{CommonName, HANDSHAKE_TIMEOUT, Tls};
 
 impl Tls {
-    /// The current configuration, for QUIC.
     pub(crate) fn quic(&self) -> Arc<QuicServerConfig> {
         let mut config = (*self.files.current().config).clone();
         config.alpn_protocols = vec![b"h3".to_vec()];
@@ -27,7 +26,6 @@ impl Tls {
         Arc::new(config.expect("the suite is the required one"))
     }
 
-    /// Completes a handshake, or logs why it failed.
     pub(crate) async fn accept_quic(
         &self,
         incoming: Incoming,

@@ -9,7 +9,6 @@ use rustls::{AlertDescription, CertificateError, Error};
 
 use super::files::Audience;
 
-/// Why a TLS handshake failed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     /// A short label. `None` if the connection simply ended, which is routine.
@@ -74,7 +73,6 @@ impl Refusal {
     }
 }
 
-/// Describes a client's alert, adding the host name mismatch if there is one.
 fn describe_alert(alert: AlertDescription, served: Option<(&str, &CertificateDer<'_>)>) -> String {
     let mismatch = served.and_then(|(host, cert)| verify_host(cert, host).err());
     match mismatch {

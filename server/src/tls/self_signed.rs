@@ -10,8 +10,7 @@ use rcgen::{CertificateParams, DnType, KeyPair};
 use rustls::pki_types::ServerName;
 use tracing::info;
 
-/// Returns the paths of the certificate and its key. If either is missing, generates both, for
-/// `hosts` and this machine.
+/// The paths of the certificate and its key. If either is missing, generates both.
 pub(super) fn pair(
     data_dir: &Path,
     hosts: &[ServerName<'_>],
@@ -61,7 +60,6 @@ fn generate(hosts: &[ServerName<'_>]) -> Result<(String, String), rcgen::Error> 
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
 }
 
-/// Writes a file atomically and durably, readable only by its owner.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut options = File::options();

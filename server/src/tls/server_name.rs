@@ -42,7 +42,6 @@ const FIXED_BYTES: usize = 34;
 /// The limit on the records of a ClientHello, which is the same as that of rustls.
 const HELLO_BYTES_MAX: usize = 64 << 10;
 
-/// A client's first message.
 pub(super) struct Hello {
     pub(super) accepted: Accepted,
     /// Whether the handshake must use [`restoring_suite`] and [`RestoringVerifier`].
@@ -109,7 +108,6 @@ struct Framing<const HEAD_BYTES: usize> {
 }
 
 impl<const HEAD_BYTES: usize> Framing<HEAD_BYTES> {
-    /// The number of bytes that remain of the current head or content.
     fn wanted(self) -> usize {
         if self.head_seen == HEAD_BYTES && self.content_left > 0 {
             self.content_left.into()
@@ -118,8 +116,7 @@ impl<const HEAD_BYTES: usize> Framing<HEAD_BYTES> {
         }
     }
 
-    /// Consumes one byte. Returns the type of its record or message if it is content, and `None` if
-    /// it is part of a head.
+    /// Returns the type of the byte's record or message, or `None` if the byte is part of a head.
     fn advance(&mut self, byte: u8) -> Option<u8> {
         if self.head_seen == HEAD_BYTES && self.content_left > 0 {
             self.content_left -= 1;
@@ -166,7 +163,6 @@ struct MessageSwap {
     next: Field,
     /// The distance to the last byte of `next`.
     skip: usize,
-    /// The preceding byte, which is the high byte of a two-byte field.
     previous: u8,
 }
 
@@ -182,8 +178,7 @@ enum Field {
 }
 
 impl MessageSwap {
-    /// Consumes one byte of the handshake, and returns it unchanged unless it is the low byte of
-    /// one of the two swapped extension types. Outside a ClientHello, the parser is reset.
+    /// Changes only the low byte of the two swapped extension types.
     fn swap(&mut self, byte: u8) -> u8 {
         let pair = usize::from(u16::from_be_bytes([self.previous, byte]));
         self.previous = byte;
@@ -266,7 +261,6 @@ impl Hash for RestoringHash {
     }
 }
 
-/// A running transcript hash, and the swap that restores its input to what the client sent.
 struct Transcript(Box<dyn Context>, MessageSwap);
 
 impl Context for Transcript {

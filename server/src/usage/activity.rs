@@ -1,13 +1,11 @@
-//! Counts the requests of a member for `top`. The counts of the last ten minutes are kept in
-//! *frames* of five seconds each. Requests are counted when they end, and a periodic *survey*
-//! counts the connections and streams that are still open.
+//! Counts the requests of a member for `top`, in frames that cover the last ten minutes. Requests
+//! are counted when they end, and a periodic survey counts the open connections and streams.
 //!
 //! Each thread counts in its own table, so a request takes no lock that other requests want. The
 //! tables are drained into the open frame every few seconds, and for each report.
 //!
-//! A *row* holds the counts of one client, prefix, method, request or limit, and these five kinds
-//! are the *groupings*. Only the *heaviest* rows are kept: those with the most traffic and memory
-//! (`Counts::weight`).
+//! A row of the report holds the counts of one client, prefix, method, request or limit, which are
+//! the *groupings*. Only the rows with the most traffic and memory are kept (`Counts::weight`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -24,11 +22,9 @@ use super::facts::{Client, Facts, Name, prefix_of};
 use super::names::escape;
 use super::table::{Counts, Grouping, Key, Latencies, Table, micros};
 
-/// The length of a frame, and how long frames are kept.
 pub(crate) const FRAME: Duration = Duration::from_secs(5);
 pub(crate) const KEPT: Duration = Duration::from_secs(600);
 
-/// The rows of each grouping that a frame keeps.
 const FRAME_ROWS_MAX: usize = 32;
 
 /// A survey visits every connection and stream, so reports that follow each other share one.
@@ -70,7 +66,6 @@ pub(super) struct Frame {
     pub(super) vitals: Vitals,
 }
 
-/// Measurements of the disk, the CPU and the peer links during a period.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Vitals {
     pub(crate) elapsed: Duration,
@@ -130,13 +125,11 @@ impl Activity {
         })
     }
 
-    /// A hash of a request's client and method.
     pub(crate) fn sender(&self, facts: &Facts) -> u64 {
         let client = facts.client.as_ref().map_or(0, |it| it.hash);
         self.hash(client, [facts.method.as_bytes()])
     }
 
-    /// Counts a request, stream or connection that a limit has refused or ended.
     pub(crate) fn add_refusal(&self, limit: &'static str) {
         let counts = Counts {
             refused: 1,
@@ -164,7 +157,6 @@ impl Activity {
         let (method, key) = (facts.method, key.map(Name::bytes));
         self.update(|table| {
             table.total.add(counts);
-            // Under load, most small requests skip the rows, and the others count several times.
             let sampled = match latency {
                 Some(latency) => {
                     table.latencies.record(latency, method.starts_with("v2"));
@@ -214,8 +206,6 @@ impl Activity {
                 table.drain(&mut drained.rows);
             }
         }
-        // The threads' rows cover the same period, so their gauges add up (`Counts::add`). Across
-        // periods, gauges keep their peak (`Counts::append`).
         drained.merge_rows(Counts::add, usize::MAX);
         let open = &mut lock(&self.frames).open;
         open.append(&drained, true);
@@ -287,7 +277,6 @@ impl Frame {
         micros(self.end - self.start).max(1) as f64 / 1e6
     }
 
-    /// Adds a later frame. Its rows remain to be merged.
     fn append(&mut self, later: &Self, has_rows: bool) {
         self.end = later.end;
         self.total.append(&later.total);
@@ -304,7 +293,6 @@ impl Frame {
         vitals.round_trips.extend(later.round_trips.clone());
     }
 
-    /// Combines the rows with equal keys, and keeps the `limit` heaviest of each grouping.
     fn merge_rows(&mut self, combine: fn(&mut Counts, &Counts), limit: usize) {
         let mut merged = BTreeMap::<Key, Counts>::new();
         for (key, counts) in self.rows.drain(..) {

@@ -40,7 +40,6 @@ pub(crate) struct Name {
 /// A callback that runs when the client has taken the whole response, or has gone.
 pub(crate) struct Epilogue(Box<dyn FnOnce(&Facts) + Send>);
 
-/// How far a v3 call has come.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Outcome {
     /// Its handler has not started, so it has had no effect.
@@ -111,7 +110,6 @@ impl Name {
     }
 }
 
-/// The prefix under which a key's traffic is counted.
 pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
     let mut end = usize::from(key.starts_with(b"/"));
     for _ in 0..PREFIX_DEPTH {
@@ -124,7 +122,6 @@ pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
 }
 
 impl Facts {
-    /// Records a wait at a limit.
     pub(crate) fn on_wait(&mut self, since: Duration, now: Duration) {
         self.admission += now.saturating_sub(since);
         // A request that waits after it was marked as submitted reaches the replica only now.
@@ -133,7 +130,6 @@ impl Facts {
         }
     }
 
-    /// Records how long the request `took` until its response was ready.
     pub(crate) fn on_response(&mut self, took: Duration, is_served: bool) {
         self.counts.time(took);
         self.latency = (is_served && self.key.is_some() && !self.is_paced).then_some(took);
@@ -181,7 +177,6 @@ impl Facts {
         self.epilogue = Some(Epilogue(Box::new(epilogue)));
     }
 
-    /// The bytes of the request's body and of the response's.
     pub(crate) const fn bytes(&self) -> (u64, u64) {
         let (received, sent) = self.counted_bytes;
         (received + self.counts.received, sent + self.counts.sent)
@@ -211,7 +206,6 @@ impl Facts {
         activity.add(self, key, &held, None);
     }
 
-    /// Counts the rest of a request that has ended.
     pub(crate) fn finish(&mut self, activity: Option<&Activity>) {
         if let Some(activity) = activity {
             activity.add(self, self.key.as_ref(), &self.counts, self.latency);
@@ -221,7 +215,6 @@ impl Facts {
         }
     }
 
-    /// Moves `counts` to the tables.
     fn flush(&mut self, activity: &Activity) {
         if self.client.is_some() {
             let latency = self.latency.take();
@@ -231,7 +224,6 @@ impl Facts {
     }
 }
 
-/// By how many revisions a watch that has been sent events `through` a revision trails the store.
 fn behind(through: i64, revision: i64) -> u64 {
     revision.saturating_sub(through).max(0).unsigned_abs()
 }

@@ -1,8 +1,4 @@
 //! The response of `/admin/top`: a period's counts as rates, limited to what its user may see.
-//!
-//! A `Frame` holds the counts of a period, in one row per `Key`. A key's `Grouping` says whether it
-//! stands for a client, a prefix, a method, a request or a limit. The frame's *vitals* are
-//! measurements of the member itself, such as CPU time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +12,6 @@ use super::names::escape;
 use super::rules::RuleUse;
 use super::table::{Counts, Grouping, Key};
 
-/// The rows of each grouping in a report.
 const ROWS_MAX: usize = 50;
 
 /// A member's load during a period. Each list has the heaviest rows first.
@@ -104,7 +99,6 @@ pub struct Row {
 }
 
 impl Activity {
-    /// The totals of the last `length`.
     pub(crate) fn summary(&self, length: Duration) -> Summary {
         Summary::of(&self.sum(Duration::ZERO, length, false))
     }
@@ -207,7 +201,6 @@ impl Row {
             self.address = Some(client.address.map_or("unix".into(), |it| it.to_string()));
             self.library = Some(client.library.clone()).filter(|it| !it.is_empty());
         }
-        // Shorten a gRPC path such as `/etcdserverpb.KV/Put` to its method.
         let method = key.method.rsplit('/').next();
         self.method = method.filter(|it| !it.is_empty()).map(str::to_owned);
         self.key = key.name.map(|name| escape(name.bytes()));

@@ -1,5 +1,4 @@
-//! A rule of `quoratectl limit` (the quota and rate of a prefix or user) with its current use, as
-//! `/admin/limits`, `du`, `top` and the metrics show it.
+//! A rule with its current use, as `/admin/limits`, `du`, `top` and the metrics show it.
 
 use quorate_core::session::RuleCounts;
 use quorate_core::store::{Rule, Usage};

@@ -128,7 +128,6 @@ impl Tally {
         }
     }
 
-    /// Offers a key for the list of the largest.
     pub(crate) fn rank(&mut self, key: &[u8], count: u64, bytes: u64) {
         self.keys.offer(key, Sum { count, bytes }, LARGEST_KEYS);
     }
@@ -165,7 +164,6 @@ impl Tally {
         }
     }
 
-    /// Completes the innermost open prefix, and offers it for the list of the largest.
     fn close(&mut self) {
         if let Some((_, before)) = self.open.pop() {
             let sum = Sum {

@@ -4,9 +4,6 @@
 //! `SETS` sets with `WAYS` rows. Each set runs the Space-Saving algorithm: a new row replaces the
 //! lightest one and inherits its priority. A row with more than an eighth of its set's load is
 //! therefore never lost, however many others pass through. Its counts are a lower bound.
-//!
-//! For example, if the lightest row of a set has priority 10 and a new client arrives with weight
-//! 3, the client takes that row with priority 13, but with only its own counts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,8 +134,7 @@ impl Counts {
         (self.watches, self.memory) = peaks;
     }
 
-    /// A rough measure of the work, in bytes. A call counts as 4 KiB, and a watch event as 256
-    /// bytes.
+    /// A rough measure of the work, in bytes.
     pub(super) const fn load(&self) -> u64 {
         self.received + self.sent + 4096 * (self.calls + self.refused) + 256 * self.events
     }
@@ -206,8 +202,8 @@ impl Table {
         }
     }
 
-    /// The counts that a served key request adds to its rows: its own, those scaled by `SAMPLING`
-    /// if it is sampled, or `None` if sampling skips it.
+    /// The counts to add for a served key request, scaled by `SAMPLING`, or `None` if it is
+    /// skipped.
     pub(super) fn sample(&mut self, counts: &Counts) -> Option<Counts> {
         let is_fast = counts.micros < FIRST_BUCKET_MICROS << (SLOW_BUCKET - 1);
         let is_small = is_fast && counts.load() <= SMALL_LOAD_MAX && counts.refused == 0;
@@ -228,7 +224,6 @@ impl Table {
         })
     }
 
-    /// Adds to the row that `hash` stands for.
     pub(super) fn add(
         &mut self,
         grouping: Grouping,
@@ -258,7 +253,6 @@ impl Table {
         }
     }
 
-    /// Moves all rows to `rows`.
     pub(super) fn drain(&mut self, rows: &mut Vec<(Key, Counts)>) {
         self.small_requests = 0;
         for set in &mut self.sets {

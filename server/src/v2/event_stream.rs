@@ -30,7 +30,6 @@ pub use quorate_client::event_stream::{Reader, TYPE, Told, document, event};
 use super::error::{Code, Error};
 use super::params;
 
-/// The header in which a reconnecting client sends the last ID that it saw.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// The browser's reconnection delay, in milliseconds. A member restarts in about that time.
@@ -64,7 +63,6 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
     events_quality > 0.0 && events_quality >= json_match.1
 }
 
-/// The value of a media range's parameter, if it is `q`.
 fn quality(parameter: &[u8]) -> Option<f32> {
     let text = parameter
         .strip_prefix(b"q=")
@@ -72,11 +70,8 @@ fn quality(parameter: &[u8]) -> Option<f32> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The index at which a reconnecting client resumes: the one after its `Last-Event-ID`.
-///
-/// # Errors
-///
-/// The header is not a valid index.
+/// The index at which a reconnecting client resumes: the one after its `Last-Event-ID`. Fails if
+/// the header is not a valid index.
 pub fn resumed(headers: &HeaderMap) -> Result<Option<V2Index>, Error> {
     let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else {
         return Ok(None);

@@ -17,11 +17,7 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Starts a timer with the idle interval `every`.
-    ///
-    /// # Panics
-    ///
-    /// Outside a tokio runtime.
+    /// Starts a timer with the idle interval `every`. Panics outside a tokio runtime.
     #[must_use]
     pub fn new(every: Duration) -> Self {
         Self {
@@ -60,7 +56,6 @@ mod tests {
 
     const EVERY: Duration = Duration::from_secs(15);
 
-    /// The time until the next heartbeat, on tokio's paused clock.
     async fn beat(heartbeat: &mut Heartbeat) -> Duration {
         let began = Instant::now();
         poll_fn(|context| heartbeat.poll(context)).await;

@@ -33,7 +33,6 @@ pub fn event(out: &mut Vec<u8>, event: &Event, calendar: &Calendar) {
     out.extend_from_slice(b"\",\"node\":{");
     key(out, &event.path);
     if event.action.removes() {
-        // A removed node shows only its key, its indexes and whether it was a directory.
         if event.node.is_directory() {
             out.extend_from_slice(b",\"dir\":true");
         }
@@ -113,7 +112,6 @@ pub(super) fn key(out: &mut Vec<u8>, path: &[u8]) {
     string(out, path);
 }
 
-/// Writes a node's value or `dir` flag, and its TTL as of `now`.
 pub(super) fn state(out: &mut Vec<u8>, node: &NodeState, now: ClusterTime, calendar: &Calendar) {
     match &node.value {
         Some(value) => {
@@ -128,7 +126,6 @@ pub(super) fn state(out: &mut Vec<u8>, node: &NodeState, now: ClusterTime, calen
     expiration(out, node, now, calendar);
 }
 
-/// Writes `expiration` and `ttl`, if the node has a TTL.
 pub(super) fn expiration(
     out: &mut Vec<u8>,
     node: &NodeState,
@@ -174,7 +171,6 @@ pub(super) fn indexes(out: &mut Vec<u8>, node: &NodeState) {
     }
 }
 
-/// Writes a field's name, preceded by a comma unless it is the object's first.
 fn name(out: &mut Vec<u8>, name: &str) {
     if out.last() != Some(&b'{') {
         out.push(b',');

@@ -1,7 +1,4 @@
 //! `/v2/keys`: reads and writes.
-//!
-//! In this file, `header.revision` is the v2 index (`X-Etcd-Index`), not a v3 revision. A member
-//! with an `Impairment`, such as lag or corruption, refuses requests so that clients try another.
 
 use std::time::Duration;
 
@@ -39,7 +36,6 @@ use crate::state::App;
 use crate::telemetry::timing::{Kind, RequestTimer};
 use crate::usage::Name;
 
-/// The `Allow` header for the keys API.
 const ALLOW: &str = "HEAD,GET,PUT,POST,DELETE";
 
 /// Larger forms are parsed on another thread, where they cannot delay heartbeats.
@@ -88,8 +84,8 @@ where
     reply
 }
 
-/// Refuses a request that has had no effect. If this member has stepped aside (it refuses requests
-/// because it cannot keep up), the response makes the client try another member.
+/// Refuses a request that has had no effect. If this member has stepped aside, the response makes
+/// the client try another member.
 fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
     let limit = match app.node.impairment() {
         Some(_) => Some(Limit::SteppedAside),
@@ -141,8 +137,7 @@ where
 {
     let params = read_params(app, head, body).await?;
     if app.node.impairment() == Some(Impairment::Corrupt) {
-        // This member's data is corrupt. Core would still serve a local read from it, so refuse
-        // here.
+        // Core would still serve a local read from the corrupt data.
         return Err(RequestError::Busy.into());
     }
     let path = path(key)?;
@@ -207,8 +202,7 @@ async fn write(
     timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     let (operation, path) = (&operation(&head.method, path.clone(), params), &path);
-    // The ID that makes retries idempotent. If it is malformed, the error is returned only after
-    // authorization, inside `propose`.
+    // A malformed ID is reported only after authorization, inside `propose`.
     let client = &client_request(head);
     let need = Need::Write {
         access,
@@ -243,7 +237,6 @@ async fn write(
     Ok(write_reply(app, params, &response))
 }
 
-/// Waits for the write's rates, and then proposes it within its quotas.
 async fn propose_under_rules(
     app: &App,
     head: &Parts,
@@ -260,7 +253,6 @@ async fn propose_under_rules(
     Ok(rules.write_v2(node, Record::of(head), command).await?)
 }
 
-/// Waits until the rates of `quoratectl limit` admit an authorized request.
 async fn pace(
     app: &App,
     head: &Parts,
@@ -307,7 +299,6 @@ where
     parsed.ok_or(RequestError::Stopping)?
 }
 
-/// Converts a key to a path, dropping one trailing slash.
 fn path(key: &[u8]) -> Result<Path, Error> {
     let key = key.strip_suffix(b"/").unwrap_or(key);
     if key.is_empty() {
@@ -348,7 +339,6 @@ fn client_request(head: &Parts) -> Result<Option<ClientRequest>, Error> {
     }))
 }
 
-/// Parses three colon-separated numbers.
 fn numbers(text: &HeaderValue) -> Option<[u64; 3]> {
     let mut numbers = text.to_str().ok()?.splitn(3, ':').map(str::parse);
     let mut next = || numbers.next()?.ok();
@@ -357,7 +347,7 @@ fn numbers(text: &HeaderValue) -> Option<[u64; 3]> {
 
 /// Hashes a request ID with its user, so that one user cannot read another's cached response.
 fn digest_for(user_name: Option<&str>, name: &[u8]) -> digest::Digest {
-    // No user has the empty name, so it can stand for anonymous requests.
+    // No user has the empty name, so it can stand for guests.
     let user_name = user_name.unwrap_or_default();
     let mut sum = digest::Context::new(&digest::SHA256);
     sum.update(&(user_name.len() as u64).to_le_bytes());
@@ -366,7 +356,6 @@ fn digest_for(user_name: Option<&str>, name: &[u8]) -> digest::Digest {
     sum.finish()
 }
 
-/// Translates a write request to the store's operation.
 fn operation(method: &Method, path: Path, params: &Params) -> Operation {
     match *method {
         Method::POST => Operation::Append(Append {
@@ -426,8 +415,7 @@ async fn get(
     params: &Params,
     timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
-    // Reads are linearizable, unless the client asks for `quorum=false` and `--local-reads` allows
-    // that.
+    // Reads are linearizable, unless the client and `--local-reads` both allow otherwise.
     let local = params.quorum == Some(false) && app.local_reads == LocalReads::Asked;
     let query = || Query {
         path: path.clone(),
@@ -492,7 +480,6 @@ const fn read_completion(
     }
 }
 
-/// The response to a successful write.
 fn write_reply(app: &App, params: &Params, response: &Response) -> Reply {
     let event = match &response.body {
         Body::Changed(event) => event,
@@ -522,7 +509,6 @@ fn status(event: &Event) -> StatusCode {
     }
 }
 
-/// The response for an error.
 pub(crate) fn refusal(error: &Error) -> Reply {
     let mut reply = reply::json(error.code.status(), error.document());
     let index = HeaderValue::from(error.index.0);

@@ -25,7 +25,6 @@ const PIECE_BYTES: usize = 4 << 10;
 const MEASURED_NODES_MAX: usize = 10_000;
 const MEASURED_BYTES_MAX: usize = 32 << 20;
 
-/// Responds with `top` and its children. A document longer than one chunk is streamed.
 pub(super) async fn respond(
     app: &App,
     head: &Parts,
@@ -39,8 +38,8 @@ pub(super) async fn respond(
     if encoder.is_done() {
         return Ok(reply::json(StatusCode::OK, document));
     }
-    // The document needs several chunks. Discard the first and encode it again later, so that no
-    // buffer is held while the response waits for its share of the client memory budget.
+    // Discard the first chunk and encode it again later, so that no buffer is held while the
+    // response waits for its share of the budget.
     drop((encoder, document));
     let owner = owner::of_request(&app.node, &app.passwords, head).unwrap_or(Owner::Client(None));
     let snapshot = listing.as_ref().map(|it| it.snapshot().clone());
@@ -65,8 +64,7 @@ pub(super) async fn respond(
 
 struct Source {
     encoder: Encoder,
-    /// Converts TTL deadlines to dates. It is a frozen copy, so that measuring and sending produce
-    /// the same text and `Content-Length` stays exact.
+    /// A frozen copy, so that measuring and sending give the same dates and `Content-Length`.
     calendar: Calendar,
 }
 
@@ -134,7 +132,6 @@ impl Encoder {
         self.top.is_none() && self.open.is_empty()
     }
 
-    /// Appends to `out` until it has `limit` bytes or the document is complete.
     fn encode(&mut self, out: &mut Vec<u8>, limit: usize, calendar: &Calendar) {
         if let Some(top) = self.top.take() {
             out.extend_from_slice(br#"{"action":"get","node":"#);

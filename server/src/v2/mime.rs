@@ -5,11 +5,8 @@ use std::hash::{Hash, Hasher};
 
 use crate::parse_work;
 
-/// Returns the media type of a `Content-Type`. Its parameters are validated and discarded.
-///
-/// # Errors
-///
-/// Go's error message for the malformed header.
+/// Returns the media type of a `Content-Type`, or Go's error message if it is malformed. Its
+/// parameters are validated and discarded.
 pub fn parse(text: &[u8]) -> Result<&[u8], &'static str> {
     let end = text.iter().position(|&b| b == b';').unwrap_or(text.len());
     let media = text[..end].trim_ascii();
@@ -67,7 +64,6 @@ fn check_media(media: &[u8]) -> Result<(), &'static str> {
     }
 }
 
-/// Parses a leading `; name=value`, and returns the name and the remaining input.
 fn parameter(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let (name, rest) = token(text.strip_prefix(b";")?.trim_ascii_start());
     if name.is_empty() {
@@ -87,7 +83,6 @@ fn parameter(text: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((name, rest))
 }
 
-/// The input after the closing quote of a quoted string.
 fn after_quote(quoted: &[u8]) -> Option<&[u8]> {
     let mut rest = quoted;
     loop {
@@ -109,24 +104,8 @@ fn token(text: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// The `tspecials` of RFC 1521 and RFC 2045, which end a token.
-const fn is_special(byte: u8) -> bool {
-    matches!(
-        byte,
-        b'(' | b')'
-            | b'<'
-            | b'>'
-            | b'@'
-            | b','
-            | b';'
-            | b':'
-            | b'\\'
-            | b'"'
-            | b'/'
-            | b'['
-            | b']'
-            | b'?'
-            | b'='
-    )
+fn is_special(byte: u8) -> bool {
+    br#"()<>@,;:\"/[]?="#.contains(&byte)
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! The etcd v2 API, translated to the node's commands, reads and watches.
+//!
+//! Here, `header.revision` is the v2 index (`X-Etcd-Index`), not a v3 revision.
 
 pub mod auth;
 pub mod error;

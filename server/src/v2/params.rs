@@ -47,13 +47,10 @@ pub struct Params {
 }
 
 impl Params {
-    /// Parses and validates the parameters in etcd's order, so that the same error is reported.
+    /// Parses and validates the parameters in etcd's order, so that the same error is reported. Its
+    /// index is 0, since the store is not consulted.
     ///
     /// `form` is the request body, if [`is_form`] accepted it. `value_bytes_max` limits the value.
-    ///
-    /// # Errors
-    ///
-    /// The first invalid parameter. The error's index is 0, since the store is not consulted.
     pub fn read(
         method: &Method,
         query: &[u8],
@@ -105,11 +102,8 @@ impl Params {
     }
 }
 
-/// Whether the body of a request with this method and `Content-Type` is parsed as a form.
-///
-/// # Errors
-///
-/// The `Content-Type` is malformed. The message is Go's.
+/// Whether the body of a request with this method and `Content-Type` is parsed as a form. A
+/// malformed `Content-Type` fails with Go's message.
 pub fn is_form(method: &Method, content_type: Option<&[u8]>) -> Result<bool, Error> {
     let has_body = *method == Method::PUT || *method == Method::POST || *method == Method::PATCH;
     match content_type {
@@ -121,7 +115,6 @@ pub fn is_form(method: &Method, content_type: Option<&[u8]>) -> Result<bool, Err
     }
 }
 
-/// The known parameters. Others are ignored.
 #[derive(Clone, Copy, Debug)]
 enum Name {
     PrevIndex,
@@ -214,7 +207,6 @@ impl<'a> Fields<'a> {
         self.0[name as usize].as_deref()
     }
 
-    /// Parses an index. Zero counts as absent.
     fn index(&self, name: Name) -> Result<Option<V2Index>, Error> {
         let Some(text) = self.get(name) else {
             return Ok(None);
@@ -246,7 +238,6 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Parses `ttl`. An empty value counts as absent.
     fn ttl(&self) -> Result<Option<Duration>, Error> {
         let text = self.get(Name::Ttl).unwrap_or_default();
         if text.is_empty() {
@@ -281,24 +272,9 @@ impl<'a> Fields<'a> {
 fn invalid(code: Code, name: Name) -> Error {
     let text = NAMES[name as usize].1;
     // etcd quotes all names but these two.
-    let cause = match name {
-        Name::PrevExist | Name::Refresh => format!("invalid value for {text}"),
-        Name::PrevIndex
-        | Name::WaitIndex
-        | Name::Recursive
-        | Name::Sorted
-        | Name::Wait
-        | Name::Dir
-        | Name::Quorum
-        | Name::Stream
-        | Name::PrevValue
-        | Name::NoValueOnSuccess
-        | Name::Ttl
-        | Name::Value
-        | Name::MinIndex
-        | Name::Heartbeat => format!("invalid value for \"{text}\""),
-    };
-    Error::new(code, cause)
+    let is_bare = matches!(name, Name::PrevExist | Name::Refresh);
+    let quote = if is_bare { "" } else { "\"" };
+    Error::new(code, format!("invalid value for {quote}{text}{quote}"))
 }
 
 /// Plain decimal digits that fit 64 bits: no sign, space or underscore.

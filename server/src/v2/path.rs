@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::parse_work;
 
-/// An invalid percent-escape. Holds the offending bytes as Go reports them.
+/// A `%` without two hexadecimal digits. Holds the offending bytes as Go reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadEscape(pub String);
 
@@ -15,19 +15,11 @@ impl std::fmt::Display for BadEscape {
 }
 
 /// Percent-decodes a path. `%2F` becomes a separator, and `+` is left unchanged.
-///
-/// # Errors
-///
-/// A `%` is not followed by two hexadecimal digits.
 pub fn decode(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
     unescape(raw, false)
 }
 
 /// Percent-decodes a name or value of a query or form, in which `+` is a space.
-///
-/// # Errors
-///
-/// A `%` is not followed by two hexadecimal digits.
 pub fn decode_form(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
     unescape(raw, true)
 }
@@ -70,13 +62,8 @@ fn unescape(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, BadEscape>
     Ok(Cow::Owned(decoded))
 }
 
-const fn hex(digit: u8) -> Option<u8> {
-    match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        b'A'..=b'F' => Some(digit - b'A' + 10),
-        _ => None,
-    }
+fn hex(digit: u8) -> Option<u8> {
+    u8::try_from(char::from(digit).to_digit(16)?).ok()
 }
 
 /// The canonical form of a decoded path, to redirect to, or `None` if it is already canonical.
@@ -136,7 +123,6 @@ pub fn encode(path: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Whether a decoded path belongs to the routes that `--enable-v2=false` turns off.
 pub(crate) fn is_v2(path: &[u8]) -> bool {
     path.starts_with(b"/v2/") || path == b"/new"
 }

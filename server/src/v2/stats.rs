@@ -13,7 +13,6 @@ use super::date;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
-/// The document of `/v2/stats/self`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct SelfStats<'a> {
@@ -40,7 +39,6 @@ fn is_zero(rate: &f64) -> bool {
     *rate == 0.0
 }
 
-/// The current leader, and how long this member has known it.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Leader<'a> {
@@ -49,14 +47,12 @@ struct Leader<'a> {
     start_time: &'a str,
 }
 
-/// The document of `/v2/stats/leader`.
 #[derive(Debug, Serialize)]
 struct LeaderStats {
     leader: String,
     followers: BTreeMap<String, FollowerStats>,
 }
 
-/// Statistics of the appends sent to one follower.
 #[derive(Debug, Serialize)]
 struct FollowerStats {
     latency: Latency,
@@ -218,23 +214,16 @@ fn go_duration(duration: Duration) -> String {
         1_000_000..1_000_000_000 => decimal(nanos, 6) + "ms",
         _ => {
             let (hours, minutes) = (duration.as_secs() / 3600, duration.as_secs() / 60 % 60);
-            let hours_text = if hours > 0 {
-                format!("{hours}h")
-            } else {
-                String::new()
-            };
-            let minutes_text = if hours + minutes > 0 {
-                format!("{minutes}m")
-            } else {
-                String::new()
-            };
             let seconds = decimal(nanos % 60_000_000_000, 9);
-            format!("{hours_text}{minutes_text}{seconds}s")
+            match (hours, minutes) {
+                (0, 0) => format!("{seconds}s"),
+                (0, _) => format!("{minutes}m{seconds}s"),
+                _ => format!("{hours}h{minutes}m{seconds}s"),
+            }
         }
     }
 }
 
-/// Formats `number` divided by 10 to the power of `digits`, without trailing zeros.
 fn decimal(number: u128, digits: u32) -> String {
     let unit = 10_u128.pow(digits);
     let width = digits as usize;

@@ -15,7 +15,6 @@ use crate::telemetry::timing::RequestTimer;
 /// The directory of tokens. The underscore hides it from listings.
 const TOKENS: &str = "/_discovery";
 
-/// The default cluster size.
 const DEFAULT_SIZE: u64 = 3;
 
 /// Creates a token and responds with its URL. The caller needs permission to write the token's key.
@@ -50,7 +49,6 @@ pub async fn serve(app: &App, head: &Parts, timer: &mut RequestTimer) -> Reply {
     reply::full(StatusCode::OK, reply::TEXT, url)
 }
 
-/// Writes `size` to `key` with the credentials of the request `head`.
 async fn write(app: &App, head: &Parts, key: &str, size: u64, timer: &mut RequestTimer) -> Reply {
     let mut put = head.clone();
     put.method = Method::PUT;

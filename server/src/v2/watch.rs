@@ -1,8 +1,4 @@
 //! Serves v2 watches (`wait=true`) as long polls, JSON streams or server-sent events.
-//!
-//! In this file, `header.revision` is the v2 index (`X-Etcd-Index`), not a v3 revision. A *block*
-//! is one message of a server-sent event stream, and `Cleared` means that history no longer holds
-//! the events that a watch needs next.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -38,19 +34,16 @@ const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(15);
 /// The keepalive between JSON documents. Parsers skip it as whitespace.
 pub(crate) const EMPTY_LINE: Bytes = Bytes::from_static(b"\n");
 
-/// The format of a watch's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     /// A long poll, which returns one JSON document.
     Poll,
     /// A stream of JSON documents.
     Documents,
-    /// Server-sent events.
     Events,
 }
 
 impl Form {
-    /// Selects the format from a request's parameters and headers.
     pub(crate) fn of(params: &Params, request_headers: &HeaderMap) -> Self {
         if event_stream::is_wanted(request_headers) {
             Self::Events
@@ -61,15 +54,13 @@ impl Form {
         }
     }
 
-    /// The keepalive timer, if any. Only server-sent events have one by default.
     pub(crate) fn heartbeat(self, wanted: Option<Duration>) -> Option<Heartbeat> {
         let default = (self == Self::Events).then_some(DEFAULT_HEARTBEAT);
         let every = wanted.or(default).filter(|every| !every.is_zero());
         every.map(Heartbeat::new)
     }
 
-    /// Each event is encoded once for all watchers, as a server-sent event. This converts that
-    /// encoding to this format.
+    /// Converts an event, which is encoded once for all watchers as a server-sent event.
     pub(crate) fn convert(self, event: Bytes) -> Bytes {
         match self {
             Self::Poll | Self::Documents => event_stream::document(&event),
@@ -78,11 +69,8 @@ impl Form {
     }
 }
 
-/// Starts a watch. The response's headers are sent at once, and its events as they occur.
-///
-/// # Errors
-///
-/// The watch cannot start, such as below the oldest retained index.
+/// Starts a watch. The response's headers are sent at once, and its events as they occur. Fails if
+/// the watch cannot start, such as below the oldest retained index.
 pub async fn serve(
     app: &App,
     path: Path,
@@ -132,8 +120,7 @@ pub(super) async fn serve_restricted(
     Ok(reply)
 }
 
-/// Makes a watch end with v2's "insufficient credentials" error (110) when its client loses
-/// `access`.
+/// Makes a watch end with error 110 when its client loses `access`.
 pub(super) fn revocable(reply: Reply, access: WatchAccess, headers: &HeaderMap) -> Reply {
     let refusal = denial_encoder(event_stream::is_wanted(headers));
     reply.map(|body| {
@@ -144,7 +131,6 @@ pub(super) fn revocable(reply: Reply, access: WatchAccess, headers: &HeaderMap) 
     })
 }
 
-/// Selects the encoder for the last chunk of a watch that ends with error 110.
 fn denial_encoder(is_event_stream: bool) -> fn() -> Bytes {
     if is_event_stream {
         || event_stream::comment(&Denied::Credentials.into())
@@ -209,7 +195,6 @@ async fn begin_events(
     }
 }
 
-/// The response that carries a watch's stream.
 fn stream_reply(app: &App, header: &Header, kind: HeaderValue, stream: WatchStream) -> Reply {
     app.calendar.observe(header.now);
     let mut reply = Reply::new(Body::Watch(EventBody::boxed(stream)));
@@ -219,15 +204,11 @@ fn stream_reply(app: &App, header: &Header, kind: HeaderValue, stream: WatchStre
     reply
 }
 
-/// The response body of a watch, with one event per chunk.
-///
-/// It is polled only when the connection can accept more data, so a client that stops reading costs
-/// only its connection's buffers and a cursor.
+/// Polled only when the connection can accept more data, so a client that stops reading costs only
+/// its connection's buffers and a cursor.
 #[derive(Debug)]
 struct WatchStream {
-    /// The preamble of a server-sent event stream, until it is sent.
     opening: Option<Bytes>,
-    /// `None` once the watch has ended.
     watching: Option<(Watcher, Open)>,
     node: Node,
     calendar: Arc<Calendar>,
@@ -235,12 +216,10 @@ struct WatchStream {
     heartbeat: Option<Heartbeat>,
     /// The watched path, if the client may see it as a directory but not as a key.
     denied_key: Option<Path>,
-    /// The request's entry in the client memory budget and the usage statistics.
     record: Option<Record>,
 }
 
 impl WatchStream {
-    /// `heartbeat` is the keepalive interval that the client requested.
     fn new(
         app: &App,
         mut watcher: Watcher,
@@ -273,9 +252,8 @@ impl WatchStream {
     /// Encodes an event. The encoding is shared by all its watchers, whatever their format.
     fn event(&self, notice: &Notice) -> Bytes {
         let event = notice.rendered(|event: &Event| {
-            // The calendar converts cluster time (the replicated clock for TTLs) to the dates in
-            // the document. Use the two clocks as they were when the event was queued. They go into
-            // a copy of the calendar, because the shared one may already have newer readings.
+            // Date the event by the two clocks as they were when it was queued. They go into a copy
+            // of the calendar, because the shared one may already have newer readings.
             let (calendar, (time, wall_clock)) = (self.calendar.frozen(), notice.queued_at());
             calendar.observe_at(time, unix_nanos(wall_clock));
             event_stream::event(event.id.index(), |out| json::event(out, event, &calendar))
@@ -283,7 +261,6 @@ impl WatchStream {
         self.form.convert(event)
     }
 
-    /// The final chunk of a watch that the server ends, which tells the client where to resume.
     fn final_chunk(&self, end: &WatchEnd) -> Result<Bytes, Aborted> {
         match self.form {
             // Abort a long poll at shutdown, so that its client simply retries on another member.
@@ -382,12 +359,10 @@ fn last_block(end: &WatchEnd) -> Bytes {
     event_stream::cleared(&gap)
 }
 
-/// The position to report to a client that resumes at `next`.
-const fn last_id_before(next: V2Index) -> V2Index {
+pub(crate) const fn last_id_before(next: V2Index) -> V2Index {
     V2Index(next.0.saturating_sub(1))
 }
 
-/// Converts the failure to start a watch to a v2 error.
 fn start_error(node: &Node, error: WatchError) -> Error {
     match error {
         WatchError::Refused(error) => Error::from(error),

@@ -15,17 +15,16 @@ use quorate_core::store::{Auth, AuthEdit, Role};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{headers, json};
+use super::json;
+use super::members::with_cluster_id;
 use crate::auth::driver::proposed;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX};
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
-/// The methods allowed on a single user or role, and on `enable`.
 const ALLOW_ONE: &str = "GET,PUT,DELETE";
 
-/// A change computed from one version of the users and roles, and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Change {
     edits: Vec<AuthEdit>,
@@ -34,7 +33,6 @@ struct Change {
 }
 
 impl Change {
-    /// A change whose response has no body.
     fn without_body(edits: Vec<AuthEdit>) -> Self {
         Self {
             edits,
@@ -81,22 +79,15 @@ where
         ["", "users" | "roles", ..] => return Failure::bad("Invalid path").reply(),
         _ => return reply::not_found(),
     };
-    let mut reply = result.unwrap_or_else(|failure| failure.reply());
-    if reply.status() != StatusCode::UNAUTHORIZED {
-        let cluster = app.cluster_id.clone();
-        reply.headers_mut().insert(headers::CLUSTER_ID, cluster);
-    }
-    reply
+    with_cluster_id(app, result)
 }
 
-/// Reports whether authentication is enabled. Needs no credentials.
 fn enabled(app: &App) -> Reply {
     let enabled = app.node.auth().is_enabled();
     reply::json(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n"))
 }
 
-/// Turns authentication on or off. As in etcd, a missing guest role is created with access to all
-/// keys, unless that would defeat existing v3 grants.
+/// As in etcd, a missing guest role gets access to all keys, unless that would defeat v3 grants.
 fn set_enabled(auth: &Auth, enable: bool) -> Result<Change, Failure> {
     let conflict = |text| Err(Failure::new(StatusCode::CONFLICT, text));
     match (auth.is_enabled(), enable) {
@@ -149,7 +140,6 @@ where
     serve_change(app, head, |auth| roles::put(auth, &request)).await
 }
 
-/// Serves a read that needs the root role.
 async fn serve_read(
     app: &App,
     head: &Parts,
@@ -159,7 +149,6 @@ async fn serve_read(
     Ok(reply::json(StatusCode::OK, show(permit.auth())?))
 }
 
-/// Serves a change that needs the root role. `decide` runs again if users or roles change first.
 async fn serve_change(
     app: &App,
     head: &Parts,
@@ -216,7 +205,6 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     serde_json::from_value(document).ok()
 }
 
-/// Lowercases field names recursively, and drops null fields.
 fn lower_case(document: Value) -> Value {
     match document {
         Value::Object(fields) => {
@@ -246,7 +234,6 @@ fn write_names(out: &mut Vec<u8>, names: Option<&[String]>) {
     out.push(b']');
 }
 
-/// Refuses a name that exceeds the store's limit.
 fn check_name(name: &str) -> Result<(), Failure> {
     let limit = Auth::NAME_BYTES_MAX;
     if name.len() <= limit {
@@ -275,7 +262,6 @@ mod testing {
     use quorate_core::store::{Command, Operation};
     use quorate_core::{ClusterTime, LogId, Term};
 
-    /// A store to which tests apply changes as the log would.
     #[derive(Debug, Default)]
     pub(super) struct Table(Store);
 
@@ -284,7 +270,6 @@ mod testing {
             self.0.auth()
         }
 
-        /// Applies the change, and returns the response's status and body.
         pub(super) fn apply(&mut self, change: Result<Change, Failure>) -> (u16, String) {
             let change = match change {
                 Ok(change) => change,

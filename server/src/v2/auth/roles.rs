@@ -7,7 +7,6 @@ use serde::Deserialize;
 use super::{Change, check_list, check_name, json, write_names};
 use crate::http::reply::Failure;
 
-/// The body of a `PUT` for a role. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct RequestBody {
@@ -80,7 +79,6 @@ pub(super) fn all(auth: &Auth) -> Vec<u8> {
     out
 }
 
-/// Encodes one role.
 pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
     if !exists(auth, name) {
         return Err(missing(name));
@@ -91,7 +89,6 @@ pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
     Ok(out)
 }
 
-/// Creates or updates a role.
 pub(super) fn put(auth: &Auth, request: &RequestBody) -> Result<Change, Failure> {
     let name = &request.role;
     if name == Auth::ROOT {
@@ -151,12 +148,10 @@ pub(super) fn remove(auth: &Auth, name: &str) -> Result<Change, Failure> {
     )]))
 }
 
-/// Whether the role exists. `root` always does.
 pub(super) fn exists(auth: &Auth, name: &str) -> bool {
     name == Auth::ROOT || auth.roles().contains_key(name)
 }
 
-/// The error for an unknown role.
 pub(super) fn missing(name: &str) -> Failure {
     Failure::missing(format!("auth: Role {name} does not exist."))
 }

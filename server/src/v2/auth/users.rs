@@ -7,7 +7,6 @@ use serde::Deserialize;
 use super::{Change, check_list, check_name, json, roles, write_names};
 use crate::http::reply::Failure;
 
-/// The body of a `PUT` for a user. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct RequestBody {
@@ -70,7 +69,6 @@ pub(super) fn all(auth: &Auth) -> Vec<u8> {
     out
 }
 
-/// Encodes one user, with the permissions of its roles.
 pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
     let user = auth.users().get(name).ok_or_else(|| missing(name, "."))?;
     let roles = roles_of(name, user).unwrap_or_default();
@@ -83,7 +81,6 @@ pub(super) fn one(auth: &Auth, name: &str) -> Result<Vec<u8>, Failure> {
     Ok(out)
 }
 
-/// Creates or updates a user, depending on the request's fields and on whether the user exists.
 pub(super) fn put(auth: &Auth, request: &RequestBody) -> Result<Change, Failure> {
     let name = &request.user;
     match auth.users().get(name) {
@@ -114,7 +111,6 @@ pub(super) fn put(auth: &Auth, request: &RequestBody) -> Result<Change, Failure>
     }
 }
 
-/// Deletes a user.
 pub(super) fn remove(auth: &Auth, name: &str) -> Result<Change, Failure> {
     if name == Auth::ROOT && auth.is_enabled() {
         let text = "auth: Cannot delete root user while auth is enabled.";
@@ -173,7 +169,6 @@ fn update(name: &str, user: &User, request: &RequestBody) -> Result<Change, Fail
     Ok(store_user(StatusCode::OK, name, user, roles))
 }
 
-/// A user's roles. The user `root` always has the role `root`.
 fn roles_of(name: &str, user: &User) -> Option<Vec<String>> {
     let mut roles = user.roles.clone();
     if name == Auth::ROOT {

@@ -123,7 +123,6 @@ impl Action {
         }
     }
 
-    /// etcd's status and message for `refusal`.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "etcd reports all other refusals as 500"

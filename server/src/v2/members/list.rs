@@ -10,7 +10,6 @@ use serde::{Serialize, Serializer};
 
 use crate::http::reply::{self, Failure, Reply};
 
-/// An entry of `/v2/members`.
 #[derive(Debug, Serialize)]
 pub(super) struct Member {
     #[serde(serialize_with = "hexadecimal")]
@@ -63,7 +62,6 @@ pub(super) struct MemberList {
 }
 
 impl MemberList {
-    /// Fails if the member is stopping or overloaded.
     pub(super) async fn read(node: &Node) -> Result<Self, Failure> {
         let view = node
             .view()
@@ -134,7 +132,6 @@ impl MemberList {
     }
 }
 
-/// The start of every [`MemberList::version`] of this cluster.
 pub(super) fn version_prefix(node: &Node) -> String {
     format!("{:x}-", node.cluster_id())
 }

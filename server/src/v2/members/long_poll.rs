@@ -36,8 +36,7 @@ async fn next_list(node: Node, after: String) -> Option<Value> {
     let mut changes = node.member_changes();
     loop {
         if MemberList::read(&node).await.ok()?.version != after {
-            // The client may have seen a newer list than this member's, so catch up and compare
-            // again.
+            // The client may have seen a newer list than this member's.
             node.catch_up().await.ok()?;
             let list = MemberList::read(&node).await.ok()?;
             if list.version != after {

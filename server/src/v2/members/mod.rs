@@ -72,7 +72,7 @@ async fn get(app: &App, head: &Parts, rest: &[u8]) -> Result<Reply, Failure> {
 }
 
 /// Like etcd, adds the cluster ID to every response except a 401.
-fn with_cluster_id(app: &App, result: Result<Reply, Failure>) -> Reply {
+pub(super) fn with_cluster_id(app: &App, result: Result<Reply, Failure>) -> Reply {
     let mut reply = result.unwrap_or_else(|failure| failure.reply());
     if reply.status() != StatusCode::UNAUTHORIZED {
         reply

@@ -11,7 +11,6 @@ use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::reply::Failure;
 use crate::state::App;
 
-/// The fields of a JSON request body. Unknown fields are ignored.
 pub(super) struct Fields(Map<String, Value>);
 
 impl Fields {
@@ -57,7 +56,6 @@ impl Fields {
         }
     }
 
-    /// The validated `peerURLs`, sorted and without duplicates.
     pub(super) fn peer_urls(&self) -> Result<Vec<String>, Failure> {
         let mut urls: Vec<String> = self.get("peerURLs")?;
         if urls.is_empty() {
@@ -115,7 +113,6 @@ fn check_url(url: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Parses a hexadecimal member ID, with or without a leading slash.
 pub(super) fn parse_id(rest: &[u8]) -> Result<NodeId, Failure> {
     let text = String::from_utf8_lossy(rest.strip_prefix(b"/").unwrap_or(rest)).into_owned();
     // `from_str_radix` accepts a sign, but etcd does not.
