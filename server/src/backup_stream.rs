@@ -21,13 +21,11 @@ use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
 use crate::telemetry::process::ProcessMetrics;
 
-/// The error of a member without a quorum that has never received any data.
 pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use another member";
 
 /// How long a backup waits for an election before it falls back on this member's own state.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
-/// The size of one entry in the sorted list of keys that etcd's format needs.
 const SORTED_KEY_BYTES: usize = 32;
 
 pub(crate) async fn reaches_quorum(node: &Node) -> bool {

@@ -42,7 +42,6 @@ pub mod access {
     pub use crate::http::access::{AccessPolicy as Gatekeeper, OverTls};
 }
 
-/// The authorization items that are also reachable under `quorate::admission`.
 pub(crate) mod authorization {
     pub use crate::auth::authorize::{Denied, Permit as Leave, claimed, is_outdated};
 }

@@ -21,7 +21,6 @@ const FILE: &str = "default-quota";
 #[derive(Debug)]
 pub(crate) struct DefaultQuota {
     bytes: u64,
-    /// The file, if it is still to be written.
     unwritten: Option<PathBuf>,
 }
 
@@ -58,8 +57,6 @@ impl DefaultQuota {
         quota
     }
 
-    /// The flag's value if it is given, and otherwise the higher of the recorded default and
-    /// today's.
     pub(crate) fn resolve(&self, options: &Options) -> Option<u64> {
         let extended = options.extended();
         if !extended.has_default_quota {

@@ -20,10 +20,8 @@ use tracing::{Level, info, warn};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The names of this program in the container image.
 const SERVERS: [&str; 2] = ["quorate", "etcd"];
 
-/// The other programs in the container image.
 const TOOLS: [&str; 3] = ["quoratectl", "etcdctl", "etcdutl"];
 
 fn main() -> ExitCode {
@@ -70,7 +68,6 @@ fn is_program(arg: &OsStr, names: &[&str]) -> bool {
     !is_flag && names.iter().any(|name| Path::new(arg).ends_with(name))
 }
 
-/// Prints the error as one plain line, regardless of the log format.
 fn fail(error: &dyn Display) -> ExitCode {
     systemd::print(Level::ERROR, format_args!("quorate: {error}"));
     ExitCode::FAILURE
@@ -86,7 +83,6 @@ fn serve(mut options: Options, log_level: LogLevel) -> Result<(), ServeError> {
     for warning in &options.warnings {
         warn!("{warning}");
     }
-    // Raise the open file limit, and allow no more connections than fit in it.
     options.connections_max = server::room_for_connections(&options)?;
     options.worker_threads = worker_threads(&options);
     // Use the multi-threaded runtime even for one worker. A `current_thread` runtime makes a system

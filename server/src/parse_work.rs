@@ -4,7 +4,6 @@
 #[cfg(test)]
 pub(crate) use testing::{Grammar, Random, assert_linear, count};
 
-/// Records that a parser examines or copies `bytes`, itself or through a library.
 #[cfg(not(test))]
 #[inline]
 pub(crate) const fn count(_bytes: usize) {}
@@ -17,7 +16,6 @@ mod testing {
     const SEEDS: u64 = 24;
     const INPUT_BYTES_MAX: usize = 16 << 10;
 
-    /// The work that a parser may do whatever its input.
     const FIXED_WORK: usize = 64;
 
     thread_local! {

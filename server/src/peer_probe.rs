@@ -19,7 +19,6 @@ use tokio::time::{sleep, timeout};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Probes the peers whenever there is no leader, until the member begins to shut down.
 pub(crate) async fn run(node: Node) {
     let (mut leader, mut changes) = (node.leader_changes(), node.member_changes());
     // The channel of membership changes closes when shutdown begins.
@@ -53,7 +52,6 @@ async fn probe(node: &Node) {
     node.report_peers_down(join_all(probes).await.into_iter().flatten().collect());
 }
 
-/// Returns `peer` if each of its URLs refuses a connection.
 async fn refuses_all(peer: NodeId, urls: Vec<&String>) -> Option<NodeId> {
     for url in urls {
         let uri = url.parse::<Uri>().ok().filter(|uri| uri.port().is_some());

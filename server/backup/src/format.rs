@@ -289,7 +289,6 @@ impl<R: Read> Input<R> {
         Ok(u32::from_le_bytes(bytes))
     }
 
-    /// The next frame, or `None` for the empty one that ends the records.
     fn frame<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Error> {
         match self.number()? {
             0 => Ok(None),

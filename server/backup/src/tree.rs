@@ -103,7 +103,6 @@ struct Node {
 #[derive(Debug)]
 pub struct Writer<W> {
     out: W,
-    /// The number of keys written after the nodes.
     keys: u64,
 }
 
@@ -276,7 +275,6 @@ fn abbreviate(key: &[u8]) -> String {
     key[..key.len().min(200)].escape_ascii().to_string()
 }
 
-/// The bytes of the field `name`, which is given either as text or as `<name>Base64`.
 fn field(
     name: &str,
     text: Option<String>,

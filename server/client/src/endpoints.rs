@@ -34,7 +34,6 @@ struct Endpoint {
 }
 
 impl Endpoints {
-    /// An empty list. A failed endpoint counts as down for `failure_wait`.
     pub(super) const fn new(failure_wait: Duration) -> Self {
         let all = Vec::new();
         Self { failure_wait, all }
@@ -84,7 +83,6 @@ impl Endpoints {
         (urls(up), urls(down))
     }
 
-    /// Records a timeout, a connection error or a server error.
     pub(super) fn mark_failed(&mut self, url: &Url, now: Instant) {
         if let Some(position) = self.all.iter().position(|endpoint| endpoint.url == *url) {
             let mut endpoint = self.all.remove(position);
@@ -121,7 +119,6 @@ impl Endpoints {
         }
     }
 
-    /// Whether the endpoint is still listed and has not recently failed a health check.
     pub(super) fn is_healthy(&mut self, url: &Url, now: Instant) -> bool {
         let has_elapsed = |unhealthy| now.saturating_duration_since(unhealthy) >= UNHEALTHY_FOR;
         self.find(url)

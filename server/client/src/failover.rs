@@ -60,7 +60,6 @@ pub struct Failover {
     throttle: LogThrottle<String>,
 }
 
-/// A response extension that names the responding endpoint.
 #[derive(Clone, Debug)]
 pub(super) struct ServedBy(pub(super) Url);
 
@@ -315,7 +314,6 @@ fn has_id(request: &Outgoing) -> bool {
         .any(|name| request.headers.contains_key(name))
 }
 
-/// Whether the status reports a problem of this endpoint, such as having no leader.
 fn cannot_serve(request: &Outgoing, status: StatusCode) -> bool {
     match status {
         StatusCode::INTERNAL_SERVER_ERROR | StatusCode::BAD_GATEWAY => true,

@@ -68,7 +68,6 @@ impl Outgoing {
         self.target.path().starts_with("/v2/keys")
     }
 
-    /// Addresses the request. A path in `endpoint` becomes a prefix.
     pub(super) fn to(&self, endpoint: &str) -> Result<Request<Full<Bytes>>, http::Error> {
         let endpoint = dial::uri(endpoint)?;
         let target = match endpoint.path().trim_end_matches('/') {

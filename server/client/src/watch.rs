@@ -40,7 +40,6 @@ pub struct ResumingWatch {
     target: String,
     headers: HeaderMap,
     heartbeat: Duration,
-    /// The first index not yet yielded.
     next: Option<u64>,
     start_index: Option<u64>,
     stream: Option<Stream>,
@@ -167,7 +166,6 @@ impl ResumingWatch {
 }
 
 impl Stream {
-    /// Reads the next block. Returns `None` when it is time to reconnect.
     async fn read(&mut self, failover: &Failover, silence_max: Duration) -> Option<Told> {
         while self.is_healthy {
             if let Some(block) = self.reader.tell() {

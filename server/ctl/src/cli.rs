@@ -104,7 +104,6 @@ impl Command {
         )
     }
 
-    /// Whether it fails on a server with `--enable-v2=false`.
     pub(crate) const fn needs_v2(&self) -> bool {
         matches!(
             self,

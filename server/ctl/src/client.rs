@@ -85,7 +85,6 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Contacts the cluster and, without `--no-sync`, learns the URLs of all its members.
     pub(crate) async fn connect(options: &Options) -> Result<Self> {
         if options.v3_fallback.is_some_and(|it| it.if_failed) && !Self::responds(options).await {
             return Err(Error::needs_v3());
@@ -126,7 +125,6 @@ impl Client {
             && (fallback.if_v2_disabled || self.lacks_members.load(Ordering::Relaxed))
     }
 
-    /// A client that has contacted no member yet, and tries each endpoint once per request.
     pub(crate) async fn new(options: &Options) -> Result<Self> {
         let mut failover =
             Failover::new(options.trust()?, options.timeout).map_err(Error::plain)?;
@@ -157,7 +155,6 @@ impl Client {
         }
     }
 
-    /// Detects whether the servers are quorate or etcd, and refreshes the endpoints.
     pub(crate) async fn sync(&self) -> Result<()> {
         let response = if self.options.no_sync {
             self.send(Request::get("/version")).await?
@@ -196,7 +193,6 @@ impl Client {
         &self.seeds
     }
 
-    /// The endpoints and, without `--no-sync`, the client URLs of the members.
     pub(crate) async fn all_urls(&self) -> BTreeSet<String> {
         let mut urls = BTreeSet::from_iter(self.seeds.iter().cloned());
         if !self.options.no_sync {
@@ -243,7 +239,6 @@ impl Client {
         self.failover.is_quorate()
     }
 
-    /// A request for the members API. Call [`Client::members`] first.
     pub(crate) fn members_request(&self, method: Method, rest: &str) -> Request {
         let api = if self.is_v2_disabled() { "admin" } else { "v2" };
         Request::new(method, format!("/{api}/members{rest}"))
@@ -273,7 +268,6 @@ impl Client {
         }
     }
 
-    /// Sends a request to any member, and leaves the body of a successful response unread.
     pub(crate) async fn open(&self, request: Request) -> Result<http::Response<ResponseBody>> {
         let is_backup = request.target.starts_with("/admin/backup");
         let (mut outgoing, deadline) = self.prepare(request)?;
@@ -303,7 +297,6 @@ impl Client {
         result
     }
 
-    /// Sends a request to one endpoint, once.
     pub(crate) async fn send_to(&self, url: &str, request: Request) -> Result<Response> {
         self.read(self.begin_at(url, request).await?).await
     }
@@ -343,7 +336,6 @@ impl Client {
         })
     }
 
-    /// Returns the request with its timeout for one member, and the deadline for all attempts.
     fn prepare(&self, request: Request) -> Result<(Outgoing, Instant)> {
         if self.options.debug {
             errln!("cURL Command: {}", request.curl(&self.seeds[0]));

@@ -118,7 +118,6 @@ impl Dev {
         (0..self.members).map(member).collect()
     }
 
-    /// Starts the processes. Each task ends with a description of its member's exit.
     fn start(
         &self,
         members: &mut [LocalMember],

@@ -12,7 +12,6 @@ use crate::output::{errln, printable};
 const BACKUP_VARIABLES: &str = "BACKUP_TO BACKUP_RECIPIENT BACKUP_INTERVAL BACKUP_FULL_INTERVAL \
                                 BACKUP_RETENTION BACKUP_LISTEN_METRICS";
 
-/// Warnings, and what they show that the user meant to set.
 #[derive(Default)]
 pub(crate) struct Doubts {
     pub(crate) warnings: Vec<String>,

@@ -34,10 +34,8 @@ pub(crate) mod exit {
     }
 }
 
-/// The v2 error code for a missing key.
 pub(crate) const KEY_NOT_FOUND: u64 = 100;
 
-/// The v2 error code for a request that the user's roles do not allow.
 pub(crate) const UNAUTHORIZED: u64 = 110;
 
 #[derive(Debug)]
@@ -53,11 +51,9 @@ enum Kind {
     General,
     /// Printed without the `Error:` prefix.
     Plain,
-    /// No member could serve the request.
     Unavailable,
     /// The command line must be run as a v3 command instead. Nothing has been changed yet.
     NeedsV3,
-    /// An error document of the keys API.
     Keys {
         code: u64,
         index: u64,
@@ -69,12 +65,10 @@ impl Error {
         Self::of_kind(Kind::General, message)
     }
 
-    /// An error that etcdctl prints without a prefix.
     pub(crate) fn plain(message: impl fmt::Display) -> Self {
         Self::of_kind(Kind::Plain, message)
     }
 
-    /// A failure that the command's output has already explained.
     pub(crate) fn silent(exit: u8) -> Self {
         Self::plain("").with_exit(exit)
     }
@@ -91,7 +85,6 @@ impl Error {
         Self::new(message).with_exit(exit::v3::BAD_ARGUMENTS)
     }
 
-    /// Parses an error document of the keys API.
     pub(crate) fn from_document(body: &[u8]) -> Option<Self> {
         #[derive(Deserialize)]
         struct Document {
@@ -125,7 +118,6 @@ impl Error {
         Self { exit, ..self }
     }
 
-    /// The form in which etcdctl's member, user, role and auth commands report errors.
     pub(crate) fn unprefixed(self) -> Self {
         if self.exit == exit::NO_CONNECTION {
             return self;
@@ -133,7 +125,6 @@ impl Error {
         Self::plain(self.message)
     }
 
-    /// The form in which etcdctl v3 reports errors.
     pub(crate) fn in_v3_form(self) -> Self {
         if self.message.is_empty() {
             return self;
@@ -145,7 +136,6 @@ impl Error {
         self.kind == Kind::NeedsV3
     }
 
-    /// The `errorCode`, if the keys API refused the request.
     pub(crate) const fn code(&self) -> Option<u64> {
         match self.kind {
             Kind::Keys { code, .. } => Some(code),
@@ -153,7 +143,6 @@ impl Error {
         }
     }
 
-    /// The store's index when the keys API refused the request, or 0.
     pub(crate) const fn index(&self) -> u64 {
         match self.kind {
             Kind::Keys { index, .. } => index,

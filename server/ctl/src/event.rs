@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::options::Format;
 use crate::output::{self, errln, outln, printable};
 
-/// The result of a read or write, or a change seen by a watch.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Event {
@@ -44,7 +43,6 @@ impl Node {
         self.nodes.as_deref().unwrap_or_default()
     }
 
-    /// The last component of the key.
     pub(crate) fn name(&self) -> &str {
         self.key.rsplit('/').next().unwrap_or_default()
     }
@@ -63,7 +61,6 @@ pub(crate) fn has_replaced_bytes(mut document: &[u8]) -> bool {
 }
 
 impl Event {
-    /// Warns if the output for this event cannot show the stored bytes.
     pub(crate) fn warn_if_lossy(&self) {
         if self.is_lossy {
             errln!(

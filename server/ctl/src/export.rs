@@ -162,7 +162,6 @@ impl Contents {
     }
 }
 
-/// The seconds until a lease expires, or 0 if it has ended.
 async fn remaining_seconds(client: &v3::Client, id: i64) -> Result<u64> {
     let lease = client
         .call(pb::LeaseTimeToLiveRequest { id, keys: false })

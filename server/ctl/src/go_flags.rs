@@ -6,7 +6,6 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 use quorate_client::parse_bool;
 
-/// Rewrites the flags that `root` and its subcommands define, and leaves other arguments alone.
 pub(crate) fn normalize(
     mut root: Command,
     mut arguments: impl Iterator<Item = OsString>,
@@ -80,7 +79,6 @@ pub(crate) fn commands_first(mut root: Command, arguments: &[OsString]) -> Vec<O
     names.into_iter().chain(others).chain(arguments).collect()
 }
 
-/// Finds a subcommand by its name, or by a prefix that no other has.
 fn find_command<'a>(parent: &'a Command, word: &str) -> Option<&'a Command> {
     // clap adds `help` on every level, which would make `endpoint he` ambiguous.
     let mut matches = parent
@@ -94,7 +92,6 @@ fn find_command<'a>(parent: &'a Command, word: &str) -> Option<&'a Command> {
     parent.find_subcommand(word).or(only)
 }
 
-/// Finds a flag and its long name. Go does not distinguish one dash from two.
 fn find_flag<'a>(command: &'a Command, word: &str) -> Option<(&'a Arg, &'a str)> {
     let name = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
     let flag = command.get_arguments().find(|flag| {

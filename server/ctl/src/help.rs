@@ -78,7 +78,6 @@ fn merge(mut merged: Command, v3: &Command, path: &str) -> Command {
     merged.after_help(format!("`{path} --help` describes the v3 form."))
 }
 
-/// Sorts the v3 commands after the others.
 fn merged_order(command: &Command) -> usize {
     100 + command.get_display_order()
 }

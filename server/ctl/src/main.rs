@@ -147,8 +147,6 @@ fn start() -> Result<()> {
     result
 }
 
-/// Runs the v2 form of the command line, or the v3 form if there is no other or the server needs
-/// it.
 async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
     let name = program_name();
     let mut options = Options {

@@ -246,7 +246,6 @@ impl Options {
         self.output == Format::Json
     }
 
-    /// Prints the result of a command for which etcdctl has only text.
     pub(crate) fn print(&self, text: &str, json: &impl Serialize) {
         if self.json {
             output::json(json);
@@ -271,7 +270,6 @@ impl Options {
         self.endpoints.is_none() && self.discovery_srv.is_none()
     }
 
-    /// The client URLs to contact first.
     pub(crate) async fn endpoint_urls(&self) -> Result<Vec<String>> {
         if let Some(domain) = &self.discovery_srv {
             return self.discover(domain).await;
@@ -314,7 +312,6 @@ impl Options {
         Ok(urls)
     }
 
-    /// The user and the password. May prompt for the password.
     pub(crate) fn credentials(&self) -> Result<Option<(String, String)>> {
         let Some(given) = &self.username else {
             return Ok(None);
@@ -335,7 +332,6 @@ impl Options {
         Ok(Some((given.clone(), password.clone())))
     }
 
-    /// A v3 client that connects on its first call. May prompt for the password.
     pub(crate) async fn v3_client(&self) -> Result<v3::Client> {
         let urls = self.endpoint_urls().await?;
         let mut grpc = self.grpc;
@@ -358,7 +354,6 @@ impl Options {
         Ok(v3::Client::new(urls, settings))
     }
 
-    /// The `Authorization` header. May prompt for the password.
     pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
         let Some((user, password)) = self.credentials()? else {
             return Ok(None);
@@ -369,7 +364,6 @@ impl Options {
         Ok(Some(header))
     }
 
-    /// Splits `USER:PASSWORD`, or reads the password from the terminal or standard input.
     pub(crate) fn user_and_password(&self, given: &str, prompt: &str) -> Result<(String, String)> {
         Ok(match given.split_once(':') {
             Some((user, password)) => (user.to_owned(), password.to_owned()),
@@ -377,7 +371,6 @@ impl Options {
         })
     }
 
-    /// Reads a password from the terminal or from a line of standard input.
     pub(crate) fn read_password(&self, prompt: &str) -> Result<String> {
         if io::stdin().is_terminal() {
             return Ok(rpassword::prompt_password(prompt)?);
@@ -407,14 +400,12 @@ pub(crate) fn confirm(question: &str, done: &str) -> Result<()> {
     }
 }
 
-/// The value of `QUORATECTL_NAME` or else `ETCDCTL_NAME`, unless it is empty.
 pub(crate) fn variable(name: &str) -> Option<String> {
     debug_assert!(VARIABLES.split(' ').any(|it| it == name), "{name}");
     let values = ["QUORATECTL", "ETCDCTL"].map(|prefix| env::var(format!("{prefix}_{name}")));
     values.into_iter().flatten().find(|value| !value.is_empty())
 }
 
-/// Parses a duration such as `1m30s`. Zero means no limit.
 pub(crate) fn parse_timeout(text: &str) -> std::result::Result<Duration, String> {
     let duration = parse_duration(text)?;
     Ok(if duration.is_zero() {
@@ -451,7 +442,6 @@ fn endpoint_url(text: &str) -> Result<String> {
     Ok(url)
 }
 
-/// The scheme and path of `unix://PATH` or `unix:PATH`, or the same with `unixs`.
 pub(crate) fn socket_endpoint(text: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = text.split_once(':')?;
     // `unix:2379` is a host and a port.

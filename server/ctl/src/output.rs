@@ -61,7 +61,6 @@ pub(crate) fn to_json(value: &impl Serialize) -> String {
     text
 }
 
-/// Prints rows in aligned columns.
 pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) {
     let mut lines: Vec<Vec<String>> = vec![headings.iter().map(|&cell| cell.to_owned()).collect()];
     lines.extend(
@@ -118,12 +117,10 @@ pub(crate) fn double_quoted(text: &str) -> String {
     format!("\"{text}\"")
 }
 
-/// Formats a size, such as `1.50 GiB`.
 pub(crate) fn bytes(count: u64) -> String {
     HumanBytes(count).to_string()
 }
 
-/// Formats a number with its noun, such as `1 key` or `2 directories`.
 pub(crate) fn counted(count: impl fmt::Display, noun: &str) -> String {
     match (count.to_string(), noun.strip_suffix("ry")) {
         (count, _) if count == "1" => format!("1 {noun}"),

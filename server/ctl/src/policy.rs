@@ -106,7 +106,6 @@ impl Policy {
         }
     }
 
-    /// Finds out whether the client certificate in `options`, if there is one, is required.
     pub(crate) async fn with_transport(mut self, options: &Options) -> Result<Self> {
         if options.cert_file.is_some() {
             let mut anonymous = options.clone();
@@ -157,7 +156,6 @@ impl Policy {
     }
 }
 
-/// The users and roles as the v2 API lists them, or `None` if it refuses.
 async fn list_users(client: &Client) -> Result<Option<Vec<AuthEdit>>> {
     let Ok(Users { users }) = client.send(Request::get("/v2/auth/users")).await?.json() else {
         return Ok(None);

@@ -13,7 +13,6 @@ use crate::error::{Error, Result};
 use crate::options::variable;
 use crate::output::outln;
 
-/// `etcdctl` or `etcdutl` when started through a link of that name.
 pub(crate) fn program_name() -> &'static str {
     let path = env::args_os().next().unwrap_or_default();
     let mut names = ["etcdctl", "etcdutl"].into_iter();

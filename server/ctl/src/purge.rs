@@ -32,11 +32,9 @@ pub(crate) struct Purge {
     status: bool,
 }
 
-/// What the server would do for a purge.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Preview {
-    /// The requested revision.
     revision: String,
     /// History is removed in whole slices, so the last erased revision may be a later one.
     through: String,

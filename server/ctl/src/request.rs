@@ -22,7 +22,6 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 #[derive(Clone)]
 pub(crate) struct Request {
     method: Method,
-    /// Path and query, percent-encoded.
     pub(crate) target: String,
     body: String,
     is_json: bool,
@@ -124,7 +123,6 @@ impl Request {
     }
 }
 
-/// Makes a path absolute and resolves `.`, `..` and `//`. A trailing slash is kept.
 pub(crate) fn clean_path(path: &str) -> String {
     let mut names = Vec::new();
     for name in path.split('/') {
@@ -175,7 +173,6 @@ impl Response {
         self.json()
     }
 
-    /// Describes a response that has no error document, with its likely cause.
     fn unexpected_status(&self) -> String {
         let body = String::from_utf8_lossy(&self.body).to_ascii_lowercase();
         let hint = match self.status.as_u16() {
@@ -191,7 +188,6 @@ impl Response {
         format!("unexpected status code {}{hint}", self.status.as_u16())
     }
 
-    /// The server's explanation of a failed request.
     pub(crate) fn error(&self) -> Error {
         if let Some(error) = Error::from_document(&self.body) {
             return error;

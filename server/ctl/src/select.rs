@@ -15,7 +15,6 @@ use crate::output::outln;
 use crate::program::{is_drop_in, program_name};
 use crate::{go_flags, help, v3};
 
-/// A command line as parsed by one or both sets. With both, v2 runs if the server serves it.
 pub(crate) struct Invocation {
     pub(crate) selection: Selection,
     pub(crate) v2: Option<Cli>,
@@ -128,7 +127,6 @@ fn try_parse_v3<T: Parser>(arguments: &[OsString]) -> std::result::Result<T, cla
     })
 }
 
-/// Removes every `--api v2` and `--api v3`, and returns the last value.
 fn take_api_flag(arguments: &mut Vec<OsString>) -> Option<&'static str> {
     let (mut position, mut found) = (1, None);
     while let Some(argument) = arguments.get(position).filter(|it| *it != "--") {

@@ -70,7 +70,6 @@ fn is_hangup_ignored() -> bool {
     mask.is_some_and(|mask| mask & (1 << (Signal::HUP.as_raw() - 1)) != 0)
 }
 
-/// The exit code that a shell reports for a process ended by this signal.
 pub(crate) fn exit_code(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }

@@ -40,7 +40,6 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         let rows: Vec<_> = reports.iter().map(|report| row(&survey, report)).collect();
         output::table(&HEADINGS, &rows);
         outln!("");
-        // Print the findings that the table does not already show.
         let is_hidden = |it: &&Finding| !matches!(it.check, "member" | "peers" | "leader");
         findings.iter().filter(is_hidden).for_each(doctor::print);
         let is_unchecked = |report: &Report| matches!(report.state, State::Unsupported);

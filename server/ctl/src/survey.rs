@@ -79,7 +79,6 @@ async fn query_members(client: &Client, members: Vec<Member>, depth: Depth) -> R
     })
 }
 
-/// The ID and the members of the cluster that `url` serves.
 pub(crate) async fn member_list(client: &Client, url: &str) -> Option<(String, Vec<Member>)> {
     let request = client.members_request(http::Method::GET, "");
     let mut response = client.send_to(url, request).await.ok()?;
@@ -163,7 +162,6 @@ async fn probe(client: &Client, url: &str, id: &str, depth: Depth) -> Result<Sta
     )
 }
 
-/// Adds a running member's readiness and metrics to its status.
 async fn examine(client: &Client, url: &str, mut status: Box<MemberStatus>) -> Result<State> {
     let mut not_ready = None;
     if status.leader.is_some() {
@@ -183,7 +181,6 @@ async fn examine(client: &Client, url: &str, mut status: Box<MemberStatus>) -> R
     })
 }
 
-/// Why the member is not ready, unless it is.
 async fn failed_checks(client: &Client, url: &str) -> Option<String> {
     let error = match client.send_to(url, Request::get("/readyz")).await {
         Ok(response) if response.status.is_success() => return None,

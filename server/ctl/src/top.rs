@@ -62,7 +62,6 @@ enum Order {
     Memory,
 }
 
-/// The sum of the members' reports.
 #[derive(Default, Serialize)]
 struct Cluster {
     members: Vec<MemberLoad>,

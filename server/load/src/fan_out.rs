@@ -55,7 +55,6 @@ impl FanOut {
         value.into()
     }
 
-    /// Stops waiting for the event of request `number`.
     pub(super) fn end(&self, number: u64) {
         if self.pending.borrow_mut().remove(&number).is_some() {
             self.window.add_permits(1);
@@ -120,7 +119,6 @@ impl EventScanner {
     }
 }
 
-/// Advances `bytes` past `wanted` and returns whether it was found. This uses memchr.
 fn skip_past(bytes: &mut &[u8], wanted: u8) -> bool {
     let count = Cursor::new(*bytes).skip_until(wanted).unwrap_or_default();
     bytes

@@ -22,13 +22,11 @@ use crate::plan::Target;
 const BUFFER_BYTES: usize = 8 << 10;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// A resolved client URL.
 pub(super) struct Endpoint {
     url: String,
     uri: Uri,
     addresses: Vec<SocketAddr>,
     tls: Option<(TlsConnector, ServerName<'static>)>,
-    /// The header lines that every request has.
     headers: String,
 }
 
@@ -108,7 +106,6 @@ impl Endpoint {
     }
 }
 
-/// What the generator needs from the head of a response.
 pub(super) struct Head {
     pub(super) status: u16,
     pub(super) closes: bool,

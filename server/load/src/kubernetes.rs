@@ -28,7 +28,6 @@ use crate::v3::Session;
 
 const API_SERVERS: usize = 3;
 const RESOURCES: [&str; 5] = ["pods", "nodes", "endpoints", "events", "leases"];
-// Positions in `RESOURCES`.
 const PODS: usize = 0;
 const NODES: usize = 1;
 const ENDPOINTS: usize = 2;
@@ -47,7 +46,6 @@ const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 /// A prime, so that consecutive updates are spread over the objects.
 const STRIDE: u64 = 104_729;
 
-/// Which resource each object belongs to, and which objects are updated.
 #[derive(Clone, Copy)]
 enum Mix {
     /// All objects are updated equally often.
@@ -80,11 +78,8 @@ impl Mix {
         pattern[usize::try_from(object % pattern.len() as u64).unwrap_or_default()]
     }
 
-    /// The object that the update with this `number` changes, out of `objects` in total.
-    ///
-    /// In a large cluster, node `n` owns the ten objects from `10 * n`: first its lease, then its
-    /// six pods. Updates 0 to 12 renew leases, update 13 changes a pod, and so on. For example, pod
-    /// 8 is the third pod of node 1, and so object 10 + 1 + 2 = 13.
+    /// The object that the update with this `number` changes, out of `objects` in total. In a large
+    /// cluster, node `n` owns the ten objects from `10 * n`: first its lease, then its six pods.
     fn target(self, number: u64, objects: u64) -> u64 {
         let spread = |number: u64, end: u64| number.wrapping_mul(STRIDE) % end;
         let per_node = self.pattern().len() as u64;
@@ -104,10 +99,8 @@ impl Mix {
     }
 }
 
-/// The state that the simulated API servers share during a run.
 pub(super) struct ControlPlane {
     mix: Mix,
-    /// The last known revision of each object.
     revisions: RefCell<Vec<i64>>,
     lease: i64,
     /// Incompressible bytes, from which the values are cut.
@@ -124,7 +117,6 @@ pub(super) struct ControlPlane {
     report: Rc<RefCell<Report>>,
 }
 
-/// Creates the objects of `plan`, and the lease for its events.
 pub(super) async fn fill(target: &Target, plan: &Plan, interrupted: &AtomicBool) -> io::Result<()> {
     validate(plan)?;
     require(target.api == Api::V3, "this workload needs the v3 API")?;
@@ -160,7 +152,6 @@ fn lease_id(session: &Session) -> i64 {
 }
 
 impl ControlPlane {
-    /// Reads the objects' revisions, and adds the watches, lists and compactions to `tasks`.
     pub(super) async fn start(
         dialer: &Dialer,
         plan: &Plan,
@@ -246,7 +237,6 @@ impl ControlPlane {
         }
     }
 
-    /// Waits until every API server has the events of the acknowledged updates.
     pub(super) async fn drained(&self) {
         while self.events.get() < API_SERVERS * self.updates.get() {
             sleep(Duration::from_millis(1)).await;
@@ -263,7 +253,6 @@ impl ControlPlane {
         self.events.set(self.events.get() + 1);
     }
 
-    /// Lists a resource at one revision, and notes the revisions of its objects.
     async fn list(
         &self,
         session: &Session,
@@ -324,7 +313,6 @@ fn validate(plan: &Plan) -> io::Result<()> {
     require(plan.keys <= OBJECTS_MAX, &problem)
 }
 
-/// Writes the object if it has the revision `known`, and otherwise reads it.
 fn compare_and_put(put: pb::PutRequest, known: i64) -> pb::TxnRequest {
     let only = |request| vec![operation(request)];
     let (key, revision) = (

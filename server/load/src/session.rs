@@ -11,9 +11,7 @@ use crate::report::Failure;
 use crate::timeout::within;
 use crate::{http1, v2, v3};
 
-/// Opens sessions, spread evenly over the endpoints.
 pub(super) struct Dialer {
-    /// Sessions that new ones are copied from.
     templates: Vec<Session>,
 }
 
@@ -50,7 +48,6 @@ impl Dialer {
     }
 }
 
-/// A client that has one request in flight at a time.
 pub(super) enum Session {
     V2(v2::Session),
     V3(Rc<v3::Session>),
@@ -70,7 +67,6 @@ impl Session {
         }
     }
 
-    /// Starts a watch on the prefix. The returned future reports events until the watch ends.
     pub(super) async fn watch(self, fan_out: Rc<FanOut>) -> Result<Watcher, Failure> {
         match self {
             Self::V2(session) => session.watch(fan_out).await,

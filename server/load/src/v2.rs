@@ -12,7 +12,6 @@ const MESSAGE_BYTES_MAX: usize = 300;
 
 pub(super) struct Session {
     endpoint: Rc<Endpoint>,
-    /// The URL path of the prefix.
     directory: Rc<str>,
     /// Taken during a request, so that the next one reconnects after an error or a timeout.
     connection: Option<Connection>,
@@ -29,7 +28,6 @@ impl Session {
         }
     }
 
-    /// Another session with the same endpoint, on its own connection.
     pub(super) async fn connect(&self) -> io::Result<Self> {
         Ok(Self {
             endpoint: Rc::clone(&self.endpoint),
@@ -105,7 +103,6 @@ impl Session {
         Ok((connection, head))
     }
 
-    /// Reads the rest of the response, and keeps the connection for the next request.
     async fn finish(&mut self, mut connection: Connection, head: &Head) -> Result<(), Failure> {
         let is_success = (200..300).contains(&head.status);
         let limit = if is_success { 0 } else { MESSAGE_BYTES_MAX };

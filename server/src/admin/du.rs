@@ -36,7 +36,6 @@ const SAMPLE_BYTES_MAX: usize = 4 << 20;
 /// More changes would often reach into a second slice, and decoding a slice is most of the cost.
 const SAMPLE_CHANGES_MAX: usize = 2048;
 
-/// The memory that is set aside for the sums, and for the samples of history.
 const WORKING_BYTES: usize = 4 << 20;
 
 pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
@@ -105,7 +104,6 @@ fn parse_query(head: &Parts) -> Result<SpaceQuery, Failure> {
     })
 }
 
-/// Estimates the changes by prefix, with bounded work. A short history is counted exactly.
 fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> HistorySpace {
     let (view, permissions) = (history.view(), reader.auth().permissions(reader.user()));
     // As in `/admin/history`, only root sees what a compaction has hidden.
@@ -122,7 +120,6 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
     );
     (sample.bytes_max, sample.omits_values) = (SAMPLE_BYTES_MAX, true);
     sample.limit = SAMPLE_CHANGES_MAX;
-    // For each key: its estimated changes, their estimated bytes, and the changes actually read.
     let (mut sums, mut is_estimate) = (BTreeMap::<Value, (u64, u64, usize)>::new(), false);
     while first <= view.revision {
         let last = (first + stride - 1).min(view.revision);
@@ -132,7 +129,6 @@ fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> Hist
         is_estimate |= page.is_err();
         let page = page.unwrap_or_default();
         is_estimate |= page.next.is_some();
-        // Scale the page up to its range.
         let revisions = (last + 1 - first).unsigned_abs();
         let read = (page.next).map_or(revisions, |next| next.revision.abs_diff(first).max(1));
         let scaled = |amount: usize| (amount as u64).saturating_mul(revisions) / read;

@@ -21,7 +21,6 @@ pub use quorate_client::is_probe;
 use crate::http::reply::{self, Reply};
 use crate::state::{App, is_out_of_space};
 
-/// The timeout for each part of a health check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member that takes longer than this to report its status is stuck, not just busy.
@@ -202,7 +201,6 @@ fn readiness(
     ]
 }
 
-/// Whether a member that reports on its own health tests a linearizable read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadCheck {
     Run,
@@ -221,7 +219,6 @@ impl ReadCheck {
     }
 }
 
-/// The checks of `/readyz` that fail, as it words them.
 pub(super) fn failed_checks(
     node: &Node,
     view: &View,
@@ -234,7 +231,6 @@ pub(super) fn failed_checks(
     (!failed.is_empty()).then(|| failed.join("; "))
 }
 
-/// Fails `/readyz` and each of its checks, for a member that cannot be examined.
 fn not_ready(head: &Parts, which: &[u8], reason: &str) -> Reply {
     let names = [
         "member",
@@ -290,7 +286,6 @@ pub fn early(head: &Parts) -> Option<Reply> {
     }
 }
 
-/// Checks that a linearizable read completes in time.
 async fn read(node: &Node) -> Result<(), String> {
     let query = Query {
         path: Path::root().child(b"_health"),

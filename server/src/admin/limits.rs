@@ -59,7 +59,6 @@ where
     Ok(uncached(reply::json(StatusCode::OK, document)))
 }
 
-/// The wanted rules that a user may see: its own, and those of the prefixes that it may read.
 pub(super) async fn visible(
     app: &App,
     permit: &Permit,

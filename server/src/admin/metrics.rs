@@ -17,7 +17,6 @@ use crate::telemetry::scrape::Scraper;
 
 const RESPONSE_BYTES: usize = 128 << 10;
 
-/// Like [`serve`], once the client has memory for the response.
 pub(crate) async fn serve_charged(app: &App, head: &Parts, scraper: &Scraper) -> Reply {
     match scrape_charged(app, head, scraper).await {
         Ok(response) => response.map(Body::Full),

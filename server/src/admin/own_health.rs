@@ -19,7 +19,6 @@ use crate::http::reply::{self, Reply};
 use crate::state::App;
 use crate::usage::RuleUse;
 
-/// What a survey may reveal.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Audience {
     /// No more than the metrics do: neither the peers' addresses nor who has access.
@@ -29,7 +28,6 @@ pub(super) enum Audience {
     },
 }
 
-/// A survey of this member alone, which still lacks its metrics.
 pub(super) struct OwnSurvey {
     survey: Survey,
     audience: Audience,
@@ -64,7 +62,6 @@ impl OwnSurvey {
         if !is_root && status.auth_enabled {
             status.limits.iter_mut().for_each(RuleUse::hide_name);
         }
-        // Moved into this member's report, when the loop reaches that.
         let mut own = Some(State::Running {
             status: Box::new(status),
             not_ready: failed_checks(node, &view, &diagnostics, read_failure),
@@ -133,7 +130,6 @@ impl OwnSurvey {
         reply::json(StatusCode::OK, format!("{document}\n"))
     }
 
-    /// Encodes `quorate_health` and the rules' metrics. The checks read all other `metrics`.
     pub(super) fn encode(mut self, metrics: &str) -> String {
         let mut worst = BTreeMap::new();
         // The findings are sorted, so the first of each check is its most severe.

@@ -24,7 +24,6 @@ use crate::usage::{FRAME, KEPT, Report, Vitals};
 
 const PERIOD_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The period in which `doctor` looks for a bottleneck.
 const DOCTOR_PERIOD: Duration = Duration::from_secs(60);
 
 pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
@@ -77,7 +76,6 @@ pub(super) fn for_doctor(app: &App, is_root: bool) -> Report {
     report
 }
 
-/// Closes frames until the member begins to shut down.
 pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
     let mut changes = app.node.member_changes();
     let shutdown = async { while changes.changed().await.is_ok() {} };
@@ -109,7 +107,6 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
 
 struct Meters {
     at: Instant,
-    /// The number of WAL syncs, and their total duration.
     syncs: (u64, Duration),
     cpu_time: Duration,
     busy_times: BTreeMap<PathBuf, Duration>,

@@ -19,7 +19,6 @@ use crate::state::App;
 use crate::telemetry::process::ProcessMetrics;
 use crate::usage::{FRAME, Interval, KEPT, Latencies};
 
-/// Where a member serves its own totals on its peer URLs.
 pub(crate) const PEER_PATH: &str = "/traffic";
 
 /// Anyone may call this route, so callers share a response instead of multiplying peer requests.

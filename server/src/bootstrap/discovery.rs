@@ -33,7 +33,6 @@ const REDIRECTS_MAX: usize = 10;
 
 const NEW_TOKEN_HINT: &str = ", or create a token with GET /new?size=3 on a quorate server";
 
-/// etcd's v2 error codes.
 const KEY_NOT_FOUND: u64 = 100;
 const KEY_EXISTS: u64 = 105;
 
@@ -69,7 +68,6 @@ pub(super) struct Candidate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Registrations {
     size: usize,
-    /// The registrations, oldest first.
     entries: Vec<Entry>,
     /// The service's index or revision when the directory was read.
     index: u64,
@@ -80,7 +78,6 @@ struct Entry {
     id: String,
     /// The index or revision that created it, which orders the registrations.
     created: u64,
-    /// The registered peer URLs by member name. Normally there is one name.
     members: BTreeMap<String, Vec<String>>,
 }
 
@@ -216,7 +213,6 @@ impl Discovery {
         Ok(urls.cloned().collect())
     }
 
-    /// Registers `candidate` and waits until the cluster is full. Returns the initial members.
     pub(super) async fn join(
         &mut self,
         candidate: &Candidate,
@@ -243,7 +239,6 @@ impl Discovery {
         let known = registrations.members_of(&candidate.id);
         // A lagging service may still return the old registration, which is no takeover.
         let mut replaced = known.cloned();
-        // Register, or update a registration that has another name or other URLs.
         if known != Some(&candidate.members()) {
             if let Some(known) = known {
                 if let Some(what) = registrations.conflict_with_any(candidate) {
@@ -260,7 +255,6 @@ impl Discovery {
             self.write(candidate, known.is_some()).await?;
             registrations = self.read().await?;
         }
-        // Wait for the others. `missing` is the number of absent members that was last logged.
         let mut missing = usize::MAX;
         loop {
             let registered = registrations.members_of(&candidate.id);
@@ -310,7 +304,6 @@ impl Discovery {
         is_v3(&self.url) && registrations.size > 1
     }
 
-    /// Fails unless `candidate` is, or can still become, an initial member.
     fn check(
         &self,
         registrations: &Registrations,
@@ -344,7 +337,6 @@ impl Discovery {
         ))
     }
 
-    /// Reads the cluster size and the registrations, retrying until the service responds.
     async fn read(&mut self) -> Result<Registrations, BootstrapError> {
         let found = match &mut self.service {
             Service::V2(service) => service.size().await?,
@@ -392,7 +384,6 @@ impl Discovery {
         }
     }
 
-    /// Waits for a change after `index`. May also return without one.
     async fn wait_for_change(&self, index: u64) {
         let has_changed = match &self.service {
             Service::V2(service) => service.watch(index).await,
@@ -442,7 +433,6 @@ impl V2Service {
         Ok(Some(found.to_owned()))
     }
 
-    /// The registrations, and the service's index.
     async fn entries(&self) -> Result<(Vec<Entry>, u64), DiscoveryError> {
         let listing = self.request(Method::GET, "", "").await?;
         let nodes = self.node(&listing)?["nodes"].as_array();
@@ -463,7 +453,6 @@ impl V2Service {
         self.node(&written).map(drop)
     }
 
-    /// Waits for a change after `index`, and returns whether there was one.
     async fn watch(&self, index: u64) -> bool {
         let wait = format!(
             "{}?wait=true&recursive=true&waitIndex={}",
@@ -474,7 +463,6 @@ impl V2Service {
         matches!(response.await, Ok(response) if response.status == StatusCode::OK)
     }
 
-    /// Sends a request, retrying with backoff on network errors and 5xx responses.
     async fn request(
         &self,
         method: Method,
@@ -551,7 +539,6 @@ impl V2Service {
 }
 
 impl Candidate {
-    /// The registration, as `NAME=URL` for each peer URL.
     fn value(&self) -> String {
         let urls = self.peer_urls.iter();
         Vec::from_iter(urls.map(|url| format!("{}={url}", self.name))).join(",")
@@ -620,7 +607,6 @@ impl Entry {
         })
     }
 
-    /// A name or URL that both registrations have.
     fn conflict(&self, other: &Self) -> Option<String> {
         let same_name = other
             .members

@@ -110,7 +110,6 @@ async fn discover_members(
     Ok(found)
 }
 
-/// Returns the data directory's disk ID, creating the directory if needed.
 async fn disk_id(member: &quorate_runtime::Options) -> Result<String, BootstrapError> {
     let member = member.clone();
     let disk = spawn_blocking(move || quorate_runtime::disk_id(&member)).await;

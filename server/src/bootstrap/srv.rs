@@ -16,7 +16,6 @@ use tracing::{info, warn};
 use crate::config::{Cluster, UsageError};
 use crate::net::dns::{Dns, DnsError, Target};
 
-/// How long the records must stay unchanged before they are used.
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
 const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
@@ -25,9 +24,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct DnsMembers {
-    /// `host:port` of each member.
     host_ports: BTreeSet<String>,
-    /// This member's `host:port`.
     own: String,
 }
 
@@ -37,8 +34,6 @@ enum SrvError {
     Permanent(UsageError),
 }
 
-/// Waits until the SRV records of `domain` list the initial members. Fails if they contradict
-/// `cluster`.
 pub(super) async fn initial_members(
     cluster: &Cluster,
     domain: &str,
@@ -108,7 +103,6 @@ async fn look_up_members(
     Ok(DnsMembers { host_ports, own })
 }
 
-/// The peer URLs in the SRV records of `domain`: `https` if there are any, otherwise `http`.
 pub(super) async fn peer_urls(domain: &str, name: &str) -> Result<Vec<String>, String> {
     let dns = Dns::of_system()?;
     let mut last_error = String::new();

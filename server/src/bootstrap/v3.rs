@@ -15,7 +15,6 @@ use crate::config::{DiscoveryOptions, UsageError};
 /// As in Go's gRPC client. etcd disconnects a client that pings too often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// A client for the keys of one token. A request is retried until the service serves or refuses it.
 #[derive(Debug)]
 pub(super) struct V3Service {
     client: Client,

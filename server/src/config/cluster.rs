@@ -45,7 +45,6 @@ pub struct Cluster {
     pub listen: Vec<Listen>,
     /// The peer TLS configuration.
     pub tls: PeerTls,
-    /// Where each flag was set, for error messages.
     origins: Origins,
     pub(super) extended: Extended,
     pub(crate) statefulset: Option<StatefulSet>,
@@ -244,7 +243,6 @@ fn resolve_to_same_addresses(some: &[String], others: &[String]) -> bool {
         && others.iter().all(|resolved| is_among(resolved, &some))
 }
 
-/// Whether a URL uses TLS, and its resolved addresses.
 type ResolvedUrl = (bool, BTreeSet<SocketAddr>);
 
 fn resolve(url: &str) -> ResolvedUrl {
@@ -328,7 +326,6 @@ impl Restrictions {
         }
     }
 
-    /// The first flag that sets a restriction.
     fn first(&self, flags: &Flags) -> Option<&'static str> {
         first_given([
             ("peer-trusted-ca-file", self.trusted_ca.is_some()),

@@ -41,7 +41,6 @@ pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setti
     Ok(given)
 }
 
-/// A command line with `***` in place of passwords.
 pub(crate) fn mask_secrets(args: impl IntoIterator<Item = OsString>) -> Vec<String> {
     let mut masked = Vec::new();
     let mut args = args.into_iter();
@@ -60,7 +59,6 @@ pub(crate) fn mask_secrets(args: impl IntoIterator<Item = OsString>) -> Vec<Stri
     masked
 }
 
-/// Splits a flag into its name and the value after `=`. `None` if `arg` has no leading dash.
 fn split(arg: &OsStr) -> Option<(String, Option<&OsStr>)> {
     let bytes = arg.as_bytes().strip_prefix(b"-")?;
     let bytes = bytes.strip_prefix(b"-").unwrap_or(bytes);

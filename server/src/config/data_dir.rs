@@ -13,11 +13,9 @@ use super::UsageError;
 use super::flags::{Flags, Layer};
 use super::warnings::Warnings;
 
-/// A directory that the configuration suggests but that this member does not use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Bypassed {
     path: PathBuf,
-    /// Why the operator may expect the data there.
     reason: String,
     /// Whether the command line overrides this directory. Several members share one configuration
     /// file that way, so quorate's data in the directory does not indicate a mistake.
@@ -119,7 +117,6 @@ fn working_dir(flags: &Flags) -> Option<PathBuf> {
     (working_dir.is_dir() && etcd_path(flags).is_relative() && !is_inside).then_some(working_dir)
 }
 
-/// Lists the directories that etcd, or a different precedence, would have chosen.
 pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
     let mut found = Vec::new();
     let mut add = |path: PathBuf, reason: String, flag| {
@@ -182,7 +179,6 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
     found
 }
 
-/// Refuses a new `data_dir` if one of `bypassed` holds data.
 pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageError> {
     // etcd's data in our own directory is refused when the directory is opened.
     if is_formatted(data_dir) || holds_etcd_data(data_dir) {

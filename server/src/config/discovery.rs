@@ -21,7 +21,6 @@ pub(super) const METHOD_FLAGS: [&str; 4] = [
 /// The key prefix below which etcd's members look for their token.
 const REGISTRY: &str = "/_etcd/registry";
 
-/// How to reach a v3 discovery service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DiscoveryOptions {
     pub(crate) token: String,

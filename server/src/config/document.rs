@@ -18,7 +18,6 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// The value as the command line would have it, or `None` if it contains keys.
     pub(super) fn text(&self) -> Option<String> {
         match self {
             Self::Scalar(Value::Null) => Some(String::new()),
@@ -75,7 +74,6 @@ fn entries<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Entries, D::Err
     deserializer.deserialize_map(InOrder)
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark, and drops the mark.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();

@@ -103,7 +103,6 @@ pub fn purged_with_etcd(directory: &Path) -> Option<String> {
     })
 }
 
-/// `root` is the root of the file system.
 fn is_purged(root: &Path, directory: &Path) -> bool {
     let script = fs::read_to_string(root.join(PURGE_SCRIPT)).unwrap_or_default();
     if !script.contains(PURGED_DIRECTORY) {
@@ -183,7 +182,6 @@ pub(super) fn check_amounts(flags: &mut Flags, warnings: &mut Warnings) {
     }
 }
 
-/// Checks the paths to which a member writes.
 pub(super) fn check_paths(options: &Options, warnings: &mut Warnings) {
     let (extended, mut found) = (options.extended(), Vec::new());
     // The default directory comes from `--name`, which may have a colon.
@@ -228,7 +226,6 @@ pub(super) fn check_paths(options: &Options, warnings: &mut Warnings) {
     }
 }
 
-/// The doubt about a log file whose name was meant as a stream, a format or a switch.
 fn stream_name(flag: &str, file: &Path) -> Option<String> {
     const NAMES: &str = "- stdout stderr default journal journald systemd syslog console json none \
                          off on true false";

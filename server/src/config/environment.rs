@@ -69,7 +69,6 @@ pub(super) fn read(
     Ok(given)
 }
 
-/// Splits a variable into its layer and the flag name that it spells.
 fn name(variable: &str) -> Option<(&str, Layer, String)> {
     let mut layers = [Layer::Default, Layer::Quorate, Layer::Etcd].into_iter();
     let (layer, name) = layers.find_map(|it| Some((it, variable.strip_prefix(it.prefix())?)))?;

@@ -17,7 +17,6 @@ use super::{UsageError, values};
 /// Whether the second value of a flag allows something that the first does not.
 type Relaxes = fn(&str, &str) -> bool;
 
-/// The flags that limit access, apart from the listen URLs.
 const LIMITS: [(&str, Relaxes); 29] = [
     ("client-cert-auth", turns_off),
     ("peer-client-cert-auth", turns_off),
@@ -50,7 +49,6 @@ const LIMITS: [(&str, Relaxes); 29] = [
     ("discovery-cacert", is_other_file),
 ];
 
-/// Fails at the first variable that exposes more than the file.
 pub(super) fn check(flags: &Flags) -> Result<(), UsageError> {
     let clients = ["listen-client-urls", "listen-client-http-urls"];
     let client_tls = ["cert-file", "auto-tls"];
@@ -118,7 +116,6 @@ fn check_listeners(
     conflict.map_or(Ok(()), |file| Err(refusal(used, file)))
 }
 
-/// One address of a listen URL. Its port does not affect who can connect.
 struct Listener {
     has_tls: bool,
     /// `None` for a Unix socket.

@@ -34,7 +34,6 @@ pub struct Extended {
     pub tls_versions: Vec<&'static SupportedProtocolVersion>,
     pub(super) bypassed: Vec<Bypassed>,
     pub(crate) etcd_data: EtcdData,
-    /// Whether SIGHUP reloads the certificates.
     pub(crate) handles_sighup: bool,
     /// The quota for live data in bytes, unless it is disabled.
     pub quota_bytes: Option<u64>,
@@ -58,7 +57,6 @@ pub struct Extended {
     pub(crate) logs: LogOptions,
     pub(crate) hash_check: HashCheckOptions,
     pub(crate) http2: Http2Options,
-    /// The warnings about [doubtful settings](super::doubts).
     pub(crate) doubts: Vec<String>,
     /// Settings of the v3 API.
     pub v3: V3Options,

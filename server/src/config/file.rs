@@ -16,7 +16,6 @@ struct Section {
     name: &'static str,
     /// The prefixes that turn a key into a flag name. The first that gives a known flag is used.
     prefixes: &'static [&'static str],
-    /// A typical key, for error messages.
     example: &'static str,
 }
 
@@ -40,7 +39,6 @@ const SECTIONS: [Section; 3] = [
 
 const DISCOVERY_SECTION: &str = "discovery-config";
 
-/// The path of each key in that section, and its flag.
 #[rustfmt::skip]
 const DISCOVERY_KEYS: [(&str, &str); 13] = [
     (".token", "discovery-token"),
@@ -63,7 +61,6 @@ const SECURITY_KEYWORDS: [&str; 8] = [
     "allowed", "auth", "ca", "cert", "cipher", "cors", "crl", "tls",
 ];
 
-/// Reads the settings in a file: TOML if its name ends in `.toml`, otherwise YAML.
 pub(super) fn read(path: &Path, warnings: &mut Warnings) -> Result<Vec<Setting>, UsageError> {
     let mut file = File { path, warnings };
     let root = file.parse()?;
@@ -136,7 +133,6 @@ impl File<'_> {
         Ok(keys)
     }
 
-    /// The settings at and below `path` in the discovery section.
     fn discovery_settings(&mut self, path: &str, node: &Node) -> Result<Vec<Setting>, UsageError> {
         let key = format!("{DISCOVERY_SECTION}{path}");
         let mut settings = Vec::new();

@@ -19,12 +19,10 @@ pub(super) struct Setting {
 }
 
 impl Setting {
-    /// The variable or command-line flag that sets it.
     pub(super) fn source(&self) -> String {
         self.layer.spell(self.flag)
     }
 
-    /// The value as a message may show it: a password is masked.
     fn masked_value(&self) -> &OsStr {
         if self.flag.is_secret() {
             OsStr::new("***")
@@ -39,11 +37,8 @@ impl Setting {
 pub(super) enum Layer {
     /// `QUORATE_DEFAULT_*`, for images and service units, which must not override a user's file.
     Default,
-    /// `--config-file`.
     File,
-    /// `ETCD_*` variables.
     Etcd,
-    /// `QUORATE_*` variables.
     Quorate,
     CommandLine,
 }
@@ -88,9 +83,7 @@ const CLEARABLE: [&str; 5] = [
 pub(super) struct Flags {
     /// The setting in effect for each flag that is set, by the flag's current name.
     current: BTreeMap<&'static str, Setting>,
-    /// Settings that lost to a higher layer.
     overridden: Vec<Setting>,
-    /// Flags that were skipped because their value is empty.
     empty: BTreeSet<&'static str>,
 }
 
@@ -126,7 +119,6 @@ impl Flags {
         Ok(())
     }
 
-    /// Replaces the value of a flag that is set, or unsets it.
     pub(super) fn replace(&mut self, name: &'static str, value: Option<&str>) {
         if let Some((mut setting, value)) = self.current.remove(name).zip(value) {
             setting.value = value.into();
@@ -140,14 +132,12 @@ impl Flags {
             .filter(move |setting| setting.flag.current_name() == name)
     }
 
-    /// The setting of a flag in one layer, whether or not it is in effect.
     pub(super) fn in_layer(&self, name: &'static str, layer: Layer) -> Option<&Setting> {
         self.overridden(name)
             .chain(self.current.get(name))
             .find(|setting| setting.layer == layer)
     }
 
-    /// The setting of a flag that is in effect, if it comes from the environment.
     pub(super) fn set_by_variable(&self, name: &str) -> Option<&Setting> {
         let setting = self.current.get(name);
         setting.filter(|setting| setting.layer.is_environment())
@@ -234,7 +224,6 @@ impl Flags {
         given.unwrap_or(table_entry(name).default)
     }
 
-    /// The value of a path flag, which has no default.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         self.current
             .get(name)
@@ -256,7 +245,6 @@ impl Flags {
         meaning.expect("each listed value has a meaning")
     }
 
-    /// Parses the flag's value, or its default, with `read`.
     pub(super) fn read<T>(
         &self,
         name: &str,
@@ -324,7 +312,6 @@ fn table_entry(name: &str) -> &'static Flag {
     table::find(name).expect("a flag of the table")
 }
 
-/// Fails for an unsupported flag, unless its value is empty or the default.
 fn check_refused(given: &Setting) -> Result<(), UsageError> {
     let flag = given.flag;
     let value = given.value.to_string_lossy();
@@ -345,7 +332,6 @@ fn check_refused(given: &Setting) -> Result<(), UsageError> {
     Err(UsageError::new(text))
 }
 
-/// Validates a value against the table, and detects quoting and expansion mistakes.
 fn check_value(name: &str, given: &Setting) -> Result<(), UsageError> {
     let flag = table_entry(name);
     let invalid = |why: &str| {
@@ -386,7 +372,6 @@ fn check_value(name: &str, given: &Setting) -> Result<(), UsageError> {
 pub(super) struct Origins(BTreeMap<&'static str, String>);
 
 impl Origins {
-    /// Appends to `error` the origins of the flags that it mentions.
     pub(super) fn name(&self, error: UsageError) -> UsageError {
         let words = error
             .0

@@ -186,7 +186,6 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
     })))
 }
 
-/// Parses an endpoint: `host`, `host:port` or a member's client URL.
 pub(crate) fn target(text: &str) -> Result<Target, UsageError> {
     let invalid = |why: &str| UsageError::new(format!("gateway: --endpoints: {text}: {why}"));
     let host_port = match text.split_once("://") {

@@ -13,7 +13,6 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HashCheckOptions {
-    /// Whether startup waits for the first comparison.
     pub(crate) at_startup: bool,
     pub(crate) interval: Option<Duration>,
 }

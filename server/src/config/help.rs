@@ -14,7 +14,6 @@ pub const ETCD_3_5_VERSION: &str = "3.5.33";
 
 const VERSION_FLAG: &str = "report-etcd-version";
 
-/// The etcd release that a member reports itself as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EtcdVersion {
     V3_5,
@@ -45,7 +44,6 @@ pub enum Program {
 
 const COLUMNS: usize = 100;
 
-/// The column at which a flag's description starts.
 const INDENT: usize = 41;
 
 const INTRODUCTION: &str = "\

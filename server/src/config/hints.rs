@@ -2,7 +2,6 @@
 
 use super::table::{self, Flag};
 
-/// Suggests the flag that the unknown `name` most likely means.
 pub(super) fn near(name: &str) -> Option<&'static Flag> {
     let name = name.to_ascii_lowercase().replace('_', "-");
     table::find(closest(&name, table::all().map(|flag| flag.name))?)
@@ -20,7 +19,6 @@ pub(super) fn misspelled(name: &str) -> Option<&'static Flag> {
     near(name).filter(|flag| edit_distance(name, flag.name) <= 2)
 }
 
-/// Describes a quoting, expansion or line-ending mistake in a value, if it has one.
 pub(super) fn quoting_mistake(value: &str, is_path: bool) -> Option<String> {
     const QUOTES: [char; 2] = ['"', '\''];
 

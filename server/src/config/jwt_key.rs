@@ -41,7 +41,6 @@ enum Family {
     Pair(Scheme, &'static str),
 }
 
-/// The values of `sign-method=`, `pub-key=` and `priv-key=`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeyOptions {
     pub(super) method: Option<String>,
@@ -93,7 +92,6 @@ impl JwtKey {
         })
     }
 
-    /// The `alg` of this key's tokens.
     pub(crate) const fn method(&self) -> &'static str {
         self.method
     }
@@ -220,7 +218,6 @@ fn key_info(file: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-/// The key in a `SubjectPublicKeyInfo`, if `algorithm` can use it.
 fn public_key(der: &[u8], algorithm: &dyn SignatureVerificationAlgorithm) -> Option<Vec<u8>> {
     let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
     // RSA moduli of 2048 to 8192 bits have 256 to 1024 bytes, and DER adds one.

@@ -49,7 +49,6 @@ const fn physical_bytes() -> Option<u64> {
     None
 }
 
-/// The default of `--quota-backend-bytes`, beside a client budget of `client_bytes`.
 pub(crate) fn default_quota(client_bytes: u64) -> u64 {
     memory_limit().map_or(QUOTA_MAX, |limit| quota_within(limit, client_bytes))
 }
@@ -77,7 +76,6 @@ fn default_bytes(limit: Option<u64>) -> u64 {
     })
 }
 
-/// The memory that this process may use, if the system reports it.
 pub(crate) fn memory_limit() -> Option<u64> {
     lowest_limit(physical_bytes(), &[MAX], read_file)
 }

@@ -119,7 +119,6 @@ pub enum LogFormat {
 }
 
 impl Options {
-    /// The TLS files for HTTP requests to the peer URLs of other members.
     pub(crate) fn peer_trust(&self) -> quorate_client::Trust {
         let (mut pair, mut trusted) = (self.extended().peer_tls.client_pair.clone(), None);
         if let quorate_runtime::PeerTls::Files {
@@ -161,7 +160,6 @@ impl Options {
         }
     }
 
-    /// Refuses a new data directory if the configuration also points to one that holds data.
     pub(crate) fn check_data_dir(&self) -> Result<(), UsageError> {
         data_dir::check(&self.data_dir, &self.extended().bypassed)
     }

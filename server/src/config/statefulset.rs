@@ -11,9 +11,7 @@ use super::urls::is_https;
 pub(crate) struct StatefulSet {
     pub(crate) name: String,
     pub(crate) ordinal: u32,
-    /// The part of every pod's peer URL before its ordinal.
     url_prefix: String,
-    /// The part after it.
     url_suffix: String,
 }
 
@@ -76,7 +74,6 @@ impl StatefulSet {
         format!("{}{ordinal}{}", self.url_prefix, self.url_suffix)
     }
 
-    /// The pod that has this peer URL, if any.
     pub(crate) fn ordinal_of(&self, url: &str) -> Option<u32> {
         let ordinal = url
             .strip_prefix(&self.url_prefix)?

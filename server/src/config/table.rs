@@ -22,7 +22,6 @@ pub(super) struct Flag {
 pub(super) enum State {
     /// An etcd flag that behaves as in etcd.
     Supported,
-    /// A flag specific to quorate.
     Own,
     /// Accepted without validation and has no effect. One warning lists all such flags.
     Ignored,
@@ -52,12 +51,10 @@ impl Flag {
         self.takes.is_empty()
     }
 
-    /// Whether its value is a path, which need not be UTF-8.
     pub(super) fn is_path(&self) -> bool {
         matches!(self.takes, "FILE" | "DIR")
     }
 
-    /// Whether its value may contain a password, which no message may show.
     pub(super) fn is_secret(&self) -> bool {
         matches!(self.name, "discovery-user" | "discovery-password")
     }
@@ -71,7 +68,6 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
-/// All flags, in `--help` order.
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|(_, flags)| *flags)
 }
@@ -104,7 +100,6 @@ const fn old(name: &'static str, takes: &'static str, state: State) -> Flag {
     flag(state, name, takes, "", "")
 }
 
-/// The sections of `--help`.
 pub(super) const GROUPS: &[(&str, &[Flag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),

@@ -287,7 +287,6 @@ fn listen_urls_resolve_to_socket_addresses() {
     assert_eq!(texts(&listen(twice)), ["127.0.0.1:1"]);
 }
 
-/// The flags of member a in a three-member cluster.
 fn three_member_flags<'a>(more: &[&'a str]) -> Vec<&'a str> {
     let cluster = "--initial-cluster=a=http://h:1,b=http://h:2,c=http://h:3/,a=http://h:4";
     let advertise = "--initial-advertise-peer-urls=http://h:4,http://h:1";

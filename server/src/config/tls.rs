@@ -134,7 +134,6 @@ impl ClientTls {
         ])
     }
 
-    /// Warnings about clients that `flag` appears to exclude but does not.
     fn protection_gaps(&self, flag: &str, listen: &[Listen]) -> Vec<String> {
         let mut gaps = Vec::new();
         if self.trusted_ca.is_none() {
@@ -176,7 +175,6 @@ pub(super) fn pair(flags: &Flags, prefix: &str) -> Result<Option<(PathBuf, PathB
     }
 }
 
-/// The host of an `https` URL, unless it is a wildcard address.
 fn secure_host(url: &str) -> Option<ServerName<'static>> {
     let host = host(url);
     let is_any = host
@@ -204,7 +202,6 @@ pub(super) fn peer_options(flags: &Flags) -> Result<PeerTlsOptions, UsageError> 
     Ok(options)
 }
 
-/// The versions from `--tls-min-version` to `--tls-max-version`.
 pub(super) fn versions(
     flags: &Flags,
 ) -> Result<Vec<&'static SupportedProtocolVersion>, UsageError> {
@@ -271,7 +268,6 @@ fn name(suite: &SupportedCipherSuite) -> String {
     name.replace("TLS13_", "TLS_")
 }
 
-/// Refuses `--http3` where no client could use it.
 pub(super) fn check_http3(flags: &Flags, listen: &[Listen]) -> Result<(), UsageError> {
     if !flags.is_on("http3") {
         return Ok(());

@@ -77,7 +77,6 @@ pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
     Ok(url)
 }
 
-/// Normalizes a URL: trims whitespace and trailing slashes, and lowercases the scheme.
 pub(super) fn clean(url: &str) -> String {
     let url = url.trim().trim_end_matches('/');
     match url.split_once("://") {
@@ -90,7 +89,6 @@ pub(super) fn is_https(url: &str) -> bool {
     url.starts_with("https://") || url.starts_with("unixs://")
 }
 
-/// The host of a validated URL, without the brackets and zone of an IPv6 address.
 pub(super) fn host(url: &str) -> &str {
     bare_host(parse("", url).map_or("", |url| url.host))
 }
@@ -130,7 +128,6 @@ fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
         && (a == b && zone(one) == zone(other) || is_wildcard && a.is_ipv4() == b.is_ipv4())
 }
 
-/// Returns a warning if clients could not reach an advertised URL.
 pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<String> {
     if let Some(url) = advertised.iter().find(|url| is_wildcard(url)) {
         return Some(format!(

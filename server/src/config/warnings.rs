@@ -8,12 +8,10 @@ pub(super) struct Warnings {
 }
 
 impl Warnings {
-    /// Adds a warning about something harmless, such as a flag without effect.
     pub(super) fn push(&mut self, text: String) {
         self.all.push(text);
     }
 
-    /// Adds a warning about a setting that may delete or expose data.
     pub(super) fn doubt(&mut self, text: String) {
         self.doubts.push(text.clone());
         self.all.push(text);

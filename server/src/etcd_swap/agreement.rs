@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use quorate_backup::etcd::Peer;
 use serde::{Deserialize, Serialize};
 
-/// Describes the data of one etcd member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EtcdCopy {
     pub(super) cluster_id: u64,
@@ -40,7 +39,6 @@ pub(super) struct EtcdCopy {
     pub(super) members: Members,
 }
 
-/// The members of the new cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Members {
     /// By their ID in etcd.
@@ -69,14 +67,10 @@ pub(super) enum Report {
 /// The latest reports, by etcd's member ID. Unreachable members are missing.
 pub(super) type Reports = BTreeMap<u64, Report>;
 
-/// What a member does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// These members have not responded.
     Await(Vec<u64>),
-    /// These members have yet to adopt the newest copy.
     AwaitAdoption(Vec<u64>),
-    /// Get this copy from its origin.
     Adopt(EtcdCopy),
     Bootstrap,
     /// The operator must act, because the data of this member cannot be reconciled.
@@ -94,7 +88,6 @@ impl EtcdCopy {
         format!("etcd:{revision}:{index}:{auth}:{}", self.hash)
     }
 
-    /// Whether members with these two copies can bootstrap together.
     pub(super) fn is_equivalent(&self, other: &Self) -> bool {
         self.cluster_id == other.cluster_id
             && self.checksum() == other.checksum()

@@ -22,9 +22,7 @@ use super::passwords::UNSHARED;
 use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
 use crate::config::Options;
 
-/// The name of the converted directory until it is complete.
 const STAGING: &str = "quorate.converting";
-/// The name of a converted directory while it is deleted.
 const DISCARDED: &str = "quorate.discarded";
 /// In the converted directory: the last transaction of etcd's database, for older releases.
 pub(super) const TRANSACTION: &str = "etcd-transaction";
@@ -36,10 +34,8 @@ const OVERHEAD_BYTES: u64 = 128;
 
 type PeerUrls = BTreeMap<String, Vec<String>>;
 
-/// Describes the converted directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Converted {
-    /// This member's ID in etcd.
     pub(super) member_id: u64,
     pub(super) copy: EtcdCopy,
 }
@@ -82,7 +78,6 @@ impl Converter {
         self.run(Directory::convert).await
     }
 
-    /// Replaces the converted directory by `wanted`, which `source` supplies as a backup.
     pub(super) async fn adopt(
         &self,
         wanted: Converted,
@@ -118,7 +113,6 @@ impl Converter {
             .await
     }
 
-    /// Refuses data that would leave no capacity for writes.
     pub(super) fn check_quota(&self, copy: &EtcdCopy) -> Result<(), String> {
         self.0.check_quota(copy)
     }
@@ -241,7 +235,6 @@ impl Directory {
         Ok(converted)
     }
 
-    /// This member's name, and the peer URLs of all members by name.
     fn cluster(&self, converted: &Converted) -> Result<(String, PeerUrls), Box<dyn Error>> {
         let (initial, flags) = (&converted.copy.members.initial, &self.options.cluster);
         let members = initial
@@ -305,7 +298,6 @@ impl Directory {
                 .min(u64::MAX / 2)
                 .next_multiple_of(1 << 20)
         );
-        // Refuse above 99% of the quota, and warn above 80%. The advice is twice the current size.
         if bytes > quota - quota / 100 {
             return Err(format!("writes would be refused: {finding}"));
         }

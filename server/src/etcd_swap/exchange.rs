@@ -26,9 +26,7 @@ const REJOIN: &str = "run `member add` there (after `member remove`, if this mem
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The member starts on the converted directory.
     Agreed,
-    /// The member joins the running cluster with an empty directory.
     Join,
 }
 
@@ -45,7 +43,6 @@ struct Exchange<'a> {
     own: Converted,
     peers: BTreeMap<u64, InitialMember>,
     reports: Reports,
-    /// Why each member without a report has none.
     errors: BTreeMap<u64, String>,
     /// The outgoing transfers, at most one for each member.
     sending: BTreeMap<u64, AbortHandle>,
@@ -150,7 +147,6 @@ impl Exchange<'_> {
         }
     }
 
-    /// Replaces the reports, and starts to send this member's copy to those that ask for it.
     async fn poll(&mut self) {
         let (me, dialer) = (self.own.member_id, self.rendezvous.dialer());
         self.peers = agreement::members_to_query(me, &self.own.copy, &self.reports);
@@ -269,7 +265,6 @@ struct Response {
     wants: Option<(u64, String)>,
 }
 
-/// Tries each URL of the member that was `id` in etcd.
 async fn query(
     dialer: &RendezvousDialer,
     id: u64,

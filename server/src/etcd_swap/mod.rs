@@ -31,7 +31,6 @@ use receipt::Fingerprint;
 pub(crate) use startup::PendingReceipt;
 use startup::Task;
 
-/// A member whose data directory was etcd's.
 pub(crate) struct Swap {
     etcd_dir: PathBuf,
     task: Task,
@@ -55,7 +54,6 @@ pub(crate) fn inspect(
 }
 
 impl Swap {
-    /// The data directory that the member runs in.
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.etcd_dir.join(CONVERTED)
     }

@@ -29,10 +29,8 @@ pub(super) struct Receipt {
     pub(super) etcd: Option<Fingerprint>,
     /// The receipt file's own time and inode when it was written.
     written: Stamp,
-    /// Whether the file still has the modification time in `written`.
     #[serde(skip)]
     kept_time: bool,
-    /// Whether it is still the same inode.
     #[serde(skip)]
     kept_inode: bool,
 }
@@ -68,7 +66,6 @@ impl Receipt {
         Ok(Some(receipt))
     }
 
-    /// Durably replaces the receipt `name` in `directory`.
     pub(super) fn store(directory: &Path, name: &str, etcd: Option<Fingerprint>) -> io::Result<()> {
         let new = directory.join(format!("{name}.new"));
         let mut options = File::options();

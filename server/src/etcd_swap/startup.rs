@@ -20,7 +20,6 @@ use super::convert::{self, TRANSACTION};
 use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
 use crate::config::{Options, UsageError};
 
-/// What remains to be done in etcd's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Task {
     Convert,
@@ -61,7 +60,6 @@ enum Refusal {
     AlreadyConverted,
 }
 
-/// The receipt to write once the member has started.
 #[derive(Default)]
 pub(crate) struct PendingReceipt {
     /// `None` if the stored receipt is current.
@@ -69,7 +67,6 @@ pub(crate) struct PendingReceipt {
     etcd_data: Option<Fingerprint>,
 }
 
-/// Returns etcd's directory and the task there, if the member runs in its subdirectory.
 pub(super) fn inspect(
     options: &Options,
     state: &DirectoryState,
@@ -93,7 +90,6 @@ pub(super) fn inspect(
     Ok((None, receipt))
 }
 
-/// Checks a data directory that holds quorate's files at its top level.
 fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
     let (data_dir, settings) = (&options.data_dir, &options.extended().etcd_data);
     // Besides `data_dir`, look at etcd's default directory. An unrelated etcd may be running there,

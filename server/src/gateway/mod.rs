@@ -76,13 +76,11 @@ pub struct Gateway {
     listener: TcpListener,
     relay: Arc<Relay>,
     options: Options,
-    /// The endpoints found at startup.
     endpoints: Endpoints,
 }
 
 #[derive(Debug)]
 struct Relay {
-    /// The gateway's own listen address.
     own: SocketAddr,
     pool: Mutex<Pool>,
     verifier: Verifier,
@@ -226,14 +224,12 @@ impl Relay {
         }
     }
 
-    /// Relays `client` to the first reachable endpoint, or closes the connection if there is none.
     async fn serve(&self, client: TcpStream) {
         let order = self.pool().order(random::below);
         for endpoint in order {
             match self.connect(&endpoint).await {
                 Ok(server) => {
                     self.pool().mark_current(&endpoint);
-                    // Disable Nagle's algorithm, which would delay small messages.
                     let _ = client.set_nodelay(true).and(server.set_nodelay(true));
                     let _ = tcp::keep_alive(&server);
                     self.copy_data(client, server, &endpoint).await;
@@ -306,7 +302,6 @@ impl Relay {
         timeout(CONNECT_TIMEOUT, response).await.is_err()
     }
 
-    /// Verifies the endpoint's certificate first, if that is required.
     async fn connect(&self, endpoint: &Endpoint) -> Result<TcpStream, String> {
         if self.pool().needs_verification(endpoint) {
             self.verifier.check(&endpoint.target).await?;

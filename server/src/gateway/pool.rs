@@ -2,7 +2,6 @@
 
 use crate::net::dns::Target;
 
-/// A server that connections can be relayed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     pub(super) target: Target,
@@ -18,9 +17,7 @@ pub(super) struct Pool {
 #[derive(Clone, Debug)]
 struct Entry {
     endpoint: Endpoint,
-    /// The last connection went to this endpoint.
     is_current: bool,
-    /// The last attempt to use it failed.
     is_down: bool,
     /// It has passed any required certificate check since it last failed.
     is_verified: bool,
@@ -73,7 +70,6 @@ impl Pool {
         order
     }
 
-    /// Makes `endpoint` the current one, after a successful connection.
     pub(super) fn mark_current(&mut self, endpoint: &Endpoint) {
         for entry in &mut self.entries {
             entry.is_current = entry.endpoint == *endpoint;

@@ -23,7 +23,6 @@ const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Limits the warnings about members that refuse to list the cluster.
 static REFUSALS: LogThrottle = LogThrottle::new(1, Duration::from_secs(600));
 
 /// Why the endpoints could not be determined.
@@ -185,7 +184,6 @@ async fn lookup_srv(
     Err(last_error.expect("at least one request was sent"))
 }
 
-/// Whether a lookup failed without showing that there are no records, as after a timeout.
 const fn is_inconclusive(error: &Option<DnsError>) -> bool {
     matches!(error, Some(DnsError::Unknown { .. }))
 }
@@ -230,7 +228,6 @@ impl Members {
         None
     }
 
-    /// Applies this list and every later change to `relay`. Never returns.
     async fn follow(mut self, relay: &Relay, configured: &[Endpoint]) {
         loop {
             relay.set_endpoints(with_fallbacks(self.endpoints(), configured));
@@ -252,7 +249,6 @@ impl Members {
     }
 }
 
-/// Appends the other `known` endpoints to `members` at the lowest priority, as a fallback.
 fn with_fallbacks(mut members: Vec<Endpoint>, known: &[Endpoint]) -> Vec<Endpoint> {
     for endpoint in known {
         if members

@@ -18,7 +18,6 @@ use super::{CONNECT_TIMEOUT, connect};
 use crate::config::gateway::{Options, Source};
 use crate::net::dns::Target;
 
-/// Checks that an endpoint from `_etcd-client-ssl` records has a trusted certificate.
 #[derive(Debug)]
 pub(super) struct Verifier {
     domain: String,
@@ -45,7 +44,6 @@ impl Verifier {
         Ok(verifier)
     }
 
-    /// Checks that the certificate at `target` is valid for its host or for the discovery domain.
     pub(super) async fn check(&self, target: &Target) -> Result<(), String> {
         let by_host = handshake(self.recording_verifier()?, target, &target.host).await;
         let Err(error) = by_host else {
@@ -65,14 +63,12 @@ impl Verifier {
     }
 }
 
-/// A normal certificate verifier that also records whether the server passed.
 #[derive(Debug)]
 struct RecordingVerifier {
     verifier: tls::Verifier,
     is_server_verified: AtomicBool,
 }
 
-/// Performs a TLS handshake with `target`, expecting the server name `name`, and disconnects.
 async fn handshake(recorder: RecordingVerifier, target: &Target, name: &str) -> Result<(), String> {
     let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
     let recorder = Arc::new(recorder);

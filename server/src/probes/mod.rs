@@ -23,7 +23,6 @@ impl Probes {
         RuntimeThread::start("quorate-probes").map(Self)
     }
 
-    /// Binds `--listen-metrics-urls`.
     pub(crate) fn bind(&self, urls: &[Listen]) -> Result<Listeners, BindError> {
         let _entered = self.0.handle().enter();
         Ok(Listeners::bind(urls)?.with_few_streams())

@@ -134,7 +134,6 @@ async fn respond(router: Arc<Router>, request: &[u8]) -> io::Result<Vec<u8>> {
 #[derive(Debug, PartialEq, Eq)]
 struct Probe {
     length: usize,
-    /// Whether the client expects the connection to close after the response.
     is_last: bool,
 }
 

@@ -26,8 +26,7 @@ pub(super) struct Observation {
 }
 
 impl Catalog {
-    /// The full backups, newest first, each with its age. A jump of a clock adds at most
-    /// `pause_max` to an age.
+    /// The full backups, newest first, each with its age.
     pub(super) fn ages(&self, seen: Observation) -> impl Iterator<Item = (Object, Duration)> {
         let newest = seen.newest.mark;
         let limit_ms = i128::try_from(seen.pause_max.as_millis()).unwrap_or(i128::MAX);

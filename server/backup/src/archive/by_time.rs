@@ -1,9 +1,8 @@
 //! Finds the log entry that was current at a Unix time, with the [`TimeMap`] that members use.
 //!
 //! The search relies on the entries' dates. The times in object names may come from any member's
-//! clock, so they only show how long the cluster stayed idle after an entry. If entries 7 and 8 are
-//! dated 12:00:00 and 12:00:05, then 12:00:03 gives entry 7. If the clock was set back and 12:00:03
-//! occurred in two different states, the restore is refused as ambiguous.
+//! clock, so they only show how long the cluster stayed idle after an entry. If the clock was set
+//! back and the time occurred in two different states, the restore is refused as ambiguous.
 
 use quorate_core::ClusterTime;
 use quorate_runtime::{Located, LogBatch, LogPosition, TimeMap};
@@ -41,7 +40,6 @@ struct State {
     entries: usize,
 }
 
-/// The dates of the log entries that were read, and the objects that they came from.
 #[derive(Default)]
 struct Log {
     map: TimeMap,
@@ -67,7 +65,6 @@ impl Archive {
         clippy::wildcard_enum_match_arm,
         reason = "the map has no state for the rest"
     )]
-    /// Finds the entry that was current at `time_ms`, or explains why none can be restored.
     pub(super) fn entry_at(
         &self,
         catalog: &Catalog,
@@ -248,7 +245,6 @@ impl Log {
         })
     }
 
-    /// Explains why `time_ms` cannot be restored, and names the nearest point that can.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "only names can place the rest"
@@ -260,7 +256,6 @@ impl Log {
         time_ms: u64,
     ) -> String {
         let spans = catalog.spans();
-        // The last object before the requested time.
         let before = match located {
             Located::Undated(Some(state)) => {
                 let mut ends = self.parts.iter().map(|it| it.object);
@@ -306,17 +301,14 @@ fn at_index(catalog: &Catalog, index: u64) -> &[Object] {
     &objects[..objects.partition_point(|it| it.index() == index)]
 }
 
-/// For objects that end with the same entry: the latest time at which their log objects show that
-/// no further entry existed.
+/// For objects that end with the same entry: until when they show that no further entry existed.
 fn idle_until(objects: &[Object]) -> Option<u64> {
     let logs = objects.iter().filter(|it| !it.is_full());
     logs.map(|it| it.mark.time_ms).max()
 }
 
-/// The objects whose dates are closest to `time_ms`, in their original order, up to `OBJECTS_MAX`
-/// and `BYTES_MAX`.
+/// The objects closest to `time_ms`, in their order, up to `OBJECTS_MAX` and `BYTES_MAX`.
 fn nearest(objects: &[Object], time_ms: u64) -> Vec<Object> {
-    // An object covers the time from the previous object's date to its own.
     let distance = |&position: &usize| {
         let [a, b] = [position.saturating_sub(1), position].map(|it| objects[it].mark.time_ms);
         time_ms.clamp(a.min(b), a.max(b)).abs_diff(time_ms)

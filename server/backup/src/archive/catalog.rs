@@ -95,7 +95,6 @@ impl Catalog {
     pub fn spans(&self) -> Vec<Span> {
         let mut spans: Vec<Span> = Vec::new();
         for &first in self.fulls() {
-            // A full backup inside the previous span starts no new one.
             if spans
                 .last()
                 .is_none_or(|it| it.last.index() < first.index())
@@ -210,8 +209,7 @@ impl Archive {
         Ok(Catalog::new(timeline, objects))
     }
 
-    /// Deletes what `retention` does not need. Fails if the full backup that would become the
-    /// oldest is damaged.
+    /// Fails if the full backup that would become the oldest is damaged.
     pub(super) fn prune(
         &self,
         timeline: Timeline,
@@ -306,7 +304,6 @@ mod tests {
     use super::*;
     use crate::archive::Mark;
 
-    /// Builds a catalog from `(after, last index)` pairs. Each object's date equals its last index.
     fn catalog(objects: &[(Option<u64>, u64)]) -> Catalog {
         let timeline = Timeline::new(1, 1);
         let objects = objects.iter().map(|&(after, index)| {

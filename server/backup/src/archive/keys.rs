@@ -27,7 +27,6 @@ pub(super) struct Recipients {
 }
 
 impl Recipients {
-    /// `None` if `texts` is empty.
     pub(super) fn parse(texts: &[String]) -> Result<Option<Self>, Error> {
         if texts.is_empty() {
             return Ok(None);
@@ -40,13 +39,11 @@ impl Recipients {
         Ok(Some(Self::new(keys, &Vec::from_iter(texts).join(","))))
     }
 
-    /// `names` identifies the set of keys.
     pub(super) fn new(keys: Vec<Recipient>, names: &str) -> Self {
         let fingerprint = hex(&digest(&SHA256, names.as_bytes()).as_ref()[..16]);
         Self { keys, fingerprint }
     }
 
-    /// The first bytes of everything that is encrypted to these keys.
     pub(super) fn header_start(&self) -> String {
         format!("age-encryption.org/v1\n-> {STANZA} {}\n", self.fingerprint)
     }

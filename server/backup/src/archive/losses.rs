@@ -86,7 +86,6 @@ impl Archive {
         Ok(ends)
     }
 
-    /// Records that the full backup of the state `oldest` was deleted before it had expired.
     pub(super) fn record_loss(&self, timeline: Timeline, oldest: Mark) -> Result<(), Error> {
         let path = Path::from(format!("{timeline}/lost/{oldest}"));
         self.runtime

@@ -113,7 +113,6 @@ impl From<io::Error> for Error {
 #[derive(Clone)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
-    /// Set if the store is a directory.
     directory: Option<PathBuf>,
     recipients: Option<Arc<keys::Recipients>>,
     identities: Arc<[keys::Identity]>,
@@ -216,7 +215,6 @@ fn directory(url: &str) -> Result<PathBuf, Error> {
     })
 }
 
-/// Creates a directory and its parents durably.
 fn create_directory(path: &Path) -> io::Result<()> {
     let missing = path.ancestors().take_while(|it| !it.exists()).count();
     std::fs::create_dir_all(path)?;

@@ -86,7 +86,6 @@ impl Object {
         (self.after.unwrap_or(self.index())..=self.index()).contains(&index)
     }
 
-    /// The sort key: the last entry, then the time, then the start (full backups first).
     pub(super) const fn order(&self) -> (u64, u64, Option<u64>) {
         (self.index(), self.mark.time_ms, self.after)
     }
@@ -98,7 +97,6 @@ impl Object {
         Self { version, ..self }
     }
 
-    /// `None` for a file that is not part of the archive.
     pub(super) fn parse(path: &str, bytes: u64) -> Option<Self> {
         let (timeline, rest) = path.split_once('/')?;
         let (stem, extension) = rest.split_once('.')?;

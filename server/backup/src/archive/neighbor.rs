@@ -21,7 +21,6 @@ pub struct Neighbor {
 }
 
 impl Neighbor {
-    /// Describes `revision`, if it is in the part of the store's history that is in memory.
     pub(super) fn of(store: &Store, revision: i64, time_ms: u64) -> Option<Self> {
         let mut query = HistoryQuery::new(KeyRange::all(), HistoryPosition::new(revision, 0));
         query.to = revision;

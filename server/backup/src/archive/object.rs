@@ -95,13 +95,11 @@ impl Archive {
         !object.is_encrypted || !self.identities.is_empty()
     }
 
-    /// Verifies the checksum, which needs no key.
     pub(super) fn check(&self, object: &Object, prefetched: Bytes) -> Result<(), Error> {
         self.download(object, prefetched, |_| Ok(()))
     }
 
-    /// Why `object` cannot be restored with the current keys: it is corrupt, or is not encrypted
-    /// like new objects. `None` if it can.
+    /// Why `object` cannot be restored, if it is corrupt or is not encrypted like new objects.
     pub(super) fn defect(
         &self,
         object: &Object,
@@ -170,7 +168,6 @@ impl Archive {
         })
     }
 
-    /// Passes the decrypted and decompressed contents to `decode`.
     fn read<T>(
         &self,
         object: &Object,
@@ -259,8 +256,7 @@ pub(super) fn damaged(object: &Object, reason: impl fmt::Display) -> Error {
     }
 }
 
-/// Whether the other objects stay usable: true for corruption or a missing key, false for a failure
-/// of the store.
+/// True for corruption or a missing key, and false for a failure of the store.
 pub(super) fn affects_only_one_object(error: &Error) -> bool {
     matches!(
         error,
@@ -275,11 +271,9 @@ fn digest(object: &Object) -> Context {
     digest
 }
 
-/// Reads an object in parts, and hashes what it returns.
 struct Download<'a> {
     archive: &'a Archive,
     object: &'a Object,
-    /// Where the next request to the store starts.
     offset: u64,
     unread: Bytes,
     digest: Context,

@@ -26,7 +26,6 @@ pub enum Point {
 }
 
 impl Point {
-    /// Whether `mark` is before, at or after this point.
     pub(super) fn locate(self, mark: &Mark) -> Ordering {
         match self {
             Self::Latest => Ordering::Less,

@@ -33,11 +33,8 @@ impl Probe {
 #[derive(Clone, Debug)]
 pub struct LogResponse {
     pub(super) cluster_id: u64,
-    /// The last entry that the member has applied.
     pub(super) applied: LogPosition,
-    /// The member's Unix time in milliseconds, if it has a quorum; see [`CURRENT_AT`].
     pub(super) current_at: Option<u64>,
-    /// The leader's Unix time in milliseconds; see [`DATED_AT`].
     pub(super) dated_at: Option<u64>,
     pub(super) frames: Option<Bytes>,
 }

@@ -112,8 +112,7 @@ impl Archive {
         }
     }
 
-    /// Replays from the newest intact full backup that is before `point` and whose revision is
-    /// below `revision_limit`.
+    /// Starts from the newest intact full backup before `point` and below `revision_limit`.
     fn replay_to(
         &self,
         catalog: &Catalog,
@@ -216,15 +215,12 @@ impl Archive {
     }
 }
 
-/// A store that is being advanced from a full backup to `point`.
 struct Replay {
     store: Store,
     point: Point,
     /// The time of the last entry, or else of the full backup.
     time_ms: u64,
-    /// The last object that was applied completely.
     reached: Object,
-    /// The index of an expiry entry that is to be applied one key at a time.
     split_expiry_index: Option<u64>,
     was_expiry: bool,
     /// The time of the last entry that raised the revision, if `cached_last_change` does not
@@ -246,7 +242,6 @@ impl Replay {
         self.cached_last_change.clone()
     }
 
-    /// Continues to the next change, if the backup has it.
     fn next_change(&mut self, archive: &Archive, catalog: &Catalog) -> Option<Neighbor> {
         let revision = self.store.v3_revision() + 1;
         self.point = Point::Revision(revision);
@@ -321,8 +316,7 @@ impl Replay {
         Error::Unreachable(format!("{reason}; the latest point before it is {latest}"))
     }
 
-    /// Applies the batches of `object`. Returns whether the point was reached, or why the object is
-    /// inconsistent.
+    /// Returns whether the point was reached, or why the object is inconsistent.
     fn apply_object(
         &mut self,
         object: &Object,

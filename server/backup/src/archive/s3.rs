@@ -32,7 +32,6 @@ const BYTES_PER_SECOND_MIN: u64 = 16_000;
 
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Opens `BUCKET/PREFIX` with the settings in the `AWS_*` variables.
 pub(super) fn open(target: &str, location: &Location) -> Result<Arc<dyn ObjectStore>, Error> {
     let (bucket, prefix) = target.split_once('/').unwrap_or((target, ""));
     let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);

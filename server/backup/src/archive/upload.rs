@@ -16,7 +16,6 @@ use tracing::warn;
 
 use super::{Archive, Error};
 
-/// The size of the parts in which a large object is written and read.
 pub(super) const PART_BYTES: usize = 8 << 20;
 
 /// An object that appears only when it is finished.
@@ -28,11 +27,9 @@ pub(super) struct Upload<'a> {
     buffer: Vec<u8>,
     /// `None` once the temporary file has failed. The parts then go straight to the store.
     spool: Option<Spool>,
-    /// Set once the first part is sent.
     parts: Option<Box<dyn MultipartUpload>>,
 }
 
-/// Complete parts that wait for the end of the object.
 #[derive(Default)]
 struct Spool {
     file: Option<File>,
@@ -81,7 +78,6 @@ impl<'a> Upload<'a> {
         Ok((self.bytes, result))
     }
 
-    /// Moves the full buffer to the temporary file, or else to the store.
     fn empty_buffer(&mut self) -> Result<(), Error> {
         let part = mem::take(&mut self.buffer);
         match self.spool.as_mut().map(|spool| spool.push(&part)) {

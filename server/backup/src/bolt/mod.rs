@@ -13,10 +13,8 @@ const VERSION: u32 = 2;
 
 const HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
-/// The fields of a meta page that its checksum covers.
 const META_BYTES: usize = 56;
 
-// The kinds of page.
 const BRANCH: u16 = 0x01;
 const LEAF: u16 = 0x02;
 const META: u16 = 0x04;
@@ -29,7 +27,6 @@ pub(super) fn is_database(start: &[u8]) -> bool {
     start.get(HEADER_BYTES..HEADER_BYTES + 4) == Some(&MAGIC.to_le_bytes())
 }
 
-/// The checksum of a meta page: 64-bit FNV-1a.
 fn checksum(fields: &[u8]) -> u64 {
     fields.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

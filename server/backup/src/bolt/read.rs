@@ -27,7 +27,6 @@ struct Meta {
     transaction: u64,
 }
 
-/// The root of a bucket.
 pub(crate) enum Bucket {
     Page(u64),
     /// A small bucket is stored in its parent's value.
@@ -78,7 +77,6 @@ impl<F: Read + Seek> Database<F> {
         })
     }
 
-    /// The number of the latest transaction. Every start of etcd raises it.
     pub(crate) const fn transaction(&self) -> u64 {
         self.meta.transaction
     }
@@ -92,7 +90,6 @@ impl<F: Read + Seek> Database<F> {
         self.file
     }
 
-    /// The top-level buckets, in the order of their names.
     pub(crate) fn buckets(&mut self) -> Result<Vec<(Vec<u8>, Bucket)>, String> {
         let mut buckets = Vec::new();
         self.scan(&Bucket::Page(self.meta.root), |item| {

@@ -22,13 +22,11 @@ pub(crate) type Entry = (Vec<u8>, Vec<u8>);
 
 pub(crate) struct Bucket {
     name: &'static str,
-    /// The leaves, then each level of branches. The last node is the root.
     nodes: Vec<Plan>,
     entries: Box<dyn Iterator<Item = Entry> + Send>,
 }
 
-/// The size of a node that is yet to be written. `count` is its number of elements, and
-/// `first_key_bytes` is needed because its parent repeats that key.
+/// A node that is yet to be written. Its parent repeats its first key.
 #[derive(Clone, Copy)]
 struct Plan {
     kind: u16,
@@ -98,7 +96,6 @@ impl Bucket {
         }
     }
 
-    /// A bucket whose entries are in memory, in any order.
     pub(crate) fn of(name: &'static str, mut entries: Vec<Entry>) -> Self {
         entries.sort();
         let sizes: Vec<_> = entries.iter().map(|it| (it.0.len(), it.1.len())).collect();
@@ -204,7 +201,6 @@ fn header(id: u64, kind: u16, count: usize) -> Vec<u8> {
     header
 }
 
-/// Pads a node to whole pages, and records how many follow the first.
 fn finish(mut node: Vec<u8>) -> Vec<u8> {
     node.resize(node.len().next_multiple_of(PAGE_BYTES), 0);
     let overflow = length(node.len() / PAGE_BYTES - 1);

@@ -102,7 +102,6 @@ impl Accounts {
         Arc::<Auth>::default().edited(&edits)
     }
 
-    /// The roles that have a permission for which [`grant`] yields nothing.
     pub(super) fn roles_with_void_permissions(&self) -> Vec<&str> {
         let is_affected = |role: &&Role| role.permissions.iter().any(|it| grant(it).is_none());
         let roles = self.roles.values().filter(is_affected);

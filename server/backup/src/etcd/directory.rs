@@ -105,7 +105,6 @@ pub fn read_data_dir(
     if options.pauses_ttls {
         now = replayed.clock.unwrap_or(now) / MINUTE_NANOS * MINUTE_NANOS;
     }
-    // Replace a store that was not chosen with an empty one, and count its keys for a warning.
     let (store, left_out) = match options.stores {
         Stores::Both => (replayed.store, 0),
         Stores::V2 => (replayed.store, std::mem::take(&mut v3).keys.len()),
@@ -168,7 +167,6 @@ pub fn read(
     Ok(import)
 }
 
-/// Loads both stores and applies the WAL. The last part of the result holds warnings.
 fn replay_files(
     data_dir: &Path,
     options: &ReadOptions,
@@ -247,7 +245,6 @@ fn unix_nanos() -> i64 {
     now.try_into().unwrap_or(i64::MAX)
 }
 
-/// Whether the cluster has version 3.5 or later, whose database always reaches the last snapshot.
 fn requires_database(store: &Store) -> bool {
     let parse = || -> Option<(u32, u32)> {
         let version = store.get(b"/0/version")?.value.as_ref()?;

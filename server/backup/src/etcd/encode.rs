@@ -16,7 +16,6 @@ use super::schema::{self, KeyMeta, Lease, REVISION_BYTES, TOMBSTONE, revision_ke
 use crate::bolt::write::{self, Bucket};
 use crate::format::Header;
 
-/// A chunk ends once it has this size. One more leaf keeps it within 128 KiB.
 const CHUNK_BYTES: usize = 96 << 10;
 
 /// Encodes a snapshot lazily. The call itself visits all keys to sort them by revision, and the
@@ -123,7 +122,6 @@ fn key_bucket(snapshot: Snapshot, revision: i64) -> Bucket {
     Bucket::new(schema::KEYS, sizes, entries)
 }
 
-/// An encoded `KeyValue`, up to the first byte of the value.
 fn encode_without_value(kv: &KeyValue) -> Vec<u8> {
     let meta = KeyMeta {
         key: kv.key.to_vec(),

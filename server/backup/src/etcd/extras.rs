@@ -30,7 +30,6 @@ pub(super) fn fingerprint(
     digest(&SHA256, &bytes).as_ref().to_vec()
 }
 
-/// The bucket's entries: the fingerprint and then the chunks of the backup, numbered from 0.
 pub(super) fn entries(
     fingerprint: Vec<u8>,
     header: Header,
@@ -69,7 +68,6 @@ pub(super) fn are_current(store: &V3Store) -> bool {
     !store.extras.is_empty() && (matches(store.revision) || is_only_bumped() == Some(true))
 }
 
-/// The backup in a store whose extras [are current](are_current).
 pub(super) fn restore(store: V3Store) -> Result<Contents, String> {
     let unusable = |error| format!("cannot use quorate's bucket: {error}");
     let mut bytes = Cursor::new(store.extras);

@@ -35,8 +35,6 @@ impl KvHash {
             Ok(())
         })?;
         let is_covered = |at: i64| revision.is_none_or(|revision| at <= revision);
-        // The file's last revision, and for each key the file offset of its latest covered entry,
-        // or `None` if that is a deletion.
         let (mut last, mut latest_entries) = (compacted.max(1), BTreeMap::new());
         scan(&mut file, schema::KEYS, |item| {
             let (at, is_deletion) = parse(item.key)?;

@@ -40,8 +40,6 @@ impl Member {
     }
 }
 
-/// Applies a change, unless etcd rejected it. `allows_several_learners` is true from etcd 3.6 on,
-/// which can accept more than one learner.
 pub(super) fn apply(
     store: &mut Store,
     change: &MemberChange,
@@ -89,7 +87,6 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Whether a request publishes the name of a removed member, which etcd ignores.
 pub(super) fn is_from_removed(store: &Store, request: &Request) -> bool {
     let id = member_id(&request.path, "/attributes");
     id.is_some_and(|id| store.get(tombstone(id).as_bytes()).is_some())

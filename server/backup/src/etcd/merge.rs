@@ -17,7 +17,6 @@ use crate::format::{Contents, Header};
 const CHOOSE: &str = "convert one store with `quoratectl import --from-data-dir DIR --only v3` \
                       (or v2)";
 
-/// `header` and `v2` describe the v2 store, which may be empty.
 pub(super) fn merge(header: Header, v2: Vec<Record>, mut v3: V3Store) -> Result<Contents, String> {
     let mut warnings = Vec::new();
     if v3.has_alarm(pb::AlarmType::Corrupt) {
@@ -45,9 +44,7 @@ pub(super) fn merge(header: Header, v2: Vec<Record>, mut v3: V3Store) -> Result<
     Ok(contents)
 }
 
-/// Fails for a key of unsupported length, and detaches keys from leases that do not exist.
 fn check_keys(v3: &mut V3Store, warnings: &mut Vec<String>) -> Result<(), String> {
-    // The lease ID 0 means "no lease".
     v3.leases.remove(&0);
     let mut detached = 0;
     for (name, key) in &mut v3.keys {
@@ -115,7 +112,6 @@ fn choose_auth(
     Ok(auth.backup_records())
 }
 
-/// Fails if a v3 user other than root would gain access to a v2 key.
 fn check_no_new_v2_access(v2_nodes: &[Record], auth: &Arc<Auth>) -> Result<(), String> {
     for user in auth.users().keys().filter(|user| !auth.is_root(user)) {
         let permissions = auth.permissions(Some(user));
@@ -133,8 +129,6 @@ fn check_no_new_v2_access(v2_nodes: &[Record], auth: &Arc<Auth>) -> Result<(), S
     Ok(())
 }
 
-/// Builds one keyspace from the v2 keys and directories, the chosen users and roles, and the v3
-/// store. Fails if a v3 key collides with a v2 one.
 fn combine(
     header: Header,
     v2_nodes: Vec<Record>,
@@ -219,7 +213,6 @@ fn combine(
     ))
 }
 
-/// Refuses a v2 directory whose expiry would delete v3 keys.
 fn check_directory(directory: &Node, v3: &V3Store) -> Result<(), String> {
     // `0` is the byte after `/`, so this range holds exactly the keys below the directory.
     let [start, end] = [b"/", b"0"].map(|suffix| [&directory.path[..], suffix].concat());
@@ -239,7 +232,6 @@ fn conflict(v3_key: &[u8], kind: &str, v2_path: &[u8]) -> String {
     )
 }
 
-/// The path under which v2 clients see a v3 key, if they do.
 fn v2_path(name: &Value) -> Option<Path> {
     Path::from_key(name.clone()).filter(|path| !path.is_root())
 }

@@ -16,7 +16,6 @@ pub(super) struct Record {
     pub(super) data: Vec<u8>,
 }
 
-/// Identifies the member that wrote a WAL.
 #[derive(Message)]
 pub(super) struct Metadata {
     #[prost(uint64, tag = 1)]
@@ -31,7 +30,6 @@ pub(super) struct HardState {
     pub(super) commit: u64,
 }
 
-// The kinds of entry.
 pub(super) const NORMAL: i32 = 0;
 pub(super) const MEMBER_CHANGE: i32 = 1;
 
@@ -58,7 +56,6 @@ pub(super) struct MemberChange {
     pub(super) member: Vec<u8>,
 }
 
-/// The fields of a normal entry that do not concern the v3 store.
 #[derive(Message)]
 pub(super) struct Envelope {
     #[prost(message, optional, tag = 2)]
@@ -188,7 +185,6 @@ pub(super) struct SnapshotFile {
 
 #[derive(Message)]
 pub(super) struct Snapshot {
-    /// The v2 store as JSON.
     #[prost(bytes, tag = 1)]
     pub(super) store: Vec<u8>,
     #[prost(message, required, tag = 2)]

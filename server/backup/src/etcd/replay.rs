@@ -19,7 +19,6 @@ use super::v3_store::V3Store;
 use super::wal::Log;
 use crate::format::Contents;
 
-/// The state of a member after its log, apart from the v3 store.
 pub(super) struct Replayed {
     pub(super) store: Store,
     pub(super) metadata: Metadata,
@@ -54,8 +53,6 @@ pub fn replay_v3(log: Log, now: i64) -> Result<Contents, String> {
     merge(v2.header, v2.records, v3)
 }
 
-/// Applies the entries after the snapshot to the v2 store. If `v3` is given, also applies to it the
-/// entries that its database lacks.
 pub(super) fn run(
     snapshot: Snapshot,
     log: Log,
@@ -74,7 +71,6 @@ pub(super) fn run(
         .map_or((0, false), |it| (it.applied, it.minor_version.is_some()));
     let (mut names, mut clock, mut uncommitted) = (BTreeMap::new(), None, 0);
     let (start, start_term) = (last.index, last.term);
-    // The members that have published their attributes, which etcd does at each start.
     let mut started = BTreeSet::new();
     for entry in log.entries {
         let command = Command::decode(&entry);
@@ -154,7 +150,6 @@ pub(super) fn run(
     })
 }
 
-/// Whether any entry, even one before the snapshot, may have changed the v3 store.
 pub(super) fn has_v3_write(log: &Log) -> bool {
     log.entries.iter().any(|entry| {
         matches!(Command::decode(entry), Ok(Command::V3)) && v3_apply::is_write(&entry.data)

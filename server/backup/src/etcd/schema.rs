@@ -13,11 +13,9 @@ pub(super) const META: &str = "meta";
 /// Holds what only quorate has. etcd ignores it.
 pub(super) const EXTRAS: &str = "quorate";
 
-// The keys in `AUTH`.
 pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub(super) const AUTH_REVISION: &[u8] = b"authRevision";
 
-// The keys in `META`.
 pub(super) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 pub(super) const COMPACTION_FINISHED: &[u8] = b"finishedCompactRev";
 pub(super) const COMPACTION_SCHEDULED: &[u8] = b"scheduledCompactRev";
@@ -25,10 +23,8 @@ pub(super) const COMPACTION_SCHEDULED: &[u8] = b"scheduledCompactRev";
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
 pub(super) const REVISION_BYTES: usize = 17;
-/// Follows the revision key of a deletion.
 pub(super) const TOMBSTONE: u8 = b't';
 
-/// The key of a change in `KEYS`. `position` tells apart the changes of one revision.
 pub(super) fn revision_key(revision: i64, position: u64) -> Vec<u8> {
     [&revision.to_be_bytes()[..], b"_", &position.to_be_bytes()].concat()
 }

@@ -25,15 +25,12 @@ pub(super) struct Node {
 
 #[derive(Debug, Default)]
 pub(super) struct Store {
-    /// The v2 index, which each successful write raises by one.
     pub(super) index: u64,
     nodes: BTreeMap<Value, Node>,
-    /// The expiry time and the path of each node with a TTL, earliest first.
     deadlines: BTreeSet<(i64, Value)>,
 }
 
 impl Store {
-    /// Applies a request. A request that fails changes nothing.
     pub(super) fn apply(&mut self, request: &Request) {
         let mut path = clean(&request.path);
         if request.method == "POST" {
@@ -106,7 +103,6 @@ impl Store {
         }
     }
 
-    /// Writes a new node, and any missing parent directories. Fails if a parent is a key.
     fn create(&mut self, path: &[u8], request: &Request, value: &[u8]) -> bool {
         let index = self.next_index();
         let new = |value, expires| Node {

@@ -21,7 +21,6 @@ use super::v3_store::{Key, Location, V3Store};
 /// etcd's shortest TTL with the default election timeout.
 const TTL_MIN: i64 = 2;
 
-/// Whether a log entry may change keys, leases, users or roles.
 pub(super) fn is_write(entry: &[u8]) -> bool {
     V3Request::decode(entry)
         .is_ok_and(|request| request.command.is_some() || request.auth.is_some())
@@ -135,7 +134,6 @@ fn choose_ops(store: &mut V3Store, op: Op, chosen: &mut Vec<Op>) -> Result<(), S
     ops.try_for_each(|op| choose_ops(store, op, chosen))
 }
 
-/// Whether a transaction's comparison is true for every key in its range.
 fn holds(store: &mut V3Store, compare: &pb::Compare) -> Result<bool, String> {
     let target = CompareTarget::try_from(compare.target).ok();
     // An operand of another kind than the target counts as zero or empty.
@@ -175,7 +173,6 @@ fn holds(store: &mut V3Store, compare: &pb::Compare) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Whether the key, lease or revision that the operation needs exists.
 fn can_run(store: &V3Store, op: &Op) -> bool {
     match op {
         Op::RequestPut(put) => {
@@ -212,7 +209,6 @@ fn put(store: &mut V3Store, request: &pb::PutRequest) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns whether there was a key to remove.
 fn remove_all(store: &mut V3Store, names: Vec<Value>) -> bool {
     names.iter().for_each(|name| store.remove(name));
     !names.is_empty()

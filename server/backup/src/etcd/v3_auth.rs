@@ -25,7 +25,6 @@ const AMBIGUOUS: &str = "some versions of etcd accept this request and others re
     starts, it may apply a transaction that it had refused, which changes the data. etcd 3.7 \
     does not, and can start on the data of 3.6, but it decides this request by its own rules";
 
-/// Whether etcd let the user in `header` run the command.
 pub(super) fn permits(
     store: &V3Store,
     header: &RequestHeader,
@@ -226,7 +225,6 @@ fn is_empty_range(permission: &pb::Permission) -> bool {
     key.is_empty() || !matches!(**end, [] | [0]) && end <= key
 }
 
-/// Adds or replaces a permission. Fails for an empty range, which only some versions accept.
 fn grant_permission(role: &mut Role, new: pb::Permission) -> Result<(), &'static str> {
     if is_empty_range(&new) {
         return Err(AMBIGUOUS);
@@ -243,7 +241,6 @@ fn grant_permission(role: &mut Role, new: pb::Permission) -> Result<(), &'static
     Ok(())
 }
 
-/// Returns whether any item was removed.
 fn remove<T>(items: &mut Vec<T>, is_unwanted: impl Fn(&T) -> bool) -> bool {
     items.extract_if(.., |item| is_unwanted(item)).count() > 0
 }

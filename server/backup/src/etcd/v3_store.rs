@@ -110,7 +110,6 @@ impl Values {
     }
 }
 
-/// The current state of etcd's v3 store, without its history.
 pub(super) struct V3Store {
     pub(super) keys: BTreeMap<Value, Key>,
     pub(super) values: Values,
@@ -119,7 +118,6 @@ pub(super) struct V3Store {
     pub(super) compacted: i64,
     /// The granted TTLs by lease ID.
     pub(super) leases: BTreeMap<i64, i64>,
-    /// The keys that have a lease, by its ID.
     attached: BTreeSet<(i64, Value)>,
     pub(super) accounts: Accounts,
     /// The active alarms, as type and member.

@@ -23,7 +23,6 @@ pub struct Log {
     pub(super) commit: u64,
     /// Ascending, with a gap wherever the member installed a snapshot.
     pub(super) entries: Vec<Entry>,
-    /// Whether the log ends in an incomplete write.
     pub(super) torn: bool,
     /// The running checksum, which continues across records and segments.
     crc: Option<u32>,
@@ -119,7 +118,6 @@ impl Log {
     }
 }
 
-/// Whether `entry` is a request for the v3 store, and not a v2 request or a member's attributes.
 fn is_v3(entry: &Entry) -> bool {
     let envelope = Envelope::decode(&*entry.data);
     entry.kind == NORMAL && envelope.is_ok_and(|it| it.v2.is_none() && it.publication.is_none())

@@ -56,7 +56,6 @@ fn write_row(output: &mut dyn Write, key: &[u8], row: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// `None` for the empty key that ends the image.
 fn read_row(input: &mut impl Read) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
     let mut field = || {
         let mut length = [0; 4];

@@ -48,7 +48,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(400);
 pub struct Client {
     urls: Arc<[String]>,
     settings: Arc<Settings>,
-    /// The limit for one attempt of a call that may be repeated.
     attempt_timeout: Duration,
     retries: bool,
     outages: Arc<AtomicU64>,
@@ -59,7 +58,6 @@ pub struct Client {
 struct State {
     session: Option<Session>,
     count: u64,
-    /// The endpoint to try first.
     preferred: usize,
 }
 
@@ -344,7 +342,6 @@ impl Client {
         Ok(state.session.insert(session).clone())
     }
 
-    /// The token of the first login that the cluster accepts, if there are any and it needs one.
     async fn authenticate(&self, grpc: GrpcClient) -> Result<Option<String>, CallError> {
         let mut result = Ok(None);
         for Login { user, password } in &self.settings.logins {
@@ -372,7 +369,6 @@ impl Client {
         }
     }
 
-    /// Connects to the endpoint that responds first, starting with `preferred`.
     async fn dial(&self, preferred: usize) -> Result<(usize, GrpcClient), CallError> {
         let count = self.urls.len();
         let mut waiting = preferred..preferred + count;

@@ -16,7 +16,6 @@ const PAGE_KEYS_MAX: usize = 2048;
 #[derive(Debug)]
 pub struct Scan<'a> {
     client: &'a Client,
-    /// The parts of the ranges that have not been read.
     ranges: VecDeque<KeyRange>,
     page: std::vec::IntoIter<pb::KeyValue>,
     limit: usize,

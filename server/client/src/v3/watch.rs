@@ -103,7 +103,6 @@ impl Watch {
         }
     }
 
-    /// Records where to resume after this response.
     fn advance(&mut self, mut response: pb::WatchResponse) -> pb::WatchResponse {
         (self.backoff, self.failures) = (Backoff::default(), 0);
         response.canceled |= response.compact_revision != 0;

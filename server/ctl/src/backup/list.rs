@@ -12,7 +12,6 @@ struct Report {
     catalog: Catalog,
     problems: Vec<String>,
     setback: Option<Setback>,
-    /// Whether `verify` could decrypt everything.
     is_replayed: bool,
 }
 

@@ -147,7 +147,6 @@ impl Metrics {
         response
     }
 
-    /// Serves one request on each connection.
     pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {

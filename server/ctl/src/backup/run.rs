@@ -67,7 +67,6 @@ pub(super) struct Run {
     listen_metrics: Option<SocketAddr>,
 }
 
-/// A duration and its spelling, which shows whether it is doubtful.
 #[derive(Clone)]
 struct Written {
     text: String,

@@ -122,7 +122,6 @@ impl History {
     }
 }
 
-/// Sets the field `name`, or `nameBase64` if the bytes are not UTF-8.
 pub(crate) fn set_bytes(object: &mut Value, name: &str, bytes: Option<&[u8]>) {
     let Some(bytes) = bytes else {
         return;
@@ -133,7 +132,6 @@ pub(crate) fn set_bytes(object: &mut Value, name: &str, bytes: Option<&[u8]>) {
     }
 }
 
-/// Shortens a value for display. A binary one is shown only as its size.
 pub(crate) fn excerpt(value: &[u8]) -> String {
     let size = value.len();
     match str::from_utf8(value) {

@@ -44,7 +44,6 @@ pub(super) async fn print(client: &Client, keys: &KeyFilter, revision: i64) -> R
     Ok(has_next)
 }
 
-/// Prints the neighbors of a state from a continuous backup.
 pub(crate) fn print_restored(restored: &Restored) {
     let describe = |it: &Neighbor| {
         let time_ms = it.time_ms.try_into().ok();

@@ -18,7 +18,6 @@ use crate::request::decode;
 /// Large enough that the server's limit in bytes usually ends a page.
 const PAGE_EVENTS: usize = 10_000;
 
-/// One record of the history: a put or a delete of one key, or a change to a v2 TTL.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Change {
@@ -33,10 +32,8 @@ pub(crate) struct Change {
     /// The seconds that now remain of the v2 TTL that the key had after the change, and before it.
     pub(crate) ttl: Option<u64>,
     pub(crate) prev_ttl: Option<u64>,
-    /// Whether a delete was caused by an expiry.
     #[serde(default)]
     pub(crate) expired: bool,
-    /// Whether the change was made through the v2 API.
     #[serde(default)]
     pub(crate) by_v2: bool,
 }
@@ -88,7 +85,6 @@ struct Page {
     directories: bool,
 }
 
-/// Reads the changes to a range in order. Every page may come from another member.
 pub(crate) struct Pages<'a> {
     client: &'a Client,
     range: KeyRange,
@@ -101,7 +97,6 @@ pub(crate) struct Pages<'a> {
     /// Whether to list changes to v2 TTLs instead of changes to keys. If the member is too old to
     /// list them, this is reset to false and the listing ends.
     pub(crate) lists_directories: bool,
-    /// The cluster's revision at the last page.
     pub(crate) current: Option<i64>,
 }
 
@@ -160,7 +155,6 @@ impl<'a> Pages<'a> {
     }
 }
 
-/// Sends a request to a history route, and turns the statuses 404 and 401 into advice.
 pub(super) async fn send(client: &Client, request: Request) -> Result<Response> {
     let response = client.send(request).await?;
     let problem = match response.status {

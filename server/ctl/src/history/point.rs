@@ -33,7 +33,6 @@ impl Point {
         }
     }
 
-    /// The Unix time in milliseconds, unless this is a revision.
     pub(crate) fn time(self, now_ms: i64) -> Option<i64> {
         match self {
             Self::Revision(_) => None,

@@ -32,7 +32,6 @@ pub(crate) struct Resolver<'a> {
 
 pub(crate) struct Resolved {
     pub(crate) revision: i64,
-    /// The time that was asked for, unless the point is a revision.
     pub(crate) time_ms: Option<i64>,
     /// Whether the leader's clock has not reached that time.
     pub(crate) is_future: bool,
@@ -83,8 +82,7 @@ impl<'a> Resolver<'a> {
         point.time(self.leader_ms.unwrap_or(self.machine_ms))
     }
 
-    /// Finds the revision of a point. For a time, it prints the revision and the changes around it.
-    /// The inner error says why the server does not know the revision.
+    /// For a time, prints the changes around it. The inner error says why its revision is unknown.
     pub(crate) async fn resolve(&self, flag: &str, point: Point) -> Result<Result<Resolved>> {
         if let Point::Revision(revision) = point {
             return Ok(Ok(Resolved {

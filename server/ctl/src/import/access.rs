@@ -55,7 +55,6 @@ impl AccessCheck {
         self.source = source;
     }
 
-    /// Compares only what guests may do.
     pub(super) fn without_users(self) -> Self {
         Self {
             users: Vec::new(),
@@ -144,7 +143,6 @@ impl AccessCheck {
     }
 }
 
-/// The keys of a tree, without its directories.
 pub(super) fn values(nodes: &Tree) -> impl Iterator<Item = &[u8]> {
     let keys = nodes.iter().filter(|(_, entry)| entry.value.is_some());
     keys.map(|(path, _)| &**path)
@@ -161,7 +159,6 @@ struct Key<'a> {
     path: Option<(&'a Path, &'a Path)>,
 }
 
-/// The keys that one client may read, or write, by any request.
 struct Permission<'a> {
     policy: &'a Policy,
     user: Option<&'a str>,
@@ -180,7 +177,6 @@ impl<'a> Permission<'a> {
         }
     }
 
-    /// Whether the client can access `key` through v3 or v2.
     fn covers(&mut self, key: Key<'_>) -> bool {
         let auth = &self.policy.auth;
         let through_v3 = self.user.is_some_and(|user| {

@@ -28,7 +28,6 @@ pub(super) struct KeyPlan<'a> {
     started: Instant,
     pub(super) writes: Vec<Key<'a>>,
     pub(super) deletes: Vec<Vec<u8>>,
-    /// The writes that replace a key.
     pub(super) conflicts: Vec<&'a Vec<u8>>,
 }
 

@@ -29,17 +29,14 @@ pub(super) const TTL_GRACE: Duration = Duration::from_secs(60);
 
 const TTL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The v2 error code for a watch that starts before the retained history.
 const INDEX_CLEARED: u64 = 401;
 
 pub(super) struct Mirror<'a> {
     pub(super) source: &'a Source,
     pub(super) target: &'a Target,
-    /// The source's nodes that have been copied to the target.
     pub(super) copied: Tree,
     /// The source's index at the last listing or event of each root.
     pub(super) indexes: Vec<u64>,
-    /// False with `--allow-wider-access`.
     pub(super) checks_access: bool,
     /// `None` while the source restricts nothing.
     pub(super) access: Option<AccessCheck>,

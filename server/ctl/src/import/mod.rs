@@ -177,7 +177,6 @@ impl Import {
             .await
     }
 
-    /// Writes `nodes` through v2, if there is a `target`, and `keys` through v3.
     async fn write_file(
         &self,
         target: Option<&Target>,
@@ -415,7 +414,6 @@ fn print_plan(plan: &Plan, keys: Option<&KeyPlan<'_>>, index: Option<u64>, optio
     );
 }
 
-/// The deepest path that contains all nodes.
 fn common_root(nodes: &Tree) -> Path {
     let first = nodes.keys().next().cloned().unwrap_or_else(Path::root);
     let mut candidates = std::iter::once(first.clone()).chain(first.ancestors());

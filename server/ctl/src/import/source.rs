@@ -82,7 +82,6 @@ impl SourceOptions {
     }
 }
 
-/// Whether a listing of `root` includes `path`.
 pub(super) fn is_visible(root: &Path, path: &Path) -> bool {
     path == root || path.below(root).is_some_and(|names| !hidden(names))
 }
@@ -106,8 +105,7 @@ impl Source {
         Ok(())
     }
 
-    /// Reads the access rules of both clusters. `None` if the source restricts nothing. Call it
-    /// after a listing has shown that the roots are readable.
+    /// `None` if the source restricts nothing. Call it once a listing has shown the roots readable.
     pub(super) async fn access_check(&self, target: &Client) -> Result<Option<AccessCheck>> {
         AccessCheck::new(Policy::read(&self.client, &self.roots).await?, target).await
     }

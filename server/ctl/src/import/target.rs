@@ -15,7 +15,6 @@ use crate::error::{Error, KEY_NOT_FOUND, Result};
 use crate::output;
 use crate::v2::subtree::{self, NOT_A_DIRECTORY};
 
-/// The v2 error code for overwriting a directory.
 const NOT_A_FILE: u64 = 102;
 
 /// Concurrent writes share a disk sync.
@@ -90,7 +89,6 @@ impl Target {
         Ok(())
     }
 
-    /// Checks that the cluster holds every node of `wanted` that is not about to expire.
     pub(super) async fn verify(&self, wanted: &Tree) -> Result<()> {
         let (found, _) = self.read(wanted).await?;
         let due = self.clock.now() + 2 * ROUNDING;

@@ -187,7 +187,6 @@ impl Holder {
     }
 }
 
-/// Keeps all tickets, and returns once one is lost.
 async fn hold_all(tickets: &[Ticket<'_>]) -> Error {
     if tickets.is_empty() {
         return pending().await;

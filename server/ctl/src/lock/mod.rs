@@ -67,7 +67,6 @@ impl Elect {
     }
 }
 
-/// The v2 directory for a name, unless the name is empty.
 pub(crate) fn directory(parent: &str, name: &str) -> Option<String> {
     match name {
         _ if name.trim_matches('/').is_empty() => None,

@@ -90,7 +90,6 @@ impl<'a> Ticket<'a> {
         }
     }
 
-    /// Keeps the lock, and returns the reason once the holder must stop.
     pub(super) async fn hold(&self) -> Error {
         let renewals = async {
             loop {

@@ -23,7 +23,6 @@ impl Queue {
         Self { client, directory }
     }
 
-    /// Whether the user can read the directory, which remains after the last contender has left.
     pub(crate) async fn exists(&self) -> Result<bool> {
         match self.client.keys(self.listing()).await {
             Ok(listing) => Ok(listing.node.dir),
@@ -85,7 +84,6 @@ impl Queue {
         self.send_if_present(request).await.map(drop)
     }
 
-    /// Reports each new leader, until an error occurs.
     pub(super) async fn observe(&self, announce: impl Fn(&Contender)) -> Result<()> {
         let mut announced = None;
         loop {

@@ -113,7 +113,6 @@ impl Queue {
         }
     }
 
-    /// Reports each new leader or proposal, until an error occurs.
     pub(crate) async fn observe(&self, announce: impl Fn(&pb::RangeResponse)) -> Result<()> {
         let mut announced = None;
         loop {
@@ -132,7 +131,6 @@ impl Queue {
         }
     }
 
-    /// Reads the oldest or the newest contender.
     fn first(&self, order: SortOrder) -> pb::RangeRequest {
         pb::RangeRequest {
             limit: 1,

@@ -63,7 +63,6 @@ impl Download {
         }
     }
 
-    /// Also writes everything that is read to `file`.
     pub(super) fn copy_to(self, file: File) -> Self {
         Self {
             copy: Some(file),
@@ -71,7 +70,6 @@ impl Download {
         }
     }
 
-    /// Runs `consume` on a thread that may block.
     pub(crate) async fn process<T: Send + 'static>(
         self,
         consume: impl FnOnce(Self) -> std::result::Result<T, format::Error> + Send + 'static,

@@ -49,7 +49,6 @@ impl Owner {
         }))
     }
 
-    /// Changes the owner of what the restore has created.
     pub(crate) fn take_over(self) -> Result<()> {
         let (uid, gid, path) = (self.uid, self.gid, self.data_dir.display());
         let result = match &self.created {

@@ -186,7 +186,6 @@ impl Restore {
         Ok((Contents::new(header, records), checksum))
     }
 
-    /// The initial members, if the flags name them, validated by the server's rules.
     fn members(&self) -> Result<Option<BTreeMap<String, Vec<String>>>> {
         let Some(cluster) = &self.initial_cluster else {
             return match self.initial_advertise_peer_urls.as_deref() {

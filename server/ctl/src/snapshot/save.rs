@@ -152,7 +152,6 @@ async fn read_directory(
     work.await.map_err(Error::new)?
 }
 
-/// Reads chunks, and also writes them to `output`.
 struct Tee<I> {
     chunks: I,
     unread: io::Cursor<Vec<u8>>,

@@ -115,7 +115,6 @@ impl Tree {
     }
 }
 
-/// The prefixes of a node's line and of the lines below it.
 const fn branches(is_last: bool) -> (&'static str, &'static str) {
     match is_last {
         true => ("└── ", "    "),
@@ -127,7 +126,6 @@ fn count(node: &Node) -> u64 {
     u64::from(!node.dir) + node.children().iter().map(count).sum::<u64>()
 }
 
-/// The number of keys in a subtree, as far as v3 lets this user see them.
 async fn count_in_v3(key: &str, options: &Options) -> u64 {
     let Ok(client) = options.v3_client().await else {
         return 0;

@@ -21,7 +21,6 @@ struct Section {
 }
 
 struct Line<'a> {
-    /// 0 for the children of the heading.
     depth: usize,
     name: &'a [u8],
     is_directory: bool,
@@ -48,7 +47,6 @@ pub(super) async fn draw(tree: &Tree, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Prints a JSON object for each key, and returns whether there were any.
 async fn list(tree: &Tree, client: &Client, subtree: &Subtree) -> Result<bool> {
     let (mut scan, mut has_keys) = (Scan::new(client, subtree.ranges()), false);
     scan.keys_only = tree.keys_only;
@@ -60,7 +58,6 @@ async fn list(tree: &Tree, client: &Client, subtree: &Subtree) -> Result<bool> {
     Ok(has_keys)
 }
 
-/// Returns whether there were any keys.
 async fn draw_subtree(tree: &Tree, client: &Client, subtree: &Subtree) -> Result<bool> {
     let root = printable_bytes(&subtree.root);
     let mut first = Scan::new(client, subtree.ranges());

@@ -14,7 +14,6 @@ use crate::options::Options;
 use crate::output::printable_bytes;
 use crate::request::{Request, clean_path};
 
-/// Returns a message for each of the `expiring` directories that holds keys.
 pub(super) async fn check_expiring(client: &v3::Client, expiring: &[Bytes]) -> Result<Vec<String>> {
     let mut problems = Vec::new();
     for directory in expiring {
@@ -29,7 +28,6 @@ pub(super) async fn check_expiring(client: &v3::Client, expiring: &[Bytes]) -> R
     Ok(problems)
 }
 
-/// Returns a message for each recreated key that an empty directory hides from v2 clients.
 pub(super) async fn check_shadowed_keys(
     options: &Options,
     client: &v3::Client,

@@ -27,14 +27,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Controllers {
-    /// The undo restores no Kubernetes object.
     Irrelevant,
     /// None was seen to renew the Lease. One without leader election may still run.
     NotSeen,
     Running,
 }
 
-/// Warns of what would delete the restored objects again.
 pub(super) async fn check(client: &Client, writes: &[&Edit]) -> Result<Controllers, CallError> {
     let targets = || {
         let edits = writes.iter();

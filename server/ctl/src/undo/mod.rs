@@ -187,7 +187,6 @@ impl Undo {
         }
     }
 
-    /// Returns the differences and a description of their source.
     async fn compare_history(
         &self,
         options: &Options,
@@ -295,7 +294,6 @@ impl Undo {
     }
 }
 
-/// Makes the writes, and checks after `wait` that the restored keys are still there.
 async fn apply(
     client: &v3::Client,
     writes: &[&Edit],

@@ -10,7 +10,6 @@ use quorate_proto as pb;
 
 use crate::lock::{ELECTIONS, LOCKS};
 
-/// The state of a key that exists.
 #[derive(Clone, Debug)]
 pub(super) struct State {
     pub(super) value: Bytes,
@@ -19,7 +18,6 @@ pub(super) struct State {
     pub(super) origin: Origin,
 }
 
-/// Which API wrote a key's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     V2,
@@ -32,7 +30,6 @@ pub(super) enum Origin {
 pub(super) enum Expiry {
     Never,
     Lease(i64),
-    /// A v2 TTL that ends at this time.
     Ttl(Instant),
 }
 

@@ -18,7 +18,6 @@ pub(super) struct Report {
     pub(super) is_json: bool,
     /// The revision that is restored, unless the source is a backup.
     pub(super) to: Option<i64>,
-    /// The last revision that is undone.
     pub(super) until: i64,
     /// The revision at which the current keys were read.
     pub(super) revision: i64,
@@ -35,7 +34,6 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Prints the edits. As text, only `lines_max` writes and as many skipped keys are listed.
     pub(super) fn plan(&mut self, edits: &[Edit], lines_max: usize) {
         let mut sorted: Vec<_> = edits.iter().collect();
         sorted.sort_by_key(|edit| (!edit.is_write(), &edit.key));

@@ -19,7 +19,6 @@ pub(super) const fn default_wait(controllers: Controllers) -> Duration {
     })
 }
 
-/// Reads the keys again, and reports each one that was deleted or has expired.
 pub(super) async fn check(
     client: &Client,
     restored: &[(&Edit, Written)],

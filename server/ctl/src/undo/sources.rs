@@ -23,7 +23,6 @@ use crate::output::{self, errln};
 
 pub(super) struct Comparison {
     pub(super) differences: Differences,
-    /// The v2 directories that have gained a TTL.
     pub(super) expiring: Vec<Bytes>,
     pub(super) revision: i64,
 }

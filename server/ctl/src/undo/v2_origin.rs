@@ -22,7 +22,6 @@ use crate::history::pages::{Next, Pages};
 use crate::options::Options;
 use crate::request::{Request, clean_path};
 
-/// The puts of an undo that are to count as v2's.
 pub(super) struct V2Keys<'a> {
     client: Client,
     puts: Vec<(&'a str, &'a State)>,

@@ -11,7 +11,6 @@ use crate::output::printable_bytes;
 
 const CLAIMS: &[u8] = b"/persistentvolumeclaims/";
 
-/// Returns a message for each claim among `writes` whose volume is lost, or is being deleted.
 pub(super) async fn find_lost(client: &Client, writes: &[&Edit]) -> Result<Vec<String>, CallError> {
     let mut problems = Vec::new();
     for edit in writes {
@@ -28,7 +27,6 @@ pub(super) async fn find_lost(client: &Client, writes: &[&Edit]) -> Result<Vec<S
             .iter()
             .find(|it| it.key == key)
             .map(|it| &it.difference);
-        // The cases: the undo recreates the volume's object, updates it, or does not put it at all.
         let is_lost = match restored.and_then(|it| Some((it.target.as_ref()?, &it.current))) {
             // Restoring the volume's object does not bring its data back.
             Some((target, None)) => Volume::read(&target.value).deletes_data(),
@@ -50,7 +48,6 @@ pub(super) async fn find_lost(client: &Client, writes: &[&Edit]) -> Result<Vec<S
     Ok(problems)
 }
 
-/// The volume to which a claim is bound.
 fn volume_name(claim: &[u8]) -> Option<String> {
     let name = match serde_json::from_slice::<Value>(claim) {
         Ok(json) => json["spec"]["volumeName"].as_str()?.to_owned(),

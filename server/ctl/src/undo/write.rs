@@ -43,7 +43,6 @@ pub(super) fn requests_max<'a>(edits: impl Iterator<Item = &'a Edit>) -> usize {
     (BYTES_MAX / largest.max(1)).clamp(1, REQUESTS_MAX)
 }
 
-/// The leases of the targets that still exist.
 pub(super) async fn live_leases(
     client: &Client,
     differences: &Differences,

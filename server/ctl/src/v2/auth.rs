@@ -78,11 +78,9 @@ pub(crate) enum AuthCommand {
     Disable,
 }
 
-/// Either `/v2/auth/users` or `/v2/auth/roles`.
 struct Collection<'a> {
     client: Client,
     options: &'a Options,
-    /// `user` or `role`.
     kind: &'static str,
 }
 
@@ -119,7 +117,6 @@ impl<'a> Collection<'a> {
         Ok(())
     }
 
-    /// Adds the v3 ranges of every role in a document, which the v2 API leaves out.
     async fn add_ranges(&self, document: &mut Value) {
         if self.client.is_quorate()
             && let Err(error) = role_ranges::add(self.options, document).await
@@ -147,7 +144,6 @@ impl<'a> Collection<'a> {
     }
 }
 
-/// The names in a list that holds either strings or objects with the name in `field`.
 fn names<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
     let items = list.as_array().into_iter().flatten();
     items

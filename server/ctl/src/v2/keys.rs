@@ -251,8 +251,7 @@ fn conditional(request: Request, value: Option<&str>, index: Option<u64>) -> Req
         .query_if_set("prevIndex", index.unwrap_or_default())
 }
 
-/// Rereads through v3 a value whose non-UTF-8 bytes v2 has replaced. Returns `None` if the user may
-/// not, or if the value has changed since.
+/// Rereads a non-UTF-8 value through v3. `None` if the user may not, or if it has changed since.
 async fn exact_value(client: &Client, event: &Event) -> Option<Bytes> {
     if !event.is_lossy || !client.is_quorate() {
         return None;

@@ -10,7 +10,6 @@ use crate::error::Result;
 use crate::options::Options;
 use crate::output::printable_bytes;
 
-/// Sets `permissions.v3` in each role of `document` that has ranges.
 pub(crate) async fn add(options: &Options, document: &mut Value) -> Result<()> {
     let client = options.v3_client().await?.without_retries();
     let mut pending = vec![document];

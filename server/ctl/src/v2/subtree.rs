@@ -16,7 +16,6 @@ use crate::error::{Error, KEY_NOT_FOUND, Result};
 use crate::output;
 use crate::snapshot::download;
 
-/// The v2 error code for a path that leads through a key.
 pub(crate) const NOT_A_DIRECTORY: u64 = 104;
 
 /// Long enough for etcd to build a large listing, and for a cluster to elect a leader.
@@ -26,7 +25,6 @@ pub(crate) fn parse_key(key: &str) -> std::result::Result<Path, String> {
     tree::parse_path(key.as_bytes())
 }
 
-/// A request for a key that need not be UTF-8.
 pub(crate) fn request(method: Method, path: &Path) -> Request {
     Request::new(method, [b"/v2/keys", &**path].concat()).timeout(TIMEOUT)
 }

@@ -26,7 +26,6 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    /// Watches from index `since`, or from now.
     pub(crate) fn new(client: &Client, key: &str, recursive: bool, since: Option<u64>) -> Self {
         let (sender, events) = mpsc::channel(1);
         let mut feed = Feed {
@@ -62,7 +61,6 @@ impl Watcher {
     }
 }
 
-/// The background half of a [`Watcher`].
 struct Feed {
     client: Client,
     request: Request,
@@ -73,7 +71,6 @@ struct Feed {
 }
 
 impl Feed {
-    /// Delivers events until a permanent error occurs.
     async fn run(&mut self) -> Error {
         let mut backoff = Backoff::default();
         loop {

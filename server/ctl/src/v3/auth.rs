@@ -96,7 +96,6 @@ pub(super) enum AuthCommand {
     Status,
 }
 
-/// Sends a request whose response has only a header, and prints `line` or that header.
 async fn change<R>(context: &Context, request: R, line: impl AsRef<[u8]>) -> Result<()>
 where
     R: Rpc<Response: Response>,

@@ -64,9 +64,7 @@ pub(super) struct Flags {
 
 struct Load {
     clients: usize,
-    /// The writes per second of `perf`.
     rate: f64,
-    /// The keys of `datascale`.
     keys: u64,
 }
 
@@ -107,7 +105,6 @@ async fn perf(context: &Context, prefix: &str, duration: Duration, flags: &Flags
     Ok(())
 }
 
-/// Whether each limit is met, and etcdctl's line for it.
 fn verdicts(report: &Report, rate: f64) -> [(bool, String); 3] {
     let verdict = |is_met: bool, pass: &str, fail: &str, figure: String| {
         let text = if is_met { pass } else { fail };
@@ -187,7 +184,6 @@ const fn new_keys(clients: usize, value_bytes: usize) -> Plan {
     plan
 }
 
-/// Returns whether every request succeeded.
 fn print_errors(report: &Report) -> bool {
     let Some(first) = &report.first_error else {
         return true;

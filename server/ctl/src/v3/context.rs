@@ -113,7 +113,6 @@ pub(super) struct Context {
 }
 
 impl Globals {
-    /// Fills unset flags from the environment.
     pub(super) fn with_environment(self) -> Result<Self> {
         let switch = |flag: bool, name| -> Result<bool> {
             Ok(flag || parsed(None, name, parse_bool)? == Some(true))
@@ -238,7 +237,6 @@ fn parsed<T>(
 }
 
 impl Context {
-    /// A client that has contacted no member yet.
     pub(super) async fn client(&self) -> Result<Client> {
         let options = &self.options;
         for path in [&options.ca_file, &options.cert_file, &options.key_file] {
@@ -255,7 +253,6 @@ impl Context {
         client.map_err(|error| error.with_exit(exit::v3::BAD_ARGUMENTS))
     }
 
-    /// A client that has logged in, if there are credentials.
     pub(super) async fn connect(&self) -> Result<Client> {
         let client = self.client().await?;
         let login = client.log_in().await;

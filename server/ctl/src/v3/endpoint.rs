@@ -18,7 +18,6 @@ use super::print::{Format, Printer, Response, Text, go, to_json, unsupported};
 use crate::error::{Error, Result, exit};
 use crate::output::{self, errln, outln, printable};
 
-/// A heading and its cell, or a name and its value in the `fields` format.
 type Column = (&'static str, String);
 
 /// The columns and fields that etcdctl 3.5 lacks.
@@ -78,7 +77,6 @@ pub(super) enum Alarm {
     Disarm,
 }
 
-/// An endpoint's name in the output, and a client for it alone.
 type Target = (String, Client);
 
 async fn targets(context: &Context, whole_cluster: bool) -> Result<Vec<Target>> {

@@ -54,7 +54,6 @@ enum Tool {
 }
 
 impl Etcdutl {
-    /// The equivalent command line of etcdctl, unless there is nothing left to run.
     pub(crate) fn into_cli(self) -> Result<Option<Cli>> {
         let command = match self.tool {
             Tool::Snapshot(command) => Command::Snapshot(snapshot::Command::File(command)),

@@ -113,7 +113,6 @@ impl Command {
     }
 }
 
-/// The members as one member knows them, which needs no quorum.
 pub(super) async fn known_members(client: &Client) -> Result<pb::MemberListResponse> {
     let request = pb::MemberListRequest {
         linearizable: false,

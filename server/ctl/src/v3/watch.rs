@@ -186,7 +186,6 @@ impl Request {
 }
 
 impl Subscription {
-    /// Prints a response and runs the command. Returns whether the watch continues.
     async fn handle(&self, response: &pb::WatchResponse) -> Result<bool> {
         let revision = response.header.unwrap_or_default().revision;
         if response.canceled {

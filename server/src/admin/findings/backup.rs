@@ -50,7 +50,6 @@ pub(super) fn age(survey: &Survey, kind: &str) -> Option<u64> {
     ages.filter(|(it, _)| *it == kind).map(|(_, age)| age).min()
 }
 
-/// The finding about the continuous backup, or `None` if no member knows of or expects one.
 fn continuous(survey: &Survey) -> Option<Finding> {
     let fix = Advice::RepairBackup.with(REPAIR);
     let Some(age) = age(survey, "continuous") else {

@@ -293,7 +293,6 @@ fn cluster_format(survey: &Survey, newest: &MemberStatus) -> Finding {
     }
 }
 
-/// The result of the comparisons that the members make themselves.
 fn corruption_alarm(survey: &Survey) -> Option<Finding> {
     let is_set = |report: &Report, name| {
         let metrics = report.metrics().unwrap_or_default();

@@ -204,7 +204,6 @@ fn abandoned_writes(survey: &Survey, timelines: &[Timeline]) -> Option<Finding> 
     })
 }
 
-/// Judges a backup that restores `state` by what it lacks.
 fn completeness(survey: &Survey, state: &str, lag: Lag) -> Finding {
     let (restores, repair) = (
         format!("the backup restores {state}"),
@@ -299,7 +298,6 @@ fn replaced(survey: &Survey, timelines: Option<&[Timeline]>) -> Option<Finding> 
     })
 }
 
-/// Names the survivor or the timeline from which to recover from a lost majority.
 fn best_copy(
     survey: &Survey,
     timelines: Option<&[Timeline]>,

@@ -1,6 +1,5 @@
 //! Formats the numbers and names in findings.
 
-/// Formats a size, such as `1.50 GiB`.
 pub(super) fn bytes(count: u64) -> String {
     let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     match units.into_iter().find(|(_, shift)| count >> shift > 0) {
@@ -9,7 +8,6 @@ pub(super) fn bytes(count: u64) -> String {
     }
 }
 
-/// Formats a number with its noun, such as `1 day` or `2 days`.
 pub(super) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
@@ -22,7 +20,6 @@ pub(super) fn duration(seconds: u64) -> String {
     }
 }
 
-/// Quotes an argument for a POSIX shell.
 pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -70,7 +70,6 @@ fn a_variable_may_set_a_flag_that_the_file_omits() {
     assert_eq!(given.listen[0].url, "http://0.0.0.0:1");
 }
 
-/// The variables that one of the files in `dist` sets.
 fn variables(text: &str) -> Vec<(&str, &str)> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let words = lines.flat_map(str::split_whitespace);

@@ -26,7 +26,6 @@ impl Drop for File {
     }
 }
 
-/// etcd's sample configuration.
 const SAMPLE: &str = include_str!("../../../testdata/etcd.yml");
 
 #[test]

@@ -152,7 +152,6 @@ enum Change {
 struct Node {
     term: u64,
     is_leader: bool,
-    /// The entries with their terms.
     log: Vec<(u64, Change)>,
     committed: usize,
 }
@@ -160,7 +159,6 @@ struct Node {
 /// Raft as etcd runs it: one membership change at a time, which takes effect when it is committed.
 struct Etcd {
     size: u64,
-    /// The members that have started.
     nodes: BTreeMap<u64, Node>,
     next_id: u64,
     acknowledged: BTreeSet<u64>,
@@ -201,7 +199,6 @@ impl Etcd {
         etcd
     }
 
-    /// The members after `log`.
     fn peers(&self, log: &[(u64, Change)]) -> Vec<Peer> {
         let mut peers = BTreeMap::from_iter((0..self.size).map(|id| (id, peer(id, "", false))));
         for &(_, change) in log {
@@ -251,7 +248,6 @@ impl Etcd {
         }
     }
 
-    /// One random action of the leader `id`: a membership change, a write, or replication.
     fn lead(&mut self, id: u64, write: u64, random: &mut Random) {
         let peers = self.active_peers(id);
         let other = &peers[random.index(peers.len())];
@@ -350,7 +346,6 @@ struct Member {
     is_bootstrapping: bool,
 }
 
-/// The members of a swap, each of which runs [`decide`] on its own copy.
 struct Swap {
     members: BTreeMap<u64, Member>,
     adoptions: u64,
@@ -420,7 +415,6 @@ impl Swap {
         self.members.insert(id, member);
     }
 
-    /// The copies whose members would all complete a bootstrap.
     fn clusters(&self) -> Vec<&EtcdCopy> {
         let is_ready = |copy: &EtcdCopy, id| {
             let member = self.members.get(id);

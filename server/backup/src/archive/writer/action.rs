@@ -14,11 +14,8 @@ use crate::archive::{Archive, Catalog, Error, Mark, Object, Timeline};
 /// concurrently. A slow full backup or deletion therefore delays neither the log nor the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lane {
-    /// Probes and announcements.
     Members,
-    /// Fetching and storing entries, and requesting a full backup.
     Log,
-    /// Downloading and storing a full backup.
     Full,
     Check,
     Prune,
@@ -46,14 +43,11 @@ pub(super) enum Action {
 
 #[derive(Debug)]
 pub(super) enum StoreAction {
-    /// List the full backups of every timeline.
     ListTimelines,
-    /// See [`Archive::recent`].
     List {
         timeline: Timeline,
         since: Option<u64>,
     },
-    /// Read objects, to find those that are damaged or have other keys.
     Check(Vec<Object>),
     /// Store `frames`, the encoded entries that lead from the index `after` to the state `mark`.
     WriteLog {
@@ -62,7 +56,6 @@ pub(super) enum StoreAction {
         mark: Mark,
         frames: Bytes,
     },
-    /// Store `image`, a member's response with a full backup.
     WriteFull {
         timeline: Timeline,
         image: Image,
@@ -70,7 +63,6 @@ pub(super) enum StoreAction {
         /// the full backup is written.
         lost: Option<Mark>,
     },
-    /// Delete expired objects.
     Prune {
         timeline: Timeline,
         retention: Retention,
@@ -86,13 +78,11 @@ pub(super) enum Outcome {
     Session(SessionOutcome),
 }
 
-/// The result of an action for one timeline.
 #[derive(Debug)]
 pub(super) enum SessionOutcome {
     Fetched(Result<LogResponse, Error>),
     ImageOpened(Result<Image, Error>),
     Listed(Result<Catalog, Error>),
-    /// Each object, with the reason why it is unusable, if it is.
     Checked(Result<Vec<(Object, Option<String>)>, Error>),
     LogWritten(Result<Object, Error>),
     FullWritten(Result<Object, Error>),

@@ -25,14 +25,15 @@ enum Condition {
 
 #[derive(Debug)]
 pub(super) enum ChainStatus {
-    /// These objects must be read first.
     Unchecked(Vec<Object>),
     /// Trusted objects lead from the full backup `base` to the last listed state, `end`.
-    Intact { base: Object, end: Object },
+    Intact {
+        base: Object,
+        end: Object,
+    },
     /// Objects follow a gap, but the listing may have missed one that was being written. The caller
     /// must list again.
     Inconclusive,
-    /// The latest state cannot be restored, for this reason. A new full backup is needed.
     Broken(String),
 }
 

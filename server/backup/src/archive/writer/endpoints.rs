@@ -45,7 +45,6 @@ impl Endpoints {
         Some(self.probes.get(url)?.as_ref().ok()?.cluster_id)
     }
 
-    /// The cluster ID of each configured endpoint that responded.
     fn votes(&self) -> impl Iterator<Item = u64> {
         self.configured
             .iter()
@@ -113,7 +112,6 @@ impl Endpoints {
         self.votes().filter(|&vote| vote != cluster_id).count()
     }
 
-    /// Moves `url` to the front. The sort is stable, and `false` sorts first.
     pub(super) fn prefer(&mut self, url: &str) {
         self.urls.sort_by_key(|other| other != url);
     }

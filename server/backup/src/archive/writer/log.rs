@@ -18,14 +18,12 @@ use crate::archive::{Error, Mark, other};
 /// How many of the last entries are remembered, to compare other processes' objects with them.
 const RECENT_MAX: usize = 1 << 16;
 
-/// The writer's place in the cluster's log.
 #[derive(Debug)]
 pub(super) struct Cursor {
     mark: Mark,
     /// Later states that are in the archive, or may be, by log index. Fetched entries must match
     /// their positions.
     ahead: BTreeMap<u64, Mark>,
-    /// The positions of the last entries up to `mark`.
     recent: VecDeque<LogPosition>,
 }
 
@@ -46,9 +44,7 @@ pub(super) enum FetchOutcome {
 pub(super) struct Page {
     /// Encoded batches; empty if nothing has changed.
     pub(super) frames: Bytes,
-    /// The state after them.
     pub(super) mark: Mark,
-    /// Whether the member has further entries.
     pub(super) has_more: bool,
     positions: Vec<LogPosition>,
 }
@@ -86,7 +82,6 @@ impl Cursor {
         known.is_none_or(|it| it == position)
     }
 
-    /// Moves past a page that has been archived.
     pub(super) fn advance(&mut self, page: Page) {
         self.recent.extend(page.positions);
         let excess = self.recent.len().saturating_sub(RECENT_MAX);
@@ -94,7 +89,6 @@ impl Cursor {
         self.move_to(page.mark);
     }
 
-    /// Moves to a later state without the entries before it.
     pub(super) fn skip_to(&mut self, mark: Mark) {
         self.recent.clear();
         self.move_to(mark);
@@ -105,8 +99,7 @@ impl Cursor {
         self.ahead.retain(|&index, _| index > mark.position.index);
     }
 
-    /// Checks a member's response against the known entries. `newest` is the value of
-    /// [`Self::newest`] before the request was sent.
+    /// `newest` is the value of [`Self::newest`] before the request was sent.
     pub(super) fn interpret(
         &self,
         response: &LogResponse,

@@ -81,7 +81,6 @@ impl Machine {
         self.exit.clone()
     }
 
-    /// Stores the remaining changes, and then exits.
     pub(super) fn stop(&mut self, now: Moment) {
         if self.settings.is_once {
             self.exit = Some(Err("interrupted before the backup was complete".into()));
@@ -89,7 +88,6 @@ impl Machine {
         self.stop_at.get_or_insert(now.elapsed);
     }
 
-    /// The elapsed time at which to poll, unless an outcome arrives earlier.
     pub(super) fn deadline(&self, now: Moment) -> Duration {
         let own = [self.probe_at, self.list_timelines_at];
         let timers = own.into_iter().chain(self.stop_deadline());
@@ -98,7 +96,6 @@ impl Machine {
         next.unwrap_or(now.elapsed + PROBE_INTERVAL)
     }
 
-    /// The next action to start, for a lane that has none in flight.
     pub(super) fn poll(&mut self, now: Moment) -> Option<(Lane, Action)> {
         if self.exit.is_none() {
             self.exit = self.decide_exit(now);
@@ -208,8 +205,6 @@ impl Machine {
         is_due.then(|| Action::ProbeEndpoints(self.endpoints.all()))
     }
 
-    /// Schedules the next probe, soon if no cluster is chosen yet. Otherwise also adopts the URLs
-    /// from the cluster's member list, and warns about endpoints of other clusters.
     fn after_probe(&mut self, now: Moment) {
         let Some(cluster_id) = self.cluster_id else {
             self.probe_at = now.elapsed + self.settings.pause(1, PROBE_INTERVAL);
@@ -229,8 +224,6 @@ impl Machine {
         }
     }
 
-    /// Follows the majority of the endpoints to another cluster, and starts a session once both the
-    /// endpoints and the timelines are known.
     fn select_cluster(&mut self, now: Moment) {
         let majority = self.endpoints.majority();
         if self.cluster_id.is_some() && majority.is_some() && majority != self.cluster_id {

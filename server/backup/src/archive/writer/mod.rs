@@ -54,8 +54,6 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The backoff after this many consecutive failures. It starts at a second or less, and doubles
-    /// up to `limit`.
     fn pause(&self, failures: u32, limit: Duration) -> Duration {
         let first = self.interval.min(Duration::from_secs(1));
         limit.min(first * (1 << failures.saturating_sub(1).min(16)))

@@ -49,7 +49,6 @@ pub(super) enum Task {
     Prune,
 }
 
-/// The failures of one task since its last success.
 #[derive(Clone, Debug)]
 pub(super) struct FailureStreak {
     pub(super) count: u32,
@@ -90,7 +89,6 @@ impl Report {
         streak.count
     }
 
-    /// Returns whether `task` had been failing.
     pub(super) fn succeed(&mut self, task: Task) -> bool {
         let had_failed = self.streaks[task as usize].take().is_some();
         match task {

@@ -90,7 +90,6 @@ impl Cluster {
         &self.label
     }
 
-    /// How long calls have been waiting without any response.
     pub(super) fn silence(&self) -> Duration {
         match Rc::strong_count(&self.calls) {
             1 => Duration::ZERO,
@@ -108,7 +107,6 @@ impl Cluster {
         self.waits_for_access.set(true);
     }
 
-    /// The cluster's ID and current revision.
     pub(super) async fn header(&self, prefix: &[u8]) -> Result<pb::ResponseHeader> {
         let request = pb::RangeRequest {
             count_only: true,
@@ -142,7 +140,6 @@ impl Cluster {
         }
     }
 
-    /// Sends a request that is safe to repeat.
     pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response> {
         let response = self.retry(request).await;
         response.map_err(|error| self.explain(&error))
@@ -189,7 +186,6 @@ impl Cluster {
         self.client.fail_over().await;
     }
 
-    /// Counts a call as in progress until the result is dropped.
     fn begin_call(&self) -> Rc<()> {
         if Rc::strong_count(&self.calls) == 1 {
             self.waiting_since.set(Instant::now());
@@ -237,7 +233,6 @@ impl Cluster {
     }
 }
 
-/// The first page of the keys that start with `prefix`.
 pub(super) fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
     pb::RangeRequest {
         limit: PAGE_KEYS,

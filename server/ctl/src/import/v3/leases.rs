@@ -22,7 +22,6 @@ pub(super) async fn list(cluster: &Cluster) -> Result<BTreeSet<i64>> {
     Ok(response.leases.iter().map(|lease| lease.id).collect())
 }
 
-/// Reads those of the leases that exist.
 pub(super) async fn read(
     cluster: &Cluster,
     ids: impl ExactSizeIterator<Item = &i64>,
@@ -50,7 +49,6 @@ async fn time_to_live(cluster: &Cluster, id: i64) -> Result<pb::LeaseTimeToLiveR
     cluster.call(request).await
 }
 
-/// Grants the leases that do not exist yet.
 pub(super) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
     let progress = output::count_progress("Granting leases", Some(leases.len() as u64));
     let grants = stream::iter(progress.wrap_iter(leases.iter())).map(async |(&id, &ttl)| {
@@ -64,7 +62,6 @@ pub(super) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
     grants.buffer_unordered(CONCURRENCY).try_collect().await
 }
 
-/// Revokes those of the leases that still exist.
 pub(super) async fn revoke(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<()> {
     let revocations = stream::iter(ids).map(async |&id| {
         let request = pb::LeaseRevokeRequest { id };

@@ -25,7 +25,6 @@ use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::{self, errln, outln};
 
-/// Small requests in flight at once.
 const CONCURRENCY: usize = 128;
 
 pub(super) struct Migration<'a> {

@@ -21,13 +21,11 @@ pub(super) const BATCH_BYTES: usize = 256 << 10;
 #[derive(Default)]
 pub(super) struct Plan<'a> {
     revision: i64,
-    /// Whether the target's revision is not yet above the source's.
     is_behind: bool,
     grants: Leases,
     revokes: BTreeSet<i64>,
     writes: Vec<&'a pb::KeyValue>,
     deletes: Vec<Bytes>,
-    /// The writes that replace a key.
     conflicts: Vec<&'a Bytes>,
     /// A lease that the target has with a shorter TTL.
     lease_conflict: Option<i64>,
@@ -80,7 +78,6 @@ impl<'a> Plan<'a> {
         Ok(plan)
     }
 
-    /// Refuses a plan that would lose data.
     pub(super) fn check(&self, overwrite: bool) -> Result<()> {
         if let Some(id) = self.lease_conflict {
             return Err(Error::new(format!(
@@ -200,7 +197,6 @@ pub(super) async fn store(target: &Cluster, revision: i64, kvs: Vec<pb::KeyValue
     Ok(())
 }
 
-/// Names the first few keys for a message, or returns `None` if there are none.
 pub(in crate::import) fn name_keys(
     keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
 ) -> Option<String> {

@@ -81,7 +81,6 @@ impl Printer {
         )))
     }
 
-    /// Prints what `write` produces, in one piece.
     pub(super) fn text(self, write: impl FnOnce(&mut Text)) {
         let mut text = Text {
             bytes: Vec::new(),
@@ -114,7 +113,6 @@ impl Printer {
         self.response(response, |text| text.raw_line(line.as_ref()), |_| {});
     }
 
-    /// Prints rows as a table, or for `simple` separated by commas.
     pub(super) fn rows(self, headings: &[&str], rows: &[Vec<String>]) {
         let printable = |row: &Vec<String>| row.iter().map(|it| output::printable(it)).collect();
         let rows: Vec<Vec<String>> = rows.iter().map(printable).collect();
@@ -141,7 +139,6 @@ impl Text {
         self.bytes.push(b'\n');
     }
 
-    /// A key or a value, in hexadecimal if `--hex` is set.
     pub(super) fn data(&mut self, data: &[u8]) {
         if !self.hex {
             return self.raw_line(data);
@@ -169,7 +166,6 @@ impl Text {
         self.field(name, go::quote(value.as_ref()));
     }
 
-    /// The ID of a member or a cluster.
     pub(super) fn id_field(&mut self, name: &str, id: u64) {
         if self.hex && self.is_3_7 {
             return self.field(name, format_args!("{id:x}"));

@@ -25,15 +25,11 @@ pub(super) struct Checker {
     /// Counts the events that can make the archive unusable, such as a corrupt object. A writer
     /// learns of one only from its next listing, so its claims are not verified until then.
     pub(super) damage: u64,
-    /// When the last fault began or ended.
     pub(super) fault_at: Duration,
-    /// The newest cluster of which an object was stored, and when the first one was.
     newest_cluster: (u64, Duration),
-    /// When each cluster's first encrypted object was stored.
     encrypted_at: BTreeMap<u64, Duration>,
     /// The last state that each process has stored, by timeline and process ID.
     stored: BTreeMap<(Timeline, u64), Rc<State>>,
-    /// The timelines in which two processes have stored different histories.
     forked: BTreeSet<Timeline>,
 }
 
@@ -130,8 +126,6 @@ impl World {
         ];
         for (name, claim, earlier) in claims.into_iter().filter(|(_, new, old)| new != old) {
             let Some(claim) = claim else { continue };
-            // A restore is slow, so verify only the first claim after a fault or a new full backup,
-            // and a sample of the others.
             let follows_fault = |it: Moment| started + it.elapsed > self.checker.fault_at;
             let is_first = earlier.is_none()
                 || follows_fault(claim) && !earlier.is_some_and(follows_fault)

@@ -21,13 +21,11 @@ use crate::archive::{Mark, image};
 /// The true Unix time at which a drill starts.
 const START: Duration = Duration::from_secs(1_800_000_000);
 
-/// The Unix time at `now` on a clock that is `offset_ms` ahead.
 pub(super) fn unix_ms(now: Duration, offset_ms: i64) -> u64 {
     let true_ms = u64::try_from((START + now).as_millis()).expect("a date");
     true_ms.saturating_add_signed(offset_ms)
 }
 
-/// The state after one log entry.
 pub(super) struct State {
     pub(super) parent: Option<Rc<Self>>,
     /// Dated by the leader's clock.
@@ -47,7 +45,6 @@ impl State {
     }
 }
 
-/// What a cluster's disks hold.
 #[derive(Clone)]
 pub(super) struct Disks {
     store: Store,
@@ -59,7 +56,6 @@ pub(super) struct Disks {
 pub(super) struct Cluster {
     pub(super) id: u64,
     pub(super) disks: Disks,
-    /// An older copy of the disks, for a rollback.
     pub(super) copy: Option<Disks>,
     pub(super) has_quorum: bool,
     pub(super) offset_ms: i64,
@@ -87,7 +83,6 @@ impl Cluster {
         Self::from_disks(id, now, disks)
     }
 
-    /// A new cluster with the same data, as after a restore.
     pub(super) fn successor(&self, id: u64, now: Duration) -> Self {
         let mut cluster = Self::from_disks(id, now, self.disks.clone());
         cluster.force(now);
@@ -136,7 +131,6 @@ impl Cluster {
         self.append(now, 0, Payload::Command(Arc::new(command)), keys);
     }
 
-    /// Starts a new term, with the new leader's empty entry.
     pub(super) fn elect(&mut self, now: Duration) {
         self.append(now, 1, Payload::Empty, self.disks.state.keys.clone());
     }
@@ -243,7 +237,6 @@ impl Cluster {
         }
     }
 
-    /// The state after the entry at `position`, if the cluster ever had that entry.
     pub(super) fn find(&self, position: LogPosition) -> Option<&Rc<State>> {
         let mut states = self.states.iter().map(|(_, state)| state);
         states.rfind(|state| state.mark.position == position)

@@ -21,7 +21,6 @@ pub(super) enum Fault {
     /// A restored cluster takes over the endpoints, except for this one, where the old cluster
     /// keeps running.
     Restore(usize),
-    /// Copies the members' disks, for a later rollback.
     CopyDisks,
     /// Copies the disks, and goes back to that copy when the fault ends.
     RollBack,
@@ -37,7 +36,6 @@ pub(super) enum Fault {
     /// The backup is restarted without its encryption key.
     ForgetKey,
     SecondProcess,
-    /// Runs `backup full`.
     FullNow,
     StoreDown,
     StoreSlow,
@@ -47,7 +45,6 @@ pub(super) enum Fault {
 }
 
 impl World {
-    /// Injects a random fault, and schedules its end and the next fault.
     pub(super) fn inject(&mut self) -> Result<(), String> {
         let at = *pick(&mut self.rng, &[0, 1, 2]);
         let damage = *pick(

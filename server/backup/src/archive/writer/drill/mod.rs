@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 
 use world::World;
 
-/// How often each kind of event and check occurred.
 type Counts = BTreeMap<&'static str, u64>;
 
 /// Each of these must occur at least once across the seeds, or the coverage is too low.

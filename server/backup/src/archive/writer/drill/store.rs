@@ -16,10 +16,8 @@ use crate::archive::{Archive, Object};
 pub(super) struct Bucket {
     store: Arc<dyn ObjectStore>,
     runtime: Handle,
-    /// The most objects that it accepts.
     pub(super) capacity: usize,
     pub(super) is_down: bool,
-    /// The longest that a request takes, in milliseconds.
     pub(super) delay_ms: u64,
     /// One in this many writes fails although it took effect, or succeeds although it is lost.
     pub(super) unreliability: Option<u64>,

@@ -23,10 +23,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(200);
 
 const URLS: [&str; 3] = ["a", "b", "c"];
 
-/// The member behind one of the configured URLs.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Endpoint {
-    /// A position in [`World::clusters`].
     pub(super) cluster: usize,
     pub(super) is_down: bool,
     pub(super) offset_ms: i64,
@@ -68,9 +66,7 @@ pub(super) struct World {
     pub(super) endpoints: [Endpoint; 3],
     pub(super) bucket: Bucket,
     pub(super) processes: BTreeMap<u64, Process>,
-    /// The key that the operator holds.
     pub(super) key: Option<u32>,
-    /// The error of the clock on the backup's host.
     pub(super) offset_ms: i64,
     pub(super) checker: Checker,
     events: BTreeMap<(Duration, u64), Event>,
@@ -217,7 +213,6 @@ impl World {
         self.schedule(0, Event::Wake(self.last_id));
     }
 
-    /// Starts the backup if it is not running, as a service manager does.
     pub(super) fn keep_running(&mut self) {
         if self
             .processes
@@ -320,7 +315,6 @@ impl World {
         urls.iter().map(|&url| url.to_owned()).collect()
     }
 
-    /// The cluster at a URL, and the time on that member's clock.
     fn reach(&self, url: &str) -> Result<(&Cluster, u64), Error> {
         let position = URLS.iter().position(|&it| it == url);
         let endpoint = position.map_or_else(Endpoint::default, |it| self.endpoints[it]);

@@ -31,10 +31,8 @@ pub(super) struct Changes {
     pub(super) fetch_at: Duration,
     round_at: Option<Duration>,
     round: Option<Round>,
-    /// A page to write. The moment is set if the page has every write that was acknowledged before
-    /// it.
+    /// The moment is set if the page has every write that was acknowledged before it.
     page: Option<(Page, Option<Moment>)>,
-    /// Since when the members that respond have lacked the next entry.
     missing_since: Option<Duration>,
     /// Since when, and why, the log cannot be continued from the cursor. The cursor must then skip
     /// to a later state in the archive, such as a new full backup.
@@ -46,12 +44,9 @@ pub(super) struct Changes {
 
 #[derive(Debug)]
 struct Round {
-    /// The members that have not responded yet.
     urls: VecDeque<String>,
-    /// The newest state that was known when the round began. Responses are compared with it to
-    /// detect a log that went back.
+    /// The newest known state when the round began, by which a log that went back is detected.
     newest: Mark,
-    /// Whether a member responded that it no longer has the next entry.
     is_missing: bool,
     errors: Vec<String>,
 }
@@ -157,7 +152,6 @@ impl Session {
         self.changes.round.take()
     }
 
-    /// Ends a round in which no member had the next entries.
     fn finish_round(&mut self, context: &mut Context<'_>) {
         let Some(round) = self.close_round(context) else {
             return;

@@ -26,14 +26,11 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     pub(super) list_at: Duration,
-    /// The last listing, and when it began.
     catalog: Option<(Catalog, Duration)>,
     /// The listing in progress must confirm this state.
     listing_start: Option<ListingStart>,
-    /// The objects that must be read before the listing can be evaluated.
     unchecked: Option<Vec<Object>>,
     verdict: Verdict,
-    /// The index of the last full backup that has passed the check.
     base_index: Option<u64>,
     /// When the last listing began, even if it failed.
     attempted_at: Option<Duration>,
@@ -47,7 +44,6 @@ pub(super) struct Checks {
     pruned: Option<([Option<Mark>; 2], Duration)>,
 }
 
-/// The state of the session when a listing began.
 #[derive(Clone, Copy, Debug)]
 struct ListingStart {
     /// All objects up to this index had been stored.
@@ -80,7 +76,6 @@ impl Checks {
             .is_some_and(|(_, began)| *began >= time)
     }
 
-    /// Discards the verdict and the check in progress, because the chain has a new start.
     pub(super) fn restart(&mut self) {
         (self.listing_start, self.unchecked) = (None, None);
         (self.verdict, self.list_at) = (Verdict::Unknown, Duration::ZERO);

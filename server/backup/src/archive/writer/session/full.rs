@@ -53,7 +53,6 @@ enum Stage {
     Writing(Moment, Option<Mark>),
 }
 
-/// Why a full backup is needed.
 pub(super) enum FullReason {
     Required,
     LossToRecord,
@@ -80,7 +79,6 @@ impl Full {
         matches!(self.stage, Stage::Opened(..))
     }
 
-    /// Schedules the next periodic full backup, after `base` has passed the check.
     pub(super) fn schedule(&mut self, context: &Context<'_>, base: &Mark) {
         let now = context.now;
         // The backup's date comes from a member, whose clock may be wrong, so prefer a lower age

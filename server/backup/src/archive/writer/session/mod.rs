@@ -19,7 +19,6 @@ use changes::Changes;
 use checks::Checks;
 use full::Full;
 
-/// What a session borrows from the machine for one step.
 pub(super) struct Context<'a> {
     pub(super) now: Moment,
     pub(super) settings: &'a Settings,
@@ -68,7 +67,6 @@ impl Session {
         self.timeline
     }
 
-    /// The times at which `poll` may have a new action. Some may be in the past.
     pub(super) fn timers(&self) -> impl Iterator<Item = Duration> {
         let (full, checks) = (&self.full, &self.checks);
         [
@@ -138,7 +136,6 @@ impl Session {
         self.checks.restart();
     }
 
-    /// Records that the cursor's state has every write that was acknowledged before `moment`.
     fn confirm(&mut self, context: &mut Context<'_>, moment: Moment) {
         self.confirmed = self.confirmed.max(Some(moment));
         if self.checks.is_intact() {

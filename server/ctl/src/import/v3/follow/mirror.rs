@@ -30,9 +30,7 @@ use crate::import::v3::plan::{BATCH_BYTES, name_keys};
 use crate::import::v3::{CONCURRENCY, leases};
 use crate::output::{self, errln};
 
-/// The keys in a listing's page. Large, because etcd counts all remaining keys for each page.
 const LISTED_KEYS: i64 = 20_000;
-/// The keys that are read at once, with values.
 const FETCHED_KEYS: usize = 500;
 /// How far each Import call raises the revision of a target that is ahead of the source.
 const IMPORT_RAISE: i64 = 2;
@@ -40,7 +38,6 @@ const IMPORT_RAISE: i64 = 2;
 /// New states by key. `None` is a deletion.
 type Changes = BTreeMap<Bytes, Option<pb::KeyValue>>;
 
-/// What the target holds for one key.
 #[derive(Clone, Copy)]
 struct Copied {
     mod_revision: i64,
@@ -85,7 +82,6 @@ pub(super) struct Mirror<'a> {
     pub(super) needs_audit: bool,
     /// Whether `keys` may differ from the source at `revision`.
     pub(super) needs_resync: bool,
-    /// When a client of the source last made a change. The end of a lease does not count.
     pub(super) changed_at: Instant,
 }
 
@@ -212,7 +208,6 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    /// Replaces `keys` with what the target holds.
     async fn audit(&mut self) -> Result<()> {
         // Each later Import call adds exactly `IMPORT_RAISE`, so any other movement reveals another
         // writer. Also, a client that moves to the target finds its revision compacted, and lists

@@ -33,7 +33,6 @@ use source_watch::{SourceWatch, Update};
 use target_leases::TargetLeases;
 use users::{SyncTrigger, Users};
 
-/// How often leases and users are compared, and the lag is shown.
 const TICK: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a cutover waits for the next event before it lists the source instead.
@@ -128,7 +127,6 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    /// Copies and follows the source, and returns the revision of the cutover.
     async fn run(&mut self) -> Result<i64> {
         while !self
             .catch_up()
@@ -395,7 +393,6 @@ async fn report_silence(clusters: [&Cluster; 2]) -> Infallible {
     }
 }
 
-/// The next update, or never if no watch is open.
 async fn next(watch: &mut Option<SourceWatch>) -> Update {
     match watch {
         Some(watch) => watch.next().await,
@@ -411,7 +408,6 @@ fn warn_if_transient(error: Error) -> Result<()> {
     Ok(())
 }
 
-/// Requests the number of keys with this prefix at a revision, or now if that is 0.
 fn count(prefix: &[u8], revision: i64) -> pb::RangeRequest {
     pb::RangeRequest {
         count_only: true,

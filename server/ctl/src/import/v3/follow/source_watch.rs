@@ -15,11 +15,9 @@ use crate::import::v3::cluster::Cluster;
 const BATCH_BYTES: usize = 4 << 20;
 
 pub(super) enum Update {
-    /// The events up to a revision.
     Events(Vec<pb::Event>, i64),
     /// Events are missing, usually because they were compacted.
     Gap,
-    /// The connection or the member failed.
     Ended,
 }
 
@@ -28,14 +26,12 @@ pub(super) struct SourceWatch {
     responses: Streaming<pb::WatchResponse>,
     /// Whether all keys are watched, so that every revision has an event.
     is_complete: bool,
-    /// The revision up to which events have been received.
     revision: i64,
     /// Ends the watch once the events before it have been returned.
     end: Option<Update>,
 }
 
 impl SourceWatch {
-    /// Watches the changes after `revision`.
     pub(super) async fn open(source: &Cluster, prefix: &[u8], revision: i64) -> Result<Self> {
         let create = KeyRange::prefix(prefix).watch_request(revision + 1);
         let (requests, mut receiver) = mpsc::channel(1);

@@ -29,7 +29,6 @@ pub(super) struct TargetLeases<'a> {
     held: RefCell<BTreeMap<i64, Held>>,
 }
 
-/// A lease that this process has granted in the target, and keeps renewing.
 struct Held {
     ttl: i64,
     renew_at: Instant,
@@ -87,7 +86,6 @@ impl<'a> TargetLeases<'a> {
     /// `used` by a key, because revoking it would delete the key before the watch does.
     pub(super) async fn sync(&self, mut used: BTreeSet<i64>) -> Result<()> {
         used.remove(&0);
-        // First, `ids` collects the leases whose TTLs must be read from the source.
         let mut ids: BTreeSet<i64> = self.held.borrow().keys().chain(&used).copied().collect();
         if self.prefix.is_empty() {
             let (source, target) =
@@ -104,7 +102,6 @@ impl<'a> TargetLeases<'a> {
             let ttl = self.held.borrow().get(id).map(|it| it.ttl);
             self.set_current(*id, wanted.get(id).copied() == ttl);
         }
-        // Now `ids` keeps the leases to revoke: ended in the source, and not used by any key.
         ids.retain(|id| !wanted.contains_key(id) && !used.contains(id));
         self.check_keys(ids.iter()).await?;
         let foreign = ids.iter().filter(|id| !self.held.borrow().contains_key(id));
@@ -113,7 +110,6 @@ impl<'a> TargetLeases<'a> {
         }
         self.held.borrow_mut().retain(|id, _| !ids.contains(id));
         leases::revoke(self.target, &ids).await?;
-        // Finally, grant the leases that the target lacks or has with another TTL.
         wanted.retain(|id, ttl| self.held.borrow().get(id).is_none_or(|it| it.ttl != *ttl));
         self.grant(wanted).await
     }
@@ -167,7 +163,6 @@ impl<'a> TargetLeases<'a> {
         checks.buffer_unordered(CONCURRENCY).try_collect().await
     }
 
-    /// Renews each lease after a quarter of its TTL.
     pub(super) async fn keep_alive(&self) -> Infallible {
         loop {
             sleep(RENEWAL_CHECK).await;

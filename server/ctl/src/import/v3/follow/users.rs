@@ -46,7 +46,6 @@ async fn call<R: Rpc>(cluster: &Cluster, request: R) -> Result<R::Response> {
 pub(super) enum SyncTrigger {
     /// Keys are about to be written. They must not arrive before the rules that protect them.
     Write,
-    /// The periodic comparison.
     Tick,
     /// The final verification, which must miss no change.
     Cutover,
@@ -55,13 +54,11 @@ pub(super) enum SyncTrigger {
 pub(super) struct Users<'a> {
     source: &'a Cluster,
     target: &'a Cluster,
-    /// Whether there is a password for the target.
     can_log_in: bool,
     /// The [`Self::version`] that was last copied.
     copied: Option<Vec<u8>>,
     /// Whether the version changes with each password, which it does not with etcd 3.4.
     detects_passwords: bool,
-    /// The source's users and roles at that version.
     auth: Arc<Auth>,
 }
 
@@ -140,7 +137,6 @@ impl<'a> Users<'a> {
         Ok(())
     }
 
-    /// A fingerprint of the source's users and roles.
     async fn version(&mut self) -> Result<Vec<u8>> {
         let source = self.source;
         match source.retry(pb::AuthStatusRequest {}).await {
