@@ -1,5 +1,4 @@
-//! The event queue of a simulation. Besides [`Event`]s it holds the newer kinds of event, because
-//! that published enum cannot gain variants.
+//! The event queue. It holds [`Event`]s, and the kinds that this released enum cannot gain.
 
 use super::deferred::{Backup, DeferredReply};
 use super::queue::{Queue, Ranked};
@@ -9,23 +8,17 @@ use crate::env::clock::Time;
 use crate::faults::id::FaultId;
 use crate::trace::event::Event;
 
-/// Anything that can be scheduled. New kinds of event are variants here.
 #[derive(Debug)]
 pub(crate) enum Scheduled {
     Event(Event),
-    /// A scheduled fault of an added kind. A plan also names the node.
     Inject {
         fault: FaultId,
         count: u64,
         node_index: Option<usize>,
     },
-    /// Another thread evaluates a large result.
     Evaluate(Box<DeferredReply>),
-    /// A backup has been streamed, and is restored.
     Restore(Box<Backup>),
-    /// A restricted client or one of its tasks acts.
     Session(SessionEvent),
-    /// The storage code of a member takes a step in the background.
     Storage(StorageEvent),
 }
 
@@ -57,7 +50,6 @@ impl EventQueue {
         self.0.push(time, due.into());
     }
 
-    /// See [`Queue::push_first`].
     pub(crate) fn push_first(&mut self, time: Time, due: impl Into<Scheduled>) {
         self.0.push_first(time, due.into());
     }

@@ -1,19 +1,11 @@
 //! Simulates static cluster bootstrap with wiped disks, crashes and unreliable messages.
 //!
 //! This is a separate small simulation before the main run. The seed picks the next pending action,
-//! so any order can occur.
+//! so any order can occur. The initial members must agree on one record, which lists each with its
+//! disk ID. A wiped disk gets a new ID.
 //!
-//! To bootstrap, the initial members must agree on one *record*, which lists each of them with its
-//! disk ID. A wiped disk gets a new ID. A member learns a peer's disk ID in a *handshake*: it sends
-//! a numbered *challenge*, and the peer responds with proof of its identity. Each member then
-//! stores the record and sends its peers a *confirmation* that it has done so.
-//!
-//! One fault puts a member's old disk back after a wipe (P8 in the fault catalog). That disk may
-//! then be listed in two clusters, and bootstrap may never finish, so those two checks are skipped.
-//!
-//! Core's published names use other words: a `founder` is an initial member, and `born` means that
-//! bootstrap has finished. The error `NotFounded` says that the cluster was bootstrapped with a
-//! different disk for this member.
+//! P8 puts a member's old disk back after a wipe. That disk may then be listed in two clusters, and
+//! bootstrap may never finish, so those two checks are skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,17 +21,15 @@ use crate::faults::kind::{Fault, Intensities};
 use crate::rng::{Draw, Purpose, Seed};
 use crate::trace::coverage::{Mark, Marks};
 
-/// The number of clusters bootstrapped in each run.
 const CLUSTERS: u64 = 12;
 
-/// The maximum number of random events for one cluster.
+/// The most random events for one cluster.
 const EVENTS_MAX: u64 = 150;
 /// The same limit for a cluster whose disks are wiped only after a member has bootstrapped.
 const LATE_EVENTS_MAX: u64 = 600;
 
-/// Each random event is chosen by a roll of a die with this many sides. The constants below give
-/// the rolls for each event. Any other roll delivers a confirmation, as does a roll for a fault
-/// that does not occur.
+/// A roll of a die chooses each random event. Any roll not listed below delivers a confirmation, as
+/// does a roll for a fault that does not occur.
 const DIE_SIDES: u64 = 20;
 const WIPE_OR_RESTORE_DISK: u64 = 0;
 const CRASH: u64 = 1;
@@ -48,16 +38,14 @@ const START_HANDSHAKE: Range<u64> = 3..8;
 const COMPLETE_HANDSHAKE: Range<u64> = 8..11;
 const COMPLETE_WRITE: Range<u64> = 11..14;
 
-/// The number of latest messages that count as recent.
 const RECENT_PACKETS: usize = 6;
 
-/// The number of rounds after the last fault. In each, all members retry and nothing is lost.
 const QUIET_ROUNDS: u64 = 16;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The ID under which violations are reported. The property is that members bootstrap with the same
-/// record or get an error, and that none uses a record that one of its listed disks never stored.
+/// The property: members bootstrap with the same record or get an error, and none uses a record
+/// that one of its listed disks never stored.
 const ID: &str = "birth";
 
 /// Simulates the bootstrap of several clusters, and adds the rare situations reached to `marks`.
@@ -79,7 +67,6 @@ pub fn simulate(
         bootstrapping.wipes_late = variant.one_in(3);
         let verdict = bootstrapping.run(&mut draw);
         stats.events += bootstrapping.events;
-        // `returned` counts the clusters in which an old disk came back.
         stats.returned += u64::from(bootstrapping.has_restored_disk);
         let mut errors = bootstrapping
             .members
@@ -110,14 +97,11 @@ struct Bootstrapping {
     listed: BTreeSet<String>,
     /// Every message ever sent. Each may arrive at any time, repeatedly or never.
     packets: Vec<Packet>,
-    /// The number of disk wipes allowed in total.
     wipes: u64,
     wipes_left: u64,
-    /// Whether wipes wait until a member has finished bootstrapping.
     wipes_late: bool,
     crashes_left: u64,
-    /// The member index, identity and content of each disk before it was wiped, kept so that it can
-    /// be restored.
+    /// Each disk before it was wiped, with its member's index.
     replaced_disks: Vec<(usize, MemberIdentity, BootstrapState)>,
     may_restore_disk: bool,
     has_restored_disk: bool,
@@ -127,26 +111,20 @@ struct Bootstrapping {
     events: u64,
 }
 
-/// An initial member: core's bootstrap state machine, and its simulated disk and connections.
 #[derive(Debug)]
 struct Member {
     bootstrap: Bootstrap,
     identity: MemberIdentity,
-    /// The durable bootstrap state.
     disk: BootstrapState,
     writing: Option<BootstrapState>,
     /// The responses to its challenges that are in flight, by challenge number.
     handshakes: Vec<(u64, MemberIdentity)>,
-    /// The number of challenges that it has sent since it last started.
     challenges: u64,
-    /// The disk that each peer last proved to have.
     peer_disks: BTreeMap<String, DiskId>,
-    /// The record with which it finished bootstrapping.
     initialized: Option<BootstrapRecord>,
     errors: BTreeSet<InitialClusterError>,
 }
 
-/// A confirmation on its way between two members, which are given by their indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Packet {
     from: usize,
@@ -189,7 +167,6 @@ impl Bootstrapping {
         }
     }
 
-    /// Runs random events and then fault-free rounds, and checks safety after each.
     fn run(&mut self, draw: &mut Draw) -> Verdict {
         for index in 0..self.members.len() {
             self.poll(index)?;
@@ -216,8 +193,7 @@ impl Bootstrapping {
         match draw.below(DIE_SIDES) {
             WIPE_OR_RESTORE_DISK if self.may_wipe() && draw.one_in(2) => {
                 self.wipes_left -= 1;
-                // Wiping a member that has already bootstrapped is the hardest case, so if there is
-                // one, it is chosen half of the time.
+                // Wiping a member that has already bootstrapped is the hardest case.
                 let initialized = (0..self.members.len())
                     .find(|&index| is_initialized(&self.members[index].disk));
                 let victim = initialized.filter(|_| draw.percent(50)).unwrap_or(index);
@@ -282,8 +258,7 @@ impl Bootstrapping {
         self.wipes_left > 0 && is_time
     }
 
-    /// Picks a message: usually a recent one, sometimes a stale one. Stale records from
-    /// bootstrapped members are the most dangerous, so they are preferred.
+    /// Prefers recent messages, and stale records of bootstrapped members: the most dangerous ones.
     fn next_packet(&self, draw: &mut Draw) -> usize {
         let count = self.packets.len();
         let recent = count.saturating_sub(RECENT_PACKETS);
@@ -304,7 +279,6 @@ impl Bootstrapping {
         *draw.pick(&final_records)
     }
 
-    /// Runs a round in which every member retries and every message arrives.
     fn quiet_round(&mut self) -> Verdict {
         self.now = self.now + INTERVAL;
         let mut delivered = self.packets.len();
@@ -324,8 +298,7 @@ impl Bootstrapping {
             // One write stores the record, and a second that all members have confirmed it.
             self.persist(index)?;
             self.persist(index)?;
-            // A delivery can add a response to `packets`, but a response triggers no further
-            // message, so this loop ends.
+            // This ends, because a delivery adds at most a response, which triggers nothing.
             while delivered < self.packets.len() {
                 let packet = self.packets[delivered].clone();
                 delivered += 1;
@@ -335,7 +308,6 @@ impl Bootstrapping {
         Ok(())
     }
 
-    /// Starts a handshake, in which `other` proves its current disk to the member at `index`.
     fn challenge(&mut self, index: usize, other: usize) {
         if index == other {
             return;
@@ -346,7 +318,6 @@ impl Bootstrapping {
         member.handshakes.push((member.challenges, peer));
     }
 
-    /// Delivers the `nth` pending challenge response to the member at `index`.
     fn complete_handshake(&mut self, index: usize, nth: usize) -> Verdict {
         let member = &mut self.members[index];
         let (challenge, initial_member) = member.handshakes.remove(nth);
@@ -375,7 +346,6 @@ impl Bootstrapping {
         self.poll(to)
     }
 
-    /// Completes the member's write in flight, if any, and tells the member that it is durable.
     fn persist(&mut self, index: usize) -> Verdict {
         if !self.write(index) {
             return Ok(());
@@ -415,8 +385,7 @@ impl Bootstrapping {
         self.poll(index)
     }
 
-    /// Carries out a member's outputs. Checks that it never changes its record once bootstrapped,
-    /// and that it confirms or uses only what is on its disk.
+    /// Checks that a member keeps its final record, and confirms or uses only what is on its disk.
     fn poll(&mut self, index: usize) -> Verdict {
         while let Some(output) = self.members[index].bootstrap.poll(self.now) {
             let member = &mut self.members[index];
@@ -452,7 +421,6 @@ impl Bootstrapping {
                     };
                     self.packets.push(packet);
                 }
-                // The member has finished bootstrap, and starts to serve with this record.
                 BootstrapOutput::Born(record) => {
                     let disk = &member.disk;
                     let is_durable = is_initialized(disk) && disk.record.as_ref() == Some(&record);
@@ -469,9 +437,8 @@ impl Bootstrapping {
         Ok(())
     }
 
-    /// Checks that every disk listed in a record in use has stored that record, and that no disk is
-    /// in two such records. The second check is skipped once an old disk was restored, because that
-    /// can put the disk into two records without any member being able to notice.
+    /// Every disk in a record in use must have stored it, and be in no other. A restored disk can
+    /// be in two without any member being able to notice, so that check is then skipped.
     fn check_safety(&self) -> Verdict {
         let initialized: BTreeSet<_> = self
             .members
@@ -500,8 +467,7 @@ impl Bootstrapping {
         Ok(())
     }
 
-    /// Checks that with at most one wipe, all members listed in the record bootstrap with it and
-    /// the others get an error.
+    /// With at most one wipe, the members in the record bootstrap, and the others get an error.
     fn check_completion(&self) -> Verdict {
         if self.wipes - self.wipes_left > 1 || self.has_restored_disk {
             return Ok(());
@@ -557,8 +523,7 @@ fn index_of(name: &str) -> usize {
     name[1..].parse().expect("a name is `n` and an index")
 }
 
-/// The identity of the member at `index`. `format_count` is 0 for its first disk, and n for the
-/// disk that it gets at the cluster's n-th wipe. Member 0 thus has the disk IDs 100, 101 and so on.
+/// `format_count` is 0 for a first disk, and n for the disk from the cluster's n-th wipe.
 fn initial_member(index: usize, format_count: u64) -> MemberIdentity {
     MemberIdentity {
         name: name(index),

@@ -37,7 +37,6 @@ impl Operator {
         roster: &Roster,
         draw: &mut Draw,
     ) -> MembershipChange {
-        // The last machine is reserved for the heal phase.
         let machine = draw.index(roster.ids.len() - 1);
         let (id, committed) = (roster.ids[machine], roster.committed.clone());
         let members = Vec::from_iter(committed.members().iter());
@@ -48,8 +47,6 @@ impl Operator {
             .find(|(_, member)| member.identity.is_none())
             .map(|&(&id, _)| id);
         let mut peer_urls = self.unique_urls();
-        // The number selects a kind of mistake. If an arm's other conditions do not hold, it falls
-        // through to a later arm with the same number, or to the last one.
         match (draw.below(12), unstarted, &info.identity) {
             // A claim with the name or the disk of another member.
             (0..4, Some(id), Some(existing)) => {
@@ -134,7 +131,6 @@ impl Operator {
         match draw.below(4) {
             // A wiped disk claims the ID of its predecessor.
             0 => roster.claim(node_index, DiskId(draw.next_u64().into())),
-            // Add an ID that has already joined, as a learner.
             1 => self.addition(roster, node_index, true),
             _ => MembershipChange::UpdateUrls {
                 id: roster.ids[node_index],

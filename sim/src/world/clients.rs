@@ -18,11 +18,9 @@ use crate::workload::client::{Attempt, AttemptId, Client, GeneratedOperation, Pe
 #[derive(Debug)]
 pub(crate) struct Clients {
     all: Vec<Client>,
-    /// The paths that their operations use.
     pub(super) paths: Vec<Path>,
     pub(crate) operations_started: u64,
     watches_opened: u64,
-    /// The operations begun, if a plan is being recorded.
     pub(super) recorded: Option<Vec<PlannedOperation>>,
 }
 
@@ -78,10 +76,8 @@ impl DerefMut for Clients {
     }
 }
 
-/// The input and the statistics of the black-box checker.
 #[derive(Debug)]
 pub(crate) struct Observations {
-    /// The clients' requests and responses.
     pub(super) history: History,
     pub(crate) tally: PartitionCounts,
 }
@@ -95,7 +91,6 @@ impl Observations {
         }
     }
 
-    /// Runs the black-box checker on the clients' history.
     pub(super) fn check(&mut self, options: &Options, checks: &Checks) -> Verdict {
         if options.enables(Fault::EXCESSIVE_DRIFT) {
             // Expiry times are unbounded under this drift.

@@ -37,8 +37,7 @@ pub struct World {
     pub log: Log,
     /// The timeline for the diagram.
     pub scene: Timeline,
-    /// The state of the public fields is swapped into this for each [`World::run`], and back out
-    /// afterwards. In between, it holds placeholders for them.
+    /// Holds the public fields' state during [`World::run`], and placeholders otherwise.
     simulation: Simulation,
 }
 

@@ -1,15 +1,9 @@
-//! Simulates the handshakes between peers. Core's *roster*, the transport's list of known peers,
-//! decides from a peer's first message (its *hello*) whether to admit it.
+//! Simulates the handshakes between peers, in which core's peer roster decides on admission.
 //!
 //! A connection is made when a node starts or a message arrives, and each direction is admitted on
 //! its own. The connection of a removed member stays open, so that the replica must ignore it too.
 //!
 //! * **I1.** A peer is refused as removed only if its removal is committed.
-//!
-//! Two rosters appear here: `Connections::roster` is core's, one per process, and
-//! `Transport::roster` is the simulator's record of the true membership. A replica's *peer
-//! directory* lists the members that it knows, and the cluster secret. A peer that is not in the
-//! directory yet can be admitted by proving that it knows the secret.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,11 +24,9 @@ use crate::check::{Checks, Verdict, Violation, ensure};
 use crate::env::network::Network;
 use crate::trace::event::Event;
 
-/// The transport of one process.
 #[derive(Debug)]
 pub(super) struct Connections {
     roster: PeerRoster,
-    /// The peer directory that the roster was last updated with.
     directory: Arc<PeerDirectory>,
     /// By node index: the incarnation of the admitted process, and its entry in the roster.
     admitted: Vec<Option<(u64, PeerHandle)>>,
@@ -121,8 +113,7 @@ impl Transport<'_> {
         }
     }
 
-    /// Performs the handshake of `from` at `to`, unless they are already connected. Returns whether
-    /// they are connected afterwards.
+    /// Returns whether `from` is connected to `to` afterwards.
     pub(super) fn handshake(
         &mut self,
         from: usize,
@@ -135,7 +126,6 @@ impl Transport<'_> {
         self.update_roster(to);
         let incarnation = self.nodes[from].incarnation;
         let link = self.hosts[to].connections.admitted[from];
-        // Unless this process of `from` is admitted already, `admit` runs the handshake now.
         if link.is_none_or(|(admitted, _)| admitted != incarnation) && !self.admit(from, to)? {
             return Ok(false);
         }
@@ -162,8 +152,7 @@ impl Transport<'_> {
         Ok(true)
     }
 
-    /// Builds the hello of `from` and has the roster of `to` decide on it. Returns whether it is
-    /// admitted.
+    /// Returns whether the peer roster of `to` admits `from`.
     fn admit(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
         self.update_roster(from);
         let id = PeerId::new(self.nodes[from].id, &identity(from));
@@ -182,8 +171,8 @@ impl Transport<'_> {
         let secret = self.hosts[from].connections.directory.secret;
         let incarnation = self.nodes[from].incarnation;
         let connections = &mut self.hosts[to].connections;
-        // A real hello proves knowledge of the secret with a MAC over the sender's identity. Here
-        // the proof is that pair itself, and verifying it is a comparison.
+        // A real hello has a MAC of the sender's identity under the secret. Here the pair stands
+        // in.
         let voucher = secret.map(|secret| (secret, id));
         let is_vouched = |secret, id: &PeerId| voucher == Some((secret, *id));
         match connections.roster.admit(&hello, is_vouched).peer {
@@ -211,8 +200,7 @@ impl Transport<'_> {
         }
     }
 
-    /// Handles a connection that `refuser` has refused because `node_index` is removed. The removed
-    /// member believes this only from a known peer.
+    /// `refuser` has refused `node_index` as removed, which believes that only from a known peer.
     fn report_removal(&mut self, node_index: usize, refuser: usize) -> Verdict {
         ensure(
             self.roster.is_removed(node_index),

@@ -59,9 +59,8 @@ impl Context {
             .line(self.now, self.trace.steps(), node_indexes, text);
     }
 
-    /// Decides whether `fault` occurs, and records it if so. A run that replays a saved *plan*
-    /// looks that up under `place` and `count`, the number of this opportunity there. Other runs
-    /// use `draw`, with a probability of `percent` scaled by the fault's intensity in this run.
+    /// Decides whether `fault` occurs at a site, and records it if so. A plan looks that up. Other
+    /// runs draw it, with a probability of `percent` scaled by the fault's intensity.
     pub(super) fn injects(
         &mut self,
         fault: Fault,

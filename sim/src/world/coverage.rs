@@ -1,6 +1,4 @@
-//! Observes a run, and records the rare situations that it reaches as coverage marks.
-//!
-//! [`Mark`] describes the released marks, and [`CoverageMark`] the added ones.
+//! Observes a run, and records the coverage marks that it reaches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +23,6 @@ use crate::world::node::{LogTask, Node, PendingRequest, Process, ProcessState};
 /// An expiry within this many entries of a leader's first one counts as one of its first actions.
 const FIRST_ENTRIES: u64 = 2;
 
-/// The coverage marks reached, and the state needed to detect them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CoverageTracker {
     /// The marks reached so far.
@@ -37,22 +34,18 @@ pub(crate) struct CoverageTracker {
     records: Vec<NodeRecord>,
     examined_through: Index,
     examined_changes: usize,
-    /// The first committed entry of the latest term.
     term_start: LogId,
     /// The term in which each request was last forwarded, by node, incarnation and request.
     forwarded: BTreeMap<(usize, u64, RequestId), Term>,
     /// Vote responses that the network will deliver again: sender, receiver and arrival time.
     replays: BTreeSet<(usize, usize, Time)>,
     started_watches: BTreeSet<WatchId>,
-    /// Whether a member has a one-way partition that lasts until the others have healed.
     has_one_way_partition: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 struct NodeRecord {
-    /// Its incarnation when last observed.
     incarnation: u64,
-    /// `None` while it is not running.
     role_and_term: Option<(Role, Term)>,
     reads: usize,
     /// Whether its log was corrupt and not yet repaired.
@@ -60,10 +53,8 @@ struct NodeRecord {
     is_disk_full: bool,
     /// The v2 index at which its retained watch history begins.
     oldest_index: V2Index,
-    /// The term in which leadership was last transferred to it.
     transfer_term: Term,
     submitted_log: Vec<LogId>,
-    /// The indexes of the configuration entries in `submitted_log`.
     configurations: Vec<Index>,
     terms_led: BTreeSet<Term>,
     /// The v2 index of the last installed snapshot.
@@ -72,24 +63,20 @@ struct NodeRecord {
     just_installed: bool,
     /// Whether a snapshot has replaced its tables but not yet its log.
     installing: bool,
-    /// The watches that were open when a snapshot was installed.
     watches_across_snapshot: BTreeSet<WatchId>,
-    // The disk faults that its next recovery must handle: a torn sector, sectors that were written
-    // out of order, and a failed fsync.
+    // The disk faults that its next recovery must handle.
     torn: bool,
     reordered: bool,
     sync_failed: bool,
 }
 
 impl NodeRecord {
-    /// Forgets the configuration entries from index `from` on, and returns their number.
     fn truncate_configurations(&mut self, from: Index) -> usize {
         let kept = self.configurations.partition_point(|&index| index < from);
         self.configurations.drain(kept..).len()
     }
 }
 
-/// An election message, and its receiver's state before handling it.
 #[derive(Clone, Debug)]
 pub(super) struct ElectionMessage {
     from: NodeId,
@@ -126,7 +113,6 @@ impl CoverageTracker {
         })
     }
 
-    /// Adds the marks for a message that `to` has just handled.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "only election messages get here"
@@ -162,7 +148,6 @@ impl CoverageTracker {
                 last: candidate_last,
                 transfer,
             } => {
-                // Infer why the vote was refused, if it was, from the receiver's state.
                 let after = raft.hard_state();
                 let is_current = after.term == message.term;
                 let voted_for_other = before.vote.is_some_and(|vote| vote != sender);
@@ -170,8 +155,7 @@ impl CoverageTracker {
                 marks.add_if(by_vote, Mark::VoteRefusedByVote);
                 let by_log = is_current && after.vote.is_none() && candidate_last < raft.last();
                 marks.add_if(by_log, Mark::VoteRefusedByLog);
-                // A member that still hears from its leader ignores the candidate's higher term,
-                // unless the election is a leadership transfer.
+                // A member that hears from its leader ignores a higher term, except in a transfer.
                 let by_lease = message.term > after.term && !transfer;
                 marks.add_if(by_lease, Mark::VoteRefusedByLease);
             }
@@ -180,8 +164,7 @@ impl CoverageTracker {
         }
     }
 
-    /// Notes that the network will deliver a message again at `replay_at` (fault N4).
-    /// `message_kind` is the network's code for its type. Only vote responses are tracked.
+    /// Notes that the network will deliver a vote response again (N4).
     pub(super) fn on_replay(
         &mut self,
         from: usize,
@@ -321,7 +304,6 @@ impl CoverageTracker {
             marks.add_if(is_late, Mark::NameForgotten);
             let changes = checks.model.changes();
             let unexamined = changes.get(self.examined_changes..).unwrap_or_default();
-            // `change.by` is the index of the entry that made the change.
             let new_changes =
                 &unexamined[..unexamined.partition_point(|change| change.by <= index)];
             self.examined_changes += new_changes.len();
@@ -341,7 +323,6 @@ impl CoverageTracker {
         }
     }
 
-    /// Adds the marks for a member's state after an event.
     fn observe_node(&mut self, node_index: usize, node: &Node) {
         let incarnation = node.incarnation;
         let marks = &mut self.marks;
@@ -357,8 +338,7 @@ impl CoverageTracker {
         let before = record.role_and_term.replace((role, term));
         if record.incarnation == incarnation {
             let steps_down = matches!(before, Some((Role::Leader, _))) && role != Role::Leader;
-            // A leader that steps down without seeing a higher term counts as having lost its
-            // quorum.
+            // Without a higher term, the cause must be a lost quorum.
             let in_term = before.is_some_and(|(_, term_before)| term_before == term);
             marks.add_if(steps_down && in_term, Mark::QuorumLost);
             marks.add_if(steps_down && record.reads > 0, Mark::ReadDropped);
@@ -395,9 +375,7 @@ impl CoverageTracker {
         }
     }
 
-    /// Adds the marks for an imminent crash. Returns whether the node has unsynced entries that
-    /// were acknowledged to clients. `acknowledged` is the highest such index in the cluster, and
-    /// `is_sending` says whether the node is sending a snapshot.
+    /// Returns whether the node has unsynced entries that were `acknowledged` to clients.
     pub(super) fn before_crash(
         &mut self,
         node_index: usize,
@@ -455,7 +433,6 @@ impl CoverageTracker {
         };
     }
 
-    /// Records a failed fsync (D11).
     pub(super) fn on_sync_error(&mut self, node_index: usize) {
         self.records[node_index].sync_failed = true;
     }
@@ -477,7 +454,6 @@ impl CoverageTracker {
         record.submitted_log = entries.map(|entry| entry.id).collect();
     }
 
-    /// Records a one-way partition that lasts until the other members have healed.
     pub(crate) const fn on_one_way_partition(&mut self) {
         self.has_one_way_partition = true;
     }
@@ -487,7 +463,6 @@ impl CoverageTracker {
             .add_if(self.has_one_way_partition, Mark::OneWayHealed);
     }
 
-    /// Adds the marks after an event at `node_index`, or checks all nodes if it is `None`.
     pub(super) fn update(&mut self, nodes: &[Node], checks: &Checks, node_index: Option<usize>) {
         for node_index in node_index.map_or(0..nodes.len(), |it| it..it + 1) {
             self.observe_node(node_index, &nodes[node_index]);
@@ -549,7 +524,6 @@ impl CoverageTracker {
         self.marks.add_if(is_future, Mark::WatchFromFuture);
     }
 
-    /// Reports a violation if the run has reached `failing_mark` or `failing_added_mark`.
     pub(super) fn check_failing_marks(&self, checks: &Checks) -> Verdict {
         let added = self
             .failing_added_mark
@@ -564,7 +538,6 @@ impl CoverageTracker {
     }
 }
 
-/// Whether `entry` refreshes a key's TTL, which is a put that keeps the value.
 fn is_refresh(entry: &Entry) -> bool {
     let Payload::Command(command) = &entry.payload else {
         return false;

@@ -32,7 +32,6 @@ pub(crate) struct Backup {
     snapshot: Snapshot,
 }
 
-/// Whether the runtime evaluates this result on another thread.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others are small")]
 pub(super) fn is_deferred(reply: &Reply) -> bool {
     match &reply.body {

@@ -1,5 +1,4 @@
-//! Schedules WAL writes, checkpoints and history reads in virtual time. The `storage` module
-//! carries them out when their latency has passed.
+//! Schedules WAL writes, checkpoints and history reads, which `storage` carries out when due.
 
 use std::time::Duration;
 
@@ -18,8 +17,7 @@ use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
 use crate::world::node::Retry;
 
-/// Set in the sequence number of a history read, so that its faults differ from those of WAL
-/// recovery.
+/// Keeps the fault sites of history reads apart from those of WAL recovery.
 const SLICE_READ_BIT: u64 = 1 << 42;
 
 impl Simulation {
@@ -83,7 +81,6 @@ impl Simulation {
         self.start_wal_job(node_index)
     }
 
-    /// Starts writing a checkpoint, unless a scenario obstructs it.
     pub(super) fn start_checkpoint(&mut self, node_index: usize, changes: Changes) -> Verdict {
         let replica = self.nodes.replica(node_index);
         self.checks.before_checkpoint(node_index, replica);
@@ -140,8 +137,7 @@ impl Simulation {
         )
     }
 
-    /// May arm a crash (P2) in the WAL write that follows a snapshot. Recovery then finds tables
-    /// that are ahead of the log.
+    /// May arm a crash (P2) in the next WAL write, which leaves the tables ahead of the log.
     pub(super) fn arm_crash_after_switch(&mut self, node_index: usize) {
         let (stream, jobs) = (streams::CRASH_AFTER_SWITCH, self.nodes[node_index].jobs);
         let mut draw = self
@@ -153,7 +149,6 @@ impl Simulation {
         }
     }
 
-    /// Tells the observers that a snapshot has replaced a member's tables.
     pub(super) fn on_installed(&mut self, node_index: usize, last: LogId) {
         let process = self.nodes[node_index].running();
         let is_changing =

@@ -15,9 +15,7 @@ use crate::workload::client::AttemptId;
 use crate::world::requests::Failure;
 
 impl Simulation {
-    /// Handles one event. [`Event`] explains the released names of its variants and fields.
     pub(super) fn handle(&mut self, event: Event) -> Verdict {
-        // Drop the events of a process that has ended.
         if let (Some(node), Some(incarnation)) = (event.node_index(), incarnation_of(&event))
             && !self.nodes.is_current_process(node, incarnation)
         {
@@ -162,8 +160,7 @@ impl Simulation {
         if self.ctx.options.has_churn() && self.heal.is_none() {
             self.run_operator()?;
         }
-        // Purges need format 4, which a cluster of format 3 activates only at the operator's
-        // request.
+        // Purges need format 4, which a cluster of format 3 activates only on request.
         let format = self.roster.committed.format();
         if format == ClusterFormat::V3 && self.ctx.is_fault_phase() && self.ctx.options.purges() {
             let change = MembershipChange::RaiseFormat {
@@ -178,14 +175,12 @@ impl Simulation {
         if self.heal.is_none() && self.checks.is_enabled() {
             self.inspection().run()?;
         }
-        // Schedule the next round even if the checks are off, so that the run has the same events
-        // with and without them.
+        // Also if the checks are off, so that the run has the same events without them.
         self.ctx
             .schedule(self.ctx.timeout_max() / 4, Event::Watchdog);
         Ok(())
     }
 
-    /// Crashes a process that still runs in the fault phase, and returns whether it did.
     fn crash_unless_healing(&mut self, node_index: usize, incarnation: u64) -> bool {
         let crashes = self.nodes.is_current_process(node_index, incarnation) && self.heal.is_none();
         if crashes {
@@ -206,8 +201,7 @@ impl Simulation {
         self.heal = Some(Heal::begin(&mut Cluster::new(self)));
         self.ctx.schedule_now(Event::Tick);
         self.end_sessions()?;
-        // A seed may have lowered the limits that delay or refuse requests. The heal phase's
-        // deadlines assume production's, so restore those.
+        // The heal phase's deadlines assume production's limits, which a seed may have lowered.
         for node_index in self.nodes.running() {
             let policy = self.policy(node_index);
             self.step_replica(node_index, Input::SetPolicy(policy))?;
@@ -221,7 +215,6 @@ impl Simulation {
         verdict.expect("the heal phase has begun")
     }
 
-    /// Lets the heal phase act on the cluster, if it has begun.
     pub(super) fn step_heal<T>(
         &mut self,
         step: impl FnOnce(&mut Heal, &mut Cluster<'_>) -> T,
@@ -242,7 +235,6 @@ impl Simulation {
     }
 }
 
-/// The process for which `event` was scheduled, if the event ends with it.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others outlive it")]
 const fn incarnation_of(event: &Event) -> Option<u64> {
     match *event {

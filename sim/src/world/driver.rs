@@ -1,9 +1,4 @@
-//! Feeds inputs to replicas and carries out their outputs.
-//!
-//! This stands in for the runtime's driver.
-//!
-//! `heal` is set once the random faults have ended. A message's `kind` is the network's code for
-//! its type.
+//! Feeds inputs to replicas and carries out their outputs, as the runtime's driver does.
 
 use std::time::Duration;
 
@@ -37,15 +32,12 @@ use crate::world::node::{LogTask, PendingRequest, Process};
 
 /// The most polls that a replica gets to find the history that a watch needs.
 const SCANS_MAX: usize = 10;
-/// The simulated time for one unit of the work that a replica counts in `work_done`.
 const WORK_UNIT_NANOS: u64 = 200;
 
-/// How long the nodes take to compute.
 #[derive(Debug)]
 pub(super) struct Cpus {
     /// The node with a slow CPU (P6), which handles many inputs per poll.
     slow_node: Option<usize>,
-    /// Each node's counted work at the end of its last poll.
     work_done: Vec<u64>,
 }
 
@@ -57,8 +49,7 @@ impl Cpus {
         }
     }
 
-    /// How long a node's last poll took. `done` is its replica's total count of work after the
-    /// poll.
+    /// How long the last poll took, after which the replica's count of work is `done`.
     fn busy_time(&mut self, node_index: usize, done: u64) -> Duration {
         let before = std::mem::replace(&mut self.work_done[node_index], done);
         Duration::from_nanos(1_000 + done.saturating_sub(before) * WORK_UNIT_NANOS)
@@ -66,7 +57,6 @@ impl Cpus {
 }
 
 impl Simulation {
-    /// Delivers a peer message, unless it is lost or the receiver's transport refuses it.
     pub(super) fn deliver(
         &mut self,
         to: usize,
@@ -103,13 +93,11 @@ impl Simulation {
         self.ctx.log(&[to, from], description);
         self.watchdog.on_message(self.ctx.now, to, from);
         let replica = &process.replica;
-        // Capture the replica's state, to check afterwards that a message which must be ignored
-        // has changed nothing.
+        // To check afterwards that a message which must be ignored has changed nothing.
         let before = if replica.impairment() == Some(Impairment::DirectoryLost) {
             (Term::ZERO, self.checks.capture_state(local, replica))
         } else if replica.membership().is_removed(from_id) {
-            // A removed member that keeps running (M7) must have no influence, even with a higher
-            // term. Membership messages are exempt from this check.
+            // A removed member (M7) must have no influence, even with a higher term.
             let is_notice = matches!(message.body, MessageBody::Membership(_));
             (
                 Term::ZERO,
@@ -140,7 +128,6 @@ impl Simulation {
         self.request_poll(to)
     }
 
-    /// Whether the transport at `to` passes a message on to the replica.
     fn admits(&mut self, from: usize, to: usize, body: &MessageBody) -> Result<bool, Violation> {
         if !self.transport().handshake(from, to, Trigger::Message)? {
             return Ok(false);
@@ -163,7 +150,6 @@ impl Simulation {
         self.request_poll(node_index)
     }
 
-    /// Feeds `input` to a replica without polling it.
     pub(super) fn feed_input(&mut self, node_index: usize, input: Input) {
         self.nodes
             .feed(&mut self.ctx, &mut self.checks, node_index, input);
@@ -205,7 +191,6 @@ impl Simulation {
         self.poll_replica(node_index)
     }
 
-    /// Polls a replica until it has found the history that a new watch needs.
     pub(super) fn scan_history(&mut self, node_index: usize) -> Verdict {
         for _ in 0..SCANS_MAX {
             self.poll_replica(node_index)?;
@@ -217,7 +202,6 @@ impl Simulation {
         Ok(())
     }
 
-    /// Polls a replica until there is nothing left to do.
     fn poll_replica(&mut self, node_index: usize) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
         loop {
@@ -275,8 +259,7 @@ impl Simulation {
         self.maybe_stop(node_index)
     }
 
-    /// Ends a process whose graceful shutdown (P10) is complete, and checks that it left nothing
-    /// open.
+    /// Ends a process whose graceful shutdown (P10) is complete. It must leave nothing open.
     fn maybe_stop(&mut self, node_index: usize) -> Verdict {
         let process = self.nodes[node_index].process();
         let Some(process) = process.filter(|it| it.is_finished()) else {
@@ -375,7 +358,6 @@ impl Simulation {
                 }
             }
             Output::Watching { watch, header } => {
-                // `header.revision` is the v2 index at which the watch started.
                 self.checks.streams.on_started(watch, header.revision);
                 self.schedule_progress_request(node_index, watch);
                 if let Some((client, stream)) = self.nodes.watcher(node_index, watch)
@@ -411,8 +393,7 @@ impl Simulation {
                 Ok(())
             }
             Output::Fault { peer, fault } => {
-                // Simulated members follow the protocol, so apart from the injected unknown peers
-                // of the previous arm, such a report is a bug.
+                // Simulated members follow the protocol, so this is a bug.
                 let description =
                     format!("n{node_index} reports a protocol violation by {peer}: {fault}");
                 Err(Violation::new("peer-fault", &[node_index], description))
@@ -434,8 +415,7 @@ impl Simulation {
         }
         self.timeline.record_outgoing(from, to, message);
         let (checks, replica) = (&mut self.checks, self.nodes.replica(from));
-        // Check the target of a leadership transfer. A leader that was removed has stepped down
-        // before it sends this message and may pick any successor, so it is not checked.
+        // A removed leader has stepped down by now, and may pick any successor.
         if matches!(message.body, MessageBody::TimeoutNow)
             && replica.raft().is_leader()
             && let Some(to) = self.nodes.index_of(to)
@@ -449,7 +429,6 @@ impl Simulation {
         self.send(from, to, &message.body, bytes.into())
     }
 
-    /// Puts a peer message on the network, and schedules its arrivals.
     fn send(&mut self, from: usize, to: NodeId, body: &MessageBody, packet: Packet) -> Verdict {
         let kind = kind_of(body);
         let to = self.nodes.index_of(to).expect("members send to members");
@@ -457,8 +436,7 @@ impl Simulation {
         let mut arrivals = self
             .network
             .send(self.ctx.now, from, to, kind, &mut self.ctx.faults);
-        // Control messages have their own stream (lane), on which they overtake bulk data. The old
-        // version sends everything on one stream.
+        // Control messages overtake bulk data, except with the old version, which has one stream.
         let has_lanes = !self.nodes.versions[from].is_old() && !self.nodes.versions[to].is_old();
         let lane = if has_lanes && body.is_control() {
             Lane::Control
@@ -505,7 +483,6 @@ impl Simulation {
         Ok(())
     }
 
-    /// Schedules a timer for the replica's deadline, unless an earlier one is pending.
     pub(super) fn set_timer(&mut self, node_index: usize) {
         let now = self.ctx.now;
         let node = &mut self.nodes[node_index];
@@ -515,8 +492,8 @@ impl Simulation {
         let Some(deadline) = process.replica.deadline() else {
             return;
         };
-        // The timer fires no earlier than the end of the last poll's simulated CPU time. This also
-        // keeps virtual time moving if a coarse clock gives a deadline equal to now.
+        // Not before the last poll's CPU time ends. This also keeps virtual time moving if a coarse
+        // clock gives a deadline equal to now.
         let idle_at = now + self.cpus.busy_time(node_index, process.replica.work_done());
         let at = node.clock.true_time_of(deadline).max(idle_at);
         if let Some(number_in_process) = node.running_mut().set_timer(now, at) {
@@ -530,7 +507,6 @@ impl Simulation {
         }
     }
 
-    /// Recomputes the timer, after a change to the node's clock.
     pub(crate) fn reset_timer(&mut self, node_index: usize) {
         if let Some(process) = self.nodes[node_index].process_mut() {
             process.clear_timer();
@@ -584,7 +560,6 @@ impl Simulation {
 }
 
 impl Process {
-    /// Checks the limits on pending requests, and that local reads are served as soon as possible.
     fn check_pending_requests(&self, node_index: usize, config: &Config) -> Verdict {
         let writes = self.requests.values().filter(|it| it.is_write()).count();
         let reads = self.pending_reads();
@@ -610,10 +585,8 @@ impl Process {
     }
 }
 
-/// Corrupts a frame by flipping one bit (N13).
 fn with_a_bit_flipped(packet: &[u8], bit_choice: u64) -> Vec<u8> {
     let mut bytes = packet.to_vec();
-    // The low three bits choose the bit, and the others choose the byte.
     let position = usize::try_from(bit_choice >> 3).unwrap_or(0) % bytes.len().max(1);
     if let Some(byte) = bytes.get_mut(position) {
         *byte ^= 1 << (bit_choice & 7);

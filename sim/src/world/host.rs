@@ -1,5 +1,4 @@
-//! The state machines that the runtime drives beside a replica: for peer admission, the quota alarm
-//! and the comparison of state hashes.
+//! The state machines that the runtime drives beside a replica.
 
 use std::collections::BTreeMap;
 use std::ops;
@@ -18,11 +17,9 @@ use crate::check::hashes::HashChecks;
 use crate::env::clock::Time;
 use crate::rng::{Purpose, Seed};
 
-/// Separates these draws from those of the options.
 const STREAM: u64 = 1 << 53;
 
-/// In half of the runs, one node reports wrong hashes from some index on. The alarms are checked,
-/// but have no effect on the replicas.
+/// In half of the runs, one node reports wrong hashes. The alarms are checked, but have no effect.
 fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
     let mut draw = seed.draw(Purpose::Options, STREAM, 0);
     let corruption = (*draw.pick(nodes), Index(draw.below(300))..Index(u64::MAX));
@@ -32,20 +29,16 @@ fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
     checks
 }
 
-/// The state of a node's current or latest process that the published [`Process`] has no field for.
-///
-/// [`Process`]: super::node::Process
+/// The state of a node's latest process that the released `Process` has no field for.
 #[derive(Debug)]
 pub(super) struct Host {
     pub(super) connections: Connections,
     pub(super) quota_alarm: CheckedAlarm,
 }
 
-/// The [`Host`] of each node, by node index. Indexing panics for a node that has never started.
 #[derive(Debug)]
 pub(super) struct Hosts {
     all: Vec<Option<Host>>,
-    /// The members whose checkpoints a scenario keeps from completing.
     pub(super) obstructions: BTreeMap<usize, Obstruction>,
     hash_checks: HashChecks,
 }
@@ -63,7 +56,6 @@ impl Hosts {
         self.all[node_index].as_mut()
     }
 
-    /// Creates the state machines of a process that has just started.
     pub(super) fn start(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) {
         let policy = MemberPolicy::of(ctx.seed, &nodes.versions, node_index);
         self.all[node_index] = Some(Host {
@@ -73,7 +65,6 @@ impl Hosts {
         self.hash_checks.members.remove(&nodes[node_index].id);
     }
 
-    /// Steps the comparison of state hashes (E6) after a poll.
     pub(super) fn compare_hashes(
         &mut self,
         now: Time,

@@ -1,7 +1,6 @@
 //! Injects the faults that occur at scheduled times, at a planned or a random target.
 //!
-//! `count` numbers the injections of one kind. Injection n uses random draw 2n for its time (in
-//! `injector`), and draw 2n + 1 for everything else.
+//! Injection n of a kind uses draw 2n for its time, and draw 2n + 1 for everything else.
 
 use std::time::Duration;
 
@@ -18,18 +17,14 @@ use crate::plan::LEADER_KILL;
 use crate::rng::Purpose;
 use crate::trace::event::Event;
 
-/// A leadership transfer draws one of this many variants. Three are unusual requests that the
-/// cluster may have to refuse, and the rest are ordinary.
+/// Three variants of a leadership transfer are unusual, and may have to be refused.
 const TRANSFER_VARIANTS: u64 = 8;
 /// The target is any node, perhaps one that cannot lead.
 const RANDOM_TARGET: u64 = 0;
-/// The request goes to any node instead of the leader.
 const RANDOM_RECEIVER: u64 = 1;
-/// A second request follows at once.
 const SECOND_REQUEST: u64 = 2;
 
 impl Simulation {
-    /// Injects a scheduled fault of an added kind, at the `planned` node or a random one.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the others are not scheduled"
@@ -73,7 +68,6 @@ impl Simulation {
         }
     }
 
-    /// Injects the `count`-th fault of a scheduled kind, and schedules the next one.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the other scheduled faults affect links"
@@ -152,7 +146,6 @@ impl Simulation {
         Ok(())
     }
 
-    /// Crashes a node (P1): kills only its process one time in four, and otherwise cuts its power.
     fn crash_node(&mut self, mut injection: Injection) {
         let node_index = injection.node_index();
         if !self.nodes.is_running(node_index) {
@@ -174,8 +167,7 @@ impl Simulation {
             .record_and_count(injection.fault, Place::Cluster, injection.count);
         for node_index in 0..self.nodes.len() {
             let downtime = Duration::from_nanos(injection.draw.below(timeout_max));
-            // A machine whose process is down can still have unsynced writes, so it loses power
-            // too, but this fault schedules no restart for it.
+            // A stopped process can have left unsynced writes, so its machine loses power too.
             let is_down = self.nodes[node_index].is_down();
             self.crash(node_index, (!is_down).then_some(downtime));
         }
@@ -197,7 +189,6 @@ impl Simulation {
         self.request_poll(node_index)
     }
 
-    /// Requests a leadership transfer (M8).
     fn inject_transfer(&mut self, mut injection: Injection) -> Verdict {
         let any_node = injection.draw.index(self.nodes.len());
         let variant = injection.draw.below(TRANSFER_VARIANTS);
@@ -255,8 +246,7 @@ impl Simulation {
         self.snapshots().reset_transfers(node_index, other)
     }
 
-    /// Kills the leader, every two election timeouts. The `Rot` profile partitions it instead.
-    /// Plans record this as a crash whose number has the `LEADER_KILL` bit.
+    /// Kills the leader every two election timeouts, or partitions it in the `Rot` profile.
     pub(super) fn kill_leader(&mut self, count: u64) -> Verdict {
         let timeout_max = self.ctx.timeout_max();
         let isolates = self.ctx.options.run.profile == Profile::Rot;

@@ -58,10 +58,8 @@ impl Injector<'_> {
         }
     }
 
-    /// Schedules the `count`-th fault of an added kind, unless its intensity is zero.
     pub(super) fn schedule_added(&mut self, kind: &AddedKind, count: u64) {
         let (fault, intensity) = (kind.id, self.ctx.faults.intensity(kind.id));
-        // At intensity 100, the mean interval is `kind.gap` election timeouts; at 50, twice that.
         if let Some(mean) = (nanos(self.ctx.timeout_max()) * kind.gap * 100).checked_div(intensity)
         {
             let mut draw = self.ctx.draw(Purpose::Fault, fault.stream(), 2 * count);
@@ -77,8 +75,7 @@ impl Injector<'_> {
         }
     }
 
-    /// The extra delay before the next step of a large operation at `node_index` (P11). It is zero
-    /// unless the store is in the middle of such an operation, and at most 10 ms.
+    /// The extra delay before the next batch of a large operation (P11).
     pub(super) fn step_delay(&mut self, node_index: usize, timer: u64) -> Duration {
         let intensity = self.ctx.faults.intensity(FaultId::SLOW_STEPS);
         let process = self.nodes[node_index].process().filter(|_| intensity > 0);
@@ -91,8 +88,7 @@ impl Injector<'_> {
         Duration::from_micros(draw.below(intensity * 100))
     }
 
-    /// May have the client cancel a request within 2 ms of its arrival (K10). At full intensity,
-    /// that happens to 20% of requests.
+    /// May have the client cancel a request within 2 ms of its arrival (K10).
     pub(super) fn cancel_soon(&mut self, node_index: usize, request: RequestId) {
         let intensity = self.ctx.faults.intensity(FaultId::QUICK_CANCEL);
         if intensity == 0 {
@@ -115,7 +111,7 @@ impl Injector<'_> {
         }
     }
 
-    /// Arms a crash between two outputs (effects) of a replica, or during a WAL write (P2).
+    /// Arms a crash between two outputs of a replica, or during a WAL write (P2).
     pub(super) fn arm_crash(&mut self, mut injection: Injection) {
         let node_index = self.pick_target_preferring_leader(&mut injection);
         let (effects, in_wal_write) = (injection.draw.below(12), injection.draw.percent(50));
@@ -156,9 +152,7 @@ impl Injector<'_> {
         self.nodes[node_index].clock.suspend(self.ctx.now, until);
         self.checks.on_clock_suspended(until);
         self.nodes[node_index].paused_until = until;
-        // The member cannot tell how long it was suspended, and may not hear from its peers at
-        // once. With equal chances, its links work normally, or are cut or stalled until
-        // `notified_at`.
+        // The member cannot tell how long it was suspended, and may not hear from peers at once.
         let notified_at = until + Duration::from_nanos(draw.below(2 * nanos(timeout_max)));
         match draw.below(3) {
             0 => {}
@@ -178,8 +172,7 @@ impl Injector<'_> {
         // Sometimes keep it full long enough for a leader to find no successor and refuse writes.
         let stream = streams::LONG_FULL_DISK | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::Fault, stream, injection.count);
-        // The scale of the extra time, in election timeouts. It is larger for a single member,
-        // which cannot transfer leadership and refuses writes until the disk has space.
+        // Longer for a single member, which cannot transfer leadership.
         let extra_timeouts = if self.nodes.len() == 1 { 150 } else { 30 };
         if draw.one_in(2) {
             until = until + Duration::from_nanos(draw.skewed(extra_timeouts * timeout_max));
@@ -187,7 +180,6 @@ impl Injector<'_> {
         self.ctx.queue.push(until, Event::disk_freed(node_index));
     }
 
-    /// Injects a partition or another scheduled link fault.
     pub(super) fn cut_links(&mut self, mut injection: Injection) {
         if self.nodes.len() > 1 {
             let (fault, planned_target) = (injection.fault, Some(injection.node_index()));
@@ -213,7 +205,6 @@ impl Injector<'_> {
         }
     }
 
-    /// The planned target, or else the leader (60%) or a random node.
     fn pick_target_preferring_leader(&self, injection: &mut Injection) -> usize {
         let leader = self.nodes.leader().filter(|_| injection.draw.percent(60));
         injection
@@ -227,7 +218,6 @@ impl Injector<'_> {
         let mut draw = Topic::Interruption.draw(self.ctx);
         let node_index = pick(&self.nodes.in_service(), &mut draw).unwrap_or(leader);
         let timeout_max = self.ctx.timeout_max();
-        // Isolate the leader (40%), partition a random node (20%), or crash that node (40%).
         match draw.below(5) {
             0 | 1 => self.isolate_leader(leader, &mut draw),
             2 => self

@@ -26,14 +26,12 @@ const REPAIR_BIT: u64 = 1 << 32;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Termination {
-    /// Unsynced writes may be lost.
     PowerLoss,
     /// The page cache survives.
     ProcessExit,
 }
 
 impl Simulation {
-    /// Begins the recovery of a node that is down, and schedules its end.
     pub(super) fn start(&mut self, node_index: usize) -> Verdict {
         if self.nodes[node_index].dead || !self.nodes[node_index].is_down() {
             return Ok(());
@@ -51,8 +49,7 @@ impl Simulation {
         node.clock = Clock::new(self.ctx.now, site, &mut clock_draw);
         let impaired = node.impaired;
         if impaired {
-            // To discard corrupt entries, recovery must create a WAL segment, which a full disk
-            // would prevent. Assume that the operator has freed space.
+            // Recovery must create a WAL segment. Assume that the operator has freed space.
             self.storages[node_index].files.set_fullness(Fullness::None);
         }
         let (ctx, nodes, checks) = (&mut self.ctx, &mut self.nodes, &mut self.checks);
@@ -96,11 +93,9 @@ impl Simulation {
         Ok(())
     }
 
-    /// Ends a node's recovery and starts its replica.
     pub(super) fn on_recovery_done(&mut self, node_index: usize, incarnation: u64) -> Verdict {
         let node = &mut self.nodes[node_index];
-        // The event may be stale: the node has crashed since, or `end_stalls` completed the
-        // recovery early.
+        // The node may have crashed since, or `end_stalls` completed the recovery early.
         if node.incarnation != incarnation {
             return Ok(());
         }
@@ -165,8 +160,7 @@ impl Simulation {
         }
     }
 
-    /// Crashes the node (P3) if it is still recovering from its disk or, while random faults are
-    /// injected, still under repair.
+    /// Crashes the node (P3) if it is still recovering or, in the fault phase, under repair.
     pub(super) fn on_crash_in_recovery(&mut self, node_index: usize, incarnation: u64) {
         if self.nodes[node_index].incarnation != incarnation {
             return;
@@ -184,7 +178,6 @@ impl Simulation {
         self.end_process(node_index, Termination::PowerLoss, downtime);
     }
 
-    /// Ends a process, breaks its clients' connections, and restarts it after `downtime`, if any.
     fn end_process(
         &mut self,
         node_index: usize,
@@ -265,8 +258,7 @@ impl Simulation {
     }
 
     /// May corrupt the disk of a stopped node (D6 to D10). A majority is spared so that committed
-    /// entries survive, except in the `beyond` profile, which exceeds the tolerated faults on
-    /// purpose.
+    /// entries survive, except in the `beyond` profile.
     fn maybe_corrupt_disk(&mut self, node_index: usize, incarnation: u64) {
         for fault in [
             Fault::BIT_ROT,
@@ -308,19 +300,16 @@ impl Simulation {
         self.exit(node_index, streams::SYNC_ERROR_DOWNTIME);
     }
 
-    /// Cuts a node's power, and restarts it after a random downtime.
     pub(super) fn crash_and_restart(&mut self, node_index: usize) {
         let downtime = self.downtime(node_index, streams::CRASH_DOWNTIME);
         self.crash(node_index, Some(downtime));
     }
 
-    /// Ends the process without a power loss, and restarts it after a downtime from `stream`.
     pub(super) fn exit(&mut self, node_index: usize, stream: u64) {
         let downtime = self.downtime(node_index, stream);
         self.end_process(node_index, Termination::ProcessExit, Some(downtime));
     }
 
-    /// The downtime of the process that ends now. `stream` selects the random stream.
     fn downtime(&self, node_index: usize, stream: u64) -> Duration {
         let incarnation = self.nodes[node_index].incarnation;
         let mut draw = self
@@ -343,8 +332,7 @@ impl Simulation {
         if let Some(process) = self.nodes[node_index].process_mut() {
             process.disarm_crashes();
         }
-        // The pending timer may have been delayed by up to two election timeouts (C7). A leader
-        // would miss its heartbeats and be deposed after the faults have ended, so set it anew.
+        // A timer that was delayed (C7) could depose a leader after the faults have ended.
         self.reset_timer(node_index);
         self.end_stalls(node_index);
     }
@@ -380,12 +368,10 @@ impl Simulation {
         }
     }
 
-    /// Cuts a node's power, and starts it again at once.
     pub(super) fn restart(&mut self, node_index: usize) {
         self.crash(node_index, Some(Duration::from_millis(1)));
     }
 
-    /// Installs the new version, and restarts the node if it runs an older one.
     pub(super) fn force_upgrade(&mut self, node_index: usize) {
         if self.nodes.versions.install_latest(node_index) && self.nodes.is_running(node_index) {
             self.restart(node_index);
@@ -414,7 +400,6 @@ impl Simulation {
         self.shut_down(node_index)
     }
 
-    /// Switches a machine off for good.
     pub(super) fn decommission(&mut self, node_index: usize) {
         self.crash(node_index, None);
         self.nodes[node_index].dead = true;

@@ -1,8 +1,5 @@
 //! The event loop: virtual time, the event queue, and the cluster and clients it drives.
 //!
-//! Nodes are identified by their index in the node list. `dispatch` routes each event to its
-//! handler in another submodule.
-//!
 //! Each component of a `Simulation` owns its state, and borrows the `Context` and the components it
 //! needs, often through a struct of references from `views`. Code that polls a replica is a method
 //! of `Simulation` itself, since the replica's outputs can affect any component.
@@ -118,15 +115,12 @@ impl<'a> FaultSource<'a> {
     }
 }
 
-/// The state of one run: a cluster, its clients, the network between them, and the checkers.
 #[derive(Debug)]
 pub(crate) struct Simulation {
     pub(crate) ctx: Context,
-    /// The plan being followed, if any.
     script: Option<Script>,
     finished: bool,
 
-    // The cluster.
     network: Network,
     nodes: Nodes,
     cpus: Cpus,
@@ -136,7 +130,6 @@ pub(crate) struct Simulation {
     pub(crate) transfers: Transfers,
     roster: Roster,
 
-    // The actors that drive it.
     pub(crate) clients: Clients,
     sessions: Sessions,
     operator: Operator,
@@ -192,7 +185,6 @@ impl Simulation {
             let is_slow = options.enables(Fault::SLOW_DISK) && node_index == slow_disk;
             let slowdown =
                 if faults.try_inject(Fault::SLOW_DISK, Place::Node(node_index), 0, is_slow) {
-                    // Up to 40 times as slow as the others.
                     2 + options.intensities().of(Fault::SLOW_DISK) * 38 / 100
                 } else {
                     1
@@ -266,7 +258,6 @@ impl Simulation {
         simulation
     }
 
-    /// Runs to the end, or for `until` steps. Fails with the first violation found.
     pub(crate) fn run(&mut self, until: Option<u64>) -> Verdict {
         if self.ctx.trace.steps() == 0 {
             self.run_preludes()?;
@@ -283,8 +274,6 @@ impl Simulation {
         self.observations.check(&self.ctx.options, &self.checks)
     }
 
-    /// Runs the small simulations that precede the main one: bootstrap, and the [`drills`] of
-    /// single components.
     fn run_preludes(&mut self) -> Verdict {
         let (stats, verdict) = if self.ctx.options.simulates_bootstrap() {
             bootstrap::simulate(
@@ -466,13 +455,11 @@ impl Simulation {
 
     pub(crate) fn record_timeline(&mut self, span: Span) {
         self.timeline = Timeline::of(span);
-        // Record the requests issued when the world was created.
         for client in 0..self.clients.len() {
             self.recorder().record_request(client, Duration::ZERO);
         }
     }
 
-    /// Records the final states and the messages still in flight.
     pub(crate) fn finish_timeline(&mut self) {
         let queue = std::mem::take(&mut self.ctx.queue);
         self.recorder().finish(queue);

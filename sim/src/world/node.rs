@@ -1,13 +1,7 @@
-//! A node's persistent state and its running process.
+//! A node's persistent state and its running process. Its files and their workers are in `storage`.
 //!
-//! The process runs the production `Replica`. Its files and their workers are in `storage`.
-//!
-//! The public fields keep their released names. Other modules use the methods instead of the less
-//! obvious ones, such as `life` (the process state) and `fuse` (an armed crash). The hidden
-//! fields remain for released programs, and the simulator leaves them empty.
-//!
-//! A disk *job* is a batch of operations that completes after one simulated latency. An *effect* is
-//! one output of the replica.
+//! The public fields keep their released names, so other modules use the methods instead of the
+//! less obvious ones. The hidden fields remain for released programs, and stay empty.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -347,7 +341,6 @@ impl Node {
         self.impaired && !self.may_lead()
     }
 
-    /// Ends the process, and returns its open requests and watches.
     pub(crate) fn stop(&mut self) -> Waiting {
         self.impaired = self.is_impaired();
         self.incarnation += 1;
@@ -412,7 +405,6 @@ impl Process {
         request.0 <= self.hidden
     }
 
-    /// Notes that a poll is scheduled. Returns false if one already was.
     pub(super) const fn schedule_poll(&mut self) -> bool {
         !std::mem::replace(&mut self.turn_pending, true)
     }
@@ -421,8 +413,7 @@ impl Process {
         self.turn_pending = false;
     }
 
-    /// Sets the timer to `at` and returns its new number, unless a timer that has not fired yet
-    /// is due no later than `at`.
+    /// Returns the timer's new number, or `None` if a pending timer is due no later than `at`.
     pub(super) fn set_timer(&mut self, now: Time, at: Time) -> Option<u64> {
         let (due, number) = &mut self.alarm;
         due.is_none_or(|due| due <= now || at < due).then(|| {
@@ -440,12 +431,12 @@ impl Process {
         self.alarm.0 = None;
     }
 
-    /// Arms a crash (P2) after this many more effects.
+    /// Arms a crash (P2) after this many more outputs.
     pub(super) const fn arm_crash_after(&mut self, effects: u64) {
         self.fuse = Some(effects);
     }
 
-    /// Counts an effect, and returns whether the armed crash precedes it.
+    /// Counts an output, and returns whether the armed crash precedes it.
     pub(super) fn crashes_before_effect(&mut self) -> bool {
         let crashes = self.fuse == Some(0);
         self.fuse = self.fuse.map(|effects| effects.saturating_sub(1));
@@ -477,7 +468,6 @@ impl Process {
         is_expected
     }
 
-    /// The number of unanswered reads of either API.
     pub(super) fn pending_reads(&self) -> usize {
         self.requests
             .values()
@@ -485,8 +475,7 @@ impl Process {
             .count()
     }
 
-    /// The number of unanswered reads, including transactions whose leases may still be being
-    /// checked.
+    /// Also counts the transactions whose leases may still be being checked.
     pub(super) fn queued_reads(&self) -> usize {
         let requests = self.requests.values();
         self.pending_reads()
@@ -501,7 +490,6 @@ impl Process {
         self.turn_pending || !self.reading.is_empty()
     }
 
-    /// The last entry of the snapshot that the WAL job in progress installs.
     pub(super) fn installing(&self) -> Option<LogId> {
         self.writing
             .as_ref()?
@@ -527,7 +515,6 @@ impl Process {
     }
 }
 
-/// The member ID of each node, by index: the initial members, then the spare machines.
 pub(crate) fn node_ids(options: &Options) -> Vec<NodeId> {
     let spares = (options.members..options.nodes())
         .map(|node_index| NodeId(xxh3_64(&(node_index as u64).to_le_bytes())));
@@ -542,7 +529,6 @@ pub(super) const fn disk_id(node_index: usize) -> DiskId {
     DiskId(node_index as u128 + 1)
 }
 
-/// The name, first peer URL, disk ID and key of the machine at `node_index`.
 pub(crate) fn identity(node_index: usize) -> MemberIdentity {
     let number = u8::try_from(node_index + 1).expect("the node index fits a byte");
     MemberIdentity {

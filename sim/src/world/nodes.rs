@@ -22,7 +22,6 @@ use crate::trace;
 use crate::trace::event::Event;
 use crate::workload::client::AttemptId;
 
-/// The initial members, followed by the spare machines.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     all: Vec<Node>,
@@ -46,7 +45,6 @@ impl Nodes {
         self.indexes_where(|node_index| self.is_running(node_index))
     }
 
-    /// The replica of a node that is known to run.
     #[track_caller]
     pub(super) fn replica(&self, node_index: usize) -> &Replica {
         &self[node_index].running().replica
@@ -56,8 +54,6 @@ impl Nodes {
         Some(self[node_index].process()?.replica.raft())
     }
 
-    /// Whether the process `incarnation` of a node is still running. Events of earlier processes
-    /// are ignored.
     pub(super) fn is_current_process(&self, node_index: usize, incarnation: u64) -> bool {
         self[node_index].incarnation == incarnation && self[node_index].process().is_some()
     }
@@ -66,7 +62,6 @@ impl Nodes {
         self.iter().position(|node| node.id == id)
     }
 
-    /// The running leader with the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let leaders = self.iter().enumerate().filter_map(|(node_index, node)| {
             let raft = node.process()?.replica.raft();
@@ -87,7 +82,6 @@ impl Nodes {
         self.indexes_where(|node_index| !self[node_index].dead)
     }
 
-    /// The client and the stream that own `watch`.
     pub(super) fn watcher(&self, node_index: usize, watch: WatchId) -> Option<(usize, u64)> {
         self[node_index].process()?.watches.get(&watch).copied()
     }
@@ -104,15 +98,12 @@ impl Nodes {
             .collect()
     }
 
-    /// The time since a member last heard from its leader or, as leader, from a quorum. It reports
-    /// that as its staleness.
     pub(super) fn staleness(&self, now: Time, node_index: usize) -> Option<Duration> {
         let node = &self[node_index];
         let raft = node.process()?.replica.raft();
         raft.age(node.clock.read(now))
     }
 
-    /// Feeds `input` to a replica without polling it.
     pub(super) fn feed(
         &mut self,
         ctx: &mut Context,
@@ -131,11 +122,8 @@ impl Nodes {
         process.replica.handle_input_for(local, input, failover);
     }
 
-    /// Gives a leader the chance to activate a newer cluster format, if its software supports one.
-    ///
-    /// A leader may append the activating entry on any input, and the checkers would take that
-    /// entry for an effect of the input. An extra `Deadline` input beforehand makes the leader
-    /// append it separately.
+    /// A leader may activate a newer cluster format on any input, and the checkers would take that
+    /// entry for an effect of the input. An extra `Deadline` makes it append the entry separately.
     pub(super) fn allow_activation(&mut self, ctx: &Context, node_index: usize) {
         let local = self[node_index].clock.read(ctx.now);
         let supported = self.versions[node_index].running.automatic();
@@ -146,7 +134,6 @@ impl Nodes {
         }
     }
 
-    /// Defers `event` until the node's pause (P5) ends.
     pub(super) fn defer_until_resumed(
         &mut self,
         ctx: &mut Context,
@@ -193,9 +180,7 @@ impl Nodes {
         latency(node.latency_model(), &mut site, &mut draw)
     }
 
-    /// May schedule a crash (P2) within `latency`, that is, during the disk job that has just
-    /// begun. The probability is `percent` at the fault's full intensity. `stream` separates the
-    /// random numbers of different kinds of job.
+    /// May schedule a crash (P2) during the disk job that has just begun, and takes `latency`.
     pub(super) fn arm_crash_within(
         &self,
         ctx: &mut Context,
@@ -214,9 +199,7 @@ impl Nodes {
         }
     }
 
-    /// A watch's *credit* limits the events that it may be sent. Simulated clients give back one
-    /// unit per event, but a large event costs more, so this grants the watch the difference: 2
-    /// units for an event that costs 3.
+    /// Clients give back one unit of credit per event. This refunds what a large one costs beyond.
     pub(super) fn refund_credit(
         &mut self,
         ctx: &Context,
@@ -235,7 +218,6 @@ impl Nodes {
         }
     }
 
-    /// A random node that is in service, or the first node if there is none.
     pub(super) fn random_target(&self, draw: &mut Draw) -> usize {
         let targets = self.in_service();
         let position = draw.index(targets.len().max(1));

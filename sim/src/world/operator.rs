@@ -16,7 +16,6 @@ use crate::faults::kind::Fault;
 use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
 
-/// Separates the operator's random stream from those of the faults.
 const STREAM: u64 = 1 << 44;
 
 /// What the operator draws random numbers for. Saved seeds and plans depend on the numbers.
@@ -31,7 +30,6 @@ pub(super) enum Topic {
 }
 
 impl Topic {
-    /// A random stream that depends on the current time.
     pub(super) fn draw(self, ctx: &Context) -> Draw {
         ctx.draw(Purpose::Fault, STREAM | self as u64, ctx.now.0)
     }
@@ -111,8 +109,7 @@ impl Simulation {
         self.step_replica(node_index, Input::TransferLeadership { request, to })
     }
 
-    /// The transport at `to` may refuse a removed peer instead of passing its message on, and
-    /// thereby report the removal. Returns whether it did.
+    /// Returns whether the transport at `to` refuses a removed peer, and so reports the removal.
     pub(super) fn refuse_removed(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
         let id = self.nodes[from].id;
         let process = self.nodes[to].process();
@@ -140,7 +137,6 @@ impl Simulation {
             && !self.nodes.versions[node_index].is_old()
     }
 
-    /// Periodic work: cancels overdue requests, lets added machines join and removes lost ones.
     pub(super) fn run_operator(&mut self) -> Verdict {
         let is_healing = !self.ctx.is_fault_phase();
         for (&(node_index, request), &(_, deadline)) in &self.operator.pending.clone() {
@@ -161,8 +157,6 @@ impl Simulation {
                 .members()
                 .get(&id)
                 .and_then(|it| it.identity.clone());
-            // This member's machine is off. If it was lost after joining, or another disk has
-            // claimed its ID, remove the member. Otherwise let the machine join.
             let is_taken = claimed_by.is_some_and(|identity| {
                 MembershipChange::Claim { id, identity }
                     != self.roster.claim(node_index, disk_id(node_index))
@@ -230,7 +224,6 @@ impl Simulation {
             }
             Fault::REMOVE_LEADER => self.roster.removal(leader),
             Fault::REPLACE_MEMBER => {
-                // The operator's periodic work removes the lost member.
                 if self.roster.can_progress_without(&self.nodes, &[node_index]) {
                     self.decommission(node_index);
                 }

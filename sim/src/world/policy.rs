@@ -1,10 +1,8 @@
-//! Chooses each member's [`Policy`], its local resource limits and thresholds. It starts from
-//! [`Policy::production`], and replaces values with smaller ones at random, so that a short run
-//! reaches the code beyond each limit. Most of this is the "low thresholds" fault (P12).
+//! Chooses each member's [`Policy`]: production's, with values lowered at random (P12), so that a
+//! short run reaches the code beyond each limit.
 //!
 //! One run in ten has no policy, like a program that embeds the library without setting one.
-//! Members that run the old version never have one. Since all members must reach the same state,
-//! a cluster of both versions checks that a policy has no effect on replicated state.
+//! Members of the old version never have one, which checks that it has no effect on the state.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -17,18 +15,15 @@ use crate::env::network::Network;
 use crate::faults::id::FaultId;
 use crate::rng::{Draw, Purpose, Seed};
 
-/// The high bit of the number of every random stream used here. It keeps these streams apart from
-/// the other users of `Purpose::Options`.
+/// Separates these draws from those of the options.
 const STREAM: u64 = 1 << 32;
 
-// The low bits of the stream number, ORed with `STREAM`. Each choice has its own random stream.
 const INITIAL: u64 = 1;
 const QUOTA: u64 = 2;
 /// The link to peer `n` uses `ROUND_TRIP + n`.
 const ROUND_TRIP: u64 = 3;
 const PRIORITY: u64 = 1 << 8;
 
-/// The choices of a member that has a policy, which are the same throughout a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MemberPolicy {
     seed: Seed,
@@ -36,7 +31,6 @@ pub(super) struct MemberPolicy {
 }
 
 impl MemberPolicy {
-    /// Returns `None` if the member at `node_index` runs without a policy.
     pub(super) fn of(seed: Seed, versions: &Versions, node_index: usize) -> Option<Self> {
         let is_enabled = seed.draw(Purpose::Options, STREAM, 0).percent(90);
         (is_enabled && !versions[node_index].is_old()).then_some(Self { seed, node_index })
@@ -63,7 +57,6 @@ impl MemberPolicy {
             ctx.faults.counters.record(FaultId::PRIORITIES);
             policy.leader_priority = *self.draw(PRIORITY).pick(&[0, 1, 1, 2, u16::MAX]);
         }
-        // The fault's intensity is 0 (off) to 100, so `percent` is 50 to 83.
         let intensity = ctx.options.intensities().level(FaultId::LOW_THRESHOLDS);
         if intensity > 0 {
             ctx.faults.counters.record(FaultId::LOW_THRESHOLDS);
@@ -77,15 +70,12 @@ impl MemberPolicy {
         policy
     }
 
-    /// The limit on the size of the member's stored data. It is not part of the initial policy: the
-    /// simulator sets it for selected writes, and also passes it to the member's quota alarm.
+    /// Not in the initial policy: it is set for selected writes, and passed to the quota alarm.
     pub(super) fn quota_bytes(self) -> u64 {
         *self.draw(QUOTA).pick(&[1_000, 3_000, 10_000, 8 << 30])
     }
 
-    /// The round trip to `peer` that the member's transport reports. Core must stay correct
-    /// whatever value is reported, so half of the links report at least 2 or 30 ms, even if their
-    /// real latency is lower.
+    /// Core must be correct whatever round trip is reported, so half of the links exaggerate it.
     pub(super) fn round_trip(self, network: &Network, peer: usize) -> Duration {
         let mut draw = self.draw(ROUND_TRIP + peer as u64);
         let at_least = Duration::from_millis(*draw.pick(&[0, 0, 2, 30]));
@@ -114,7 +104,6 @@ impl Lowering {
     }
 }
 
-/// With a probability of `percent`, replaces `value` with one of the `choices` if that is lower.
 fn maybe_lower<T: Copy + Ord>(draw: &mut Draw, percent: u64, value: &mut T, choices: &[T]) {
     let choice = *draw.pick(choices);
     if draw.percent(percent) {
@@ -122,8 +111,7 @@ fn maybe_lower<T: Copy + Ord>(draw: &mut Draw, percent: u64, value: &mut T, choi
     }
 }
 
-/// Lowers the thresholds that choose how work is done, such as inline or in several steps. These
-/// may stay low in the heal phase.
+/// Lowers the thresholds that choose how work is done. These may stay low in the heal phase.
 fn lower_sizes(sizes: &mut Thresholds, lowering: &mut Lowering) {
     let millis = Duration::from_millis;
     lowering.often(&mut sizes.inline_read_keys, &[0, 1, 4]);
@@ -152,9 +140,8 @@ fn lower_sizes(sizes: &mut Thresholds, lowering: &mut Lowering) {
     lowering.sometimes(&mut sizes.pipeline_bytes_max, &[200, 2_000]);
 }
 
-/// Lowers the limits that delay or refuse requests. This is done only in the fault phase: the
-/// deadlines of the heal phase assume production's limits, and a correct cluster with lower limits
-/// could miss them.
+/// Lowers the limits that delay or refuse requests. Only in the fault phase, since a correct
+/// cluster with lower limits could miss the heal phase's deadlines.
 fn lower_limits(policy: &mut Policy, config: &Config, lowering: &mut Lowering) {
     let bytes = config.checkpoint_bytes;
     let backlogs = [0, bytes / 4, bytes, 4 * bytes].map(Some);

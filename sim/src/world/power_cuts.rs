@@ -1,6 +1,4 @@
-//! Recovers copies of all disks to check that a power cut would lose nothing (property R11).
-//!
-//! Checks are numbered by `count`, which selects their random numbers and the extra work they do.
+//! Recovers copies of all disks to check that a power cut would lose nothing (R11).
 
 use std::time::Duration;
 
@@ -14,7 +12,6 @@ use crate::env::clock::nanos;
 use crate::rng::Purpose;
 use crate::trace::event::Event;
 
-/// One check in this many also tries a forced recovery.
 const RECOVERY_EVERY: u64 = 4;
 
 /// Recovers copies of the disks for the checkers. It cannot change the run.
@@ -37,7 +34,6 @@ pub(super) fn schedule_check(ctx: &mut Context, count: u64) {
 }
 
 impl Auditor<'_> {
-    /// Whether power cuts are checked. Not while a member has yet to repair a file that it needs.
     pub(super) fn is_active(&self) -> bool {
         self.checks.is_enabled() && self.storages.unrepaired.is_none()
     }
@@ -58,10 +54,8 @@ impl Auditor<'_> {
             .check_recovery(node_index, state.store, &state.entries)
     }
 
-    /// Runs the `count`-th check that a power cut now would lose no acknowledged write (R11).
     pub(super) fn check_power_cut(&self, count: u64) -> Verdict {
-        // Some runs deliberately corrupt more disks than Raft tolerates. An acknowledged write may
-        // then have no intact copy, so the check does not apply.
+        // Beyond the fault model, an acknowledged write may have no intact copy.
         if !self.is_active() || self.ctx.options.exceeds_fault_model() {
             return Ok(());
         }

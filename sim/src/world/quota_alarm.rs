@@ -15,7 +15,6 @@ pub(super) struct CheckedAlarm {
     alarm: QuotaAlarm,
     node_index: usize,
     quota_bytes: Option<u64>,
-    /// The live bytes when the process last refused a write.
     last_refusal: Option<u64>,
 }
 
@@ -39,16 +38,14 @@ impl CheckedAlarm {
             self.alarm.on_size(live_bytes, Some(quota));
             self.alarm.on_refusal();
             self.last_refusal = Some(live_bytes);
-            // A refusal must raise the alarm, except in an empty store, where no delete could clear
-            // it.
+            // No delete could clear the alarm of an empty store.
             return self.check(self.alarm.is_raised() || live_bytes == 0, live_bytes);
         }
         Ok(())
     }
 
-    /// Gives the alarm the size of the live data after a poll. The alarm must be raised above the
-    /// quota, and clear if no write was refused or the data has shrunk since. Otherwise either is
-    /// right.
+    /// The alarm must be raised above the quota, and clear if no write was refused or the data has
+    /// shrunk since. Otherwise either is right.
     pub(super) fn on_idle(&mut self, live_bytes: u64) -> Verdict {
         self.alarm.on_size(live_bytes, self.quota_bytes);
         if self.quota_bytes.is_some_and(|quota| live_bytes > quota) {

@@ -1,11 +1,4 @@
 //! Delivers client requests and responses, with timeouts and retries.
-//!
-//! A client's *operation* consists of one or more *attempts*, and each attempt that reaches a
-//! replica is a *request* there. `checks.witness` checks the operations for linearizability against
-//! the committed log, and `observations` records them for the black-box checker.
-//!
-//! Clients with an index below `options.clients` are the ordinary ones. A *deferred* reply is
-//! evaluated some time after the replica produced it.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -36,14 +29,10 @@ use crate::workload::client::{
 };
 use crate::world::node::PendingRequest;
 
-/// The factor on the probe client's timeout, so that it waits until the heal phase's deadline.
 const PROBE_TIMEOUT_FACTOR: u32 = 100;
-/// The number of copies of a keepalive that arrive together in a burst.
 const BURST_COPIES: usize = 3;
-/// The longest pause between two operations of a burst.
 const BURST_THINK_NANOS_MAX: u64 = 2_000_000;
 
-/// Why an attempt ends without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     Timeout,
@@ -140,8 +129,7 @@ impl Simulation {
         self.send_attempt(client, Duration::ZERO);
     }
 
-    /// Sends a duplicate of the client's pending request to the same member, and abandons it at
-    /// once.
+    /// Sends a duplicate of the pending request to the same member, and abandons it at once.
     pub(crate) fn send_duplicate(&mut self, client: usize) {
         if let Some(pending) = &self.clients[client].pending {
             let duplicate = Event::request(Rc::new(pending.current_attempt(client, true)));
@@ -149,8 +137,7 @@ impl Simulation {
         }
     }
 
-    /// Moves a request to a machine that is in service, as a proxy would. Clients know only the
-    /// initial members.
+    /// Clients know only the initial members, so move the request as a proxy would.
     fn reroute(&mut self, client: usize) {
         let node_indexes = self.nodes.in_service();
         if let Some(pending) = &mut self.clients[client].pending {
@@ -167,8 +154,6 @@ impl Simulation {
         }
     }
 
-    /// Sends the current attempt of a client's pending operation `after` a delay, and sets its
-    /// timeout.
     fn send_attempt(&mut self, client: usize, after: Duration) {
         if self.ctx.options.has_churn() {
             self.reroute(client);
@@ -226,7 +211,6 @@ impl Simulation {
         );
     }
 
-    /// Restores the normal timeout for pending requests at the end of the fault phase.
     pub(crate) fn restore_timeouts(&mut self) {
         if self.ctx.options.timeout_factor() == 1 {
             return;
@@ -295,8 +279,7 @@ impl Simulation {
             &process.replica,
         );
         if attempt.is_duplicate() || !is_awaited && number.is_multiple_of(2) {
-            // The client has already closed this connection. The node notices at once for every
-            // duplicate, and for half of the abandoned attempts (those with an even number).
+            // The client has already closed this connection, and the node notices at once.
             let cancel = Event::cancel(node_index, incarnation, request);
             self.ctx.schedule_now(cancel);
         }
@@ -326,9 +309,8 @@ impl Simulation {
         }
     }
 
-    /// Sets the quota for a write that is about to arrive. It applies only to the first attempt of
-    /// an ordinary client in the fault phase. Clients repeat a refused write until it succeeds, so
-    /// a quota on retries or probes could keep them from ever finishing.
+    /// The quota applies only to the first attempt of an ordinary client in the fault phase.
+    /// Clients repeat a refused write, so a quota on retries or probes could stall them for good.
     fn set_quota(&mut self, write: &Attempt) {
         let node_index = write.node_index();
         let Some(choices) = MemberPolicy::of(self.ctx.seed, &self.nodes.versions, node_index)
@@ -357,8 +339,7 @@ impl Simulation {
         };
         match result {
             Ok(reply) if is_deferred(&reply) => {
-                // Check it now, not after the evaluation: the checkers of a member's own state need
-                // its replies in the order in which it produced them.
+                // The checkers need a member's replies in the order in which it produced them.
                 let invocation = caller.attempt().request();
                 if invocation.v3().is_none() || !Access::of(invocation).is_read() {
                     let result = Ok(reply.clone().into_response());
@@ -390,14 +371,12 @@ impl Simulation {
             return Ok(());
         }
         let store = self.nodes.replica(node_index).store();
-        // Both revisions are v2 indexes: the store has changed since the reply was produced.
         let is_overtaken = store.revision() > reply.header.revision;
         self.checks
             .cover_if(is_overtaken, CoverageMark::ReadOvertaken);
         self.respond(node_index, deferred.request, deferred.caller, Ok(reply))
     }
 
-    /// Evaluates and checks a result, and sends it to the client.
     pub(super) fn respond(
         &mut self,
         node_index: usize,
@@ -441,8 +420,8 @@ impl Simulation {
             is_capable = *reply != Err(v3::Error::NotCapable);
             is_v3_read = is_read;
         }
-        // Skip "not capable" errors and v3 reads, which this checker would mistake for acknowledged
-        // writes. Deferred replies were checked in `on_reply`.
+        // This checker would mistake "not capable" errors and v3 reads for acknowledged writes.
+        // Deferred replies were checked in `on_reply`.
         if is_capable && !is_v3_read && !was_deferred {
             self.checks
                 .on_response(self.ctx.now, node_index, request, &result, queued_reads)?;
@@ -479,9 +458,8 @@ impl Simulation {
         Ok(())
     }
 
-    /// Checks a report of an unknown outcome. It is justified if the request was cancelled, the
-    /// member is shutting down or has lost its directory, or a snapshot may hide a write without a
-    /// request ID.
+    /// An unknown outcome is justified if the request was cancelled, the member is shutting down or
+    /// has lost its directory, or a snapshot may hide a write without a request ID.
     fn check_unknown_outcome(
         &self,
         node_index: usize,
@@ -504,7 +482,6 @@ impl Simulation {
         witness.check_unknown_outcome(node_index, submission)
     }
 
-    /// Checks a response that has reached its client, and lets the client continue.
     pub(super) fn on_response(
         &mut self,
         attempt: &Attempt,
@@ -554,8 +531,7 @@ impl Simulation {
                 Ok(Response { body, .. }) => {
                     heal.on_probe_response(self.ctx.now, matches!(body, Body::Found(_)))
                 }
-                // A client's v3 delete of a wide range can delete the probe's key too, so "not
-                // found" also counts as a successful probe read.
+                // A client's v3 delete of a wide range can delete the probe's key too.
                 Err(RequestError::Store { error, .. })
                     if matches!(error.reason, Refusal::NotFound(_)) =>
                 {
@@ -617,7 +593,6 @@ impl Simulation {
         self.step_replica(node_index, Input::Cancel { request })
     }
 
-    /// A client gives up on its pending operation, if any, and closes the connection.
     pub(super) fn abandon(&mut self, client: usize) -> Verdict {
         let Some(pending) = self.clients[client].pending.clone() else {
             return Ok(());
@@ -629,7 +604,6 @@ impl Simulation {
         self.apply_client_step(client, pending.operation, Step::Over)
     }
 
-    /// Carries out what a client has decided: a retry, or the end of its operation.
     fn apply_client_step(&mut self, client: usize, operation: u64, step: Step) -> Verdict {
         match step {
             Step::Ask { after } => self.send_attempt(client, after),

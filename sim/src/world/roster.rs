@@ -1,9 +1,6 @@
 //! Tracks the cluster's membership, to decide which faults it can tolerate.
 //!
-//! It reads the replicas instead of the checkers' record of committed entries, because a run must
-//! be the same with checks off.
-//!
-//! A spare machine that has claimed a member ID receives a *join ticket*, with which it can start.
+//! It reads the replicas instead of the ledger, because a run must be the same with checks off.
 
 use std::sync::Arc;
 
@@ -84,13 +81,11 @@ impl Roster {
         self.committed.is_removed(self.ids[node_index])
     }
 
-    /// Whether `node_index` is an initial member or has received a join ticket.
     pub(super) fn has_joined(&self, node_index: usize) -> bool {
         node_index < self.initial_members || self.machines[node_index].ticket.is_some()
     }
 
-    /// Whether the intact nodes other than `excluded` can elect a leader, whichever of the
-    /// proposed configurations takes effect.
+    /// Whether the other intact nodes can elect a leader, whichever configuration takes effect.
     pub(super) fn can_progress_without(&self, nodes: &Nodes, excluded: &[usize]) -> bool {
         let is_available = |id| {
             nodes.index_of(id).is_some_and(|node_index| {
@@ -140,7 +135,6 @@ impl Roster {
         }
     }
 
-    /// The request with which the machine at `node_index` claims its member ID for `disk`.
     pub(super) fn claim(&self, node_index: usize, disk: DiskId) -> MembershipChange {
         MembershipChange::Claim {
             id: self.ids[node_index],
@@ -148,7 +142,6 @@ impl Roster {
         }
     }
 
-    /// The machine at `node_index`, with the peer URLs under which it is a member, if it is one.
     pub(super) fn joiner(&self, node_index: usize) -> MemberIdentity {
         let mut joiner = identity(node_index);
         if let Some(member) = self.committed.members().get(&self.ids[node_index]) {
@@ -194,8 +187,7 @@ impl Roster {
         Ok(())
     }
 
-    /// Updates the roster after the replica at `node_index` was polled. Returns whether it is a
-    /// leader that has just appended a configuration.
+    /// Returns whether `node_index` is a leader that has just appended a configuration.
     pub(super) fn track(
         &mut self,
         ctx: &Context,

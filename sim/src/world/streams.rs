@@ -1,8 +1,5 @@
-//! Constants that give each use of a random [`Purpose`](crate::rng::Purpose) its own stream, and
-//! keep the sequence numbers of different faults apart.
-//!
-//! Each is a high bit that is combined with a node index or a counter. Saved seeds and plans depend
-//! on the values.
+//! High bits that give each use of a [`Purpose`](crate::rng::Purpose) its own random stream, and
+//! keep the sites of different faults apart. Saved seeds and plans depend on the values.
 
 // With `Purpose::Fault`.
 pub(super) const CRASH_DOWNTIME: u64 = 1 << 32;

@@ -1,7 +1,4 @@
-//! Records a run's messages, roles, disk jobs, requests and faults on its *timeline*, from which
-//! the HTML diagram is drawn. Nothing is recorded unless a diagram was requested.
-//!
-//! [`crate::trace::timeline`] defines the items, and explains their released names.
+//! Records a run on its [timeline](crate::trace::timeline), if a diagram was requested.
 
 use std::time::Duration;
 
@@ -31,7 +28,6 @@ use crate::trace::timeline::{
 use crate::workload::client::AttemptId;
 use crate::world::node::{Node, ProcessState};
 
-/// The `indexes` of an item that concerns no log entry.
 const NO_ENTRIES: (u64, u64) = (0, 0);
 
 /// Writes to the timeline, and only reads the rest of the run.
@@ -56,7 +52,6 @@ impl Recorder<'_> {
         let Timeline::On(recording) = self.timeline else {
             return;
         };
-        // The counters say how often each fault has occurred so far.
         let before = std::mem::replace(&mut recording.counters, self.ctx.faults.counters.clone());
         for (node_index, node) in self.nodes.iter().enumerate() {
             let cause = || crash_causes(&before, &self.ctx.faults.counters);
@@ -73,8 +68,7 @@ impl Recorder<'_> {
         recording.set_transfers(transfers);
     }
 
-    /// Records the message that a checker rejected just before it was sent, if any. That ended the
-    /// run, so the diagram would otherwise lack the message at fault.
+    /// Records the message that a checker has rejected, which the diagram would otherwise lack.
     fn record_unsent_message(&mut self) {
         let outgoing_message = self
             .timeline
@@ -98,8 +92,7 @@ impl Recorder<'_> {
 
     fn active_faults(&self) -> Vec<ActiveFault> {
         const UNKNOWN_END: Time = Time(u64::MAX);
-        // `since` only tells overlapping faults of one kind apart. The kinds that cannot overlap
-        // on a node use this placeholder.
+        // `since` only tells overlapping faults of one kind apart.
         const NO_START: Time = Time(0);
         let mut active = Vec::new();
         for (node_index, node) in self.nodes.iter().enumerate() {
@@ -124,8 +117,7 @@ impl Recorder<'_> {
                 add(Fault::FULL_DISK, NO_START, UNKNOWN_END, "the disk is full");
             }
             if node.is_impaired() {
-                // The node's log is corrupt. Every kind of corruption is drawn as bit rot here, and
-                // the label of the preceding crash names the actual fault.
+                // All corruption is drawn as bit rot. The preceding crash names the actual fault.
                 let text = "corrupt log: cannot vote until repaired";
                 add(Fault::BIT_ROT, NO_START, UNKNOWN_END, text);
             }
@@ -141,8 +133,7 @@ impl Recorder<'_> {
         active
     }
 
-    /// Called for every packet sent, but records it only if it `is_lost` at once. The others are
-    /// recorded when they arrive.
+    /// Records a packet only if it `is_lost` at once. The others are recorded when they arrive.
     pub(super) fn record_send(
         &mut self,
         from: usize,
@@ -167,8 +158,7 @@ impl Recorder<'_> {
         if !is_lost {
             return;
         }
-        // The network does not say why it dropped the packet. If no cut explains the loss, it was a
-        // queue overflow if their count has risen since the last loss, and otherwise a random loss.
+        // The network does not say why it dropped the packet, so infer that from its counter.
         let overflows_before = std::mem::replace(&mut recording.overflows, overflows_now);
         let cause = if overflows_before < overflows_now {
             Fault::QUEUE_OVERFLOW
@@ -256,7 +246,6 @@ impl Recorder<'_> {
         }
     }
 
-    /// Records a fault that has no duration.
     pub(super) fn record_injection(&mut self, fault: Fault, node_index: usize) {
         let is_instant = fault.kind().shown == Shown::AtOnce;
         if let Some(recording) = self.timeline.recording().filter(|_| is_instant) {
@@ -339,9 +328,7 @@ impl Recorder<'_> {
         }
         if let Some(operation) = recording.operation(id.operation) {
             operation.unsure |= matches!(result, Err(RequestError::Dropped));
-            // An error from the store is the operation's definite result. Any other error covers
-            // only this attempt, so the outcome stays unknown if some attempt may have taken
-            // effect.
+            // Only an error from the store is definite. Any other covers just this attempt.
             operation.outcome = match result {
                 Ok(_) => Outcome::Done,
                 Err(RequestError::Store { .. }) => Outcome::Refused,
@@ -407,7 +394,6 @@ impl Recorder<'_> {
         }
     }
 
-    /// Records the final states and the messages still in flight.
     pub(super) fn finish(&mut self, mut queue: EventQueue) {
         self.record_states();
         self.record_unsent_message();
@@ -457,7 +443,6 @@ fn role_of(node: &Node, node_index_of: impl Fn(NodeId) -> Option<usize>) -> Stan
     }
 }
 
-/// The process and disk faults counted between `before` and `after`, which explain a crash.
 fn crash_causes(before: &Counters, after: &Counters) -> String {
     let faults = kinds().filter(|kind| kind.shown == Shown::WithCrashes);
     let happened = faults
@@ -498,8 +483,7 @@ fn record_log_indexes(recording: &mut Recording, node_index: usize, node: &Node)
     recording.record_progress(node_index, indexes, truncation);
 }
 
-/// Records the start or end of a node's checkpoint, of storing a received snapshot, and of
-/// installing one. Each job is identified by the last entry that its state includes.
+/// Each job is identified by the last entry that its state includes.
 fn record_disk_jobs(
     recording: &mut Recording,
     node_index: usize,
@@ -509,8 +493,7 @@ fn record_disk_jobs(
     let Some(process) = node.process() else {
         return;
     };
-    // The tables hold the store's state on disk. A checkpoint or installation that has ended became
-    // durable if they are now at its index. Storing a snapshot is drawn as durable when it ends.
+    // A checkpoint or installation that has ended is durable if the tables are at its index.
     let in_tables = |index| node.tables.applied.index.0 == index;
     let checkpoint = process.checkpoint.as_ref().map(|c| c.changes.applied);
     recording.track_job(node_index, Job::Checkpoint, checkpoint, in_tables);
@@ -520,7 +503,6 @@ fn record_disk_jobs(
 
 fn describe_cut(cut: &Cut, node_index: usize, node_count: usize) -> Option<String> {
     let others = || (0..node_count).filter(|&other| other != node_index);
-    // `links` is a matrix with a row per sender and a column per receiver; `true` means blocked.
     let blocks_to = |other: &usize| cut.links[node_index * node_count + other];
     let blocks_from = |other: &usize| cut.links[other * node_count + node_index];
     let names = |is_blocked: &dyn Fn(&usize) -> bool| {
@@ -554,8 +536,7 @@ fn describe_cut(cut: &Cut, node_index: usize, node_count: usize) -> Option<Strin
     is_any.then(|| parts.join(", "))
 }
 
-/// Builds the timeline item for a packet, or `None` if it cannot be decoded. The caller fills in
-/// `arrived`, `step` and `fate`.
+/// The caller fills in `arrived`, `step` and `fate`.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the others concern no entries"

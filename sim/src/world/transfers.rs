@@ -1,9 +1,4 @@
 //! Carries snapshots between core's sender and receiver, over the simulated network.
-//!
-//! A transfer sends a header and then frames with slices and rows, over one or more streams. An
-//! *evicted* slice is one that a member has dropped to free space.
-//!
-//! The storage code *pins* a checkpoint while it is sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,16 +37,14 @@ const FRAME_WIRE_BYTES: usize = 2_048;
 // Each of these selects the random numbers for one stage of a transfer.
 const OPEN_DRAW: u64 = 2;
 const LAST_REPLY_DRAW: u64 = 3;
-/// The transfer's count of `steps` is added to this one.
+/// The transfer's `frames_sent` is added to this one.
 const FRAME_DRAWS: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     active: BTreeMap<u64, Transfer>,
-    /// The number of snapshots sent or replayed.
     started: u64,
     pub(crate) installed: u64,
-    /// Snapshots kept for replay.
     pub(super) replayable: Vec<Receiving>,
 }
 
@@ -62,7 +55,6 @@ struct Transfer {
     incarnation: u64,
     to: usize,
     source: Arc<SnapshotSource>,
-    /// The reader of the current stream.
     reader: Option<FrameReader>,
     sender: Sender,
     stream: Stream,
@@ -70,9 +62,7 @@ struct Transfer {
     receiver: u64,
     /// When the next step is due. An earlier event belongs to a previous stream.
     due: Time,
-    /// Since when the network has delivered nothing.
     stalled_since: Option<Time>,
-    /// The number of headers and frames sent so far.
     steps: u64,
 }
 
@@ -129,7 +119,6 @@ impl Transfers {
     }
 }
 
-/// Sends, receives and stores snapshots.
 pub(super) struct SnapshotIo<'a> {
     pub(super) ctx: &'a mut Context,
     pub(super) transfers: &'a mut Transfers,
@@ -149,7 +138,6 @@ impl SnapshotIo<'_> {
         self.ctx.queue.push(at, Event::snapshot_frame(number));
     }
 
-    /// Starts the transfer of a checkpoint that the storage code has pinned, or failed to.
     pub(super) fn send_pinned_snapshot(
         &mut self,
         from: usize,
@@ -159,7 +147,6 @@ impl SnapshotIo<'_> {
         let (number, incarnation) = (self.transfers.next_number(), self.nodes[from].incarnation);
         let to_index = self.nodes.index_of(to).expect("members send to members");
         let mut draw = self.ctx.draw(Purpose::Snapshot, number, OPEN_DRAW);
-        // The sender may fail to read its own tables (D10): 25% of the time at full intensity.
         let site = (Place::Snapshot(number), 1);
         let fails = self.ctx.injects(Fault::READ_ERROR, 25, site, &mut draw);
         let Some(source) = source
@@ -175,8 +162,7 @@ impl SnapshotIo<'_> {
         let mut limits = transfer_limits(self.ctx);
         let frame_bytes = usize::try_from(bytes).expect("snapshots are small") / FRAMES;
         limits.frame_bytes = limits.frame_bytes.max(frame_bytes);
-        // From 25 to 25,600 frames per second, unless the rejoin scenario of the heal phase
-        // prescribes how long the whole transfer takes.
+        // From 25 to 25,600 frames per second, unless a scenario prescribes the duration.
         limits.bytes_per_second = limits.frame_bytes as u64 * (25 << draw.below(11));
         if let Some(duration) = self
             .heal
@@ -205,7 +191,6 @@ impl SnapshotIo<'_> {
         self.nodes.feed(self.ctx, self.checks, from, input);
     }
 
-    /// Gives up the transfers whose checkpoint `node_index` has to release.
     pub(super) fn abort_transfers(&mut self, node_index: usize) {
         let incarnation = self.nodes[node_index].incarnation;
         let is_aborted = |transfer: &Transfer| {
@@ -222,7 +207,6 @@ impl SnapshotIo<'_> {
         self.finish_transfer(number, false, self.ctx.timeout_max());
     }
 
-    /// Advances a transfer whose header or next frame is due at the receiver.
     pub(super) fn on_snapshot_frame(&mut self, number: u64) -> Verdict {
         let Some(transfer) = self
             .transfers
@@ -273,7 +257,6 @@ impl SnapshotIo<'_> {
         }
     }
 
-    /// Sends the header or the next frame after `delay`.
     fn transmit_frame(&mut self, number: u64, delay: Duration) {
         let transfer = self.transfers.get_mut(number);
         transfer.steps += 1;
@@ -299,7 +282,6 @@ impl SnapshotIo<'_> {
         self.deliver_reply(number, &reply, Duration::ZERO)
     }
 
-    /// Gives the sender a reply, which takes `latency` to reach it.
     fn deliver_reply(&mut self, number: u64, reply: &SnapshotReply, latency: Duration) -> Verdict {
         let reply = decode_snapshot_reply(&encode_snapshot_reply(reply)).expect("just encoded");
         let transfer = self.transfers.get_mut(number);
@@ -311,7 +293,6 @@ impl SnapshotIo<'_> {
         self.apply_send_step(number, step, latency)
     }
 
-    /// Carries out the next step that core's sender has decided.
     fn apply_send_step(&mut self, number: u64, step: SendStep, latency: Duration) -> Verdict {
         if let SendStep::Stream(framer) = step {
             let transfer = self.transfers.get_mut(number);
@@ -333,8 +314,7 @@ impl SnapshotIo<'_> {
         let frame = reader.next_frame(&lookup);
         drop(lookup);
         let Some(Ok(frame)) = frame else {
-            // The checkpoint cannot be read. This placeholder frame is never sent. It marks the
-            // stream as open, so that `close_stream` notifies the receiver.
+            // A placeholder that marks the stream as open, so `close_stream` tells the receiver.
             transfer.stream = Stream::Sending(SnapshotFrame::End { rows: 0 });
             return self.give_up_transfer(number);
         };
@@ -357,7 +337,6 @@ impl SnapshotIo<'_> {
         Ok(())
     }
 
-    /// Sends the reply that follows a verification, if the sender still waits.
     pub(super) fn send_last_reply(
         &mut self,
         node_index: usize,
@@ -386,7 +365,6 @@ impl SnapshotIo<'_> {
         self.deliver_reply(number, reply, at.since(self.ctx.now))
     }
 
-    /// Breaks a transfer's current stream, and notifies the receiver.
     fn close_stream(&mut self, number: u64) {
         let transfer = self.transfers.get_mut(number);
         let (to, receiver) = (transfer.to, transfer.receiver);
@@ -403,7 +381,6 @@ impl SnapshotIo<'_> {
         self.apply_send_step(number, step, Duration::ZERO)
     }
 
-    /// Ends a transfer, and `after` a delay tells the sending replica whether it was `delivered`.
     fn finish_transfer(&mut self, number: u64, delivered: bool, after: Duration) {
         let transfer = self
             .transfers
@@ -440,14 +417,12 @@ impl SnapshotIo<'_> {
         Ok(())
     }
 
-    /// Feeds `input` to a replica, which the event loop then polls.
     pub(super) fn feed_and_wake(&mut self, node_index: usize, input: Input) {
         self.nodes.feed(self.ctx, self.checks, node_index, input);
         self.needs_poll = Some(node_index);
     }
 }
 
-/// The timeouts of this run, in proportion to its election timeout.
 pub(super) fn transfer_limits(ctx: &Context) -> TransferLimits {
     let mut draw = ctx.draw(Purpose::Snapshot, 0, 0);
     let timeout_max = ctx.timeout_max();

@@ -12,8 +12,7 @@ use crate::check::{Checks, Verdict};
 use crate::rng::Draw;
 
 impl Nodes {
-    /// Injects a message from another cluster, or from or to a replaced disk (P7). It must have no
-    /// effect.
+    /// The message must have no effect.
     pub(super) fn inject_unknown_peer_message(
         &mut self,
         ctx: &Context,
@@ -27,7 +26,6 @@ impl Nodes {
         let local = self[node_index].clock.read(ctx.now);
         let (mut from_disk, mut to_disk) = (disk_id(from), disk_id(node_index));
         let mut cluster_hash = ctx.bootstrap.hash();
-        // Falsify the identity of the cluster, or that of either disk.
         match draw.below(3) {
             0 => cluster_hash ^= 1,
             1 => from_disk.0 ^= 1 << 64,
@@ -37,8 +35,7 @@ impl Nodes {
             return Ok(());
         };
         let raft = process.replica.raft();
-        // Each of the messages below would have an effect if the replica accepted it. For example,
-        // the vote requests claim a newer log than the replica's.
+        // Each of these would have an effect if the replica accepted it.
         let last = LogId {
             term: raft.hard_state().term.next(),
             index: Index(raft.last().index.0 + 9),
@@ -89,7 +86,6 @@ impl Nodes {
             MessageBody::ReadIndexReply { nonce, index },
         ];
         let message = Message {
-            // `birth` is the hash of the cluster's bootstrap record.
             birth: cluster_hash,
             from_disk,
             to_disk,

@@ -1,7 +1,6 @@
 //! Software versions and rolling upgrades (P9).
 //!
-//! The leader activates a higher cluster format once all members support it. The old software
-//! version is simulated by the current replica, limited to format 1, 2 or 4.
+//! An old version is simulated by the current replica, limited to cluster format 1, 2 or 4.
 
 use std::ops;
 
@@ -61,9 +60,8 @@ impl Versions {
         )
     }
 
-    /// Takes one step of a rolling upgrade. Usually installs the new version at the next old node
-    /// that is `in_service`. Otherwise rolls `node_index` back, if no newer format is active yet.
-    /// Returns the node to restart.
+    /// Usually upgrades the next old node. Otherwise rolls `node_index` back, if no newer format is
+    /// active yet. Returns the node to restart.
     pub(super) fn change(
         &mut self,
         options: &Options,
@@ -95,8 +93,7 @@ impl Versions {
         self[node_index].running < ClusterFormat::LATEST
     }
 
-    /// Checks that a healthy cluster uses the highest format that all its voters support. Formats
-    /// that only an operator can activate do not count (`automatic`).
+    /// A healthy cluster must use the highest automatic format that all its voters support.
     pub(super) fn check_format(&self, roster: &Roster) -> Verdict {
         let voters = roster.voters();
         let supported = voters
@@ -109,7 +106,6 @@ impl Versions {
         })
     }
 
-    /// Selects the version and options of a starting process.
     pub(super) fn select(
         &mut self,
         roster: &Roster,
@@ -118,8 +114,7 @@ impl Versions {
     ) -> ClusterOptions {
         let stored = Membership::recovered(&recovered.birth, &recovered.store, &recovered.entries);
         let version = &mut self.0[node_index];
-        // The old version cannot open a directory in a newer format, so such a node starts the
-        // newer version even if the old one is installed.
+        // The old version cannot open a directory in a newer format.
         version.running = version.installed.max(stored.format());
         version.highest = version.highest.max(version.running);
         let mut options = ClusterOptions::new(ClusterSecret([recovered.seed.to_le_bytes()[0]; 32]));
@@ -158,7 +153,6 @@ fn old_format(options: &Options) -> ClusterFormat {
     *draw.pick(&[ClusterFormat::V1, ClusterFormat::V2, ClusterFormat::V4])
 }
 
-/// The lowest format whose software understands `body`.
 fn format_of(body: &MessageBody) -> ClusterFormat {
     if let MessageBody::Append { entries, .. } = body {
         let formats = entries.iter().filter_map(|entry| match &entry.payload {

@@ -1,10 +1,7 @@
 //! Drives the replica's v3 interface as the runtime does. Timeouts, retries and reconnects are
-//! shared with v2. Each v3 client has one watch stream per member, numbered like the client.
+//! shared with v2. Each v3 client has one gRPC stream per member, numbered like the client.
 //!
-//! Two things are called a stream here. In the replica's inputs and notifications it is that gRPC
-//! stream. In `Client::streams` it is one logical watch, which survives reconnects. That state is
-//! shared with v2, so its `next` has the type `V2Index` but holds the v3 revision at which to
-//! resume.
+//! `Client::streams` is shared with v2 too, so its `next` is a `V2Index` that holds a v3 revision.
 
 use std::time::Duration;
 
@@ -62,7 +59,6 @@ impl Simulation {
         self.request_poll(node_index)
     }
 
-    /// Evaluates and checks the outcome behind a successful reply.
     pub(super) fn complete_v3(
         &mut self,
         node_index: usize,
@@ -99,8 +95,7 @@ impl Simulation {
         self.ctx.log(&[node_index], || {
             labels::truncate(format!("n{node_index} > {request} {response:?}"))
         });
-        // Skip the check if the request failed because an injected fault has destroyed history that
-        // it needs.
+        // An injected fault may have destroyed history that the request needs.
         if !(is_lost && response.1.is_err()) {
             self.checks
                 .check_v3_response(node_index, call, header, &response)?;
@@ -224,8 +219,7 @@ impl Simulation {
                 self.checks
                     .cover_if(state.opened > 1, CoverageMark::WatchResumed);
                 state.next = after(batch.revision());
-                // For the first unread batch, schedule the moment at which the client has read its
-                // events and gives the credit back.
+                // The first unread batch schedules the return of the credit.
                 if state.credit == 0 {
                     let pause = if is_fault_phase {
                         state.read_time()

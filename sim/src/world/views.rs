@@ -1,5 +1,4 @@
-//! Builds *views* of a [`Simulation`]: structs that borrow only the fields that one component
-//! needs, such as the peer transport or the fault injector. No view can poll a replica for outputs.
+//! Structs that borrow only the fields of a [`Simulation`] that one component needs.
 
 use super::Simulation;
 use super::connections::Transport;

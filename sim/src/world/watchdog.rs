@@ -21,7 +21,6 @@ use crate::env::network::Network;
 use crate::faults::id::{ADDED, FaultId};
 use crate::faults::kind::{Counters, Fault, kinds};
 
-/// The observed leaders and their contact with peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Watchdog {
     records: Vec<NodeRecord>,
@@ -35,13 +34,11 @@ pub(crate) struct Watchdog {
 struct NodeRecord {
     /// The term in which it leads, and when that was first observed.
     leading: Option<(Term, Time)>,
-    /// When it last heard from each of the others.
     last_contact: Vec<Time>,
     /// Until when it was paused or its timer was late.
     suspended_until: Time,
     /// The WAL write last seen in progress, and since when.
     wal_job: Option<(u64, Time)>,
-    /// Since when its disk was seen to be full.
     full_since: Option<Time>,
     /// The last check at which no peer held its whole log, so that it had no transfer target.
     last_without_successor: Time,
@@ -71,13 +68,11 @@ impl Watchdog {
         self.records[node_index].last_contact[from] = now;
     }
 
-    /// Records that a timer of `node_index` fires late (C7).
     pub(super) fn on_late_timer(&mut self, node_index: usize, until: Time) {
         let suspended_until = &mut self.records[node_index].suspended_until;
         *suspended_until = (*suspended_until).max(until);
     }
 
-    /// Forgets what was observed of a node's previous process.
     pub(super) fn on_start(&mut self, node_index: usize) {
         self.records[node_index].leading = None;
         self.records[node_index].wal_job = None;
@@ -111,8 +106,7 @@ impl Inspection<'_> {
             let Some((term, since)) = state.leading else {
                 continue;
             };
-            // A leader gets its full time to react after a pause or a membership change, so its
-            // tenure counts from the latest of these. `seat` is its node index.
+            // A leader gets its full time to react after a pause or a membership change.
             let tenure = LeaderTenure {
                 seat: node_index,
                 term,
@@ -145,9 +139,7 @@ impl Inspection<'_> {
         Ok(())
     }
 
-    /// The latest time since which a quorum of its configuration has contacted `leader`, which
-    /// counts as in contact with itself. If four peers were last heard at times 9, 7, 4 and 2, the
-    /// result is 7. It is time zero if there is no such quorum.
+    /// The latest time since which a quorum, itself included, has contacted `leader`, or zero.
     fn quorum_contact(&self, leader: usize) -> Time {
         let raft = self.nodes.replica(leader).raft();
         let mut last_contact = self.watchdog.records[leader].last_contact.clone();
@@ -167,11 +159,9 @@ impl Inspection<'_> {
             .unwrap_or_default()
     }
 
-    /// Checks the staleness that a member reports (L6).
     fn check_staleness(&mut self, node_index: usize) -> Verdict {
-        // A leader's staleness depends on its quorum, so it may jump when the voters change. In
-        // runs with membership changes (churn), skip every process that leads or has led. The
-        // roster sets `has_led` only at the next poll, so the current role is tested too.
+        // A leader's staleness may jump when the voters change, so under churn skip every process
+        // that has led. `has_led` is set only at the next poll.
         let process = self.nodes[node_index].process();
         let is_leader = process.is_some_and(|process| process.replica.raft().is_leader());
         if self.roster.machines[node_index].has_led || is_leader && self.ctx.options.has_churn() {
@@ -217,7 +207,6 @@ impl Inspection<'_> {
             .iter()
             .enumerate()
             .filter(|(other, _)| *other != node_index);
-        // A node that is down or under repair has `None`, which is less than every index.
         let is_ahead = others.all(|(_, last)| *last < last_indexes[node_index]);
         let node = &self.nodes[node_index];
         let state = &mut self.watchdog.records[node_index];
@@ -243,7 +232,6 @@ impl Inspection<'_> {
         };
     }
 
-    /// Records whether there is any fault other than one stalled or full disk.
     fn update_disturbances(&mut self) {
         let disturbances = disturbances(&self.ctx.faults.counters);
         let is_stalled = |node_index: &usize| {

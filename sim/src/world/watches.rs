@@ -1,7 +1,4 @@
 //! Opens, feeds, interrupts and resumes the clients' watches.
-//!
-//! A client's *stream* is one sequence of events, which it resumes with a new watch after each
-//! disconnect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +14,12 @@ use crate::trace::event::Event;
 use crate::trace::labels;
 use crate::workload::client::Read;
 
-/// The interval between a watcher's progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
 
-/// Watches compete for history files (slices) only if a member reads at most this many at once. Few
-/// runs have enough slices to exceed a higher limit.
+/// Few runs have enough slices for watches to compete under a higher limit on reads.
 const SLICE_READ_LIMIT_MAX: usize = 2;
 
 impl Simulation {
-    /// Opens a watch for `stream`, at `node_index` or at a random node.
     pub(super) fn open_stream(
         &mut self,
         client: usize,
@@ -47,8 +41,7 @@ impl Simulation {
         let is_v3 = self.ctx.options.uses_v3(client);
         self.coverage
             .on_watch(&self.nodes, node_index, since.filter(|_| !is_v3));
-        // Retry later if the node is down, or if the watch is v3 and the cluster has not activated
-        // the v3 API yet. Until then, the v3 revision is zero.
+        // The v3 revision is zero until the cluster has activated that API.
         let Some(process) = self.nodes[node_index]
             .process_mut()
             .filter(|it| !is_v3 || it.replica.store().v3_revision() > 0)
@@ -96,9 +89,7 @@ impl Simulation {
             return Ok(());
         };
         match self.clients[client].on_event(stream, event) {
-            // The client keeps reading.
             Read::On => {}
-            // The client wants no more events, and closes the stream.
             Read::Enough => {
                 self.clients[client].streams.remove(&stream);
                 self.checks.streams.remove_stream(stream);
@@ -148,7 +139,6 @@ impl Simulation {
         }
     }
 
-    /// Handles a progress notification, which advances the stream's resume index.
     pub(super) fn on_progress(
         &mut self,
         node_index: usize,
@@ -184,7 +174,6 @@ impl Simulation {
         self.step_replica(node_index, Input::Credit { watch, events })
     }
 
-    /// Handles a watch that its member has ended. The client may reopen it.
     pub(super) fn on_watch_end(
         &mut self,
         node_index: usize,
@@ -256,8 +245,7 @@ impl Simulation {
         };
         let oldest = process.replica.store().oldest();
         let slices = self.nodes[node_index].tables.slices.iter();
-        // A slice's ID is the v2 index (`revision`) of its first event, and that event's position
-        // within the index (`sub`). Take the slices that begin with a whole index.
+        // The slices that begin with a whole v2 index.
         let mut start_indexes: Vec<_> = slices
             .filter(|slice| slice.sub == 0 && slice.revision >= oldest)
             .map(|slice| slice.revision)
@@ -266,7 +254,6 @@ impl Simulation {
         if start_indexes.len() <= slices_max || slices_max > SLICE_READ_LIMIT_MAX {
             return Ok(());
         }
-        // Repeat the last index, so that two watches need that slice.
         start_indexes.extend(start_indexes.last().copied());
         let client = self.ctx.probe_client();
         let mut last_stream = 0;

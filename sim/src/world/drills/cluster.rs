@@ -1,8 +1,5 @@
-//! A simple cluster for the drills, the short tests that run before a seed's main simulation. It
-//! has three members on a healthy network, and each disk job succeeds after a fixed time.
-//!
-//! A replica counts its work in units (`work_done`), and each step here takes time in proportion to
-//! that count.
+//! A cluster for the drills: three members on a healthy network, whose disk jobs succeed after a
+//! fixed time. Each step takes time in proportion to the replica's `work_done`.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -21,10 +18,8 @@ use crate::world::node::bootstrap_record;
 
 pub(super) const MEMBERS: usize = 3;
 
-/// Members are fifty times slower than real ones, so that a load of a thousand keys or watches has
-/// the effect of a large one.
+/// Fifty times slower than a real member, so that a thousand keys or watches are a large load.
 const WORK_UNIT: Duration = Duration::from_micros(10);
-/// The duration of a step without counted work.
 const STEP_MIN: Duration = Duration::from_micros(50);
 /// The time for a sync, or for a message within a site.
 pub(super) const LATENCY: Duration = Duration::from_micros(300);
@@ -38,21 +33,17 @@ pub(super) struct Cluster {
     pub(super) now: Instant,
     pub(super) config: Config,
     round_trip: Duration,
-    /// The number of inputs delivered, which orders those that arrive at the same time.
     inputs: u64,
 }
 
 pub(super) struct Member {
     pub(super) replica: Replica,
-    /// The durations of a unit of counted work, a WAL write and a checkpoint.
     pub(super) work_unit: Duration,
     pub(super) sync_time: Duration,
     pub(super) checkpoint_time: Duration,
     /// Pending inputs, by time of arrival and then by sequence number.
     inbox: BTreeMap<(Instant, u64), Input>,
-    /// The member takes no step before this time.
     busy_until: Instant,
-    /// When it last applied an entry, or had none to apply.
     progress_at: Instant,
 }
 
@@ -134,8 +125,7 @@ impl Cluster {
         inbox.insert((arrival, self.inputs), input);
     }
 
-    /// Runs the next step of any member, as the runtime's driver does. Returns the member, and its
-    /// outputs for clients.
+    /// Runs the next step of any member. Returns the member, and its outputs for clients.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the rest go to clients")]
     pub(super) fn step(&mut self) -> Result<(usize, Vec<Output>), Violation> {
         let due = self.members.iter().map(Member::next_step);
@@ -179,7 +169,6 @@ impl Cluster {
 
     /// Runs until every member has applied the activation of v3, which shows as a v2 index of 2.
     pub(super) fn start(&mut self) -> Verdict {
-        // `Store::revision` is the v2 index, not the v3 revision.
         let has_v3 = |it: &Member| it.replica.store().revision().0 >= 2;
         while !self.members.iter().all(has_v3) {
             ensure(
@@ -193,7 +182,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// The leader of the latest term that has one.
     pub(super) fn leader(&self) -> Option<usize> {
         let raft = |member: &usize| self.members[*member].replica.raft();
         let leaders = (0..MEMBERS).filter(|it| raft(it).is_leader());
@@ -206,7 +194,6 @@ impl Cluster {
 }
 
 impl Member {
-    /// When the next input or timer is due, or when the current step ends if that is later.
     fn next_step(&self) -> Instant {
         let arrival = self.inbox.keys().next().map(|&(at, _)| at);
         let due = arrival.into_iter().chain(self.replica.deadline()).min();
@@ -223,9 +210,7 @@ impl Member {
         let (replica, mut outputs) = (&mut self.replica, Vec::new());
         let mut before = replica.work_done();
         let (mut total, applied) = (0, replica.store().applied().index);
-        // Checks the work since the previous check, and adds it to `total`. A timer is checked
-        // apart from the inputs before it. The bound also allows one unit for every four open
-        // watches.
+        // A timer is checked apart from the inputs before it.
         let mut check = |replica: &Replica| {
             let work = replica.work_done() - before;
             before = replica.work_done();

@@ -38,7 +38,6 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
 
     let (id, since) = (drill.cluster.id(corrupt), drill.next_index());
     let impairment = |it: &Drill| it.cluster.members[corrupt].replica.impairment();
-    // The member's hashes are wrong from the next entry on, without an end.
     drill.checks.corruption = Some((id, since..Index(u64::MAX)));
     drill.run_until("all name the corrupt member, which steps aside", |it| {
         it.checks
@@ -49,7 +48,6 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
             && it.cluster.leader().is_some_and(|leader| leader != corrupt)
     })?;
 
-    // The hashes of all further entries are right again.
     drill.checks.corruption = Some((id, since..drill.next_index()));
     drill.run_until("the alarm ends once the states agree", |it| {
         it.checks.members.values().all(|it| !it.alarm.is_raised()) && impairment(it).is_none()
@@ -64,8 +62,7 @@ struct Drill {
 }
 
 impl Drill {
-    /// Runs the cluster under steady writes until `is_reached`, and passes the alarms and
-    /// leadership transfers that the hash checks decide on to the replicas.
+    /// Runs under steady writes, and passes the hash checks' decisions on to the replicas.
     fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Self) -> bool) -> Verdict {
         let start = self.cluster.now;
         while !is_reached(self) {
@@ -99,7 +96,6 @@ impl Drill {
         RequestId(self.requests)
     }
 
-    /// The first index that no member has applied.
     fn next_index(&self) -> Index {
         let members = self.cluster.members.iter();
         members

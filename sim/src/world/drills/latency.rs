@@ -22,11 +22,9 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
 
 fn measure(mut cluster: Cluster, round_trip: Duration, draw: &mut Draw) -> Verdict {
     cluster.start()?;
-    // For each request: its member and its arrival.
     let mut pending = BTreeMap::new();
     for request in (1..=REQUESTS).map(RequestId) {
         let (member, is_write) = (draw.index(MEMBERS), draw.percent(60));
-        // The requests arrive within three round trips. `offset` is in percent of one.
         let offset = u32::try_from(draw.below(300)).unwrap_or_default();
         let arrival = cluster.now + round_trip * offset / 100;
         pending.insert(request, (member, arrival));

@@ -1,8 +1,6 @@
-//! Drills: short runs of core's small state machines on their own, at the start of a seed.
-//!
-//! They use the same checkers as the main simulation, and cover what that rarely or never reaches:
-//! greedy clients, lasting overload, corrupt members, and distant members on a network without
-//! jitter.
+//! The drills. They use the same checkers as the main simulation, and cover what that rarely or
+//! never reaches: greedy clients, lasting overload, corrupt members, and distant members on a
+//! network without jitter.
 
 mod cluster;
 mod greedy;
@@ -14,12 +12,11 @@ mod requests;
 use crate::check::Verdict;
 use crate::rng::{Draw, Purpose, Seed};
 
-/// Separates these draws from those of the options.
 const STREAM: u64 = 1 << 52;
 
 type Drill = fn(Draw) -> Verdict;
 
-/// Rows of `(drill, its random stream, n)`. The drill runs in one of `n` seeds.
+/// `(drill, its random stream, n)`. The drill runs in one of `n` seeds.
 const DRILLS: [(Drill, u64, u64); 4] = [
     // The greedy drill takes about as long as the rest of a seed.
     (greedy::run, 3, 4),

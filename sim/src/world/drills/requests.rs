@@ -22,7 +22,6 @@ pub(super) const fn delete(keys: KeyRange) -> Op {
     })
 }
 
-/// A transaction that compares `keys` this many `times`, and changes nothing.
 pub(super) fn compare(keys: KeyRange, times: usize) -> Request {
     let compare = Compare {
         keys,
@@ -48,8 +47,7 @@ pub(super) fn path(key: &str) -> Path {
     Path::new(key.as_bytes()).expect("the key is a valid path")
 }
 
-/// Enables authentication, and grants [`USER`] the prefixes `/k/a/` and `/k/c/`, but not the keys
-/// between them.
+/// Enables authentication, and grants [`USER`] two prefixes, but not the keys between them.
 pub(super) fn restrict_user() -> Operation {
     let user = User {
         password: String::new(),

@@ -4,8 +4,6 @@
 //! * **V15.** Each of these finishes, and a member that needs a snapshot catches up even if the
 //!   leader cannot read its own. A member that has lost its newest history soon has a checkpoint
 //!   without that history.
-//!
-//! The usual checkers judge the results.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,19 +24,16 @@ use crate::rng::Draw;
 /// Large enough for a value file in every run.
 const VALUE_BYTES: usize = 1_100;
 
-/// The time allowed for one step, in longest election timeouts, on top of catching up.
+/// The time allowed for one action, in longest election timeouts, on top of catching up.
 const TIMEOUTS_MAX: u32 = 60;
 
 #[derive(Clone, Debug)]
 pub(super) struct Aftermath {
-    /// The member with the fault.
     victim: usize,
-    /// The voter that is cut off or down.
     absent: Option<usize>,
     steps: VecDeque<Step>,
-    /// When the last step ended.
     since: Time,
-    /// The number of steps done, which makes requests unique.
+    /// The number of actions done, which makes requests unique.
     serial: u64,
 }
 
@@ -48,13 +43,10 @@ enum Step {
     KeepHistory,
     /// Overwrites one key with the value of this number.
     Write(u8),
-    /// Waits until the victim's checkpoint has all writes.
     Checkpoint,
     /// Flips a bit in the victim's copy of the value of this number.
     Corrupt(u8),
-    /// Makes these operations fail on these files of the victim.
     Fail(FileKind, file_system::Operation),
-    /// Waits for an election timeout, while the victim checkpoints.
     Endure,
     EndFailures,
     Stop,
@@ -63,22 +55,18 @@ enum Step {
     /// Waits until the isolated member needs a snapshot from each of the others.
     AwaitTrim,
     Reconnect,
-    /// Makes the victim the leader.
     Lead,
-    /// Purges all but this many revisions.
     Purge(i64),
     /// Reads all keys at the victim, this many revisions back.
     Read(i64),
     Defragment,
     Backup,
-    /// Adds this machine to the cluster.
     Join(usize),
     /// Waits until the victim would start without losing history again.
     AwaitRecovery,
 }
 
 impl Aftermath {
-    /// Plans a fault and the operations after it.
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
         use Step::{Checkpoint, Corrupt, EndFailures, Fail, Purge, Restart, Write};
         let victim = *draw.pick(&cluster.roster.voters());
@@ -128,7 +116,6 @@ impl Aftermath {
         Some(scenario)
     }
 
-    /// Plans the operations after a fault that `victim` has had.
     pub(super) fn after_fault(
         cluster: &Cluster<'_>,
         victim: usize,
@@ -168,7 +155,6 @@ impl Aftermath {
         })
     }
 
-    /// Works on the next step, once the members have settled after the previous one.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let mut voters = cluster.roster.voters();
         voters.retain(|&it| Some(it) != self.absent);
@@ -227,7 +213,7 @@ impl Aftermath {
         Ok(cluster.ctx.now.since(self.since) >= cluster.ctx.timeout_max())
     }
 
-    /// Runs a step that needs a leader and an idle cluster. Returns whether it is done.
+    /// Runs an action that needs a leader and an idle cluster. Returns whether it is done.
     fn run_settled(
         &mut self,
         cluster: &mut Cluster<'_>,

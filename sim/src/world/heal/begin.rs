@@ -1,7 +1,4 @@
 //! Begins the heal phase: picks a healthy majority and isolates the other members.
-//!
-//! The *heal phase* follows the random faults, and checks that the cluster makes progress again. A
-//! node is *impaired* while its corrupted log needs repair, during which it cannot vote.
 
 use std::time::Duration;
 
@@ -11,7 +8,6 @@ use crate::rng::Draw;
 use crate::trace::coverage::Mark;
 
 impl Heal {
-    /// Begins the heal phase in a cluster whose faults have ended.
     pub(in crate::world) fn begin(cluster: &mut Cluster<'_>) -> Self {
         let mut heal = Self {
             healthy: Vec::new(),
@@ -38,17 +34,14 @@ impl Heal {
         heal
     }
 
-    /// Picks the healthy members, once the voters no longer change. In half of the runs they are a
-    /// bare majority, and the others are cut off.
+    /// In half of the runs, the healthy members are a bare majority, and the others are cut off.
     pub(super) fn choose_majority(&mut self, cluster: &mut Cluster<'_>) {
         let mut draw = cluster.draw(Choice::Majority);
         let mut node_indexes = cluster.roster.voters();
         draw.shuffle(&mut node_indexes);
-        // Members with a corrupt log go last.
         node_indexes.sort_by_key(|&node_index| cluster.nodes[node_index].is_impaired());
         let majority = node_indexes.len() / 2 + 1;
-        // If the first `majority` members include an impaired one, there is no intact quorum (the
-        // coverage mark `NoCore`). Only the `beyond` profile corrupts that many logs.
+        // Only the `beyond` profile corrupts so many logs that no intact quorum remains.
         let lacks_quorum = cluster.nodes[node_indexes[majority - 1]].is_impaired();
         cluster
             .coverage_mut()
@@ -73,7 +66,6 @@ impl Heal {
     }
 }
 
-/// Excludes a node from the healthy majority.
 fn exclude(cluster: &mut Cluster<'_>, node_index: usize, draw: &mut Draw) {
     // Kill it or partition it in one or both directions, which can provoke election livelocks.
     match draw.below(4) {

@@ -1,10 +1,8 @@
-//! The part of the step-aside scenario (in which a member that cannot keep up must send its clients
-//! elsewhere) that makes checkpoints fail or hang. Enough writes follow to throttle the affected
-//! members, the *victims*. A member is *throttled*, and accepts no new data, while too much of its
-//! log is in no checkpoint. That part of the log is its *backlog*.
+//! The part of the step-aside scenario that makes the victims' checkpoints fail or hang, and then
+//! writes until they are throttled.
 //!
 //! If the others are a healthy majority, they must serve (V11). If not, leadership must stay where
-//! it is (V2). In both cases the *holder*, a client that renews a lease or TTL, must keep it (T11).
+//! it is (V2). In both cases a holder must keep its timer (T11).
 
 use std::time::Duration;
 
@@ -21,7 +19,6 @@ use crate::rng::Draw;
 /// More than twice the number of large writes needed to exceed the highest backlog limit.
 const FILL_WRITES_MAX: usize = 40;
 
-/// What happens to the checkpoints of a member.
 #[derive(Debug)]
 pub(crate) enum Obstruction {
     Fails,
@@ -29,17 +26,14 @@ pub(crate) enum Obstruction {
     Hangs(Option<Box<Changes>>),
 }
 
-/// The members whose log waits for a checkpoint, and the client that holds a TTL meanwhile.
 #[derive(Clone, Debug)]
 pub(super) struct Backlog {
     /// If there are several victims, the first is the leader, and no healthy majority remains.
     pub(super) victims: Vec<usize>,
     pub(super) holder: Holder,
-    /// Whether the victims go on to refuse keepalives too.
     refuses_all: bool,
     is_holders_turn: bool,
     phase: Phase,
-    /// The first leader that `check_leader_stays` has seen.
     leader: Option<Leader>,
 }
 
@@ -52,15 +46,12 @@ enum Phase {
     Over,
 }
 
-/// Tells the step-aside scenario how to proceed after [`Backlog::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// The step was spent on the holder or on a large write, so the caller must send no probe
-    /// request. A seed may allow only one pending write at a time.
+    /// The caller must send no probe, because a seed may allow only one pending write.
     Taken,
     /// The victims have just become throttled, so the scenario's deadlines start now.
     Begin,
-    /// Probe the members as usual.
     Continue,
     /// The fault must end early, because a victim is not throttled.
     End,
@@ -71,15 +62,11 @@ impl Backlog {
         let (mut victims, leader) = (cluster.roster.voters(), cluster.nodes.leader());
         draw.shuffle(&mut victims);
         victims.sort_by_key(|&it| Some(it) != leader);
-        // The victims are a random voter, the leader, or the leader and enough followers to block
-        // a quorum.
         match draw.below(5) {
             0 => victims = vec![victim],
             1 | 2 => victims.truncate(1),
             _ => victims.truncate(victims.len().div_ceil(2)),
         }
-        // The holder's TTL, more often a lease than a v2 key. A tick is the longest interval
-        // between two entries of a healthy cluster that has TTLs.
         let timer = cluster.timer(0, draw.percent(60), tick(&cluster.ctx.options.config) * 12);
         Self {
             victims,
@@ -107,7 +94,6 @@ impl Backlog {
         }
     }
 
-    /// Alternates between renewing the holder's TTL and building up or observing the backlog.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<Turn, Violation> {
         let holder = &mut self.holder;
         if holder.is_granted && cluster.checks.is_enabled() {
@@ -127,8 +113,7 @@ impl Backlog {
                 cluster.abandon(cluster.ctx.probe_client())?;
                 if self.refuses_all {
                     for &victim in &self.victims {
-                        // A throttled member still accepts keepalives until its backlog exceeds the
-                        // limit by `apply_backlog_max`. Remove that allowance.
+                        // Otherwise it accepts keepalives until it exceeds its limit by this much.
                         cluster.change_policy(victim, |it| it.apply_backlog_max = Some(0));
                     }
                 }

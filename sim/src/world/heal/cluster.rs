@@ -1,7 +1,4 @@
 //! The interface through which the heal phase and its scenarios act on the simulation.
-//!
-//! The *heal phase* follows the random faults and checks progress, and a *scenario* then injects
-//! faults of its own. The *probe client* is an extra client that tests the cluster.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -28,8 +25,8 @@ use crate::world::coverage::CoverageTracker;
 use crate::world::deferred::Backup;
 use crate::world::node::{LogTask, Node};
 
-/// The cluster as a scenario sees it. A scenario can read the whole run. Apart from the simulated
-/// disks, which are shared handles, it changes the run only through the methods in this file.
+/// A scenario can read the whole run. Apart from the simulated disks, which are shared handles, it
+/// changes the run only through the methods in this file.
 pub(in crate::world) struct Cluster<'a>(&'a mut Simulation);
 
 impl Deref for Cluster<'_> {
@@ -70,7 +67,6 @@ impl<'a> Cluster<'a> {
         self.0.transfer_leadership(leader, self.nodes[to].id)
     }
 
-    /// Submits a request to add a machine.
     pub(super) fn add_member(
         &mut self,
         node_index: usize,
@@ -82,7 +78,6 @@ impl<'a> Cluster<'a> {
         self.0.submit(change, draw)
     }
 
-    /// Has the probe client open a watch from `since`.
     pub(super) fn open_watch(&mut self, node_index: usize, since: V2Index) -> Verdict {
         let client = self.ctx.probe_client();
         let stream = self.0.clients[client].add_history_watch(since);
@@ -128,7 +123,6 @@ impl<'a> Cluster<'a> {
         self.0.step_replica(node_index, input)
     }
 
-    /// Makes a member's next checkpoint due at once.
     pub(super) fn checkpoint_now(&mut self, node_index: usize) -> Verdict {
         self.0.checks.allow_early_checkpoint(node_index);
         self.0.step_replica(node_index, Input::CheckpointNow)
@@ -186,7 +180,6 @@ impl<'a> Cluster<'a> {
         self.0.run_operator()
     }
 
-    /// Ends the run.
     pub(super) fn finish(&mut self) {
         self.0.coverage.on_healed();
         self.0.finished = true;
@@ -196,9 +189,7 @@ impl<'a> Cluster<'a> {
         self.storages[node_index].files.set_fullness(fullness);
     }
 
-    /// Fills the disk of `node_index`, except for `segments` WAL segments in which it can persist
-    /// votes. Without those, a two-member cluster could elect no leader, since each needs the
-    /// other's vote.
+    /// Leaves `segments` WAL segments for votes, without which two members could elect no leader.
     pub(super) fn fill_member_disk(&mut self, node_index: usize, segments: usize) -> Verdict {
         let capacity = self.segments_to_bytes(segments);
         self.set_fullness(node_index, Fullness::AllBut(capacity));

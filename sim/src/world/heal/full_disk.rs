@@ -1,9 +1,4 @@
 //! Scenario: with full disks, leadership moves if it can and reads keep working (D12).
-//!
-//! `self.healthy` lists the members that must make progress, and `timeout_max` is the longest
-//! election timeout. A *probe* is a request of an extra client that tests the cluster.
-//! `check_full_disk_failover` fails if its boolean, "is done", is still false after six times the
-//! timeout that it is given.
 
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::{Verdict, liveness};
@@ -15,16 +10,13 @@ const FEW_ELECTIONS_SEGMENTS: usize = 4;
 /// Enough segments for the case in which all disks are full and leadership keeps moving.
 pub(super) const MANY_ELECTIONS_SEGMENTS: usize = 200;
 
-/// A member whose disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FullDisk {
     node_index: usize,
     pub(super) served: Served,
-    /// Whether to drop the next leadership transfer message.
     pub(super) drops_next_transfer: bool,
 }
 
-/// Which probes the cluster has served since a disk became full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Served {
     Nothing,
@@ -33,9 +25,8 @@ pub(super) enum Served {
 }
 
 impl Served {
-    /// Records the response to a probe, and returns whether it counts as progress. Until a read has
-    /// been served, a response to a write does not, since that write may date from before the disk
-    /// was full.
+    /// Returns whether a response counts as progress. That to a write does not before a read has
+    /// been served, since the write may date from before the disk was full.
     pub(super) const fn on_response(&mut self, is_read: bool) -> bool {
         *self = match self {
             Self::Nothing if !is_read => return false,
@@ -47,8 +38,7 @@ impl Served {
 }
 
 impl Heal {
-    /// Sometimes fills the disk (D12) of the leader, of a member to which leadership is then
-    /// transferred, or of all followers.
+    /// Sometimes fills the disk of the leader, of its successor, or of all followers.
     pub(super) fn begin_full_disk(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let mut draw = cluster.draw(Choice::FullDisk);
         let (is_chosen, node_index) = (draw.percent(40), *draw.pick(&cluster.roster.voters()));
@@ -90,8 +80,7 @@ impl Heal {
         let timeout_max = cluster.ctx.timeout_max();
         let all = cluster.roster.voters();
         let leader = cluster.nodes.leader_of(&all).map(|(_, leader)| leader);
-        // Wait two timeouts before judging who leads: the full member may first become leader by
-        // the transfer to it, and its first attempt to transfer leadership away may be dropped.
+        // The full member may first become leader, and its first transfer may be dropped.
         let has_moved =
             waited > timeout_max * 2 && leader.is_some_and(|leader| leader != node_index);
         let has_moved = all.len() == 1 || has_moved;
@@ -126,8 +115,7 @@ impl Heal {
         Ok(())
     }
 
-    /// Sends a write once all followers' disks are full. The leader, which is the only member with
-    /// free space, then dies or fills up too.
+    /// Sends a write once all followers' disks are full. The leader then dies or fills up too.
     pub(super) fn await_full_followers(
         &mut self,
         cluster: &mut Cluster<'_>,
@@ -135,8 +123,6 @@ impl Heal {
         served: Served,
     ) -> Verdict {
         let waited = self.waited(cluster);
-        // The write that an earlier call has sent, below, is pending. Now take away the last free
-        // disk.
         if cluster.clients[0].pending.is_some() {
             self.enter_stage(cluster, Stage::QuorumFull(served));
             if cluster.draw(Choice::LastFreeDisk).percent(50) {
@@ -153,7 +139,6 @@ impl Heal {
         liveness::check_full_disk_failover(leader, false, waited, cluster.ctx.timeout_max())
     }
 
-    /// Checks that reads still succeed and cluster time advances.
     pub(super) fn check_full_quorum(
         &mut self,
         cluster: &mut Cluster<'_>,

@@ -1,7 +1,4 @@
-//! *Holders*: clients that keep a v2 key with a TTL or a lease alive, and renew it as real clients
-//! do.
-//!
-//! Scenarios check that their keys survive. Both kinds of TTL are called a *timer* here.
+//! Holders, which renew their timers as real clients do. Scenarios check that the timers survive.
 
 use std::time::Duration;
 
@@ -18,7 +15,6 @@ use crate::check::model::Lease;
 use crate::env::clock::Time;
 use crate::world::command;
 
-/// A v2 key with a TTL, or a lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timer {
     id: i64,
@@ -36,8 +32,7 @@ impl Timer {
         }
     }
 
-    /// The request that creates the timer if `is_grant`, and otherwise renews it if it still
-    /// exists. `serial` makes the request unique.
+    /// Creates or renews the timer. `serial` makes the request unique.
     pub(super) fn write(self, is_grant: bool, serial: u64) -> Invocation {
         let (id, ttl) = (self.id, self.ttl.as_secs().cast_signed());
         match (self.is_lease, is_grant) {
@@ -83,13 +78,11 @@ impl Timer {
 pub(super) struct Holder {
     pub(super) client: usize,
     pub(super) timer: Timer,
-    /// The longest pause between attempts during an outage.
     pause_max: Duration,
     pub(super) is_granted: bool,
     /// Whether its last attempt has not succeeded yet.
     pub(super) is_failing: bool,
     attempts: usize,
-    /// When it sent its last attempt.
     attempted: Time,
     next_attempt: Time,
 }
@@ -115,8 +108,7 @@ impl Holder {
         }
     }
 
-    /// Ends the holder's last attempt, and sends the next one if it is due. `outage` is how long
-    /// the cluster has been unavailable.
+    /// Ends the last attempt, and sends the next if it is due after an `outage` this long.
     pub(super) fn renew(&mut self, cluster: &mut Cluster<'_>, outage: Duration) -> Verdict {
         cluster.abandon(self.client)?;
         if cluster.ctx.now < self.next_attempt {
@@ -125,23 +117,20 @@ impl Holder {
         let voters = cluster.roster.voters();
         self.attempts += 1;
         let next = voters[(self.client + self.attempts) % voters.len()];
-        // Retries go to the leader, since the guarantee that a retrying client keeps its key (T11)
-        // assumes that it finds a working member in time.
+        // T11 assumes that a retrying client finds a working member in time.
         let leader = cluster.nodes.leader().filter(|_| self.is_failing);
         // The attempt and the client together make the request unique.
         let serial = ((self.attempts << 8) + self.client) as u64;
         let request = self.timer.write(!self.is_granted, serial);
         cluster.send_request(self.client, request, leader.unwrap_or(next));
         (self.is_failing, self.attempted) = (true, cluster.ctx.now);
-        // Back off like gRPC, which multiplies its delay by 1.6 with each attempt. The next delay
-        // is then about 0.6 times the sum of the earlier ones: 6 s after an outage of 10 s.
+        // gRPC multiplies its delay by 1.6, so the next is 0.6 times the sum of the earlier ones.
         self.next_attempt = cluster.ctx.now + (outage * 3 / 5).min(self.pause_max);
         Ok(())
     }
 }
 
 impl Cluster<'_> {
-    /// The timer `number`, of at least `ttl`. It is a lease if `prefers_lease` and v3 is in use.
     pub(super) fn timer(&self, number: u64, prefers_lease: bool, ttl: Duration) -> Timer {
         let has_v3 =
             self.ctx.options.run.has_v3() && self.roster.committed.format() >= ClusterFormat::V3;
@@ -164,15 +153,13 @@ pub(super) fn write(operation: Operation) -> Invocation {
     Invocation::Write(command(operation).into())
 }
 
-/// A v3 request. The checkers recognize a v3 write in the log by its user name, so a write needs a
-/// unique `serial`, from which that name is made.
+/// The checkers recognize a v3 write in the log by its user name, which is made from `serial`.
 pub(super) fn call(serial: Option<u64>, request: Request) -> Invocation {
     let user = serial.map(|serial| format!("holder.{serial}"));
     write(Operation::V3(Box::new(Call { user, request })))
 }
 
-/// Reads leases directly from a member's store. The checkers' model has them too, but a run must
-/// behave the same when the checkers are off.
+/// Reads a store, not the model, because a run must behave the same when the checkers are off.
 pub(super) fn read_now(store: &Store, request: Request) -> Option<Reply> {
     let outcome = store.read_v3(&request.into());
     outcome

@@ -129,7 +129,6 @@ impl LostFiles {
     }
 }
 
-/// Checks that the member has neither acknowledged a write nor created a file.
 fn check_emptied(cluster: &Cluster<'_>, victim: usize, persisted: Index) -> Verdict {
     let now_persisted = cluster.nodes.replica(victim).raft().persisted_index();
     let files = FileKind::ALL.map(|kind| cluster.storages[victim].files.contents(kind));

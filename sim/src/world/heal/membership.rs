@@ -1,10 +1,6 @@
-//! Checks that after random membership changes (*churn*), the cluster finishes the change in
-//! progress and accepts new ones (V7).
+//! Checks that after churn, the cluster finishes the change in progress and accepts new ones (V7).
 //!
 //! These stages leave only voters, with which the rest of the heal phase runs.
-//!
-//! `cluster.roster` is the simulator's record of the true membership, and the *operator* is the
-//! client that requests changes. The last machine is *reserved*: no random change adds it.
 
 use quorate_core::membership::MembershipChange;
 
@@ -22,8 +18,6 @@ impl Heal {
         let mut draw = cluster.draw(Choice::FinishChange);
         let (mut node_indexes, is_minimal) = (cluster.nodes.in_service(), draw.percent(50));
         draw.shuffle(&mut node_indexes);
-        // Try to add each node to `isolated`. If the rest could not make progress, it is healthy
-        // instead.
         let mut isolated = Vec::new();
         for node_index in node_indexes {
             cluster.start(node_index);
@@ -39,18 +33,14 @@ impl Heal {
         self.enter_stage(cluster, Stage::FinishChange);
     }
 
-    /// Waits until no membership change is in progress, then reconnects all nodes.
     pub(super) fn finish_change(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let leader = cluster.nodes.leader().and_then(|it| cluster.nodes.raft(it));
         let term = leader.map(|raft| raft.hard_state().term);
-        // The change is finished if the latest leader's term has an applied entry and nothing is
-        // changing. Wait two election timeouts first, after which an isolated leader has stepped
-        // down.
+        // After two election timeouts, an isolated leader has stepped down.
         let is_done = self.waited(cluster) > cluster.ctx.timeout_max() * 2
             && term == Some(cluster.roster.applied.term)
             && !cluster.roster.is_changing();
-        // Keep waiting only while the connected nodes have a quorum. A change that was approved
-        // before the isolation may have made an isolated node necessary for it.
+        // A change that was approved before the isolation may need an isolated node for its quorum.
         let isolated = cluster
             .nodes
             .indexes_where(|node_index| !self.healthy.contains(&node_index));
@@ -61,8 +51,7 @@ impl Heal {
             return self.await_progress(cluster, "the change in progress to finish");
         }
         cluster.network_mut().heal();
-        // Drop the messages in flight, since a delayed request could change the members during the
-        // later stages.
+        // A delayed request could change the members during the later stages.
         let now = cluster.ctx.now;
         cluster.network_mut().reset_all(now);
         // The transport redials, even between nodes that have nothing to send.
@@ -86,11 +75,9 @@ impl Heal {
         }
         let (reserve, committed) = (cluster.nodes.len() - 1, cluster.roster.committed.clone());
         let mut draw = Topic::Replacement.draw(&cluster.ctx);
-        // `dead` only keeps a node from starting again, so a dead node may still run.
         let is_alive = |node_index: usize| {
             !cluster.nodes[node_index].dead || cluster.nodes.is_running(node_index)
         };
-        // Request the next change that is still missing, and name what to wait for.
         let awaited = if !cluster.operator.pending.is_empty() || cluster.roster.is_changing() {
             "a request to complete"
         } else if !cluster.roster.is_member(reserve) {
@@ -113,7 +100,6 @@ impl Heal {
         self.await_progress(cluster, awaited)
     }
 
-    /// Fails if the stage has taken too long to reach `awaited`, although a quorum is available.
     fn await_progress(&mut self, cluster: &Cluster<'_>, awaited: &str) -> Verdict {
         let waited = self.waited(cluster);
         let node_indexes = cluster.nodes.in_service();
@@ -121,8 +107,8 @@ impl Heal {
         if waited <= cluster.ctx.timeout_max() * TIMEOUTS_MAX + self.backlog_time * 2 {
             return Ok(());
         }
-        // The only excuse for the delay is a lost quorum. That can happen without a bug, since a
-        // disk can fail between the leader's health check and the change that relies on that check.
+        // The only excuse is a lost quorum. That needs no bug: a disk can fail between the leader's
+        // health check and the change that relies on it.
         let lacks_quorum =
             !cluster.can_progress_without(&[]) || cluster.is_blocked_by_lost_slice(&node_indexes);
         ensure(lacks_quorum, "V7", &node_indexes, || {

@@ -1,15 +1,7 @@
 //! The heal phase: random faults stop, and the cluster must make progress.
 //!
-//! A healthy majority recovers first, then the remaining members. Single-fault
-//! scenarios chosen by the seed follow, roughly in the order of `Stage`.
-//!
-//! [`Heal`] and the scenarios own their state, and act through a `Cluster`.
-//!
-//! A *probe* is a request that an extra client sends to test the cluster. `timeout_max` is the
-//! longest election timeout, in which most deadlines are measured.
-//!
-//! A node's *incarnation* is the number of its process. IDs in parentheses name properties and
-//! faults; see `docs/simulation.md`.
+//! A healthy majority recovers first, then the remaining members. Scenarios chosen by the seed
+//! follow, roughly in the order of `Stage`. They own their state, and act through a `Cluster`.
 
 mod aftermath;
 mod begin;
@@ -57,58 +49,42 @@ pub(super) use self::rollback::DiskCopies;
 pub struct Heal {
     /// The members that have no faults from now on. They form a majority.
     healthy: Vec<usize>,
-    /// When random faults ended.
     begun: Time,
     stage: Stage,
-    /// When the stage began.
     since: Time,
     /// The time allowed for the work that was outstanding when the stage began.
     backlog_time: Duration,
-    /// Whether all members have been seen running in the stage `HealRest`.
     all_running: bool,
-    /// The healthy members' term and leader, once elected.
     leader: Option<Leader>,
     /// The period in which overdue keys must expire (T2).
     expiry_window: Option<HealthyPeriod>,
-    /// The node index, incarnation and term of each member that was running outside the healthy
-    /// majority when `leader` was elected. `check_excluded_terms` compares them later.
+    /// The node index, incarnation and term of each other running member when `leader` was elected.
     excluded: Vec<(usize, u64, Term)>,
-    /// Whether the healthy members' stores were seen to be equal.
     has_converged: bool,
-    /// The traffic counters at the start of the idle period.
     idle_baseline: Option<IdleBaseline>,
-    /// The number of probes that got a response in the stage `Probe` or `CheckLatency`.
     probes_done: u64,
-    /// The time between the last probe's response and `since`. That is its latency only in the
-    /// stage `CheckLatency`, which resets `since` for each probe.
+    /// The latency of the last probe, in the stage `CheckLatency`.
     probe_latency: Duration,
     /// The member whose next WAL write is slow, though shorter than an election timeout.
     slow_writer: Option<usize>,
     scenario: Option<Scenario>,
 }
 
-/// What the heal phase is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// A bare quorum must finish the membership change in progress.
     FinishChange,
     /// All nodes are connected, and this voter is being replaced.
     Replace(usize),
-    /// The leader replicates large writes over slow links.
     SlowLink(SlowLink),
-    /// A [`Scenario`] runs, and ends the run.
     Scenario,
-    /// Waits for the healthy majority to run and to have a leader.
     AwaitLeader,
-    /// Waits for the probe requests to succeed.
     Probe,
     /// The leader cannot send the snapshot that the healthy majority needs, and must hand over.
     AwaitHandover,
-    /// Observes the healthy majority for a while.
     Observe,
     /// The leader and one follower are partitioned from each other, but not from the rest.
     BridgedPartition,
-    /// The members outside the healthy majority are healed too.
     HealRest,
     /// This former leader is partitioned, and the others have been sent `writes` large writes.
     ForceSnapshot { node_index: usize, writes: u64 },
@@ -126,17 +102,13 @@ enum Stage {
     AllIsolated(Leader),
     /// The partition has healed, and this former leader may be reelected.
     AwaitReelection(Leader),
-    /// All members are connected, and pending requests must finish.
     AwaitResponses,
-    /// One member's disk is full.
     FullDisk(FullDisk),
     /// Only this leader has free disk space, and it is about to crash.
     FollowersFull(usize, Served),
-    /// No running member has free disk space.
     QuorumFull(Served),
     /// All members but this leader have free disk space again.
     LeaderStillFull(usize),
-    /// The leader is dead, and the others time out simultaneously.
     SimultaneousElection,
     /// A member is dead, and this leader will be shut down once it has noticed.
     StopBesideDeadMember(usize),
@@ -150,7 +122,6 @@ enum Stage {
         incarnation: u64,
         led_term: Option<Term>,
     },
-    /// Corruption has left no intact majority.
     NoQuorum,
     /// The cluster is idle, and must respond without delay.
     CheckLatency,
@@ -179,8 +150,7 @@ enum Choice {
 }
 
 impl Heal {
-    /// Whether to drop a message sent at `sent`. Messages from before the heal phase are dropped
-    /// once the healthy majority has served its probes.
+    /// Messages from the fault phase are dropped once the healthy majority has served its probes.
     pub(crate) fn drops_old_message(&self, sent: Time) -> bool {
         let accepts_old = matches!(
             self.stage,
@@ -189,8 +159,7 @@ impl Heal {
         !accepts_old && sent < self.begun
     }
 
-    /// Whether `node_index` is a leader that is shutting down, and whose followers could all take
-    /// over.
+    /// Whether `node_index` is a leader that shuts down, and whose followers could all take over.
     pub(crate) fn expects_transfer_from(&self, node_index: usize) -> bool {
         let Stage::Stop {
             node_index: stopping,
@@ -203,11 +172,8 @@ impl Heal {
         stopping == node_index && led_term.is_some()
     }
 
-    /// Whether to drop an arriving leadership transfer message.
-    ///
-    /// The early stages drop all, since the new leader must stay (V2) and a transfer requested
-    /// before the heal phase (M8) would depose it. With a full disk (D12), one is dropped to test
-    /// that the leader tries again.
+    /// The early stages drop all leadership transfers, since the new leader must stay (V2) despite
+    /// one from the fault phase (M8). With a full disk (D12), one is dropped to test the retry.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "other stages need transfers"
@@ -224,7 +190,6 @@ impl Heal {
         }
     }
 
-    /// Called when `node_index` receives a request. Shuts it down if the stage waits for that.
     pub(super) fn on_request(&mut self, cluster: &mut Cluster<'_>, node_index: usize) -> Verdict {
         if self.stage != Stage::StopOnRequest(node_index) {
             return Ok(());
@@ -233,8 +198,7 @@ impl Heal {
         self.begin_shutdown(cluster, node_index, led_term)
     }
 
-    /// The extra latency (D1) of the WAL write that `node_index` starts now. This clears
-    /// `slow_writer`, so only one write of that member is slow.
+    /// The extra latency (D1) of the WAL write that `node_index` starts now.
     pub(super) fn extra_write_latency(&mut self, ctx: &Context, node_index: usize) -> Duration {
         let scenario = self.scenario.as_ref();
         if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(node_index)) {
@@ -246,7 +210,6 @@ impl Heal {
         }
     }
 
-    /// Checks progress and advances the stage.
     pub(super) fn on_tick(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let timeout_max = cluster.ctx.timeout_max();
         let waited = self.waited(cluster);
@@ -316,12 +279,10 @@ impl Heal {
         }
     }
 
-    /// Waits for the healthy members to elect a leader (V1), then starts the probes.
     fn await_leader(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let waited = self.waited(cluster);
         let timeout_max = cluster.ctx.timeout_max();
-        // Accept a leader only after one timeout, since one that was partitioned until the heal
-        // phase may be about to step down.
+        // A leader that was partitioned until the heal phase may be about to step down.
         let settled = cluster.nodes.are_running(&self.healthy) && waited >= timeout_max;
         let leader = cluster.nodes.leader_of(&self.healthy).filter(|_| settled);
         self.check_elected(cluster, leader, waited, timeout_max)?;
@@ -348,15 +309,13 @@ impl Heal {
         cluster.check_converged("V15", &self.healthy, self.waited(cluster) <= timeout)
     }
 
-    /// Starts the period in which the expiry bound (T2) applies to the healthy members.
     fn new_expiry_window(&self, cluster: &Cluster<'_>) -> HealthyPeriod {
         let config = &cluster.ctx.options.config;
         HealthyPeriod {
             since: cluster.ctx.now,
             clock: cluster.checks.model.clock(),
-            // How late a key may expire. This allows for two heartbeats, two election timeouts, the
-            // probe's first attempt and one commit, for the time by which a late response postpones
-            // expiry, and for outstanding work.
+            // Two heartbeats, two election timeouts, the probe's first attempt, one commit, the
+            // time by which a late response postpones expiry, and outstanding work.
             slack: cluster.ctx.timeout_max() * 3
                 + config.election_timeout * 2
                 + config.expiry_interval * 2
@@ -364,7 +323,6 @@ impl Heal {
         }
     }
 
-    /// Sends one probe after another, all of which must be served in time (V3).
     fn run_probes(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let waited = self.waited(cluster);
         if self.probes_done == PROBES {
@@ -391,8 +349,7 @@ impl Heal {
         )
     }
 
-    /// Checks that the leader stays (V2), the members converge (V4), and an idle cluster sends
-    /// little (B6).
+    /// The leader must stay (V2), the members converge (V4), and an idle cluster send little (B6).
     fn observe_majority(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let waited = self.waited(cluster);
         let timeout_max = cluster.ctx.timeout_max();
@@ -406,7 +363,6 @@ impl Heal {
         {
             self.idle_baseline = Some(cluster.checks.idle_baseline(cluster.ctx.now, &self.healthy));
         }
-        // Observe for 20 timeouts, and then run the checks below once.
         if waited < timeout_max * 20 + self.backlog_time {
             return Ok(());
         }
@@ -427,7 +383,6 @@ impl Heal {
                     .check_purge_finished(node_index, &process.replica)?;
             }
         }
-        // If no voter was left out of the healthy majority, there is nothing more to heal.
         if self.healthy.len() == cluster.roster.voters().len() {
             return if self.begin_bridged_partition(cluster) {
                 Ok(())
@@ -439,7 +394,6 @@ impl Heal {
         Ok(())
     }
 
-    /// Checks that the members outside the healthy majority do not raise their terms.
     fn check_excluded_terms(&self, cluster: &Cluster<'_>) -> Verdict {
         let led_term = self.leader.map_or(Term::default(), |(term, _)| term);
         let excluded = cluster.nodes.excluded_members(&self.healthy);
@@ -462,7 +416,6 @@ impl Heal {
         true
     }
 
-    /// Checks that the partitioned follower does not depose the leader.
     fn check_bridged_partition(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         self.check_leader_stable(cluster, self.leader)?;
         if self.waited(cluster) >= cluster.ctx.timeout_max() * 10 {
@@ -476,7 +429,6 @@ impl Heal {
         Ok(())
     }
 
-    /// Heals the members outside the healthy majority.
     fn heal_rest(&mut self, cluster: &mut Cluster<'_>) {
         cluster.network_mut().heal();
         let all = cluster.roster.voters();
@@ -491,7 +443,6 @@ impl Heal {
         self.enter_stage(cluster, Stage::HealRest);
     }
 
-    /// Checks that all members catch up and are repaired (V9).
     fn check_rest_catches_up(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let waited = self.waited(cluster);
         self.has_converged |= cluster.nodes.have_converged(&self.healthy);
@@ -514,7 +465,6 @@ impl Heal {
         self.begin_latency_check(cluster)
     }
 
-    /// Checks that no key has outlived its expiry bound (T2).
     fn check_nothing_overdue(&self, cluster: &Cluster<'_>) -> Verdict {
         match self.expiry_window {
             Some(window)
@@ -527,16 +477,14 @@ impl Heal {
         }
     }
 
-    /// Checks that the last committed entry (in the checkers' `ledger`) is recent while any TTL
-    /// exists. A restart resumes cluster time from that entry's timestamp, so an old one would
-    /// prolong the TTLs (T5).
+    /// While any TTL exists, the last committed entry must be recent. A restart resumes cluster
+    /// time from its stamp, so an old one would prolong the TTLs (T5).
     fn check_cluster_time(&self, cluster: &Cluster<'_>) -> Verdict {
         let (ledger, model) = (&cluster.checks.ledger, &cluster.checks.model);
         let last = ledger.get(ledger.last());
         match last.filter(|_| cluster.checks.is_enabled() && model.timers().next().is_some()) {
             Some(last) => {
-                // An idle leader may leave four times `seal_after` between the entries that record
-                // the time.
+                // An idle leader may leave this long between the entries that record the time.
                 let idle_time = cluster.ctx.options.config.seal_after.saturating_mul(4);
                 let age_max = (cluster.ctx.timeout_max() * 3).saturating_add(idle_time);
                 ttl::check_time_recorded(&self.healthy, last, cluster.ctx.now, age_max)
@@ -545,19 +493,16 @@ impl Heal {
         }
     }
 
-    /// How long the stage has lasted.
     fn waited(&self, cluster: &Cluster<'_>) -> Duration {
         cluster.ctx.now.since(self.since)
     }
 
-    /// Enters `stage`, restarts the clock of `waited`, and measures the outstanding work.
     fn enter_stage(&mut self, cluster: &Cluster<'_>, stage: Stage) {
         self.stage = stage;
         self.since = cluster.ctx.now;
         self.backlog_time = cluster.backlog_time(&self.healthy);
     }
 
-    /// Checks that the healthy members have a `leader` if they have `waited` long enough (V1).
     fn check_elected(
         &self,
         cluster: &Cluster<'_>,
@@ -569,7 +514,6 @@ impl Heal {
         liveness::check_elected(&self.healthy, leader, waited, timeout, states)
     }
 
-    /// Checks that the healthy members still follow `leader` (V2).
     fn check_leader_stable(&self, cluster: &Cluster<'_>, leader: Option<Leader>) -> Verdict {
         let current = cluster.nodes.leader_of(&self.healthy);
         liveness::check_leader_stable(&self.healthy, leader, current)

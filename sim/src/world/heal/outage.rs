@@ -1,15 +1,11 @@
 //! Scenario: an outage of random cause and length, from which members return one after another.
 //!
-//! *Holders*, the clients that keep renewing a TTL or a lease, must keep it through the outage
-//! (T11). Another client reads the remaining times at all members, and creates keys that it never
-//! renews. After the outage, no older key may expire during a *grace period*, so that clients can
-//! reconnect.
+//! Holders must keep their timers through the outage (T11). Another client reads the remaining
+//! times at all members, and creates keys that it never renews. None may expire in the grace
+//! period.
 //!
 //! Some runs begin with an idle period without any TTL. In some the holders die at the end, and
 //! their keys must expire although the leader keeps changing (T4).
-//!
-//! A *timer* is a v2 key with a TTL or a lease, the *victims* are the members that the outage
-//! affects, and `timeout_max` is the longest election timeout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,36 +32,29 @@ const STREAM: u64 = 0x401d;
 #[derive(Clone, Debug)]
 pub(super) struct Outage {
     cause: Cause,
-    /// The lengths of the phases `Idle`, `Before` and `During`.
     idle: Duration,
     before: Duration,
     length: Duration,
-    /// The longest TTL.
     ttl_max: Duration,
     holders: Vec<Holder>,
-    /// The requests that remove the remaining TTLs of the fault phase.
     cleanup: Vec<Invocation>,
     phase: Phase,
     since: Time,
     steps: u64,
-    /// The members that the outage affects.
     victims: Vec<usize>,
-    /// When the leader may be replaced next. `None` means not at all in the phase `After`, and at
-    /// once in `Abandoned`.
+    /// When the leader may be replaced next. `None` is never in `After`, and now in `Abandoned`.
     next_election: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
-    /// Crashes just enough members to lose the quorum. `Restart`, `Partition` and `Pause` affect
-    /// all members.
+    /// Of just enough members to lose the quorum. `Restart`, `Partition` and `Pause` affect all.
     Crash {
         spares_leader: bool,
     },
     Restart,
     Partition,
-    /// Just enough followers to block a quorum cannot write. The leader keeps its term, because
-    /// they still respond to heartbeats.
+    /// Of just enough followers to block a quorum. They respond to heartbeats, so the leader stays.
     StalledDisks,
     Pause,
 }
@@ -74,15 +63,10 @@ enum Cause {
 enum Phase {
     /// The workload's TTLs may be removed, and the holders have none yet.
     Idle,
-    /// The holders create their TTLs and leases.
     Grant,
-    /// The holders renew them in a healthy cluster.
     Before,
-    /// The outage is in progress.
     During,
-    /// The members return.
     After,
-    /// The holders are dead, so their keys must expire.
     Abandoned,
 }
 
@@ -98,10 +82,8 @@ impl Outage {
         }
     }
 
-    /// Draws the cause, the holders and the lengths of the phases. Returns `None` if clocks drift
-    /// so much that TTLs have no guarantees.
+    /// Returns `None` if clocks drift so much that TTLs have no guarantees.
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
-        // A tick is the longest interval between two entries of a healthy cluster that has TTLs.
         let (tick, timeout) = (
             tick(&cluster.ctx.options.config),
             cluster.ctx.options.config.election_timeout,
@@ -121,12 +103,10 @@ impl Outage {
                 tick * *draw.pick(&[8, 10]),
             );
             let timer = cluster.timer(client as u64, is_lease, ttl);
-            // The holder's longest backoff. It must be short enough for a retry to arrive within
-            // the grace period.
+            // Short enough for a retry to arrive within the grace period.
             let pause_max = match cause {
                 _ if draw.one_in(4) => Duration::ZERO,
-                // A restarted member cannot know how long the outage was, so it cannot allow for a
-                // long backoff.
+                // A restarted member cannot know the outage's length, and allow for it.
                 Cause::Crash { .. } | Cause::Restart => timer.ttl / 3,
                 Cause::Partition | Cause::StalledDisks | Cause::Pause => {
                     timer.ttl.min(timeout * 30) - timeout * 2
@@ -135,8 +115,7 @@ impl Outage {
             Holder::new(client, timer, pause_max)
         });
         let holders: Vec<_> = holders.collect();
-        // In one run of four, raise `ttl_max` to 36 election timeouts, beyond the grace period's
-        // limit of 30. Otherwise it is the holders' longest TTL.
+        // 36 election timeouts are beyond the grace period's limit of 30.
         let ttl_max = timeout * *draw.pick(&[0, 0, 0, 36]);
         let ttls = holders.iter().map(|holder| holder.timer.ttl);
         let is_idle = draw.percent(50);
@@ -164,8 +143,6 @@ impl Outage {
         (!cluster.ctx.options.enables(Fault::EXCESSIVE_DRIFT)).then_some(outage)
     }
 
-    /// Checks that the holders still have their keys, enters the next phase if it is due, and lets
-    /// the clients act.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         self.steps += 1;
         let mut draw = cluster.ctx.draw(Purpose::Heal, STREAM, self.steps);
@@ -208,8 +185,7 @@ impl Outage {
         if self.phase == Phase::Idle {
             return Ok(());
         }
-        // The holders back off in proportion to `downtime`. A partition does not affect a lone
-        // member, so that cluster has no outage, and its holders must keep renewing promptly.
+        // A partition does not affect a lone member, so its holders must not back off.
         let is_unaffected = self.cause == Cause::Partition && cluster.roster.voters().len() == 1;
         let downtime = if self.phase == Phase::During && !is_unaffected {
             cluster.ctx.now.since(self.since)
@@ -219,7 +195,6 @@ impl Outage {
         (self.holders.iter_mut()).try_for_each(|holder| holder.renew(cluster, downtime))
     }
 
-    /// Gives each idle client one of the requests that remove TTLs.
     fn send_cleanup_requests(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         self.since = cluster.ctx.now;
         for client in 0..cluster.ctx.options.clients {
@@ -231,11 +206,9 @@ impl Outage {
         Ok(())
     }
 
-    /// Restarts members and moves leadership while the cluster is idle, and moves it at most once
-    /// during the grace period.
+    /// Restarts members and moves leadership while idle, and at most once in the grace period.
     fn disturb(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
         let node_index = *draw.pick(&cluster.roster.voters());
-        // Whether to transfer leadership to `node_index` now.
         let is_due = match self.phase {
             Phase::Idle if draw.one_in(6) => {
                 cluster.restart(node_index);
@@ -264,14 +237,12 @@ impl Outage {
     /// The probe client reads a remaining time at any member, or starts a TTL that it never renews.
     fn observe_timers(&self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
         let request = if self.phase == Phase::Before {
-            // Half of the TTLs are within an eighth of the longest, so that their deadlines fall
-            // into a long grace period.
+            // Half of the TTLs are near the longest, so that they fall due in a long grace period.
             let spread = self.ttl_max / *draw.pick(&[1, 8]);
             let ttl = self.ttl_max - draw.duration_below(spread);
             let number = self.steps + HOLDERS_MAX as u64;
             let timer = cluster.timer(number, draw.percent(50), ttl);
-            // Create the timer. The low byte of a serial number is a holder's client number, so
-            // `HOLDERS_MAX` there keeps this request distinct from theirs.
+            // The low byte of a holder's serial is its client number, so this differs from those.
             timer.write(true, (number << 8) + HOLDERS_MAX as u64)
         } else if draw.percent(40) {
             let at_least = V2Index::ZERO;
@@ -285,8 +256,7 @@ impl Outage {
         Ok(())
     }
 
-    /// Tells the survivors which members are down, as the server's probes do. No survivor may react
-    /// by refusing requests and ending watches (stepping aside).
+    /// Tells the survivors which members are down, as the server's probes do. None may step aside.
     fn report_crashes(&self, cluster: &mut Cluster<'_>) -> Verdict {
         for node_index in cluster.roster.voters() {
             let down_ids = self
@@ -304,13 +274,11 @@ impl Outage {
         Ok(())
     }
 
-    /// Chooses the victims, and starts the outage.
     fn begin(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) {
         let (mut victims, leader) = (cluster.roster.voters(), cluster.nodes.leader());
         draw.shuffle(&mut victims);
         // The fewest members without which there is no quorum: 2 of 3, or 3 of 5.
         let quorum_blockers = victims.len().div_ceil(2);
-        // As a sort key, this moves the leader to the end, so that `truncate` below spares it.
         let leader_last = |&node_index: &usize| Some(node_index) == leader;
         match self.cause {
             Cause::Crash {
@@ -324,10 +292,8 @@ impl Outage {
             victims.truncate(quorum_blockers);
         }
         for (position, &node_index) in victims.iter().enumerate() {
-            // Stagger the returns from a crash or a pause so that the quorum is back at `length`.
-            // The first victim returns then, the others of the first `quorum_blockers` then or
-            // later, and the rest then or earlier. With five victims, two may be back early, and
-            // the first one makes the quorum.
+            // The quorum is back at `length`. The first victim returns then, the others of the
+            // first `quorum_blockers` then or later, and the rest then or earlier.
             let offset = match position {
                 0 => Duration::ZERO,
                 _ if position < quorum_blockers => draw.duration_below(self.ttl_max),
@@ -371,13 +337,11 @@ impl Outage {
             .nodes
             .leader_of(&voters)
             .filter(|_| voters.len() > 1);
-        // `None` is less than any time, so the first replacement is due at once.
         let Some((term, leader)) = leader.filter(|_| self.next_election <= Some(cluster.ctx.now))
         else {
             return Ok(());
         };
         self.next_election = Some(cluster.ctx.now + timeout_max / 2);
-        // Every fourth leader is restarted, and the others transfer leadership.
         if term.0.is_multiple_of(4) {
             cluster.restart(leader);
             return Ok(());
@@ -386,7 +350,6 @@ impl Outage {
     }
 }
 
-/// Requests that revoke all leases, and remove the directories of the workload and the probe.
 fn cleanup_requests(cluster: &Cluster<'_>) -> Option<Vec<Invocation>> {
     let store = cluster.nodes[cluster.nodes.leader()?]
         .process()?

@@ -1,9 +1,6 @@
 //! Scenario: a leader is partitioned with writes in flight, all of which must get a response.
 //!
-//! There are three variants. The leader alone is isolated until it needs a snapshot
-//! (`ForceSnapshot`), or while its log diverges (`GrantBeforeIsolation`), or all members are
-//! isolated (`AllIsolated`). `self.healthy` lists the members that must make progress, and
-//! `timeout_max` is the longest election timeout.
+//! The leader alone is isolated until it needs a snapshot or while its log diverges, or all are.
 
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::{Verdict, liveness};
@@ -16,7 +13,6 @@ const RETAINED_BYTES_MAX: usize = 10_000;
 const LARGE_WRITES: u64 = 6;
 
 impl Heal {
-    /// Sometimes has all clients send writes just as the leader is partitioned.
     pub(super) fn begin_partition(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let mut draw = cluster.draw(Choice::Partition);
         let (is_chosen, forces_snapshot) = (draw.percent(40), draw.percent(70));
@@ -29,14 +25,12 @@ impl Heal {
         let forces_snapshot = forces_snapshot
             && config.log_bytes_max.max(config.checkpoint_bytes) <= RETAINED_BYTES_MAX;
         if !forces_snapshot && draw.percent(50) {
-            // This TTL expires while the leader is isolated, so the leader appends an entry of its
-            // own after the clients' writes.
+            // This expires during the isolation, so the leader appends an entry of its own.
             cluster.send_probe(cluster.short_ttl_write(), node_index);
             self.enter_stage(cluster, Stage::GrantBeforeIsolation(node_index));
             return Ok(());
         }
         for client in 0..cluster.ctx.options.clients {
-            // If all members will be isolated, every fourth client writes at a follower instead.
             let is_elsewhere = !forces_snapshot && client % 4 == 1;
             let node_index = if is_elsewhere {
                 cluster.roster.next_voter(node_index)
@@ -66,7 +60,6 @@ impl Heal {
         Ok(())
     }
 
-    /// Writes without `node_index` until the others have compacted the entries that it lacks.
     pub(super) fn force_snapshot(
         &mut self,
         cluster: &mut Cluster<'_>,
@@ -86,7 +79,6 @@ impl Heal {
         let raft = |node_index| cluster.nodes.raft(node_index);
         let first_needed = raft(node_index).map(|raft| raft.committed().next());
         let first_retained = raft(leader).map(|raft| raft.log_start().index.next());
-        // Both are `None` for a member that is down, and `None` is less than any index.
         if first_needed < first_retained || writes == LARGE_WRITES {
             self.reconnect_all(cluster, Stage::AwaitResponses);
             return Ok(());
@@ -97,8 +89,7 @@ impl Heal {
         Ok(())
     }
 
-    /// Called after `node_index` has stepped. If it was reelected, sends it another write before it
-    /// can commit its earlier entries.
+    /// If `node_index` was reelected, sends it a write before it can commit its earlier entries.
     pub(in crate::world) fn write_after_reelection(
         &mut self,
         cluster: &mut Cluster<'_>,
@@ -116,14 +107,12 @@ impl Heal {
         }
     }
 
-    /// Ends all partitions, and enters `stage`.
     pub(super) fn reconnect_all(&mut self, cluster: &mut Cluster<'_>, stage: Stage) {
         cluster.network_mut().heal();
         self.healthy = cluster.roster.voters();
         self.enter_stage(cluster, stage);
     }
 
-    /// Checks that all pending requests finish soon (V5).
     pub(super) fn await_responses(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let waited = self.waited(cluster);
         let timeout_max = cluster.ctx.timeout_max();

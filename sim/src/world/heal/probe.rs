@@ -1,5 +1,4 @@
-//! *Probes*: the requests with which an extra client tests whether a healed cluster serves reads
-//! and writes.
+//! The probes, which test whether a healed cluster serves reads and writes.
 
 use std::time::Duration;
 
@@ -15,12 +14,10 @@ use crate::env::clock::Time;
 /// The number of probes: a write and a read at the leader, then a write and two reads at followers.
 pub(super) const PROBES: u64 = 5;
 
-/// The key that probes use.
 pub(super) fn probe_key() -> Path {
     Path::root().child(b"_probe")
 }
 
-/// A read of `path` alone.
 pub(super) const fn read(path: Path, consistency: Consistency) -> Invocation {
     Invocation::Read(Query {
         path,
@@ -30,7 +27,6 @@ pub(super) const fn read(path: Path, consistency: Consistency) -> Invocation {
 }
 
 impl Heal {
-    /// Records the response to a probe or a setup operation.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others count no probes")]
     pub(in crate::world) fn on_probe_response(&mut self, now: Time, is_read: bool) {
         match &mut self.stage {
@@ -49,22 +45,18 @@ impl Heal {
         self.since = now;
     }
 
-    /// Sends the next of the [`PROBES`]: 0 and 1 to the leader, 2 to the second follower if there
-    /// is one, and 3 and 4 to the first.
     pub(super) fn send_next_probe(&self, cluster: &mut Cluster<'_>, leader: usize) {
         let others = self
             .healthy
             .iter()
             .copied()
             .filter(|&node_index| node_index != leader);
-        // The second follower for probe 2, and otherwise the first. `cycle` covers a lone follower.
         let other = others.cycle().nth(usize::from(self.probes_done == 2));
         let node_index = match self.probes_done {
             0 | 1 => leader,
             _ => other.unwrap_or(leader),
         };
-        // The v2 index that the probe client remembers from its responses. A member that has
-        // reached it must serve the local read without waiting.
+        // A member that has reached this v2 index must serve the local read without waiting.
         let at_least = cluster.clients[cluster.ctx.probe_client()].memory.revision;
         let invocation = match self.probes_done {
             0 => cluster.unique_write(cluster.ctx.probe_client()),
@@ -78,8 +70,7 @@ impl Heal {
 }
 
 impl Cluster<'_> {
-    /// A unique write by `client`. Every second client adds a request ID. A probe has none, so that
-    /// it is not retried at another member.
+    /// Every second client adds a request ID. A probe has none, so that it is not retried.
     pub(super) fn unique_write(&self, client: usize) -> Invocation {
         let value = format!("fresh {} of {client}", self.clients[client].begun);
         let has_id = client % 2 == 1 && client < self.ctx.options.clients;
@@ -87,7 +78,6 @@ impl Cluster<'_> {
         probe_write(id, &value, None)
     }
 
-    /// A write whose TTL outlasts the run.
     pub(super) fn long_ttl_write(&self) -> Invocation {
         probe_write(None, "long-lived", Some(self.ctx.timeout_max() * 100))
     }
@@ -110,7 +100,6 @@ impl Cluster<'_> {
         read(probe_key(), Consistency::Local { at_least })
     }
 
-    /// Sends a read to `node_index`, unless a probe is pending.
     pub(super) fn send_read_probe(&mut self, node_index: usize) {
         if !self.is_probe_pending() {
             self.send_probe(read(Path::root(), Consistency::Linearizable), node_index);

@@ -39,17 +39,12 @@ pub(super) struct Rejoin {
     member: usize,
     since: Time,
     value_bytes: u64,
-    /// How many of the keys are overwritten.
     busy_keys: u64,
-    /// The free space that the leader has when the member returns.
     spare_bytes: u64,
     writes: u64,
-    /// How long the next snapshot is to take.
     duration: Option<Duration>,
-    /// For each snapshot transfer that has ended since the member's return, whether it was
-    /// delivered.
+    /// Whether each snapshot transfer since the member's return was delivered.
     snapshots: Vec<bool>,
-    /// Whether to slow down the garbage collection of value files.
     pub(super) starves_collections: bool,
 }
 
@@ -97,7 +92,6 @@ impl Rejoin {
         })
     }
 
-    /// Isolates the member, writes each key, shrinks the leader's disk and reconnects the member.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let (leader, member, voters) = (self.leader, self.member, cluster.roster.voters());
         let timeout_max = cluster.ctx.timeout_max();

@@ -3,8 +3,6 @@
 //!
 //! The copy is restored only while the peers run and are reachable. Without a peer that remembers
 //! the newer state, a rollback cannot be detected and Raft's guarantees do not hold.
-//!
-//! The member is *repaired* once the leader has sent it the log entries that the copy lacks.
 
 use std::collections::BTreeMap;
 
@@ -21,23 +19,20 @@ use crate::world::context::Context;
 use crate::world::nodes::Nodes;
 use crate::world::storage::Storages;
 
-/// The copies of members' disks, by node index.
 #[derive(Debug, Default)]
 pub(crate) struct DiskCopies(pub(super) BTreeMap<usize, DiskCopy>);
 
 #[derive(Debug)]
 pub(super) enum DiskCopy {
     Taken,
-    /// The copy has been restored. Before that, the member had acknowledged the log through this
-    /// index.
+    /// Before the restore, the member had acknowledged the log through this index.
     Restored(Index),
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Rollback {
     node_index: usize,
-    /// Whether the member is the leader, and keeps running while its disk is copied. The copy is
-    /// then of the current term, so only the entries that it lacks can reveal it.
+    /// The copy is of a running leader, so only the entries that it lacks can reveal it.
     is_same_term: bool,
     /// Whether the copy ends in entries that a later leader has replaced.
     diverges: bool,
@@ -49,20 +44,15 @@ pub(super) struct Rollback {
 enum Phase {
     /// Isolates the member, which leads, with writes that its successor will replace.
     Diverge,
-    /// Copies the isolated member's disk, and reconnects it.
     CopyDivergent,
     /// Copies the member's disk, unless the fault phase has left a copy to use.
     Copy,
-    /// Waits for a leader, to commit a write that the copy lacks.
     Write,
-    /// Restarts the member on the copy.
     Restore,
-    /// Checks that the member has noticed the rollback and is repaired.
     Repair,
 }
 
 impl DiskCopies {
-    /// Called when a member has crashed. In one crash of four, keeps a copy of its disk.
     pub(in crate::world) fn on_crash(
         &mut self,
         ctx: &Context,
@@ -74,8 +64,7 @@ impl DiskCopies {
         let incarnation = nodes[node_index].incarnation - 1;
         let mut draw = ctx.draw(Purpose::Heal, 1 + node_index as u64, incarnation);
         let is_wanted = ctx.options.enables(Fault::DISK_ROLLBACK) && draw.one_in(4);
-        // Take no copy in runs with membership changes, where this node index may belong to another
-        // member by the time that the copy is restored.
+        // Under churn, the node may be another member by the time that the copy is restored.
         if is_wanted && ctx.is_fault_phase() && !ctx.options.has_churn() {
             self.take(nodes, storages, node_index);
         }
@@ -94,8 +83,7 @@ impl DiskCopies {
         }
     }
 
-    /// Tells the checkers which entries a starting member had acknowledged, if its disk was rolled
-    /// back.
+    /// Tells the checkers which entries a rolled-back member had acknowledged.
     pub(in crate::world) fn on_start(
         &mut self,
         ctx: &Context,
@@ -119,8 +107,8 @@ impl Rollback {
             && voters.len() > 2
             && cluster.roster.committed.format() >= ClusterFormat::V2;
         let node_index = *draw.pick(&voters);
-        // From format 5 on, a leader tells its followers how much of its log it has synced. Only
-        // then can they reveal that it was rolled back within its own term.
+        // Only from format 5 on do followers know how much their leader has synced, and can reveal
+        // that it was rolled back within its own term.
         let reports_syncs = cluster.roster.committed.format() >= ClusterFormat::V5;
         let leader = cluster
             .nodes
@@ -140,8 +128,7 @@ impl Rollback {
         })
     }
 
-    /// Carries out the current phase once the cluster has converged and is idle. Returns the member
-    /// once it is repaired.
+    /// Returns the member once it is repaired.
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<Option<usize>, Violation> {
         let (node_index, voters) = (self.node_index, cluster.roster.voters());
         let timeout = cluster.ctx.timeout_max() * 20 + cluster.backlog_time(&voters);
@@ -169,8 +156,7 @@ impl Rollback {
         }
         let is_ready = match self.phase {
             Phase::Copy if self.is_same_term => cluster.nodes.is_disk_idle(node_index),
-            // Wait until the followers know that their leader has synced the write, which they
-            // learn with the next heartbeat. They could not reveal the rollback before.
+            // Followers can reveal the rollback only once a heartbeat has reported the sync.
             Phase::Restore if self.is_same_term => {
                 cluster.ctx.now.since(self.since) >= cluster.ctx.timeout_max() * 2
             }

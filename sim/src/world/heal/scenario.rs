@@ -1,6 +1,4 @@
-//! Selects and runs the scenarios that keep their own state and end the run.
-//!
-//! Each starts in a cluster that has fully healed. A run has at most one.
+//! Selects and runs the scenarios that start in a healed cluster and end the run.
 
 use std::time::Duration;
 
@@ -25,8 +23,7 @@ pub(super) enum Scenario {
 }
 
 impl Scenario {
-    /// When the WAL write that `node_index` begins now will complete, if the scenario stalls its
-    /// disk.
+    /// When the WAL write that begins now will complete, if the scenario stalls the disk.
     pub(super) fn disk_stalled_until(&self, node_index: usize) -> Option<Time> {
         match self {
             Self::Outage(outage) => outage.disk_stalled_until(node_index),
@@ -37,7 +34,6 @@ impl Scenario {
 }
 
 impl Heal {
-    /// Called when a request of `client` has succeeded.
     pub(crate) fn on_success(&mut self, client: usize) {
         match &mut self.scenario {
             Some(Scenario::Outage(outage)) => outage.on_success(client),
@@ -52,7 +48,6 @@ impl Heal {
         }
     }
 
-    /// Called when a snapshot transfer has ended.
     pub(crate) fn on_snapshot(&mut self, is_delivered: bool) {
         if let Some(rejoin) = self.rejoin() {
             rejoin.on_snapshot(is_delivered);
@@ -64,8 +59,7 @@ impl Heal {
         self.rejoin()?.take_duration()
     }
 
-    /// Whether the garbage collection of value files is slowed down, so that it makes hardly any
-    /// progress unless a checkpoint waits for it.
+    /// Whether value files are hardly collected unless a checkpoint waits for that.
     pub(in crate::world) fn starves_collections(&self) -> bool {
         matches!(&self.scenario, Some(Scenario::Rejoin(rejoin)) if rejoin.starves_collections)
     }
@@ -77,7 +71,6 @@ impl Heal {
         Some(rejoin)
     }
 
-    /// Starts a scenario in some runs, and returns whether it did.
     pub(super) fn begin_scenario(&mut self, cluster: &Cluster<'_>) -> bool {
         let voters = cluster.roster.voters();
         if self.healthy != voters
@@ -87,8 +80,7 @@ impl Heal {
             return false;
         }
         let mut draw = cluster.draw(Choice::Scenario);
-        // In percent: 18 outages, 22 rollbacks, 28 step-asides and 32 rejoins. `plan` returns
-        // `None` if the run does not meet the scenario's preconditions.
+        // `plan` returns `None` if the run does not meet the scenario's preconditions.
         self.scenario = match draw.below(100) {
             0..14 | 96.. => Outage::plan(cluster, &mut draw).map(Scenario::Outage),
             14..28 | 88..96 => Rollback::plan(cluster, &mut draw).map(Scenario::Rollback),
@@ -98,7 +90,6 @@ impl Heal {
         if self.scenario.is_none() && draw.percent(50) {
             self.scenario = Aftermath::plan(cluster, &mut draw).map(Scenario::Aftermath);
         }
-        // Some of the remaining runs lose files.
         let mut draw = cluster.draw(Choice::LosesFiles);
         if self.scenario.is_none() && draw.percent(30) {
             self.scenario = Some(Scenario::LostFiles(LostFiles::plan(cluster, &mut draw)));

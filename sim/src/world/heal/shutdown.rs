@@ -1,8 +1,6 @@
 //! Final checks, and the leadership transfer, shutdown and leader failure scenarios.
 //!
-//! These stages end the heal phase, in which random faults have stopped. Each `begin_` or `maybe_`
-//! function either starts its scenario or passes on to the next. A *probe* is a request of an extra
-//! client that tests the cluster, and `self.healthy` lists the members that must make progress.
+//! Each `begin_` or `maybe_` function either starts its scenario or passes on to the next.
 
 use std::time::Duration;
 
@@ -17,13 +15,12 @@ use crate::env::file_system::Fullness;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 
-/// The maximum latency of a read or write: ten messages with their processing, and two syncs, each
-/// of which may wait for another.
+/// Ten messages with their processing, and two syncs, each of which may wait for another.
 const LATENCY_MAX: Duration = Duration::from_millis(25);
 
 impl Heal {
-    /// Repeats the probes to measure their latency. Skips that if the heartbeat interval is so
-    /// short that waiting for a heartbeat would go unnoticed.
+    /// Repeats the probes, unless heartbeats are so frequent that a wait for one would go
+    /// unnoticed.
     pub(super) fn begin_latency_check(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let all = cluster.roster.voters();
         let is_too_short = cluster.ctx.options.config.heartbeat_interval < LATENCY_MAX * 2;
@@ -36,7 +33,6 @@ impl Heal {
         Ok(())
     }
 
-    /// Checks that each probe completes without waiting for a timer (V3).
     pub(super) fn check_latency(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let all = cluster.roster.voters();
         let leader = cluster.nodes.leader_of(&all);
@@ -57,8 +53,7 @@ impl Heal {
         }
     }
 
-    /// Runs the final checks, including that requests finished (V5) and watches caught up (V6).
-    /// Further scenarios may follow.
+    /// Requests must have finished (V5) and watches caught up (V6). Scenarios may follow.
     pub(super) fn run_final_checks(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let all = cluster.roster.voters();
         liveness::check_no_pending_request(cluster.find_unanswered(&all))?;
@@ -98,8 +93,7 @@ impl Heal {
             return self.begin_partition(cluster);
         }
         self.enter_stage(cluster, Stage::TransferLeadership((term, to)));
-        // Send a write as well, preferably at a third member, to test that the target still catches
-        // up and takes over.
+        // The target must catch up and take over despite a write.
         let other = all
             .into_iter()
             .find(|&node_index| node_index != leader && node_index != to);
@@ -107,7 +101,6 @@ impl Heal {
         cluster.transfer_leadership(leader, to)
     }
 
-    /// Checks the progress of a leadership transfer (M8).
     pub(super) fn check_transfer(&mut self, cluster: &mut Cluster<'_>, target: Leader) -> Verdict {
         let (old_term, target_index) = target;
         let current = cluster.nodes.leader_of(&self.healthy);
@@ -130,8 +123,7 @@ impl Heal {
         Ok(())
     }
 
-    /// May shut a member down (P10). Sometimes it is partitioned first, while a client waits for a
-    /// request that it can never serve.
+    /// May shut a member down (P10), sometimes partitioned and with a request that it cannot serve.
     pub(super) fn maybe_shut_down(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let mut draw = cluster.draw(Choice::Shutdown);
         let (is_chosen, is_full) = (draw.percent(50), draw.percent(50));
@@ -172,8 +164,7 @@ impl Heal {
             return Ok(());
         }
         let led_term = self.transferable_term(cluster, node_index);
-        // Its disk may be full (D12), with or without the reserve, the file that a member deletes
-        // to free space.
+        // Its disk may be full (D12), with or without the reserve.
         let fullness = match is_full {
             true if draw.percent(50) => Fullness::AllBut(0),
             true => Fullness::Full,
@@ -208,7 +199,6 @@ impl Heal {
         self.enter_stage(cluster, Stage::SimultaneousElection);
     }
 
-    /// Checks that the survivors elect a leader.
     pub(super) fn check_simultaneous_election(&self, cluster: &mut Cluster<'_>) -> Verdict {
         let leader = cluster.nodes.leader_of(&self.healthy);
         self.check_elected(
@@ -241,8 +231,7 @@ impl Heal {
         cluster.step_replica(node_index, Input::Shutdown)
     }
 
-    /// Kills a follower: `node_index`, or the next voter if that is the leader. The leader is shut
-    /// down later, and must not transfer leadership to the dead member.
+    /// Kills a follower. The leader is shut down later, and must not transfer leadership to it.
     fn begin_with_dead_member(&mut self, cluster: &mut Cluster<'_>, node_index: usize) {
         let all = cluster.roster.voters();
         let Some((_, leader)) = cluster.nodes.leader_of(&all) else {
@@ -276,7 +265,6 @@ impl Heal {
     }
 }
 
-/// Checks that the member stops in time and, if it should transfer leadership, has a successor.
 pub(super) fn check_shutdown(
     cluster: &mut Cluster<'_>,
     node_index: usize,

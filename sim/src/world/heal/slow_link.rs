@@ -18,12 +18,10 @@ const WRITES: u64 = 2;
 pub(super) struct SlowLink {
     leader: Leader,
     pub(super) writes_done: u64,
-    /// The number of large messages sent.
     messages: u64,
 }
 
 impl Heal {
-    /// Records that a peer message of this size was sent.
     pub(crate) fn on_message_sent(&mut self, bytes: usize) {
         if let Stage::SlowLink(link) = &mut self.stage
             && bytes >= VALUE_BYTES
@@ -32,8 +30,7 @@ impl Heal {
         }
     }
 
-    /// Starts the scenario in some runs, and returns whether it did. Format 1 has no heartbeat
-    /// that could overtake an append.
+    /// Returns whether the scenario starts. Format 1 has no heartbeat that can overtake an append.
     pub(super) fn begin_slow_link(&mut self, cluster: &mut Cluster<'_>) -> bool {
         let wanted = cluster.draw(Choice::SlowLink).percent(12)
             && self.healthy.len() > 1
@@ -41,8 +38,6 @@ impl Heal {
         let Some(leader) = cluster.nodes.leader_of(&self.healthy).filter(|_| wanted) else {
             return false;
         };
-        // Choose the bandwidth, in bytes per second, at which one value takes this many
-        // nanoseconds.
         let transit = nanos(cluster.ctx.timeout_max()) * 3 / 2;
         cluster
             .network_mut()

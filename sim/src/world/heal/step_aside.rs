@@ -1,13 +1,8 @@
 //! Scenario: one member cannot keep up while the others are healthy, so it must either serve or
 //! step aside (V11).
 //!
-//! To *step aside* is to refuse requests and end watches, so that clients move to another member. A
-//! client that tries all members in turn must see no lasting failure, and no watch may stay silent.
-//!
-//! The affected member is the *victim*. A *probe* is a write of an extra client that tests a
-//! member. Each client has a `Failover` class, which says how soon a member that steps aside
-//! refuses it (*sends it away*): at once, after seconds, or after a minute. `Store::revision` is
-//! the v2 index.
+//! A client that tries all members in turn must see no lasting failure, and no watch may stay
+//! silent. Its `Failover` class says how soon a member that steps aside sends it away.
 
 use std::time::Duration;
 
@@ -26,7 +21,6 @@ use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
 
-/// The longest pause before a member repeats a failed checkpoint.
 const CHECKPOINT_RETRY_MAX: Duration = Duration::from_secs(32);
 
 /// A watch from this index gets no event.
@@ -36,21 +30,17 @@ const NEVER_REACHED: V2Index = V2Index(u64::MAX >> 2);
 pub(super) struct StepAside {
     cause: Cause,
     victim: usize,
-    /// When the fault begins.
     start: Time,
     /// From when each member must either serve or step aside.
     settled: Time,
-    /// When the fault ends.
     end: Time,
     is_injected: bool,
     writes: usize,
     last: Option<Probe>,
-    /// The state of the causes that obstruct checkpoints. With those, `settled` and `end` are
-    /// postponed by the time that the victims take to become throttled.
+    /// Obstructs checkpoints. `settled` and `end` are postponed until the victims are throttled.
     backlog: Option<Backlog>,
 }
 
-/// A write of the probe client, and the state at the time that it was sent.
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     node_index: usize,
@@ -68,7 +58,6 @@ enum Cause {
     Isolated,
     /// It receives messages, but its own are lost.
     CannotSend,
-    /// It reaches all members but the leader.
     CutFromLeader,
     CheckpointsFail,
     CheckpointHangs,
@@ -133,8 +122,6 @@ impl StepAside {
             self.inject_fault(cluster)?;
         }
         if let Some(backlog) = &mut self.backlog {
-            // `Taken`: the step was spent on another write. `Begin`: the victims have just become
-            // throttled. `End`: a victim is not throttled, so the fault ends early.
             match backlog.step(cluster)? {
                 Turn::Taken => return Ok(()),
                 Turn::Begin => {
@@ -156,7 +143,6 @@ impl StepAside {
         }
     }
 
-    /// Checks the outcome of the last probe, and sends the next one to another member.
     fn probe_next_member(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let (voters, timeout_max) = (cluster.roster.voters(), cluster.ctx.timeout_max());
         let client = cluster.ctx.probe_client();
@@ -197,8 +183,6 @@ impl StepAside {
         Ok(())
     }
 
-    /// Enables stepping aside at all members, as in production, opens a watch at the victim, and
-    /// injects the fault.
     fn inject_fault(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         for node_index in cluster.roster.voters() {
             let replica = cluster.nodes.replica(node_index);
@@ -229,7 +213,6 @@ impl StepAside {
         Ok(())
     }
 
-    /// Ends the fault. The member must serve again.
     fn await_victim_recovery(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let (victim, voters) = (self.victim, cluster.roster.voters());
         cluster.network_mut().heal();
@@ -250,8 +233,8 @@ impl StepAside {
 }
 
 impl Probe {
-    /// Whether a member that steps aside may leave the probe unanswered. It may if it does not yet
-    /// refuse this class of client, or if it had already forwarded the write, which may succeed.
+    /// A member that steps aside may leave the probe unanswered if it does not yet refuse this
+    /// class of client, or had already forwarded the write, which may succeed.
     fn may_wait(&self, cluster: &Cluster<'_>) -> bool {
         let process = cluster.nodes[self.node_index].running();
         let mut requests = process.requests.iter();

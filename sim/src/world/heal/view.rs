@@ -1,6 +1,4 @@
 //! Queries across members: their common leader, convergence and remaining work.
-//!
-//! `healthy` lists the node indexes of the members that must make progress in the heal phase.
 
 use std::time::Duration;
 
@@ -14,7 +12,6 @@ use crate::rng::{Draw, Purpose};
 use crate::world::nodes::Nodes;
 
 impl Cluster<'_> {
-    /// Whether every voter is running with an intact log.
     pub(super) fn all_may_lead(&self) -> bool {
         self.roster
             .voters()
@@ -22,8 +19,7 @@ impl Cluster<'_> {
             .all(|&node_index| self.nodes[node_index].may_lead())
     }
 
-    /// Finds a request that is pending at one of `node_indexes`, as seen by a client or by the
-    /// member.
+    /// Finds a request that a client or a member sees as pending at one of `node_indexes`.
     pub(super) fn find_unanswered(&self, node_indexes: &[usize]) -> Option<(usize, String)> {
         let mut clients = self.clients.iter();
         let client = clients.find_map(|client| {
@@ -46,9 +42,8 @@ impl Cluster<'_> {
         })
     }
 
-    /// The time to allow for outstanding work: 20 ms for each entry that a member of `healthy` has
-    /// not applied or persisted, and for each TTL or lease that may expire. With the lowest limits,
-    /// a cluster handles these one at a time.
+    /// The time to allow for outstanding work: 20 ms for each unapplied or unpersisted entry, and
+    /// for each timer. With the lowest limits, a cluster handles these one at a time.
     pub(super) fn backlog_time(&self, healthy: &[usize]) -> Duration {
         let replicas = || {
             healthy
@@ -69,7 +64,6 @@ impl Cluster<'_> {
             + self.nodes.snapshot_allowance(&self.ctx.options, healthy)
     }
 
-    /// The size of this many WAL segments in bytes.
     pub(super) fn segments_to_bytes(&self, segments: usize) -> u64 {
         segments as u64 * self.ctx.options.segment_bytes
     }
@@ -82,7 +76,6 @@ impl Cluster<'_> {
         self.clients[self.ctx.probe_client()].pending.is_some()
     }
 
-    /// Fails with the property `id` and the states of `node_indexes`, unless `holds`.
     pub(super) fn check_converged(
         &self,
         id: &'static str,
@@ -95,8 +88,7 @@ impl Cluster<'_> {
     }
 
     /// The leader, if it has lost values in its open slice, so that it can send no snapshot, and
-    /// cannot close that slice either, because the `healthy` members that need no snapshot are no
-    /// quorum.
+    /// cannot close that slice, because the `healthy` members that need no snapshot are no quorum.
     pub(super) fn leader_stuck_on_lost_slice(&self, healthy: &[usize]) -> Option<usize> {
         let leader = self.nodes.leader().filter(|&it| self.has_lost_slice(it))?;
         let is_needy = |it: usize| self.needs_snapshot(it, leader);
@@ -134,7 +126,6 @@ impl Cluster<'_> {
 }
 
 impl Nodes {
-    /// The leader that all of `healthy` follow.
     pub(super) fn leader_of(&self, healthy: &[usize]) -> Option<(Term, usize)> {
         let leads = |&it: &usize| self.raft(it).is_some_and(Raft::is_leader);
         let leader = healthy.iter().copied().find(leads)?;
@@ -151,8 +142,7 @@ impl Nodes {
         let state_of = |&node_index: &usize| {
             let replica = &self[node_index].process()?.replica;
             let raft = replica.raft();
-            // The hash describes the applied index only once history has caught up with the keys,
-            // so finish that work on a copy.
+            // The hash describes the applied index only once history has caught up.
             let settled = without_backlog(replica);
             let store = settled.store();
             let hash = if has_hashes { store.hash() } else { 0 };
@@ -162,20 +152,17 @@ impl Nodes {
         liveness::are_equal(&states)
     }
 
-    /// The running members outside the healthy majority, with their incarnations and terms.
     pub(super) fn excluded_members(&self, healthy: &[usize]) -> Vec<(usize, u64, Term)> {
         let excluded = (0..self.len()).filter(|it| !healthy.contains(it));
         let state = |it: usize| Some((it, self[it].incarnation, self.raft(it)?.hard_state().term));
         excluded.filter_map(state).collect()
     }
 
-    /// The time to allow for a snapshot, if one may be needed. A transfer in progress may have to
-    /// time out first.
+    /// The time to allow for a snapshot. A transfer in progress may have to time out first.
     fn snapshot_allowance(&self, options: &Options, healthy: &[usize]) -> Duration {
         let rafts = || healthy.iter().map(|&node_index| self.raft(node_index));
         let starts = rafts().flatten().map(Raft::log_start);
         let start = starts.max_by_key(|start| start.index).unwrap_or_default();
-        // A member needs a snapshot if it lacks the entry at which the most compacted log starts.
         if rafts().any(|raft| raft.is_none_or(|raft| lacks_entry(raft, start))) {
             Duration::from_secs(5) + options.election_timeout_max() * 8
         } else {
@@ -183,7 +170,6 @@ impl Nodes {
         }
     }
 
-    /// Describes these nodes for a failure report.
     pub(super) fn describe(&self, node_indexes: &[usize]) -> String {
         let describe = |&node_index| match self.raft(node_index) {
             None => format!("n{node_index} down"),

@@ -53,7 +53,6 @@ impl Simulation {
         }
     }
 
-    /// Disconnects all restricted clients when the fault phase ends.
     pub(in crate::world) fn end_sessions(&mut self) -> Verdict {
         self.sessions
             .tasks_where(|_| true)
@@ -89,8 +88,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Schedules an episode's actions and creates what they need: a shared lease, unless the
-    /// episode is about locks, and the users and roles, unless they exist.
+    /// Schedules an episode's actions, and creates the lease, users and roles that they need.
     fn begin_episode(&mut self, number: u64) -> Verdict {
         let mut draw = self.sessions.draw();
         let Some((node_index, topic)) = self.tasks().plan_episode(number, &mut draw) else {
@@ -105,8 +103,7 @@ impl Simulation {
         {
             return Ok(());
         }
-        // Submit the setup directly, without authorizing it. The simulation's ordinary clients turn
-        // authentication on and off in the same way.
+        // Without authorization, as when ordinary clients turn authentication on and off.
         let setup = command(Operation::Authorize(workload::setup(&mut draw)));
         let operation = self.tasks().new_link(node_index, &mut draw).1.next_id();
         self.submit_request(node_index, operation, Invocation::Write(setup.into()))
@@ -199,10 +196,8 @@ impl Simulation {
         else {
             return self.on_request(&attempt);
         };
-        // This is a transaction that names leases, so the member first checks the user's
-        // permissions on them with a read. `on_request` would check the limits of writes on
-        // arrival, where they do not apply yet. So register the request and pass it to the replica
-        // here.
+        // The member checks the permissions on a transaction's leases first, with a read.
+        // `on_request` would check the limits of writes, which do not apply yet.
         process.next_request_id();
         process
             .requests

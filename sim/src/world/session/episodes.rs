@@ -1,10 +1,5 @@
-//! Decides what the restricted clients do.
-//!
-//! They act in short bursts, the *episodes*, so that changes to users and roles, requests, stream
-//! operations and lock handovers overlap although there are few of them. A [`Ticket`] is a client's
-//! key in the queue of a lock or an election.
-//!
-//! Each action starts or affects a task, whose `Job` is what it serves.
+//! Decides what the restricted clients do. They act in short bursts, the *episodes*, so that
+//! changes to users and roles, requests, stream operations and lock handovers overlap.
 
 use std::time::Duration;
 
@@ -22,12 +17,10 @@ use crate::env::clock::nanos;
 use crate::rng::Draw;
 use crate::workload::session::{self as workload, ADMIN, LEASES, QUEUES};
 
-/// The number of episodes in a run, and of actions in each.
 const EPISODES: u64 = 10;
 const ACTIONS: u64 = 16;
 /// Beyond this number of streams and watches, a new one replaces the oldest.
 const STREAMS_MAX: usize = 5;
-/// The leases of Lock and Campaign calls are numbered from here.
 const FIRST_LOCK_LEASE: i64 = 8_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -35,9 +28,7 @@ pub(crate) enum Action {
     Edit,
     /// A v3 request.
     Call,
-    /// A write by the administrator.
     Put,
-    /// Grants one of the shared leases.
     Grant,
     Read,
     Write,
@@ -46,9 +37,7 @@ pub(crate) enum Action {
     Watch,
     OpenStream,
     StreamRequests,
-    /// A Lock or Campaign call.
     Contend,
-    /// The client of a Lock or Campaign call goes away.
     Abandon,
     Proclaim,
     Resign,
@@ -57,7 +46,7 @@ pub(crate) enum Action {
     Observe,
 }
 
-/// An episode's *topic* is a column of `WEIGHTS`. This is the column for locks.
+/// The column of `WEIGHTS` for episodes about locks.
 pub(super) const LOCKS: usize = 2;
 
 /// The weight of each action in episodes about permissions, about streams, and about locks.
@@ -90,7 +79,6 @@ pub(super) struct Memory {
     writes: Vec<(Login, Intent)>,
 }
 
-/// One of the last three items.
 fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
     let recent = &items[items.len().saturating_sub(3)..];
     (!recent.is_empty()).then(|| draw.pick(recent).clone())
@@ -103,7 +91,6 @@ impl Tasks<'_> {
         let node_index = self.session_member(draw)?;
         let (id, link) = self.new_link(node_index, draw);
         let value = Value::from(format!("s{id}").as_str());
-        // The probability that the client logs in as the administrator.
         let admin_percent = match action {
             Action::Put | Action::Grant => 100,
             Action::Edit => 85,
@@ -132,7 +119,6 @@ impl Tasks<'_> {
         (lasting.len() > STREAMS_MAX).then(|| lasting[0])
     }
 
-    /// Remembers an acquired lock, and usually schedules its release.
     pub(super) fn on_lock_acquired(&mut self, ticket: Ticket, draw: &mut Draw) {
         self.sessions.memory.tickets.push(ticket.clone());
         if draw.percent(85) {
@@ -156,8 +142,7 @@ impl Tasks<'_> {
         }
     }
 
-    /// The job for `action`. Returns `None` if the action only affects an existing task, or is not
-    /// possible yet.
+    /// `None` if the action only affects an existing task, or is not possible yet.
     fn job_for(
         &mut self,
         action: Action,
@@ -212,8 +197,6 @@ impl Tasks<'_> {
             }
             Action::Contend => {
                 let fresh = FIRST_LOCK_LEASE + memory.lock_leases.len() as i64;
-                // Mostly a new lease. Otherwise a negative ID, a recent contender's lease, the last
-                // holder's lease, or none.
                 let lease = match draw.weighted(&[12, 1, 4, 4, 1]) {
                     0 => fresh,
                     1 => -fresh,
@@ -221,9 +204,7 @@ impl Tasks<'_> {
                     3 => memory.tickets.last().map_or(fresh, |held| held.lease),
                     _ => 0,
                 };
-                // In two calls of three, hint that the previous contender is just ahead in the
-                // queue. The hint may be wrong, since that contender may be gone, which must only
-                // cost the call a read.
+                // A hint at the contender just ahead. If it is wrong, it must only cost a read.
                 let earlier = memory.lock_leases.last().copied().filter(|_| fresh % 3 > 0);
                 memory.lock_leases.push(lease);
                 let (ttl, value) = (*draw.pick(&[1, 3, 8]), draw.percent(50).then_some(value));
@@ -271,7 +252,6 @@ impl Tasks<'_> {
         Some(Job::Start(intent, None))
     }
 
-    /// Sends several requests without waiting for responses, as clientv3 may.
     fn send_stream_requests(&mut self, id: u64, draw: &mut Draw) {
         if let Some(Task {
             node_index,
@@ -298,12 +278,10 @@ impl Tasks<'_> {
             self.schedule_session(self.ctx.now + pause, SessionEvent::Episode(next));
         }
         let node_index = node_index?;
-        // The weights are those of the topics: permissions, streams and locks.
         let (topic, start) = (
             draw.weighted(&[4, 3, 3]),
             self.ctx.now + Duration::from_millis(30),
         );
-        // The actions are spread over this many nanoseconds.
         let window = *draw.pick(&[
             5_000_000,
             40_000_000,

@@ -1,5 +1,4 @@
-//! The connection between a task and its member: the member's users and roles, the watch updates
-//! that the task has not read, and the task's messages to the member.
+//! The connection between a task and its member.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -29,7 +28,6 @@ pub(in crate::world) const fn task_of(id: u64) -> Option<u64> {
 /// A message to the member, which gets it when the task has finished its step.
 #[derive(Debug)]
 pub(super) enum Outgoing {
-    /// A request, and the number of its operation.
     Submit(u64, Invocation),
     /// Opens a v3 watch, with this credit.
     Open(WatchId, Watch, u32),
@@ -100,7 +98,6 @@ impl Link {
         self.is_full || self.unread() >= self.limits.unread_max
     }
 
-    /// Whether nothing is on its way to the task.
     pub(super) fn is_drained(&self) -> bool {
         self.inbox.is_empty() && self.v2_inbox.is_empty() && self.check.is_empty()
     }

@@ -1,11 +1,7 @@
 //! Carries responses and watch updates from members to their tasks.
 //!
 //! A task's requests take the path of all other clients, so the checkers of responses, queues and
-//! watches see them too. They use the probe client's number, because the quota never refuses that
-//! client's requests.
-//!
-//! Each update is *charged* to its watch's credit. `link.check` verifies the credit, and the order
-//! and delay of deliveries.
+//! watches see them too. They use the probe client's number, which the quota never refuses.
 
 use std::sync::Arc;
 
@@ -46,12 +42,9 @@ impl Tasks<'_> {
         self.checks.streams.remove_stream(watch.0);
     }
 
-    /// Handles the refusal of a transaction that names leases. A member checks the permissions on
-    /// those before it proposes the transaction, so the refusal may have no log entry for the usual
-    /// checkers to compare it with.
-    ///
-    /// For such a refusal, passes it to its task and returns the verdict of checking it. For any
-    /// other result, returns `None`, and the caller handles it as usual.
+    /// A member checks the permissions on a transaction's leases before it proposes it, so a
+    /// refusal may have no log entry for the usual checkers. Handles such a refusal, and returns
+    /// `None` for any other result.
     pub(in crate::world) fn refused_before_proposal(
         &mut self,
         request: RequestId,
@@ -87,14 +80,12 @@ impl Tasks<'_> {
         Some(verdict)
     }
 
-    /// Checks the real-time order of a response, and passes it to its task.
     pub(in crate::world) fn respond_to_task(
         &mut self,
         attempt: &Attempt,
         response: Submission,
     ) -> Verdict {
-        // The witness checks linearizability. It cannot judge a stored response to a different
-        // command.
+        // The witness cannot judge a stored response to a different command.
         if self.checks.is_enabled() && !may_share_id(attempt) {
             let (ledger, model) = (&self.checks.ledger, &self.checks.model);
             let witness = &mut self.checks.witness;
@@ -178,7 +169,6 @@ impl Tasks<'_> {
         }
     }
 
-    /// Empties the outboxes that the pacer has held back.
     pub(super) fn deliver_due(&mut self) -> Verdict {
         self.sessions.is_delivery_scheduled = false;
         let streams: Vec<_> = self
@@ -208,7 +198,6 @@ impl Tasks<'_> {
         }
     }
 
-    /// Moves updates to the inbox of the task that owns the stream or watch `id`, and wakes it.
     fn deliver_to_task(
         &mut self,
         id: u64,

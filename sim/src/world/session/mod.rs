@@ -1,9 +1,8 @@
 //! Runs core's [`session`](quorate_core::session) state machines for authorization, watch streams,
 //! locks and elections, in every run that has v3 clients.
 //!
-//! They serve the restricted clients. A [`Task`] runs a little after the event that wakes it, so
-//! the member moves on in between. Tasks exist only during the fault phase. Their progress is
-//! checked whenever their member is idle.
+//! A [`Task`] runs a little after the event that wakes it, so the member moves on in between. Tasks
+//! exist only in the fault phase. Their progress is checked whenever their member is idle.
 
 mod driver;
 mod episodes;
@@ -39,8 +38,7 @@ pub(super) use member::may_share_id;
 
 /// Separates these draws from those of the other clients.
 const STREAM: u64 = 1 << 59;
-/// The pacer's pause per task that it delivers watch events to. It is long enough that even a
-/// delivery to a single task delays the next one.
+/// So long that even a delivery to a single task delays the next one.
 const PAUSE_PER_TASK: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
@@ -48,29 +46,20 @@ pub(super) struct Sessions {
     seed: Seed,
     tasks: BTreeMap<u64, Task>,
     last_task: u64,
-    /// The number of random generators handed out, which selects the next one.
     draws: u64,
-    /// Decides when queued watch events are delivered to the tasks.
     pacer: Pacer<u64>,
     is_delivery_scheduled: bool,
     memory: Memory,
-    /// The tenants at each running member.
     servers: BTreeMap<usize, tenants::Server>,
 }
 
 #[derive(Debug)]
 pub(crate) enum SessionEvent {
-    /// The episode (a burst of client actions) with this number begins.
     Episode(u64),
-    /// A client takes one of the episode's actions.
     Act(Action),
-    /// A client releases its lock.
     Release(Ticket),
-    /// This task runs.
     Run(u64),
-    /// The pacer's deadline is reached.
     Deliver,
-    /// The tenants take a step.
     Tenants,
 }
 
@@ -157,10 +146,8 @@ impl Tasks<'_> {
         pick(&members, draw)
     }
 
-    /// Allocates the ID and the link of a new task, with randomly lowered stream limits.
     fn new_link(&mut self, node_index: usize, draw: &mut Draw) -> (u64, Link) {
         let mut limits = StreamLimits::default();
-        // The bytes of events that a member may send before the stream has read them.
         limits.credit_bytes = *draw.pick(&[1, 600, 600, 2_000, limits.credit_bytes]);
         if draw.one_in(6) {
             limits.unread_max = 2;
@@ -181,7 +168,6 @@ impl Tasks<'_> {
         self.wake(id);
     }
 
-    /// Schedules a task to run after a random delay, unless it is already scheduled.
     fn wake(&mut self, id: u64) {
         match self.sessions.tasks.get_mut(&id) {
             Some(task) if !task.is_scheduled => task.is_scheduled = true,
@@ -195,7 +181,6 @@ impl Tasks<'_> {
         self.schedule_session(at, SessionEvent::Run(id));
     }
 
-    /// Runs a task, unless it has ended or its member is paused.
     fn run(&mut self, id: u64) -> Result<Option<Turn>, Violation> {
         let Some(mut task) = self.sessions.tasks.remove(&id) else {
             return Ok(None);
@@ -235,10 +220,8 @@ impl Tasks<'_> {
         }))
     }
 
-    /// Wakes the tasks whose copy of the users and roles is outdated. Of the others, checks that an
-    /// idle task at an idle member is owed no response or event.
+    /// Wakes the tasks with outdated users and roles, and checks that idle ones are owed nothing.
     fn inspect_tasks(&mut self) -> Verdict {
-        // Move the tasks out, so that the closure can borrow `self` while it changes them.
         let mut tasks = std::mem::take(&mut self.sessions.tasks);
         let mut outdated = Vec::new();
         let verdict = tasks.iter_mut().try_for_each(|(&id, task)| {
@@ -260,7 +243,6 @@ impl Tasks<'_> {
         verdict
     }
 
-    /// The checkers' view of a member, or `None` if the checks are off.
     fn true_state(&self, node_index: usize) -> Option<TrueState<'_>> {
         let process = self.nodes[node_index]
             .process()
@@ -281,8 +263,7 @@ impl Nodes {
         Arc::clone(process.replica.store().auth())
     }
 
-    /// Whether a member has given its watches everything that it has applied: no history read or
-    /// watch work is pending, history has caught up with the keys, and no entry is half applied.
+    /// Whether a member has given its watches everything that it has applied.
     fn has_idle_watches(&self, node_index: usize) -> bool {
         self[node_index].process().is_some_and(|process| {
             let (store, watches) = (process.replica.store(), process.replica.watches());

@@ -1,11 +1,4 @@
 //! Steps core's [`Contender`] and [`Observer`], as the server's Lock and Election services do.
-//!
-//! Each lock or election is a queue of keys, in which a [`Ticket`] is one client's key.
-//! `cx.true_state` is the committed state against which the results are checked.
-//!
-//! Each `step` asks the state machine what to do next, and carries that out. `on_response` gives it
-//! the result of the request that it asked for, or `None` if that was denied. `check.lost_watch`
-//! tells the checker that the call's watch has ended or may have been refused.
 
 use quorate_core::Index;
 use quorate_core::session::{
@@ -19,7 +12,6 @@ use crate::check::session::{ContenderCheck, Intent, ObserverCheck, Submission};
 use crate::check::{Verdict, Violation};
 use crate::marks::CoverageMark;
 
-/// One Lock or Campaign call.
 #[derive(Debug)]
 pub(super) struct Contend {
     machine: Contender,
@@ -129,7 +121,6 @@ impl Contend {
             self.machine.on_error();
             return Ok(());
         };
-        // Some clients go away while a request is in flight.
         self.is_abandoned |= cx.draw.one_in(12);
         cx.check(|true_state| self.check.on_reply(true_state, at, revision, &reply))?;
         self.check.lost_watch |= cx.link.may_refuse();

@@ -1,11 +1,4 @@
 //! Steps core's [`Authorization`] for one request, as the server's `auth::driver` does.
-//!
-//! The request identifies its client, is submitted with a [`Permit`], and is authorized again if
-//! users or roles change meanwhile. `cx.check` compares each decision with the committed state.
-//!
-//! A `Need` is the permission that an `Intent` requires. A permit proves that one version of the
-//! users and roles allowed it. A member's copy of those may be stale, so it may *catch up* with a
-//! linearizable read before it denies a request.
 
 use std::sync::Arc;
 
@@ -43,7 +36,6 @@ pub(super) struct Request {
 #[derive(Debug)]
 enum Phase {
     Ready,
-    /// A password is being hashed, to be checked against this version of the users.
     Verifying(Arc<Auth>),
     /// A linearizable read brings the member's users and roles up to date.
     CatchingUp,
@@ -96,8 +88,6 @@ impl Request {
         }
     }
 
-    /// Gives the state machine the result of the current phase, or starts the next phase if there
-    /// is none in progress.
     pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
         let need = need(&self.intent);
         match &self.phase {
@@ -142,7 +132,6 @@ impl Request {
         Ok(Flow::Continue)
     }
 
-    /// Asks the state machine for its next step, and begins it.
     fn poll(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
         let (intent, login) = (&self.intent, cx.login);
         match self.authorization.poll(cx.link.auth.changed()) {
@@ -229,7 +218,6 @@ impl Request {
         self.check_submission(cx, admitted)
     }
 
-    /// Checks a submission. `admitted` is the version of the users and roles that allowed a write.
     fn check_submission(&mut self, cx: &Context<'_>, admitted: Option<Index>) -> Verdict {
         cx.check(|true_state| self.check.on_submit(true_state, &self.intent, admitted))
     }

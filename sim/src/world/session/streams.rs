@@ -1,10 +1,4 @@
 //! Steps core's [`WatchSession`] and [`WatchGuard`], as the server's watch handlers do.
-//!
-//! The first serves a v3 watch stream, and the second rechecks a v2 watch's permissions when users
-//! or roles change. `cx.check` compares what they send with the committed state.
-//!
-//! `cx.link` is the task's connection to its member, and a step's `Flow` says whether the task
-//! continues at once, a little later (`Yield`), or when it is woken (`Wait`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,7 +23,6 @@ use crate::marks::CoverageMark;
 pub(super) struct Stream {
     machine: WatchSession,
     pub requests: VecDeque<StreamRequest>,
-    /// The create request that is being authorized.
     creating: Option<(Watch, WatchOptions)>,
     /// The version of the users and roles at the last change that the task has handled.
     signaled: Index,

@@ -1,8 +1,6 @@
 //! Simulates the server task that handles one call or stream of a restricted client.
 //!
-//! A task has a `Job`, which runs one `Request` at a time. While there is a request, the task steps
-//! that; when it has finished, the job gets its result and continues. A `TicketUse` says which
-//! election call it stands for, so that its result can be checked.
+//! A task has a `Job`, which runs one `Request` at a time and then continues with its result.
 
 use quorate_core::WatchId;
 
@@ -34,19 +32,14 @@ pub(super) struct Task {
 
 #[derive(Debug)]
 pub(super) enum Job {
-    /// A request that is about to arrive.
     Start(Intent, Option<TicketUse>),
-    /// The same request, in progress.
     Single(Option<TicketUse>),
     V2Watch(V2Watch),
-    /// A v3 watch stream.
     Stream(Stream),
-    /// A Lock or Campaign call.
     Contend(Contend),
     Observe(Observe),
 }
 
-/// What a task does after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flow {
     Continue,
@@ -57,7 +50,6 @@ pub(super) enum Flow {
     Done,
 }
 
-/// What a task can use during one step.
 pub(super) struct Context<'a> {
     pub login: &'a Login,
     pub link: &'a mut Link,
@@ -106,7 +98,6 @@ impl Task {
         }
     }
 
-    /// Steps the task until it yields, waits or ends.
     pub(super) fn run(
         &mut self,
         draw: &mut Draw,
@@ -192,8 +183,6 @@ impl Job {
         let verdict = request.verdict.expect("the request is finished");
         // The client of a denied request gets no result, even if the member has produced one.
         let answer = request.answer.filter(|_| verdict.is_ok());
-        // A request that has opened a v2 watch closes it if it was denied, and otherwise becomes
-        // its job.
         match (&mut *self, request.watch) {
             (_, Some((watch, _))) if verdict.is_err() => cx.link.post(Outgoing::CloseV2(watch)),
             (_, Some((watch, permit))) => {

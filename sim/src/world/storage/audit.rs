@@ -1,16 +1,11 @@
 //! Checks a member's files by running recovery on copies of its volume.
 //!
-//! * **F5.** After a power cut, a member still has its last checkpoint, every history file
-//!   (*slice*) that it has not evicted to free space, and the log that it retains for backups.
+//! * **F5.** After a power cut, a member still has its last checkpoint, every slice that it has not
+//!   evicted to free space, and the log that it retains for backups.
 //! * **F6.** Corruption prevents a start only if it hits live data. A running member finds and
 //!   repairs all corruption by itself.
 //! * **B3.** An idle member keeps no *stray* file, that is, none that recovery would delete.
 //! * **A8.** Once a purge has finished, the values that it erased are in no file.
-//!
-//! A *volume* is a member's simulated file system. The *tables* hold its checkpoint, and *value
-//! files* hold large values. Each value is identified by the v2 index at which it was written,
-//! which is what `revision` means in this file. A *purge* erases old values from disk. The
-//! checkers' `ledger` is the committed log.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -37,24 +32,20 @@ use crate::env::tables::Tables;
 use crate::rng::{Draw, Purpose};
 use crate::world::power_cuts::Auditor;
 
-/// The random streams for power cuts after a purge, and in the middle of a checkpoint.
 const PURGE_STREAM: u64 = STREAM | 1 << 32;
 const MIDWAY_STREAM: u64 = STREAM | 2 << 32;
 
 /// A member's state when it began to purge its tables. It determines what the purge may keep.
 #[derive(Debug)]
 pub(super) struct PurgeStart {
-    /// The volume's count of table changes. The purge must erase the rows that were overwritten or
-    /// deleted until then.
+    /// The purge must erase the rows that were overwritten or deleted up to this table change.
     change_number: u64,
-    /// The v2 index of the checkpoint. The purge must erase the values written until then, except
-    /// for those in `needed`.
+    /// The purge must erase the values written up to this v2 index, except those in `needed`.
     index: u64,
     /// The v2 indexes of the values that the checkpoint or its history refers to.
     needed: BTreeSet<u64>,
 }
 
-/// A member that was recovered from a copy of its volume.
 pub(super) struct Recovered {
     volume: SimFileSystem,
     state: RecoveredState,
@@ -63,7 +54,6 @@ pub(super) struct Recovered {
 }
 
 impl Storages {
-    /// Recovers a copy of a node's volume, after a power cut if there is a `draw`.
     fn recover_copy(
         &self,
         node_index: usize,
@@ -99,7 +89,6 @@ impl Storages {
         })
     }
 
-    /// The state that a node would recover after a power cut now.
     pub(in crate::world) fn state_after_power_cut(
         &self,
         node_index: usize,
@@ -137,8 +126,7 @@ impl Storages {
         )
     }
 
-    /// Flips a bit in the log. If the member then starts without some entries, it must know that it
-    /// needs repair (`held`), so that it does not vote as if it had them.
+    /// A member that loses entries to a flipped bit must know it, so that it does not vote.
     fn check_corrupt_log(&self, node_index: usize, intact: &Recovered, draw: &mut Draw) -> Verdict {
         let volume = intact.volume.copy();
         let (path, bytes) = draw.pick(&volume.contents(FileKind::Log)).clone();
@@ -152,10 +140,8 @@ impl Storages {
             return Ok(());
         };
         let [found, expected] = [&state, &intact.state].map(|it| it.entries.last().map(|it| it.id));
-        // Losing the last write is excused, because recovery cannot tell a corrupt last write from
-        // a torn one, and drops both. The number of durable writes (`persisted`) is then lower. If
-        // no entry is left, recovery adds a write of its own and that number does not fall, so an
-        // empty log is excused too.
+        // Recovery cannot tell a corrupt last write from a torn one, and drops both, which lowers
+        // `persisted`. If no entry is left, it adds a write of its own instead.
         let is_torn = state.persisted < intact.state.persisted || found.is_none();
         ensure(
             found == expected || state.held.is_some() || is_torn,
@@ -193,7 +179,6 @@ impl Storages {
         })
     }
 
-    /// Whether a start now would find corrupt values in the open slice.
     pub(in crate::world) fn would_lose_open_slice(&self, node_index: usize) -> bool {
         let started = self.recover_from(node_index, &self[node_index].files.copy(), 0);
         started.is_ok_and(|(state, _)| state.store.lost_slice().is_some())
@@ -209,13 +194,9 @@ impl Storages {
             .map(drop)
     }
 
-    /// Makes sure that the simulation can continue from `volume` despite the injected `damage`.
-    ///
-    /// 1. Tries a start on a copy. If that gives a usable store, `volume` stays as it is.
-    /// 2. Otherwise restores the corrupt files on `volume`, as an operator would.
-    /// 3. Checks that the damage justifies the result of the first start (F6).
-    ///
-    /// Returns whether the first start dropped history.
+    /// Tries a start on a copy of `volume`. If that gives no usable store, undoes the `damage` as
+    /// an operator would, and checks that it justifies the failure (F6). Returns whether the first
+    /// start dropped history.
     pub(super) fn undo_fatal_damage(
         &self,
         node_index: usize,
@@ -280,7 +261,6 @@ impl Storages {
         Ok(())
     }
 
-    /// Records what the purge that a node begins now may keep.
     pub(super) fn note_purge_start(&mut self, node_index: usize) -> Verdict {
         let copy = self.recover_copy(node_index, None)?;
         let store = &copy.state.store;
@@ -319,8 +299,7 @@ impl Auditor<'_> {
         self.check_backup_log(node_index, &copy)
     }
 
-    /// If the next step writes a checkpoint, sometimes has the volume copy itself partway through.
-    /// Returns the random numbers with which to audit that copy.
+    /// Sometimes has the volume copy itself during the next checkpoint. Returns the audit's draw.
     pub(super) fn plan_midway_audit(&self, node_index: usize) -> Draw {
         let stream = MIDWAY_STREAM | node_index as u64;
         let mut draw = self
@@ -344,7 +323,6 @@ impl Auditor<'_> {
         draw
     }
 
-    /// Checks a power cut at a node whose volume is `files`.
     pub(super) fn audit(
         &self,
         node_index: usize,
@@ -368,9 +346,8 @@ impl Auditor<'_> {
         Ok(copy)
     }
 
-    /// Checks that the log retained for backups has only committed entries, without gaps. If it has
-    /// the checkpoint's last entry, that must survive the power cut (`cut`), since the WAL may have
-    /// dropped its own copy.
+    /// The log for backups must have only committed entries, without gaps. The checkpoint's last
+    /// entry must survive the power cut there, since the WAL may have dropped its own copy.
     fn check_backup_log(&self, node_index: usize, cut: &Recovered) -> Verdict {
         if self.storages[node_index]
             .files
@@ -385,8 +362,6 @@ impl Auditor<'_> {
             self.storages.recover_copy(node_index, None)?,
             cut.state.store.applied().index.0,
         );
-        // Read from three positions: just before the checkpoint's last entry, 20 entries back, and
-        // halfway.
         for after in [last.saturating_sub(1), last.saturating_sub(20), last / 2] {
             // The retained entries without the power cut, and with it.
             let [before, found] = [&killed, cut].map(|copy| {
@@ -431,7 +406,6 @@ impl Auditor<'_> {
         Ok(())
     }
 
-    /// Checks the files of a member that has long been healthy and idle.
     pub(in crate::world) fn check_idle_files(&self, node_index: usize) -> Verdict {
         let (storage, process) = (&self.storages[node_index], self.nodes[node_index].running());
         let running = storage.running();
@@ -455,8 +429,7 @@ impl Auditor<'_> {
         )?;
         let copy = self.storages.recover_copy(node_index, None)?;
         self.storages.check_history_files(node_index, &copy, true)?;
-        // Work in progress has temporary files, and a failed operation may have left one behind. So
-        // stray files count only if there is neither.
+        // Work in progress has temporary files, and a failed operation may have left one behind.
         let is_busy = running.workers.checkpoints.has_collection_work()
             || running.building.is_some()
             || running.has_snapshot
@@ -487,9 +460,7 @@ impl Auditor<'_> {
             self.storages.recover_copy(node_index, None)?,
         );
         volume.end_process(Some(&mut draw));
-        // Look for three kinds of leftover: an old value that nothing needs, an overwritten table
-        // row from before the purge, and a stray file. Value files are judged by their contents,
-        // not as stray files.
+        // Value files are judged by their contents, not as stray files.
         let values = volume.contents(FileKind::Values).into_iter();
         let mut indexes = values
             .flat_map(|(_, bytes)| values_in(&bytes))
@@ -511,7 +482,6 @@ impl Auditor<'_> {
                 )
             },
         )?;
-        // Finally, have the checkers search the logs and the live rows for the purged values.
         let logs = [FileKind::Log, FileKind::BackupLog].map(|kind| volume.contents(kind));
         let logs = logs.into_iter().flatten();
         let logs =
@@ -527,8 +497,7 @@ impl Auditor<'_> {
     }
 }
 
-/// Whether `damage` justifies a start that gave no usable store. `intact` is the store that a start
-/// gives without the damage.
+/// Whether `damage` justifies a start without a usable store, where it would give `intact`.
 fn is_justified_by(damage: &[Damage], tried: &Result<Store, StartError>, intact: &Store) -> bool {
     match tried {
         // The store is empty, and the member will rebuild it from its log.
@@ -566,8 +535,6 @@ fn find_stray(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
     };
     let current = copy.shared.layout.tables(copy.files.generation);
     let kept = paths(&copy.volume);
-    // Expected are the markers of lost slices, and the files that recovery keeps among the history
-    // and the current tables.
     let is_stray = |path: &PathBuf| {
         let is_marker = path.extension().is_some_and(|it| it == "lost");
         let is_in_use_directory = path.starts_with("/history") || path.starts_with(&current);
@@ -587,7 +554,6 @@ fn rows(store: &Store) -> impl Iterator<Item = (Row, bool)> {
     })
 }
 
-/// The rows of a store that are not history.
 fn live_rows(store: &Store) -> impl Iterator<Item = Row> {
     rows(store).filter_map(|(row, is_history)| (!is_history).then_some(row))
 }
@@ -625,7 +591,6 @@ fn values_of_open_slice(files: &OpenFiles) -> impl Iterator<Item = u64> {
         .flat_map(|(_, row)| values_of_row(&row))
 }
 
-/// Whether any of the corruption affects a value of a key or of a stored response.
 fn hits_live_value(damage: &[Damage], store: &Store) -> bool {
     let live = BTreeSet::from_iter(live_rows(store).flat_map(|row| written_at(&row)));
     (damage.iter())

@@ -1,8 +1,4 @@
-//! Injects faults into the simulated file system: failures and hangs (D17), corruption (D18), and
-//! the return of an older copy (P8).
-//!
-//! A *volume* is a node's simulated file system. A *slice* is one file of history, and *value
-//! files* hold the large values of keys and history.
+//! Injects file failures and hangs (D17), corruption (D18), and the return of an older copy (P8).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +13,6 @@ use crate::rng::Draw;
 use crate::world::context::Context;
 use crate::world::nodes::Nodes;
 
-/// A period in which the operations on one kind of file fail or hang.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FileFault {
     pub(super) until: Time,
@@ -25,20 +20,17 @@ pub(super) struct FileFault {
     hung: Option<FileKind>,
 }
 
-/// A file that was corrupted or deleted.
 #[derive(Clone, Debug)]
 pub(super) struct Damage {
     pub(super) path: PathBuf,
     pub(super) intact: Arc<Vec<u8>>,
     /// What the file became; `None` if it was deleted.
     corrupt: Option<Arc<Vec<u8>>>,
-    /// The offset of the flipped bit.
     pub(super) offset: Option<usize>,
 }
 
 impl Damage {
-    /// Puts the intact file back, as an operator with a copy of it would. Does nothing if the
-    /// member has changed the file since the corruption.
+    /// Puts the intact file back, unless the member has changed it since.
     pub(super) fn undo(&self, files: &SimFileSystem) {
         let found = files.contents(FileKind::of(&self.path));
         let found = found.into_iter().find(|(path, _)| *path == self.path);
@@ -49,7 +41,6 @@ impl Damage {
 }
 
 impl Storages {
-    /// How much longer an operation on one of these files hangs.
     pub(in crate::world) fn hang_left(
         &self,
         now: Time,
@@ -65,7 +56,6 @@ impl Storages {
         }
     }
 
-    /// Ends the failures and the hangs at a node, and enlarges its volume.
     pub(in crate::world) fn end_faults(&mut self, node_index: usize) {
         if let Some(storage) = self.get_mut(node_index) {
             storage.fault = None;
@@ -74,14 +64,12 @@ impl Storages {
         }
     }
 
-    /// Keeps a copy of a node's volume.
     pub(in crate::world) fn copy_volume(&mut self, node_index: usize) {
         if let Some(storage) = self.get_mut(node_index) {
             storage.older_copy = Some((storage.files.copy(), storage.damage.clone()));
         }
     }
 
-    /// Replaces the volume of a node that is down with the copy from `copy_volume`.
     pub(in crate::world) fn restore_volume(&mut self, node_index: usize) {
         if let Some(storage) = self.get_mut(node_index)
             && let Some(copy) = storage.older_copy.take()
@@ -91,7 +79,6 @@ impl Storages {
         }
     }
 
-    /// Makes one kind of operation on one kind of file fail, or all of them hang, for a while.
     pub(in crate::world) fn fail_files(
         &mut self,
         ctx: &Context,
@@ -110,8 +97,7 @@ impl Storages {
             operation: *draw.pick(&operations),
             percent: *draw.pick(&[10, 50, 100]),
         };
-        // A member treats data that it cannot read as lost, so reads fail only in runs that allow
-        // corruption.
+        // A member treats unreadable data as lost, so this needs a run that allows corruption.
         let may_corrupt = ctx.options.intensities().level(FaultId::CORRUPT_FILE) > 0;
         if may_corrupt && draw.one_in(4) {
             failure.operation = Operation::Read;
@@ -123,8 +109,7 @@ impl Storages {
         storage.files.set_failure((!hangs).then_some(failure));
     }
 
-    /// Flips a bit in a value file or a history slice, or deletes the file. New files are likelier,
-    /// since they tend to hold the values of live keys and of the newest history.
+    /// Prefers new files, which tend to hold the values of live keys and of the newest history.
     pub(in crate::world) fn corrupt_file(
         &mut self,
         ctx: &mut Context,
@@ -146,7 +131,6 @@ impl Storages {
         files.retain(|(path, _)| {
             kind == FileKind::History || current.as_ref().is_ok_and(|it| path.starts_with(it))
         });
-        // Choose among the two newest files, or among all.
         let newest = files.len().min(*draw.pick(&[2, usize::MAX]));
         if newest == 0 {
             return Ok(());
@@ -156,7 +140,6 @@ impl Storages {
         self.damage_file(ctx, node_index, path, intact, flip)
     }
 
-    /// Flips a bit in each copy of `value` in a node's value files.
     pub(in crate::world) fn corrupt_value(
         &mut self,
         ctx: &mut Context,

@@ -1,9 +1,4 @@
 //! Reads history from disk for ranges and watches, as the runtime does.
-//!
-//! A *slice* is one file of history. Its *outline* is its events with a *locator* in place of each
-//! large value, and to *resolve* a locator is to read that value.
-//!
-//! A request at a past revision rebuilds the keys of that time, a *view*, which the replica caches.
 
 use std::cell::Cell;
 
@@ -18,19 +13,15 @@ use crate::marks::CoverageMark;
 use crate::rng::Purpose;
 use crate::world::context::Context;
 
-/// The random stream that decides about abandoned requests.
 const ABANDON_STREAM: u64 = super::STREAM | 2 << 32;
 
-/// The result of a v3 request.
 pub(in crate::world) struct Evaluated {
     pub(in crate::world) reply: Result<Reply, Error>,
     /// The keys at a past revision that the evaluation has built, for the replica to cache.
     pub(in crate::world) view: Option<View>,
-    /// Whether a read failed on history that an injected fault has hit.
     pub(in crate::world) is_lost: bool,
 }
 
-/// Wraps a slice reader to record what a request reads, for the coverage marks.
 struct Observed<R> {
     reader: R,
     usage: Usage,
@@ -64,7 +55,6 @@ impl<R: SliceReader> SliceReader for Observed<R> {
 }
 
 impl Storages {
-    /// Evaluates the outcome of a v3 request at a running node.
     pub(in crate::world) fn evaluate_outcome(
         &self,
         ctx: &Context,
@@ -74,8 +64,7 @@ impl Storages {
     ) -> Evaluated {
         let files = &self[node_index].running().shared.history;
         let mut draw = ctx.draw(Purpose::Checkpoint, ABANDON_STREAM, ctx.now.0);
-        // Sometimes also evaluate the request for a client that gives up after a few reads. The
-        // replica then caches that partial view instead of the complete one.
+        // A client that gives up after a few reads leaves the replica a partial view to cache.
         let reads_left = Cell::new(draw.below(3));
         // Each call counts down, so this is true `reads_left` times, and false from then on.
         let is_wanted = || reads_left.replace(reads_left.get().saturating_sub(1)) > 0;
@@ -106,12 +95,10 @@ impl Storages {
         }
     }
 
-    /// Whether an injected fault has hit a node's copy of a slice.
     pub(in crate::world) fn is_slice_hit(&self, node_index: usize, slice: SliceId) -> bool {
         self[node_index].is_slice_hit(slice)
     }
 
-    /// Reads a slice for the watches of a running node. Returns `None` if that fails.
     pub(in crate::world) fn read_history(
         &self,
         node_index: usize,

@@ -15,7 +15,6 @@ use crate::env::file_system::{FileKind, SimFileSystem};
 /// A reference to a value in a value file: the v2 index of its write, its hash and its length.
 type Reference = (u64, [u8; 8], usize);
 
-/// What faults have hit at one member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Hits {
     /// The v2 indexes of the values.
@@ -58,7 +57,6 @@ impl Hits {
 }
 
 impl Storages {
-    /// The slices in the snapshot with this `header` that a fault has hit at its sender.
     pub(in crate::world) fn hit_slices_in(
         &self,
         sender: usize,
@@ -88,12 +86,10 @@ impl Storage {
         hits
     }
 
-    /// Whether a fault has hit the file of a slice or one of its values.
     pub(super) fn is_slice_hit(&self, id: SliceId) -> bool {
         self.is_slice_hit_in(&self.files, id)
     }
 
-    /// Like `is_slice_hit`, for a copy of the volume.
     pub(super) fn is_slice_hit_in(&self, volume: &SimFileSystem, id: SliceId) -> bool {
         let hits = self.hits();
         let mut values = values_of_stored_slice(volume, id).into_iter();
@@ -101,7 +97,6 @@ impl Storage {
     }
 }
 
-/// The v2 indexes of the values that a slice on `volume` refers to.
 pub(super) fn values_of_stored_slice(volume: &SimFileSystem, id: SliceId) -> Vec<u64> {
     let files = [FileKind::History, FileKind::Incoming].map(|kind| volume.contents(kind));
     (files.into_iter().flatten())

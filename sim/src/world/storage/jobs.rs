@@ -1,10 +1,4 @@
 //! Steps the WAL writer, the checkpointer and its collections, and delivers what they report.
-//!
-//! These are the production storage *workers*, which the event loop steps in place of their
-//! threads. *Mail* is a worker's input, and a *report* is its output. A *collection* removes
-//! garbage from the files that hold large values. A *slice* is one file of history. To *audit* is
-//! to check that a copy of the files would recover after a power cut. A node's *incarnation* is the
-//! number of its process.
 
 use std::mem;
 use std::sync::{MutexGuard, PoisonError};
@@ -29,11 +23,9 @@ use crate::world::heal::Heal;
 use crate::world::node::{Checkpointing, LogTask, Retry, WalJob};
 use crate::world::{Simulation, streams};
 
-/// The random streams that decide when to defragment, and when to fill the disk before a WAL write.
 const DEFRAGMENT_STREAM: u64 = super::STREAM | 1 << 32;
 const FILL_LOG_STREAM: u64 = super::STREAM | 3 << 32;
 
-/// The files that the checkpoint thread and the collections write.
 pub(super) const CHECKPOINT_FILES: [FileKind; 4] = [
     FileKind::Tables,
     FileKind::Values,
@@ -41,7 +33,6 @@ pub(super) const CHECKPOINT_FILES: [FileKind; 4] = [
     FileKind::BackupLog,
 ];
 
-/// A scheduled background step of the checkpointer or of a collection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StorageEvent {
     node_index: usize,
@@ -50,14 +41,12 @@ pub(crate) struct StorageEvent {
     wake_up: Option<u64>,
 }
 
-/// Looks up values in `store`, for the storage code.
 pub(in crate::world) fn lookup(store: &Store) -> impl Fn(Vec<Bytes>) -> Option<Vec<Vec<Value>>> {
     |keys| Some(keys.iter().map(|key| store.values_of_row(key)).collect())
 }
 
 impl Simulation {
-    /// Gives the idle WAL thread its mail, as job `number`. Returns whether it has a job now, whose
-    /// end the caller must then schedule.
+    /// Gives the idle WAL thread its mail. Returns whether the caller must schedule a job's end.
     pub(in crate::world) fn begin_log_step(&mut self, node_index: usize, number: u64) -> bool {
         let is_fault_phase = self.ctx.is_fault_phase();
         let process = self.nodes[node_index].running_mut();
@@ -88,9 +77,8 @@ impl Simulation {
             return false;
         }
         if !is_fault_phase {
-            // Random faults have ended, so tell the WAL thread that checkpoints work again without
-            // waiting for one. The retry of a failed checkpoint can take 32 s, which is longer than
-            // the deadlines by which the cluster must now recover.
+            // The retry of a failed checkpoint can take 32 s, which exceeds the heal phase's
+            // deadlines.
             batch.push(LogMail::CheckpointSucceeded);
         }
         if process.retry == Retry::Now {
@@ -108,11 +96,9 @@ impl Simulation {
         true
     }
 
-    /// Takes the WAL thread's step, whose latency has passed.
     pub(in crate::world) fn finish_log_step(&mut self, node_index: usize, job: &WalJob) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
-        // Often fill the disk before the write that installs a snapshot. That is a likely moment
-        // for it, since the snapshot has just taken much space.
+        // A disk is likely to fill before an install, since the snapshot has just taken much space.
         let mut draw = self
             .ctx
             .draw(Purpose::Fault, FILL_LOG_STREAM, self.ctx.now.0);
@@ -172,7 +158,6 @@ impl Simulation {
         Ok(())
     }
 
-    /// Queues a checkpoint, and schedules the step that writes it.
     pub(in crate::world) fn queue_checkpoint(&mut self, node_index: usize, changes: Changes) {
         let mail = CheckpointMail::Write(Box::new(changes.clone()));
         self.storages[node_index]
@@ -222,8 +207,7 @@ impl Simulation {
         };
         let stream = super::STREAM | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0);
-        // Collections (`None`) are sometimes slow, so that checkpoints and snapshots happen between
-        // their steps. A scenario can slow them down to almost nothing.
+        // Slow collections let checkpoints and snapshots happen between their steps.
         let timeout_max = self.ctx.timeout_max();
         let mean = match wake_up {
             None if self.ctx.is_fault_phase() && draw.one_in(8) => timeout_max / 4,
@@ -240,7 +224,6 @@ impl Simulation {
             wake_up,
             ..
         } = event;
-        // Ignore the event if its process has ended, or a later wake-up has replaced it.
         if !self.nodes.is_current_process(node_index, event.incarnation)
             || wake_up.is_some_and(|it| it != self.storages[node_index].running().wake_up)
         {
@@ -285,8 +268,6 @@ impl Simulation {
             self.nodes.replica(node_index).store(),
             self.storages[node_index].running(),
         );
-        // `defragmented` holds the number of the last defragmentation that has ended, or 0, and its
-        // result.
         let has_finished_one = matches!(**running.shared.defragmented.load(), (1.., Ok(())));
         self.checks
             .cover_if(has_finished_one, CoverageMark::Defragmented);
@@ -296,7 +277,6 @@ impl Simulation {
         self.request_poll(node_index)
     }
 
-    /// Runs one step of the checkpointer, schedules the next, and delivers its reports.
     pub(in crate::world) fn step_checkpointer(&mut self, node_index: usize) -> Verdict {
         let now = self.nodes[node_index].clock.read(self.ctx.now);
         let mut draw = self.auditor().plan_midway_audit(node_index);
@@ -398,8 +378,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Updates the checkers and the simulator's record of the node, before the replica gets an
-    /// input from a worker. The number passed to `maybe_audit` is a probability in percent.
+    /// Updates the checkers and the node's record before the replica gets a worker's input.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Input` is non-exhaustive")]
     fn before_storage_input(&mut self, node_index: usize, input: &Input) -> Verdict {
         let node = &mut self.nodes[node_index];
@@ -462,15 +441,13 @@ impl Simulation {
         Ok(())
     }
 
-    /// Records that the replica installs a snapshot with the WAL write that it has just submitted.
     pub(in crate::world) fn on_install_submitted(&mut self, node_index: usize) {
         self.storages[node_index].running_mut().has_snapshot = false;
         self.nodes[node_index].running_mut().hide_outcomes();
         self.arm_crash_after_switch(node_index);
     }
 
-    /// Does what the runtime's driver does for the storage before it carries out `output`. Returns
-    /// the output if the caller must still carry it out.
+    /// Does the storage's part of `output`. Returns it if the caller must still carry it out.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
     pub(in crate::world) fn route_to_storage(
         &mut self,
@@ -487,7 +464,6 @@ impl Simulation {
                     .retain_applied(&self.ctx, &self.nodes, node_index);
             }
         }
-        // Remember which keys the watches need from the slice, for when the read is carried out.
         if let Output::ReadHistory { slice } = output {
             let watches = self.nodes.replica(node_index).watches();
             let requested = &mut self.storages[node_index].running_mut().watched_keys;

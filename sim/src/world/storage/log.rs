@@ -23,7 +23,6 @@ pub(super) const RECOVERY_BIT: u64 = 1 << 45;
 const JOBS_PER_SYNC_ERROR: u64 = 100;
 const RECOVERIES_PER_SYNC_ERROR: u64 = 8;
 
-/// The random stream for power cuts in the middle of a WAL job.
 const AUDIT_STREAM: u64 = STREAM | 8 << 32;
 
 impl Storage {
@@ -45,8 +44,7 @@ impl Storage {
         }
     }
 
-    /// Whether the armed sync error has occurred. If so, the storage code must report it, and must
-    /// not have changed the log afterwards.
+    /// Whether the armed sync error has occurred. It must be reported, and the log's last change.
     pub(super) fn has_sync_failed(
         &self,
         ctx: &mut Context,
@@ -69,8 +67,7 @@ impl Storage {
 }
 
 impl Auditor<'_> {
-    /// Sometimes has the volume copy itself in the middle of `job`. Returns the random numbers with
-    /// which to audit that copy.
+    /// Sometimes has the volume copy itself in the middle of `job`. Returns the audit's draw.
     pub(super) fn plan_log_audit(&self, node_index: usize, job: &WalJob) -> Draw {
         let stream = AUDIT_STREAM | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, stream, job.number);

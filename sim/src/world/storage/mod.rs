@@ -1,11 +1,7 @@
 //! Runs the production storage code of each member on a simulated file system.
 //!
-//! Production runs the storage *workers* on threads: the WAL writer, the checkpointer, and the
-//! *collections*, which remove garbage from value files. Their input messages are called *mail*.
-//! Here, the event loop runs each step of a worker at once, when its simulated latency has passed.
-//! If the process crashes earlier, only some of the step's file operations happen.
-//!
-//! A *volume* is one node's simulated file system, and a *slice* is one file of history.
+//! The event loop runs each step of a worker at once, when its simulated latency has passed. If the
+//! process crashes earlier, only some of the step's file operations happen.
 
 mod audit;
 mod faults;
@@ -57,14 +53,11 @@ pub(super) use jobs::lookup;
 pub(super) use log::check_repair_is_due;
 pub(super) use snapshots::Receiving;
 
-/// The base of this module's random streams. Each use adds its own lower bits.
 const STREAM: u64 = 1 << 54;
 
-/// The size of the *reserve*, the file that a member deletes when its disk is full. It is enough
-/// for a few small WAL segments or for most checkpoints.
+/// Enough for a few small WAL segments or for most checkpoints.
 const RESERVE_BYTES: u64 = 20_000;
 
-/// The storage of all nodes, and what it takes to recover one.
 #[derive(Debug)]
 pub(super) struct Storages {
     volumes: Vec<Storage>,
@@ -77,7 +70,6 @@ pub(super) struct Storages {
     ids: Vec<NodeId>,
 }
 
-/// One node's volume, and the storage code that runs on it.
 #[derive(Debug)]
 pub(super) struct Storage {
     pub(super) files: SimFileSystem,
@@ -86,60 +78,47 @@ pub(super) struct Storage {
     damage: Vec<Damage>,
     /// What all injected corruption so far has hit.
     hits: hits::Hits,
-    /// The current period of failing or hanging file operations.
     fault: Option<FileFault>,
     /// A copy of the volume, for a later rollback (P8).
     older_copy: Option<(SimFileSystem, Vec<Damage>)>,
-    /// The files that recovery has opened, until the process runs.
     recovered: Option<OpenFiles>,
     running: Option<Running>,
 }
 
-/// The storage of a running process.
 #[derive(Debug)]
 struct Running {
     workers: Workers,
     shared: Arc<Shared>,
     metrics: Arc<Metrics>,
-    /// What the workers have reported, until the simulation delivers it.
     reports: Arc<Mutex<Vec<Report>>>,
     log_mail: Vec<LogMail>,
-    /// The mail of the WAL job in progress.
     log_batch: Vec<LogMail>,
     /// The writes that the WAL has been given, and that are not durable yet.
     unsynced: VecDeque<Write>,
-    /// The index of the last entry that the WAL has been given.
     last_logged: Index,
     checkpoint_mail: Vec<CheckpointMail>,
     /// The number of the checkpointer's latest scheduled wake-up. Earlier ones are ignored.
     wake_up: u64,
     is_collection_scheduled: bool,
-    /// How far the applied entries have been queued for a continuous backup.
     backup_cursor: Cursor,
-    /// The snapshot whose frames are arriving.
     receiving: Option<Receiving>,
     /// The snapshot that is being written to disk, with the number of its transfer.
     building: Option<(u64, Receiving)>,
-    /// Whether the replica has a snapshot that it has neither installed nor dropped.
     has_snapshot: bool,
     /// Whether a received snapshot has failed verification since the last installation.
     has_refused_snapshot: bool,
-    /// The state at the start of the purge in progress, to check what it has erased.
     purge: Option<audit::PurgeStart>,
     /// For each requested history slice, the keys whose events to read. No entry means all keys.
     watched_keys: BTreeMap<SliceId, Arc<[KeyRange]>>,
 }
 
-/// How a recovery has ended.
 pub(super) enum Recovery {
     Done(Box<RecoveredState>),
     SyncFailed,
     DiskFull,
-    /// The member refuses to start, for this reason.
     Refused(String),
 }
 
-/// The kinds of storage work that a crash can interrupt.
 #[derive(Clone, Copy)]
 enum Job {
     Log,
@@ -169,7 +148,6 @@ impl Storage {
 }
 
 impl Storages {
-    /// Formats the volumes of all nodes.
     pub(super) fn format(
         options: &Options,
         seed: Seed,
@@ -193,7 +171,6 @@ impl Storages {
             let created = layout.create(wal, draw.next_u64());
             (created.and_then(|_| layout.finish_formatting()))
                 .expect("an empty volume takes a member");
-            // Some volumes are small enough for the run to fill them.
             if draw.percent(options.intensities().level(FaultId::SMALL_VOLUME) * 2 / 3) {
                 let fixed = 5 * wal.segment_bytes + 2 * RESERVE_BYTES;
                 storage
@@ -227,13 +204,11 @@ impl Storages {
         recovery::recover(&layout, self.limits, bootstrap, id, seed)
     }
 
-    /// The size of the log that a starting node has recovered.
     pub(super) fn recovered_log_bytes(&self, node_index: usize) -> u64 {
         let recovered = self[node_index].recovered.as_ref();
         recovered.expect("the node has recovered").log.disk_bytes()
     }
 
-    /// The transfer's number and the last entry of the snapshot that a node is building, if any.
     pub(super) fn snapshot_in_build(&self, node_index: usize) -> Option<(u64, LogId)> {
         let (number, snapshot) = self[node_index].running.as_ref()?.building.as_ref()?;
         Some((*number, snapshot.header.last))
@@ -296,7 +271,6 @@ impl Storages {
                 ensure(is_released, "D12", &[node_index], || {
                     format!("n{node_index} keeps its reserve, and does not start: {error}")
                 })?;
-                // The operator enlarges the volume.
                 self[node_index].files.set_capacity(AMPLE_BYTES);
                 return Ok(Recovery::DiskFull);
             }
@@ -314,7 +288,6 @@ impl Storages {
         Ok(Recovery::Done(Box::new(state)))
     }
 
-    /// Starts the workers of a process whose replica has just been created.
     pub(super) fn start(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) {
         let mut draw = ctx.draw(Purpose::Options, STREAM | 1, node_index as u64);
         let (config, transfer) = (&ctx.options.config, transfer_limits(ctx));
@@ -346,8 +319,8 @@ impl Storages {
             links,
         ));
         if draw.percent(50) {
-            // Act as if a backup had asked the member to retain its log. That can fail on a full
-            // disk, which is harmless: a later start may ask again.
+            // As if a backup had asked. A failure on a full disk is harmless: a later start may
+            // ask.
             let _ = shared.backup_log.request();
         }
         let replica = nodes.replica(node_index);
@@ -396,8 +369,7 @@ impl Storages {
         self.run_unfinished_job(ctx, nodes, node_index, draw);
         let storage = &mut self[node_index];
         let is_installing = storage.running.as_ref().is_some_and(Running::is_installing);
-        // Make all further file operations fail before the workers are dropped. Their destructors
-        // must not change any file, since those of a crashed process would not run.
+        // The workers' destructors must change no file, since a crashed process runs none.
         storage.files.die_after(0);
         (storage.running, storage.recovered, storage.fault) = (None, None, None);
         if loses_power {
@@ -412,8 +384,7 @@ impl Storages {
         is_installing
     }
 
-    /// Steps the workers in random order. The caller has arranged for the process to die after a
-    /// few file operations.
+    /// Steps the workers in random order, in a process that dies after a few file operations.
     fn run_unfinished_job(
         &mut self,
         ctx: &Context,
@@ -442,7 +413,6 @@ impl Storages {
         }
     }
 
-    /// Queues the applied entries for the log that a continuous backup reads.
     pub(super) fn retain_applied(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) {
         let running = self[node_index].running.as_mut();
         let node = &nodes[node_index];
@@ -454,7 +424,6 @@ impl Storages {
         }
     }
 
-    /// The number of received snapshots that a node's replica has neither installed nor dropped.
     pub(super) fn held_snapshots(&self, node_index: usize) -> usize {
         self[node_index].running().has_snapshot.into()
     }

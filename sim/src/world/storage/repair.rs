@@ -6,7 +6,6 @@ use super::{Storage, Storages};
 use crate::env::file_system::FileKind;
 
 impl Storage {
-    /// The longest time that the scrub can take to find corruption.
     pub(in crate::world) fn scrub_time(&self) -> Duration {
         let files = FileKind::ALL.map(|kind| self.files.contents(kind));
         // The WAL is verified in the smallest pieces, of which a step takes one.

@@ -24,7 +24,6 @@ impl Receiving {
         Vec::from_iter(pieces).concat()
     }
 
-    /// Checks the verification of `store`, which was built from these parts, with its last slices.
     pub(super) fn check_verification(&self, node_index: usize, store: &Store) -> Verdict {
         let (mut header, mut files) = (self.header.clone(), MemoryFiles::new());
         for (age, file) in header.slices.iter_mut().rev().enumerate() {
@@ -79,7 +78,6 @@ impl SnapshotIo<'_> {
         }
     }
 
-    /// Replays an old snapshot, with all its frames in one step.
     pub(in crate::world) fn replay_snapshot(
         &mut self,
         node_index: usize,

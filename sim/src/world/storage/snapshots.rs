@@ -1,11 +1,7 @@
 //! Gives the frames of a snapshot to the production receiver and builder.
 //!
-//! The receiver decodes frames into parts: rows, and history files (*slices*). The builder writes
-//! the parts to disk and verifies the result.
-//!
-//! A transfer starts with a header, to which the receiver replies with the slices that the sender
-//! can skip. Frames follow. This file collects their parts, and builds the snapshot in one step
-//! after a simulated disk latency, in which the node may crash.
+//! It collects the parts that the receiver decodes, and builds the snapshot in one step after a
+//! simulated disk latency, in which the node may crash.
 
 use std::sync::Arc;
 
@@ -41,7 +37,6 @@ pub(in crate::world) struct Receiving {
 }
 
 impl Receiving {
-    /// Flips one bit in a random part.
     fn corrupt(&mut self, draw: &mut Draw) {
         let position = draw.index(self.parts.len());
         let bytes = match &mut self.parts[position] {
@@ -71,7 +66,6 @@ impl Receiving {
 }
 
 impl Running {
-    /// Writes what has arrived of a snapshot, in a process that is about to die.
     pub(super) fn build_unfinished(&mut self) {
         let building = self.building.take().map(|(_, snapshot)| snapshot);
         if let Some(Receiving { header, parts, .. }) = building.or(self.receiving.take()) {
@@ -81,7 +75,6 @@ impl Running {
 }
 
 impl Storages {
-    /// Drops the parts of an interrupted snapshot, if no transfer has resumed it in time.
     pub(in crate::world) fn expire_interrupted(
         &self,
         ctx: &Context,
@@ -172,8 +165,7 @@ impl SnapshotIo<'_> {
         Ok(reply)
     }
 
-    /// Checks that the receiver asks the sender to skip each slice that it already has (H2).
-    /// `skipped` has positions in `header.slices`.
+    /// H2: the receiver asks to skip each slice that it has. `skipped` indexes `header.slices`.
     fn check_reuse(
         &mut self,
         node_index: usize,
@@ -183,8 +175,7 @@ impl SnapshotIo<'_> {
     ) -> Verdict {
         let storage = &self.storages[node_index];
         let total: u64 = header.slices.iter().filter_map(|file| file.bytes).sum();
-        // The receiver must reuse its slices only if it has ample space, and no snapshot has failed
-        // verification.
+        // Reuse is required only with ample space, and if no snapshot has failed verification.
         let has_space =
             (storage.files.volume("/history".as_ref())).is_some_and(|it| it.available / 2 > total);
         if !self.checks.is_enabled() || !has_space || storage.running().has_refused_snapshot {
@@ -196,8 +187,7 @@ impl SnapshotIo<'_> {
             let length = files.len(&name).ok();
             let is_stored =
                 length.is_some() && self.nodes[node_index].tables.slices.contains(&file.id);
-            // `bytes` is `None` if the sender has evicted the slice. A *marked* slice is one that
-            // the receiver has recorded as lost or evicted.
+            // `bytes` is `None` if the sender has evicted the slice.
             if file.bytes.is_some() && is_stored && !history::is_marked(&files, file.id) {
                 let is_reused = skipped.contains(&position);
                 ensure(
@@ -223,7 +213,6 @@ impl SnapshotIo<'_> {
         self.maybe_keep_for_replay(node_index, number, &receiving);
         let mut draw = self.ctx.draw(Purpose::Snapshot, number, 1);
         let (fault, site) = (Fault::CORRUPT_SNAPSHOT, (Place::Snapshot(number), 0));
-        // 80 is the probability in percent, at the fault's full intensity.
         if self.ctx.injects(fault, 80, site, &mut draw) {
             receiving.corrupt(&mut draw);
         }
@@ -234,7 +223,6 @@ impl SnapshotIo<'_> {
                 node_index,
                 &[FileKind::Incoming, FileKind::Tables, FileKind::Values],
             );
-        // In up to 20 percent of the builds, the node crashes before the build ends.
         self.nodes.arm_crash_within(
             self.ctx,
             node_index,
@@ -249,7 +237,6 @@ impl SnapshotIo<'_> {
         );
     }
 
-    /// Builds and verifies a snapshot, and passes it to the replica.
     pub(in crate::world) fn build_snapshot(&mut self, node_index: usize, number: u64) -> Verdict {
         let storage = self.storages.current(self.ctx, node_index);
         let failures = storage.files.failures();

@@ -16,7 +16,6 @@ use crate::world::power_cuts::Auditor;
 /// More than any one checkpoint of a run writes.
 const CHECKPOINT_BYTES_MAX: u64 = 64 << 20;
 
-/// A member's space before a step of its checkpointer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Space {
     available_bytes: u64,
@@ -49,7 +48,6 @@ impl Auditor<'_> {
         )
     }
 
-    /// Checks the step of the checkpointer that has followed the measurement `before`.
     pub(super) fn check_reclaiming(&self, node_index: usize, before: Space) -> Verdict {
         let storage = &self.storages[node_index];
         let limits = SpaceLimits::new(&self.ctx.options.config, &self.ctx.limits, RESERVE_BYTES);

@@ -1,7 +1,4 @@
-//! The loads of a greedy client: one for each kind of work that a single client can cause in bulk.
-//!
-//! Each watch's credit is `u32::MAX`, so that it never holds events back. A lease ID of 0 means no
-//! lease.
+//! The loads of a greedy client: one for each kind of work that one client can cause in bulk.
 
 use quorate_core::replica::Input;
 use quorate_core::session::Renewal;
@@ -12,7 +9,6 @@ use quorate_core::{RequestId, V2Index, WatchId};
 use crate::world::command;
 use crate::world::drills::requests::{USER, call, compare, delete, path, put, restrict_user};
 
-/// The number of keys, watches or requests in a load.
 const SIZE: u64 = 1_000;
 const HOT_PUTS: u64 = 30;
 const LEASE: i64 = 1;
@@ -20,20 +16,14 @@ const STREAM: u64 = 1;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Load {
-    /// Many watches on one key, which is then written repeatedly.
     HotKey(Api),
-    /// One delete of many keys that each have a watch.
     DeleteWatchedKeys(Api),
-    /// Many watches that start at the beginning of history.
     ResumeWatches(Api),
-    /// Closes a stream that has many watches.
     CloseStream,
     Writes,
     Reads,
     Keepalives,
-    /// Revokes a lease that has many keys.
     RevokeLease,
-    /// Transactions that compare a large range many times.
     Comparisons,
 }
 
@@ -131,7 +121,6 @@ impl Load {
             }
             Self::Comparisons => {
                 script.add_puts(0);
-                // One transaction with 200 comparisons, and then 40 with 6 each.
                 let counts = [200].into_iter().chain([6; 40]);
                 script.add_calls(None, counts.map(|it| compare(all_keys(), it)));
                 script.is_excessive = true;
@@ -197,7 +186,6 @@ pub(super) fn watch(stream: u64, watch: WatchId, key: &str, from_start: bool) ->
     }
 }
 
-/// Half of the keys are in each of two directories.
 fn key(n: u64) -> String {
     format!("/k/{}/{n}", ["a", "c"][usize::from(n % 2 == 1)])
 }

@@ -1,5 +1,4 @@
-//! Runs a greedy client, which sends one of the bulk `LOADS`, beside a well-behaved one, which puts
-//! and watches a single key.
+//! Runs a greedy client beside a well-behaved one, which puts and watches a single key.
 //!
 //! No step may exceed its bound of work (B8). The load may cause no election and no long wait for
 //! the other client, and must itself be served (B9).
@@ -17,9 +16,7 @@ use crate::rng::Draw;
 use crate::world::drills::requests::{call, put};
 use loads::{LOADS, Load};
 
-/// The time within which each phase of a load must be served.
 const PHASE_MAX: Duration = Duration::from_secs(30);
-/// The pause between the puts of the well-behaved client.
 const PUT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The well-behaved client's IDs are above those of the loads.
@@ -34,7 +31,6 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
 struct Drill {
     load: Load,
     cluster: Cluster,
-    /// The member that both clients use.
     member: usize,
     /// The greedy client's unanswered requests, and the events and refusals that it has had.
     pending: usize,
@@ -87,8 +83,7 @@ impl Drill {
         })
     }
 
-    /// Runs until the greedy client has its replies, the other client has seen the event of a put
-    /// made during this phase, and the member has nothing left to do. `term` must not change.
+    /// Runs until both clients are served and the member is idle. `term` must not change.
     fn serve_phase(&mut self, term: Term) -> Verdict {
         let (start, first_put) = (self.cluster.now, self.puts + 1);
         while self.pending > 0
@@ -114,7 +109,6 @@ impl Drill {
         Ok(())
     }
 
-    /// Whether the well-behaved client lacks the response or the event of its last put.
     const fn is_waiting(&self) -> bool {
         self.acknowledged < self.puts || self.observed < self.puts
     }

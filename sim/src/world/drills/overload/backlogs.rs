@@ -1,10 +1,6 @@
 //! B10: every backlog stays bounded, and a member throttles exactly while one exceeds its limit.
 //!
 //! The bounds follow from the limits and the size of the store, never from the length of the load.
-//!
-//! A *backlog* is accepted work that is not done yet: log entries to write, apply or checkpoint,
-//! changes to add to history, or keys to expire.
-//!
 //! Entries are *unsaved* while they are applied but in no checkpoint.
 
 use quorate_core::{Config, Duration, Index, Instant, Replica, Term, V2Index};
@@ -30,16 +26,11 @@ pub(super) const LOG_BOUND: usize = UNSAVED_MAX + UNAPPLIED_MAX + UNAPPLIED_BOUN
 pub(super) struct Backlogs {
     /// The weight of the log through each index from 1 on.
     cumulative_weights: Vec<usize>,
-    /// Leaders of earlier terms have been replaced.
     term: Term,
-    /// The most keys that any store has had.
     keys_max: u64,
-    /// The most v2 TTLs that the leader has had.
     ttls_max: usize,
-    /// Each member's v2 index (`Store::revision`) at the last step after which its history had
-    /// caught up with its keys.
+    /// Each member's v2 index when its history last had caught up with its keys.
     complete_at: [V2Index; MEMBERS],
-    /// The longest that an entry has waited at the leader.
     latency_max: Duration,
     throttled_since: Option<Instant>,
     /// The longest that throttling may have kept the leader from expiring keys.
@@ -98,9 +89,7 @@ impl Backlogs {
         let unapplied = weight(applied, raft.committed());
         let unwritten = weight(raft.persisted_index(), raft.committed());
         let (unsaved, log) = (weight(saved, applied), weight(saved, raft.last().index));
-        // The member must be throttled exactly while a backlog exceeds its limit (G8). At the
-        // leader, committed entries that it has not written yet count against the same limit as
-        // unapplied ones.
+        // At the leader, committed entries that it has not written count like unapplied ones.
         let pending = unapplied.max(if raft.is_leader() { unwritten } else { 0 });
         let unsaved_max = replica.policy().checkpoint_backlog_max;
         let is_behind = pending > UNAPPLIED_MAX || unsaved_max.is_some_and(|max| unsaved > max);
@@ -108,8 +97,7 @@ impl Backlogs {
         ensure(is_throttled == is_behind, "G8", &[member], || {
             format!("throttling is {is_throttled} at {pending} and {unsaved} bytes of backlog")
         })?;
-        // The queues must stay within their limits too. `(0, 0)` grants no extra bytes for entries
-        // of earlier terms or for one oversized entry.
+        // `(0, 0)`: no extra bytes for entries of earlier terms or for an oversized entry.
         let (limited, _) = queues::without_last_membership(raft, replica.queues());
         queues::check_limits(member, limited, (0, 0), MEMBERS - 1, config)?;
 
@@ -118,7 +106,6 @@ impl Backlogs {
         if !store.has_backlog() {
             self.complete_at[member] = store.revision();
         }
-        // Each row has a backlog's name, its size and its bound.
         let backlogs = [
             ("unapplied bytes", unapplied as u64, UNAPPLIED_BOUND as u64),
             ("unwritten bytes", unwritten as u64, UNAPPLIED_BOUND as u64),
@@ -141,10 +128,8 @@ impl Backlogs {
         if !raft.is_leader() || raft.hard_state().term < self.term {
             return Ok(());
         }
-        // The rest checks that the leader expires keys as fast as they are created. An expiry first
-        // waits for the responses to the writes that are due, and then in the log like any entry.
-        // So its bound grows with the longest time that an entry has waited since it was appended
-        // (its `stamp`).
+        // The leader must expire keys as fast as they are created. An expiry waits for the due
+        // writes and then in the log, so its bound grows with the longest wait of an entry.
         let clock = raft.cluster_time(now);
         let waited = raft.entry(applied.next()).map(|it| clock.since(it.stamp));
         self.latency_max = self.latency_max.max(waited.unwrap_or_default());
@@ -163,7 +148,6 @@ impl Backlogs {
         let overdue = store.next_deadline().map(|it| clock.since(it));
         let is_growing = store.lease_count() > self.ttls_max;
         self.ttls_max = self.ttls_max.max(store.lease_count());
-        // A late expiry is a failure only if the number of TTLs has also reached a new maximum.
         let keeps_up = overdue.is_none_or(|late| late <= bound) || !is_growing;
         ensure(keeps_up, "B10", &[member], || {
             format!("TTLs pile up, and one is overdue by {overdue:?}; the bound is {bound:?}")

@@ -2,11 +2,9 @@
 //! grown by many times any limit.
 //!
 //! The seed chooses the writes, whether their clients wait or give up, the large operations beside
-//! them, and which members have a slow CPU, log or checkpoint. Backlogs must stay bounded, and no
-//! other request may starve (B10). Afterwards, the members must release all resources (B11).
-//!
-//! [`backlogs`] has the bounds. A *row* is one change within a write. The *light* clients send the
-//! occasional reads, keepalives and membership changes that must not starve.
+//! them, and which members have a slow CPU, log or checkpoint. Backlogs must stay bounded, and the
+//! *light* requests (reads, keepalives and membership changes) must not starve (B10). Afterwards,
+//! the members must release all resources (B11).
 
 mod backlogs;
 mod workload;
@@ -27,16 +25,13 @@ use crate::world::drills::requests::{USER, call};
 use backlogs::{Backlogs, LOG_BOUND, UNAPPLIED_MAX, UNCOMMITTED_MAX, UNSAVED_MAX};
 use workload::{Large, PRIVATE_LEASE, ROW_BYTES, Write};
 
-/// The bytes by which a load makes the log grow.
 const LOAD_BYTES: usize = 3 * LOG_BOUND;
 const LARGE_OPERATIONS: usize = 2;
-/// The duration of a unit of work. It is so long that the load lasts long enough for leases to
-/// expire and members to lag.
+/// So long that the load lasts until leases expire and members lag.
 const WORK_UNIT: Duration = Duration::from_micros(40);
 /// Applying one change takes about this many units.
 const UNITS_PER_ROW: u32 = 16;
-/// The total number of changes in flight from clients that wait for their responses. It is below
-/// every limit.
+/// The changes in flight from all clients that wait for responses. It is below every limit.
 const WAITING_CLIENTS_ROWS: usize = 42;
 /// The pause after a refusal, and between the requests of the light clients.
 const PAUSE: Duration = Duration::from_millis(30);
@@ -48,11 +43,9 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
     Drill::new(&mut draw)?.run()
 }
 
-/// The workload and the slow members, as the seed has chosen them.
 #[derive(Debug)]
 struct Load {
     write: Write,
-    /// The changes in each write.
     rows: usize,
     /// After this long, a client cancels its write and sends another.
     timeout: Option<Duration>,
@@ -82,8 +75,7 @@ enum Pending {
     },
     /// A write that must succeed, and is repeated while the member is busy.
     Required(Command),
-    /// A request that must not starve: it must be answered before its member has applied more than
-    /// `by` bytes of the log.
+    /// Must be answered before its member has applied more than `by` bytes of the log.
     Probe {
         name: &'static str,
         by: usize,
@@ -102,10 +94,8 @@ struct Drill<'a> {
     leader: usize,
     backlogs: Backlogs,
     writers: Vec<Writer>,
-    /// By request, with its member.
     pending: BTreeMap<RequestId, (usize, Pending)>,
     last_id: u64,
-    /// The revision that a watch on all keys has reached at the leader.
     watched: Option<i64>,
     was_throttled: [bool; MEMBERS],
     /// When the leader was last seen giving up leadership because of its throttle.
@@ -140,11 +130,8 @@ impl<'a> Drill<'a> {
             Write::Puts | Write::Directories | Write::Deletes => *draw.pick(&[3, 7, 7, 14]),
             Write::DeepKeys | Write::ShortTtl => 1,
         };
-        // Together, clients that give up offer about three times what a member can apply.
         let timeout = WORK_UNIT * UNITS_PER_ROW * 2 * u32::try_from(rows).expect("few rows");
         let timeout = draw.percent(60).then_some(timeout);
-        // There are six clients that give up, or as many waiting ones as `WAITING_CLIENTS_ROWS`
-        // allows.
         let count = timeout.map_or(WAITING_CLIENTS_ROWS / rows, |_| 6);
         let is_spread = draw.percent(50);
         let writers = (0..count).map(|n| Writer {
@@ -153,8 +140,6 @@ impl<'a> Drill<'a> {
             due: Some(Instant::default()),
         });
         let part = *draw.pick(&[Part::Cpu, Part::Log, Part::Checkpoint]);
-        // Offset 0 is the leader. So the leader, one follower, both followers or all members are
-        // slow.
         let offsets = *draw.pick::<&[usize]>(&[&[0], &[0], &[1], &[1], &[1, 2], &[0, 1, 2]]);
         let load = Load {
             write,
@@ -189,14 +174,12 @@ impl<'a> Drill<'a> {
             })
     }
 
-    /// Creates the keys, leases and user that the load needs, and then slows the members down.
     fn prepare(&mut self) -> Verdict {
         // After a purge, a lagging follower would need a snapshot, which this cluster cannot send.
         if self.load.large.iter().any(|it| matches!(it, Large::Purge)) {
             self.load.slow = None;
         }
         let mut commands = workload::setup();
-        // Lease IDs from 10 on are not used by `workload::setup` or by the keepalives.
         for (id, large) in (10..).zip(self.load.large) {
             commands.extend(large.prepare(id, 4 + self.draw.index(5)));
         }
@@ -204,10 +187,8 @@ impl<'a> Drill<'a> {
             self.send_until_accepted(self.leader, command);
             self.run_until("B10", PHASE_MAX, |it| it.pending.is_empty())?;
         }
-        // Set the limit on log that is in no checkpoint only for the loads that need it: slow
-        // checkpoints, and deletes of missing keys, which grow the log but not the history. With
-        // other loads, the limit would slow the writes down, and so hide a missing bound on how far
-        // history falls behind.
+        // Only slow checkpoints and deletes, which grow the log but not the history, need this
+        // limit. It would slow other loads down, and hide a missing bound on history's lag.
         let needs_throttle = matches!(self.load.write, Write::Deletes)
             || matches!(self.load.slow, Some((Part::Checkpoint, _)));
         for member in 0..MEMBERS {
@@ -229,12 +210,8 @@ impl<'a> Drill<'a> {
         Ok(())
     }
 
-    /// Sends the writes, the large operations and the light requests, until the log has grown by
-    /// `LOAD_BYTES`.
     fn overload(&mut self) -> Verdict {
         let (start, first) = (self.cluster.now, self.backlogs.total());
-        // The large operations have the same IDs as in `prepare`. `first` and `next_large` are
-        // sizes of the log in bytes, and `next_light` is a time.
         let (mut large, mut next_light) = ((10..).zip(self.load.large).peekable(), start);
         let mut next_large = first + LOAD_BYTES / 10;
         self.open_watch();
@@ -260,8 +237,7 @@ impl<'a> Drill<'a> {
         Ok(())
     }
 
-    /// Checks that after the load the members catch up, release all resources, and serve writes
-    /// again (B11).
+    /// B11: the members catch up, release all resources, and serve writes again.
     fn become_idle(&mut self) -> Verdict {
         self.run_until("B11", PHASE_MAX, |it| {
             let last = it.leader().replica.raft().last();
@@ -269,9 +245,6 @@ impl<'a> Drill<'a> {
             it.pending.is_empty() && stores.all(|store| store.applied() == last)
         })?;
         self.run_until("B11", SETTLING_MAX, |it| {
-            // An idle member has no reservation or restriction (`Holdings`), no work and no queued
-            // request, and has trimmed its log up to the oldest checkpoint of any member. The watch
-            // has caught up.
             let replicas = || it.cluster.members.iter().map(|it| &it.replica);
             let saved = replicas().map(|it| it.checkpointed().index).min();
             replicas().all(|replica| {
@@ -290,7 +263,6 @@ impl<'a> Drill<'a> {
         self.run_until("B11", SETTLING_MAX, |it| it.pending.is_empty())
     }
 
-    /// Steps the cluster until `is_done`. Fails with the property `id` if that takes over `limit`.
     fn run_until(
         &mut self,
         id: &'static str,
@@ -310,8 +282,6 @@ impl<'a> Drill<'a> {
         Ok(())
     }
 
-    /// Runs one member's step, and checks the leadership, the backlogs, the requests that must not
-    /// starve, the responses and the watch.
     fn step(&mut self) -> Verdict {
         let (member, outputs) = self.cluster.step()?;
         self.check_leadership()?;
@@ -372,14 +342,12 @@ impl<'a> Drill<'a> {
         Ok(())
     }
 
-    /// Whether leadership is moving, or has just moved.
     fn is_handing_over(&self) -> bool {
         let (now, timeout) = (self.cluster.now, self.cluster.config.election_timeout);
         (self.handed_over_at).is_some_and(|it| now.since(it) <= timeout)
     }
 
-    /// Checks that a request may get `result`, whose outer error is the member's refusal and whose
-    /// inner one is the v3 error. `was_throttled` is the member's state before the step.
+    /// The outer error is the member's refusal. `was_throttled` is its state before the step.
     fn on_reply(
         &mut self,
         request: RequestId,
@@ -395,7 +363,6 @@ impl<'a> Drill<'a> {
             result,
             Err(RequestError::Dropped | RequestError::NotLeader { .. })
         );
-        // `id` is the property that an unexpected result violates.
         let (id, is_expected) = match &pending {
             Pending::Write { writer } => {
                 let writer = &mut self.writers[*writer];
@@ -403,9 +370,8 @@ impl<'a> Drill<'a> {
                     let pause = if is_busy { PAUSE } else { Duration::ZERO };
                     (writer.request, writer.due) = (None, Some(self.cluster.now + pause));
                 }
-                // A write may be refused as busy only by a throttled member, or if a queue can fill
-                // up. That takes a slow member or clients that give up, since those that wait have
-                // few writes in flight.
+                // Only a throttled member or a full queue may refuse a write as busy. Clients that
+                // wait have too few writes in flight to fill one, unless a member is slow.
                 let may_fill = self.load.timeout.is_some() || self.load.slow.is_some();
                 (
                     "B1",
@@ -418,8 +384,7 @@ impl<'a> Drill<'a> {
                 (self.cluster).deliver(member, at, Input::Propose { request, command });
                 return Ok(());
             }
-            // Only a member that reports that it cannot keep up (an impairment) may refuse a read
-            // as busy, so that its clients try another member.
+            // Only a member that steps aside may refuse a read as busy.
             Pending::Probe { .. } if is_busy => {
                 let impairment = self.cluster.members[member].replica.impairment();
                 ("B4", impairment.is_some() || self.is_handing_over())
@@ -506,7 +471,6 @@ impl<'a> Drill<'a> {
         self.cluster.send(member, read);
     }
 
-    /// Renews a lease that exists, is missing, or is forbidden to its user.
     fn keep_alive(&mut self, member: usize) {
         let id = (self.draw.between(1, PRIVATE_LEASE.cast_unsigned() + 1)).cast_signed();
         let user = self.draw.percent(50).then(|| USER.to_owned());

@@ -12,8 +12,7 @@ use crate::world::drills::requests::{compare, delete, path, put, restrict_user};
 pub(super) const ROW_BYTES: usize = 300;
 const PADDING: [u8; 190] = [b'x'; 190];
 
-/// The last of the leases that `setup` creates, from 1 on, each with a different TTL. The
-/// restricted user may renew all but this one.
+/// The last of the leases of `setup`. The restricted user may renew all but this one.
 pub(super) const PRIVATE_LEASE: i64 = 4;
 
 pub(super) const fn ttl_of(lease: i64) -> i64 {
@@ -22,20 +21,15 @@ pub(super) const fn ttl_of(lease: i64) -> i64 {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Write {
-    /// Overwrites a few keys.
     Puts,
-    /// Fills one of two directories, or removes it.
     Directories,
-    /// Creates a key with many parents, or removes them.
     DeepKeys,
-    /// Creates a key that expires at once.
     ShortTtl,
     /// Deletes missing keys, which a throttled leader still accepts.
     Deletes,
 }
 
 impl Write {
-    /// The kinds to draw from. Repeated ones are more likely.
     pub(super) const ALL: [Self; 8] = [
         Self::Puts,
         Self::Puts,
@@ -47,7 +41,7 @@ impl Write {
         Self::Deletes,
     ];
 
-    /// Write number `id`, with up to `rows` changes.
+    /// Write number `id`, with up to `changes` changes.
     pub(super) fn command(self, id: u64, rows: usize, draw: &mut Draw) -> Command {
         let directory = format!("/w/{}", draw.below(2));
         match self {
@@ -63,7 +57,6 @@ impl Write {
     }
 }
 
-/// An operation on many keys, which runs beside the load.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Large {
     RemoveDirectory,
@@ -78,7 +71,6 @@ pub(super) enum Large {
 }
 
 impl Large {
-    /// The operations to draw from. Repeated ones are more likely.
     pub(super) const ALL: [Self; 11] = [
         Self::RemoveDirectory,
         Self::RemoveDirectory,
@@ -104,7 +96,6 @@ impl Large {
         [call(Request::Grant { id, ttl })].into_iter().chain(fill)
     }
 
-    /// The operation on what [`prepare`](Self::prepare) has created, at the store's `revision`.
     pub(super) fn command(self, id: i64, revision: i64) -> Option<Command> {
         let directory = format!("/{id}");
         let (first, end) = (format!("{directory}/"), format!("{directory}0"));
@@ -142,7 +133,6 @@ impl Large {
     }
 }
 
-/// Creates the leases that clients renew, and the restricted user.
 pub(super) fn setup() -> Vec<Command> {
     let grants = (1..=PRIVATE_LEASE).map(|id| Request::Grant {
         id,
@@ -166,7 +156,6 @@ fn txn(success: Vec<Op>) -> Command {
     })))
 }
 
-/// One transaction that puts `directory/n` for each of the `numbers`. A `lease` of 0 is none.
 fn puts(directory: &str, numbers: std::ops::Range<usize>, lease: i64) -> Command {
     let value = Value::new(&PADDING);
     let puts = numbers.map(|n| {

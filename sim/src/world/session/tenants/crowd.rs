@@ -17,7 +17,6 @@ pub(super) const TOTAL: usize = 4 << 20;
 /// The next two have the server's values.
 pub(super) const GRACE: Duration = Duration::from_millis(250);
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// The tenants are the first clients.
 const TENANTS: usize = 10;
 const NEVER: u64 = 3_600_000;
 
@@ -54,11 +53,9 @@ pub(super) struct Charge {
     pub since: Instant,
 }
 
-/// A client and its connection, if it has one.
 #[derive(Debug)]
 pub(super) struct Client {
     pub role: Role,
-    /// When it connects, or begins or ends a request.
     due: Instant,
     pub connection: Connection,
 }
@@ -177,7 +174,6 @@ impl Budget {
         }
     }
 
-    /// Lets each client take a step.
     pub(super) fn tick(&mut self, now: Instant, draw: &mut Draw) -> Verdict {
         self.now = now;
         for position in 0..self.clients.len() {
@@ -195,7 +191,6 @@ impl Budget {
         (0..self.clients.len()).try_for_each(|position| self.step(position))
     }
 
-    /// Ends a tenant's request at its next step.
     pub(super) fn respond(&mut self, tenant: usize) {
         self.clients[tenant].due = self.now;
     }
@@ -289,7 +284,6 @@ impl Budget {
         self.charge(position)
     }
 
-    /// Lets the client read if it is time, and then sends it more or ends its request.
     fn continue_request(&mut self, position: usize, account: AccountId) -> Verdict {
         let (now, admission, client) = (self.now, &mut self.admission, &mut self.clients[position]);
         let (role, connection) = (client.role, &mut client.connection);
@@ -324,7 +318,6 @@ impl Budget {
         self.poll()
     }
 
-    /// Makes the next charge of a client's request, or else that of its connection.
     fn charge(&mut self, position: usize) -> Verdict {
         let client = &self.clients[position];
         let account = client.connection.account.expect("it is open");

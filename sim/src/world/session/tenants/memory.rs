@@ -32,7 +32,6 @@ impl Connection {
         self.base + self.request_bytes()
     }
 
-    /// Whether ending its request frees much.
     fn is_large(&self) -> bool {
         self.request_bytes() > TINY && self.request.as_ref().is_some_and(|it| !it.is_finished)
     }
@@ -240,7 +239,6 @@ impl Budget {
         self.admission.used() + self.sum(|it| it.connection.leaked)
     }
 
-    /// The number of connections that `counts` selects.
     pub(super) fn count(&self, counts: impl Fn(&Client) -> bool) -> usize {
         self.sum(|it| usize::from(it.connection.account.is_some() && counts(it)))
     }

@@ -29,7 +29,6 @@ use crowd::Budget;
 use quotas::Reservations;
 use rates::Limiter;
 
-/// The time between two steps of the clients.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The limits of one process, and the calls within them. Calls are named by their tenant.
@@ -40,7 +39,6 @@ pub(super) struct Server {
     limiter: Limiter,
     reservations: Reservations,
     calls: BTreeMap<usize, TenantCall>,
-    /// The tenant of each operation that the replica has.
     submitted: BTreeMap<u64, usize>,
     /// The calls that end at the next tick, with the replica's result if they had one.
     ending: Vec<(usize, Option<Submission>)>,
@@ -104,7 +102,6 @@ impl Tasks<'_> {
         }
     }
 
-    /// Steps the tenants of a member, and returns their requests to it.
     pub(super) fn step_tenants(&mut self, node_index: usize) -> Result<Vec<Outgoing>, Violation> {
         if !self.serves_sessions(node_index) {
             return Ok(Vec::new());

@@ -22,7 +22,6 @@ type Size = [usize; 2];
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     quotas: Quotas,
-    /// By tenant.
     writes: BTreeMap<usize, Write>,
 }
 
@@ -39,7 +38,6 @@ struct Write {
 struct Listing(BTreeMap<Value, Option<usize>>);
 
 impl Reservations {
-    /// Returns the write to submit, unless it is refused.
     pub(super) fn reserve(
         &mut self,
         store: &Store,
@@ -178,7 +176,6 @@ impl Listing {
     }
 }
 
-/// The size of a key with a value of this `length`, or else of a directory.
 fn size(name: &[u8], length: Option<usize>) -> Size {
     let bytes = name.len() + length.unwrap_or(0) + OVERHEAD_BYTES;
     [bytes, length.is_some().into()]

@@ -23,7 +23,6 @@ const WAITER_BYTES: usize = 500;
 pub(super) struct Limiter {
     rates: Rates<usize>,
     memory_max: usize,
-    /// The version of the rules.
     version: Index,
     buckets: Vec<Bucket>,
     /// The calls that wait or have been admitted, by tenant.
@@ -34,7 +33,6 @@ pub(super) struct Limiter {
 #[derive(Debug)]
 struct Bucket {
     rule: Rule,
-    /// The first version with this rule.
     since: Index,
     counts: RuleCounts,
     paid_off_at: [Instant; 2],
@@ -241,7 +239,6 @@ impl Limiter {
             claim.place = None;
             self.claims.insert(tenant, claim);
         }
-        // Now and then, a client gives up.
         let leaving = self.waiters().find(|_| draw.one_in(50));
         if let Some((&tenant, place)) = leaving.and_then(|(it, claim)| Some((it, claim.place?))) {
             self.rates.cancel(place);
@@ -304,7 +301,6 @@ impl Limiter {
         Ok(())
     }
 
-    /// Adds a call to one of the bounds of each of its rules.
     fn count(&mut self, claim: &Claim, bound: fn(&mut Bucket) -> &mut [u64; 2]) {
         for bucket in self.buckets.iter_mut().filter(|it| it.limits(claim)) {
             let [calls, bytes] = bound(bucket);
@@ -324,7 +320,6 @@ impl Limiter {
 }
 
 impl Claim {
-    /// Whether both have the same single rule.
     fn shares_queue(&self, other: &Self) -> bool {
         self.rules.len() == 1 && (&self.rules, self.version) == (&other.rules, other.version)
     }
