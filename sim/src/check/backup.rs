@@ -1,9 +1,5 @@
 //! Checks that restoring a backup (O1, O2) and a forced recovery (O3) keep exactly what clients
 //! stored.
-//!
-//! A *forced recovery* starts a new cluster from one member's data directory.
-//!
-//! `at` is always a log index.
 
 use std::time::Duration;
 
@@ -28,8 +24,7 @@ use crate::marks::CoverageMark;
 const SKIP_MIN: u64 = 1_000_000_000;
 
 impl Checks {
-    /// O1: the restored store has the model's state at the index of the snapshot.
-    /// O2: a new cluster starts from it, and continues after its index.
+    /// O1: the restored store has the model's state. O2: a new cluster continues after its index.
     pub(crate) fn check_backup(&mut self, node_index: usize, snapshot: Snapshot) -> Verdict {
         if !self.enabled {
             return Ok(());
@@ -51,9 +46,8 @@ impl Checks {
         check_first_write(node_index, store, self)
     }
 
-    /// O1: a backup of `store` has the model's records, and restoring and exporting it again
-    /// changes nothing. The model knows some fields only for its latest state, so a store at any
-    /// other index is skipped.
+    /// O1: a backup has the model's records, and restoring and exporting it again changes nothing.
+    /// The model knows some fields only for its latest state, so other indexes are skipped.
     pub(crate) fn check_export(&self, node_index: usize, store: &Store) -> Verdict {
         if !self.enabled || store.is_mid_entry() || store.applied().index != self.model.applied() {
             return Ok(());
@@ -134,7 +128,6 @@ impl Checks {
         store.skip_lost_writes(Duration::ZERO, Duration::ZERO);
         let store = restore(node_index, store.snapshot())?;
         let skipped = store.revision().0.saturating_sub(index);
-        // Both counters must have skipped ahead, and neither API may have any history left.
         let has_skipped = skipped >= SKIP_MIN
             && store.oldest() > store.revision()
             && (revision == 0
@@ -153,8 +146,7 @@ impl Checks {
         self.check_v2_keys("O3", node_index, &store, at, clock)
     }
 
-    /// Compares `store` with the model after the entry `at`. A restore resets the clock that TTLs
-    /// use: time zero in `store` is `origin` in the model.
+    /// A restore resets cluster time: time zero in `store` is `origin` in the model.
     fn check_state(
         &self,
         id: &'static str,
@@ -170,8 +162,7 @@ impl Checks {
             let (mut found, _) = store
                 .read_v3(&request.into())
                 .evaluate(|_| Err(HistoryLost));
-            // Leases are listed by deadline, and a restore gives all overdue leases the same
-            // deadline, so their order may change.
+            // Leases are listed by deadline, and a restore gives all overdue ones the same.
             for reply in [&mut expected, &mut found] {
                 if let Ok(Reply::Leases(ids)) = reply {
                     ids.sort_unstable();
@@ -220,7 +211,6 @@ impl Checks {
     }
 }
 
-/// Whether values, indexes and remaining TTLs agree.
 fn is_same_tree(found: &Tree, expected: &Found, origin: ClusterTime) -> bool {
     let (node, model) = (&found.node, &expected.node);
     let mut children = found.children.iter().zip(&expected.children);
@@ -233,7 +223,6 @@ fn is_same_tree(found: &Tree, expected: &Found, origin: ClusterTime) -> bool {
         && children.all(|(found, expected)| is_same_tree(found, expected, origin))
 }
 
-/// Encodes a backup, decodes it and loads it.
 fn restore(node_index: usize, snapshot: Snapshot) -> Result<Store, Violation> {
     let v2_index = snapshot.revision().0;
     let records = snapshot.into_backup().map(|record| {
@@ -308,8 +297,6 @@ fn check_first_write(node_index: usize, store: Store, checks: &Checks) -> Verdic
     })
 }
 
-/// Drives the replica of a one-member cluster until a request ends, and returns its result if it
-/// succeeded.
 fn first_reply(
     replica: &mut Replica,
     mut now: Instant,

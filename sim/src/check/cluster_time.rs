@@ -23,20 +23,17 @@ pub(super) const RULES: Rules = Rules {
 /// The longest interval between two entries of a healthy cluster that has TTLs. An idle leader
 /// appends an entry this often, only to record cluster time.
 pub(crate) fn tick(config: &Config) -> Duration {
-    // An idle log is *sealed* with an empty write after `seal_after`. Ticks are several times rarer
-    // than that, so that the log does become idle between them.
+    // Ticks are several times rarer than seals, so that the log does become idle between them.
     let seal_delay = config.seal_after.saturating_mul(4);
     config.election_timeout.max(seal_delay)
 }
 
-/// How long after the last committed entry cluster time stops: one and a half ticks. With a tick of
-/// 1 s, an outage of a minute takes only 1.5 s off each TTL.
+/// How long after the last committed entry cluster time stops.
 pub(super) fn outage_threshold(config: &Config) -> Duration {
     tick(config).saturating_add(tick(config) / 2)
 }
 
-/// The ranges of the log during which at least one TTL existed. For each committed entry, this
-/// holds the first index of its range, or `None` if no TTL exists after the entry.
+/// For each committed entry, the index since which some TTL has existed, if one does.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TtlPeriods(Vec<Option<Index>>);
 
@@ -52,7 +49,6 @@ impl TtlPeriods {
     }
 }
 
-/// One process's progress, and the cluster time that it last reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     /// Its last entry and its applied index, and when either last changed.
@@ -60,13 +56,11 @@ pub(super) struct Member {
     progressed_at: Time,
     /// Its latest request, and when that arrived.
     pub(super) request: Option<(RequestId, Time)>,
-    /// The header of its latest response.
     reported: Option<Header>,
 }
 
 impl Checks {
-    /// The largest error in measuring the duration `span`, if the leaders of the terms `first` to
-    /// `last` each measured a part of it with their own clocks.
+    /// The largest error in `span`, if the leaders of these terms each measured a part of it.
     pub(super) fn clock_error(&self, span: Duration, first: Term, last: Term) -> Duration {
         // Allow one clock resolution per term, one more, and 0.25% for drift.
         let clocks = u32::try_from(last.0.saturating_sub(first.0) + 2).unwrap_or(u32::MAX);
@@ -109,7 +103,6 @@ impl Checks {
     ) -> Verdict {
         let member = &mut self.records[node_index].time;
         let before = member.reported.replace(header);
-        // An earlier header is comparable only within one term, and if TTLs existed throughout.
         let before = before.filter(|before| {
             before.applied.term == header.term
                 && self.ttl_periods.spans(before.index(), header.index())
@@ -119,8 +112,7 @@ impl Checks {
             format!("the TTLs at n{node_index} rise: {header:?} follows cluster time {earlier}")
         })?;
 
-        // The remaining checks apply only while TTLs exist and the member has applied its whole
-        // log. `position` is its last entry and its applied index.
+        // The rest applies only while TTLs exist and the member has applied its whole log.
         let (position, progressed_at) = (member.position, member.progressed_at);
         let arrived = member.request.filter(|&(id, _)| id == request);
         let has_ttls = self.ttl_periods.range_start(header.index()).is_some();
@@ -132,8 +124,7 @@ impl Checks {
         ensure(header.now <= stops_at, "T8", &[node_index], || {
             format!("the TTLs at n{node_index} run on in an outage: {header:?} is past {stops_at}")
         })?;
-        // The member had applied nothing new for `idle_for` when the request arrived. Its time must
-        // have run on from the last stamp by that much, or have reached `stops_at`.
+        // Its time must have run on from the last stamp by `idle_for`, or have reached `stops_at`.
         let idle_for = arrived.map_or(Duration::ZERO, |(_, at)| at.since(progressed_at));
         let earliest =
             stops_at.min(stamp + idle_for) - self.clock_error(idle_for, header.term, header.term);
@@ -145,8 +136,7 @@ impl Checks {
     }
 
     /// How far the leader's clock fell behind true time shortly before `entry`, as when its machine
-    /// was suspended. A follower's estimate of cluster time may have run on meanwhile, and so be
-    /// ahead by this much. Two entries appended 1 s apart, with stamps 0.2 s apart, give 0.8 s.
+    /// was suspended. A follower's estimate of cluster time may be ahead by this much.
     fn time_lost(&self, entry: &Committed) -> Duration {
         let (entries, threshold) = (self.ledger.entries(), outage_threshold(&self.config));
         let is_old =

@@ -21,8 +21,7 @@ pub struct Image {
     pub(super) start: LogId,
     /// The term of each entry after `start`.
     terms: Vec<Term>,
-    /// The log lost entries through this index to corruption. Until they are repaired, the node
-    /// must neither vote nor acknowledge.
+    /// The node is under repair until its log reaches this index again.
     repair_through: Option<Index>,
 }
 
@@ -182,7 +181,6 @@ impl Durability {
             })?;
         }
         let (old, new) = (before.hard_state, recovered.hard_state);
-        // Within one term, a vote that was persisted must be recovered unchanged.
         let keeps_vote = old.term < new.term || old.vote.is_none() || old == new;
         let keeps_hard_state = old.term <= new.term && keeps_vote;
         ensure(keeps_hard_state, "R11", &[node_index], || {
@@ -203,18 +201,14 @@ impl Durability {
         })
     }
 
-    /// Checks that `node_index` may commit `id`. `leader_term` is its term if it is the leader.
-    ///
-    /// # Errors
-    /// Fails with R8 if the entry is not durable on a majority, or if a leader committed an entry
-    /// of an older term by counting replicas.
+    /// R8: `node_index` commits `id` only if it is durable on a majority. As the leader of
+    /// `leader_term`, it commits no entry of an older term by counting replicas.
     pub fn check_commit(&self, node_index: usize, id: LogId, leader_term: Option<Term>) -> Verdict {
         self.check_commit_with(node_index, id, leader_term, &|node_indexes| {
             2 * node_indexes.len() > self.images.len()
         })
     }
 
-    /// As [`check_commit`](Self::check_commit), for any configuration.
     pub(super) fn check_commit_with(
         &self,
         node_index: usize,
@@ -274,12 +268,10 @@ impl Durability {
         })
     }
 
-    /// Checks a leadership transfer from `node_index`, whose log ends at `last`, to `to`.
-    ///
-    /// # Errors
-    /// Fails with M8 if the target lacks entries, since it could depose the leader and then lose
-    /// the election. Two targets are exempt: one that lost entries to corruption, which it may have
-    /// acknowledged, and one whose log has a later term, which ignores this leader.
+    /// M8: a leader whose log ends at `last` transfers leadership only to a target that has all
+    /// entries, since another could depose it and then lose the election. Exempt are one that lost
+    /// entries to corruption, which it may have acknowledged, and one whose log has a later term,
+    /// which ignores this leader.
     pub fn check_transfer(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
         let image = &self.images[to];
         let has_later_term = image.last().term > last.term;
@@ -324,8 +316,6 @@ pub fn check_power_loss(recovered: &[Image], acknowledged: Option<LogId>) -> Ver
     })
 }
 
-/// As [`check_power_loss`], where `is_electable` says whether the given voters can elect a node
-/// with the given image.
 pub(super) fn check_power_loss_with(
     recovered: &[Image],
     acknowledged: Option<LogId>,
@@ -340,7 +330,6 @@ pub(super) fn check_power_loss_with(
             continue;
         }
         let last = image.last();
-        // This node lacks the entry. Collect those that would vote for it: their logs are no newer.
         let voters: Vec<_> = (0..recovered.len())
             .filter(|&voter| may_vote(&recovered[voter]) && recovered[voter].last() <= last)
             .collect();
@@ -353,11 +342,8 @@ pub(super) fn check_power_loss_with(
     Ok(())
 }
 
-/// Checks a recovery in which `node_index` could not read its last durable record. `recovered` is
-/// the result, and `intact` what the result would have been without the fault.
-///
-/// # Errors
-/// Fails with R11 if it discarded a possibly acknowledged record as a torn write.
+/// R11: a recovery that cannot read the last durable record, which may be acknowledged, does not
+/// discard it as a torn write. `intact` is what it would have `recovered` without the fault.
 pub fn check_unreadable_tail(node_index: usize, recovered: &Image, intact: &Image) -> Verdict {
     let knows_of_loss = recovered.repair_through.is_some();
     let is_safe = recovered == intact || knows_of_loss;

@@ -1,9 +1,6 @@
 //! Checks elections: one leader per term (R1, R13), durable votes and terms (R2, R3), votes only
 //! for up-to-date logs (R19), no effect of stale messages (R16), and when a node may campaign (V2,
 //! M8).
-//!
-//! "Thesis" is Ongaro's *Consensus: Bridging Theory and Practice*. The exhaustive search turns
-//! `keeps_counters` off, and with it the checks that need a record of earlier steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,11 +29,9 @@ pub struct Election {
     votes: BTreeMap<(usize, Term), NodeId>,
     /// Per node: the highest term in which it voted or acknowledged entries.
     persisted_terms: Vec<Term>,
-    /// Per node: the term it was last seen in.
     terms: Vec<Term>,
     /// Per node: the term of its latest pre-vote, and the peers that granted it.
     pre_votes: Vec<(Term, BTreeSet<NodeId>)>,
-    /// The last log entry of each candidate during its campaign.
     candidates: BTreeMap<(Term, NodeId), LogId>,
     /// Per node: its term and vote at the previous step.
     hard_states: Vec<HardState>,
@@ -116,11 +111,8 @@ impl Election {
         self.leaders.get(&term).copied()
     }
 
-    /// Records that `node_index` sends a vote for `candidate`. A vote request counts as a vote for
-    /// itself.
-    ///
-    /// # Errors
-    /// Fails with R2 if it voted for another node in this term, or the vote is not durable.
+    /// Records that `node_index` sends a vote for `candidate`, which must be durable and its only
+    /// one in this term (R2). A vote request counts as a vote for itself.
     pub fn on_vote(
         &mut self,
         node_index: usize,
@@ -160,8 +152,7 @@ impl Election {
         })
     }
 
-    /// Records that `node_index` was restored from an older disk image (P8) and forgot its later
-    /// terms.
+    /// A node that was restored from an older disk (P8) forgets its later terms.
     pub(super) fn on_disk_rollback(&mut self, node_index: usize) {
         self.persisted_terms[node_index] = Term::ZERO;
     }
@@ -204,8 +195,6 @@ impl Election {
         })
     }
 
-    /// As [`check_vote_request`](Self::check_vote_request), where `is_enough` says whether these
-    /// peers' pre-votes are enough.
     fn check_vote_request_with(
         &self,
         node_index: usize,
@@ -276,7 +265,6 @@ fn each_term_has_one_leader(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     })
 }
 
-/// R19: a vote goes only to a `candidate` whose log is at least as recent as the voter's `own`.
 fn check_up_to_date(node_index: usize, own: LogId, candidate: Option<LogId>) -> Verdict {
     ensure(candidate >= Some(own), "R19", &[node_index], || {
         format!(
@@ -285,8 +273,7 @@ fn check_up_to_date(node_index: usize, own: LogId, candidate: Option<LogId>) -> 
     })
 }
 
-/// R19, at the step in which a vote is cast. It uses the candidate's actual log, not what the vote
-/// request claims.
+/// R19, as a vote is cast. It uses the candidate's actual log, not what its request claims.
 fn votes_go_to_recent_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let (node_index, raft, election) = (step.node_index, step.replica.raft(), &mut checks.election);
     let hard_state = raft.hard_state();
@@ -298,8 +285,6 @@ fn votes_go_to_recent_logs(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     if before == hard_state || checks.records[node_index].just_loaded {
         return Ok(());
     }
-    // A vote for itself starts a campaign, so record its log. Check any other vote against the log
-    // recorded for that candidate.
     match hard_state.vote {
         Some(id) if id == raft.id() => {
             election
@@ -329,8 +314,7 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let election = &mut checks.election;
     let durable = checks.durability.image(node_index).hard_state();
     if let MessageBody::Vote { transfer, .. } = body {
-        // A vote request may leave after its sender has found a leader and a new configuration, so
-        // the pre-votes are checked only while the sender is still a candidate.
+        // A vote request may leave after its sender has found a leader and a new configuration.
         let raft = sent.replica.raft();
         if checks.keeps_counters && !transfer && raft.role() == Role::Candidate {
             election.check_vote_request_with(node_index, term, |grants| {

@@ -1,14 +1,10 @@
-//! Checks that every replica produces the same v2 events (E3), and that they match those of the
-//! reference model (E5). Wrong expiries (T6, T7, T10) and wrong names of in-order keys (L8) have
-//! IDs of their own. The manual does not list these:
+//! Checks that every replica produces the same v2 events (E3), and that they match the model's
+//! (E5). Wrong expiries (T6) have IDs of their own. The manual does not list these:
 //!
 //! * **E3.** Members agree on each event, and indexes have no gaps.
 //! * **L8.** In-order key names increase and never repeat.
 //! * **T7.** Expiry order is deterministic.
 //! * **T10.** An expiring directory produces one event.
-//!
-//! An event's `id.index()` is its v2 index. Its `id.revision`, despite the name, is the v2 index of
-//! the first event of the same log entry, so equal values mean the same entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,8 +119,7 @@ impl Events {
         })
     }
 
-    /// Checks that the expirations of one entry are ordered by deadline, creation index and path,
-    /// and that none is for a key already removed with its directory.
+    /// One entry expires keys in `expiry_order`, and none that went with its directory.
     fn check_expiry_order(&self, node_index: usize, index: u64, event: &Event) -> Verdict {
         let same_entry = self.first.range(event.id.revision.0..index);
         for (_, (_, earlier)) in same_entry.rev() {
@@ -155,7 +150,6 @@ pub fn check_subtree_removed(
     })
 }
 
-/// Returns the ID of the property violated by an expiry that the model does not have.
 fn classify_wrong_expiry(event: &Event, ledger: &Ledger, model: &Model) -> &'static str {
     let is_expiry = |payload: &Payload| matches!(payload, Payload::Expire { .. });
     let mut entries = ledger.iter();
@@ -176,7 +170,6 @@ fn classify_wrong_expiry(event: &Event, ledger: &Ledger, model: &Model) -> &'sta
     }
 }
 
-/// Whether the node was last removed by the expiry of a parent directory.
 fn was_removed_with_directory(event: &Event, model: &Model) -> bool {
     let mut changes = model.changes().iter().rev();
     let last = changes.find(|change| {
@@ -186,13 +179,11 @@ fn was_removed_with_directory(event: &Event, model: &Model) -> bool {
     last.is_some_and(|last| last.action == Action::Expire && last.path != event.path)
 }
 
-/// Whether any version of the node had a deadline at or before `now`.
 fn had_deadline(now: ClusterTime, path: &Path, model: &Model) -> bool {
     let mut versions = model.versions(path);
     versions.any(|node| node.lease.is_some_and(|lease| lease.deadline <= now))
 }
 
-/// The sort key of an expiry: deadline, creation index and path.
 fn expiry_order(event: &Event) -> Option<(ClusterTime, u64, &Path)> {
     let previous = event.previous.as_ref()?;
     let deadline = previous.lease?.deadline;
@@ -241,7 +232,6 @@ mod tests {
         append_to, change_id, command_payload, id_of, path_of, put_content,
     };
 
-    /// Test fixture: a ledger, its model, and the events that replicas reported.
     #[derive(Default)]
     struct Fixture {
         ledger: Ledger,

@@ -1,12 +1,8 @@
 //! Checks the writes that followers forward to the leader: their request IDs (L4, B4), how often
 //! they are resent (B5), and that they are sent at all (V3).
 //!
-//! A member assigns an ID to each write that it forwards, so that it can resend the write. The
-//! store caches the response under that ID. Each ID also has an `acked` number, which *releases*
-//! the cached responses through that number: the store may then drop them. A member must never
-//! release a response that it still awaits.
-//!
-//! A forwarded write's `ticket` is the [`RequestId`] under which its member awaits the response.
+//! A member assigns an ID to each write that it forwards, so that it can resend it. The ID's
+//! `acked` *releases* the cached responses through that number, which the member must not await.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,7 +50,6 @@ pub struct Forwarding {
     /// Unanswered forwarded writes by session and sequence number, with their member and request.
     pending: BTreeMap<(u64, u64), (usize, RequestId)>,
     sessions: BTreeMap<u64, Session>,
-    /// By member and request.
     last_sent: BTreeMap<(usize, u64), LastSend>,
     /// Per member: the last term in which it forwarded a write.
     forwarded_in: BTreeMap<usize, Term>,
@@ -88,11 +83,8 @@ const UNRELEASED_MAX: u64 = 32;
 const EARLY_RESENDS_MAX: u32 = 3;
 
 impl Forwarding {
-    /// Records that `node_index` forwards or resends `requests`.
-    ///
-    /// # Errors
-    /// Fails with L4 if it releases a response that it still awaits, and with B4 if it keeps
-    /// failing to release responses that it has received.
+    /// Records that `node_index` forwards or resends `requests`. It must release no response that
+    /// it still awaits (L4), and not keep failing to release those that it has received (B4).
     pub fn on_forward(&mut self, node_index: usize, requests: &[Forwarded]) -> Verdict {
         for Forwarded { ticket, command } in requests {
             if let Some((session, sequence, acked)) = member_request_id(command) {
@@ -105,9 +97,6 @@ impl Forwarding {
                 let oldest = *open.next().expect("at least this one");
                 let state = self.sessions.entry(session).or_default();
                 if sequence > state.sequence {
-                    // `oldest` is the first response that the member still awaits, so it could
-                    // release all before it. With `oldest` 100, an `acked` below 67 leaves more
-                    // than 32 unreleased.
                     let is_late = acked + 1 + UNRELEASED_MAX < oldest;
                     state.sequence = sequence;
                     state.late_releases = if is_late { state.late_releases + 1 } else { 0 };
@@ -125,11 +114,8 @@ impl Forwarding {
         Ok(())
     }
 
-    /// Checks the pacing of writes that `node_index` forwards in `term`. It may resend after
-    /// `pause`, and occasionally sooner when it learns that a write may be lost.
-    ///
-    /// # Errors
-    /// Fails with B5 if it keeps resending early.
+    /// B5: `node_index` does not keep resending forwarded writes in `term` before `pause` is over.
+    /// It may do so occasionally, when it learns that a write may be lost.
     pub fn check_resend_pacing(
         &mut self,
         now: Time,
@@ -167,10 +153,8 @@ impl Forwarding {
             .retain(|&(sender, _), _| sender != node_index);
     }
 
-    /// Checks an idle `node_index` that knows the leader of `term` and has writes to forward.
-    ///
-    /// # Errors
-    /// Fails with V3 if it forwards nothing in that term for longer than `timeout`.
+    /// V3: an idle `node_index` that knows the leader of `term`, and has writes to forward,
+    /// forwards something in that term within `timeout`.
     pub fn check_forwarding_started(
         &mut self,
         now: Time,
@@ -218,7 +202,6 @@ impl Forwarding {
         self.waiting_since.remove(&node_index);
     }
 
-    /// Fails with L4 if `command` releases a response that its member still awaits.
     fn check_release(&self, command: &Command) -> Verdict {
         let Some((session, sequence, acked)) = member_request_id(command) else {
             return Ok(());
@@ -238,8 +221,7 @@ impl Forwarding {
 }
 
 impl Checks {
-    /// Whether `node_index` may have sent `request` to a leader. With checks off, sends are not
-    /// recorded, so the result is always true.
+    /// Whether `request` may have gone to a leader. Always true with checks off.
     pub(crate) fn may_be_forwarded(&self, node_index: usize, request: RequestId) -> bool {
         let sent = &self.forwarding.last_sent;
         !self.enabled || sent.contains_key(&(node_index, request.0))

@@ -1,12 +1,9 @@
-//! Checks the *grace period*: after an outage, no TTL expires until clients have had the promised
-//! time to reconnect (T11), and expiry is not delayed beyond that (T2).
+//! Checks the grace period: after an outage, no TTL expires until clients have had the time that
+//! `docs/guarantees.md` promises (T11), and expiry is not delayed beyond that (T2).
 //!
-//! A member knows only the part of an outage since it started or last applied an entry. "TTLs
-//! during an outage" in `docs/guarantees.md` gives the lengths of the grace periods.
-//!
-//! The checker keeps two lists per member. The *required* periods assume the shortest outage that
-//! it can have measured, and give the earliest valid expiry. The *allowed* ones assume the longest,
-//! and give the latest.
+//! A member knows only the part of an outage since it started or last applied an entry. The
+//! *required* periods assume the shortest outage that it can have measured, and give the earliest
+//! valid expiry. The *allowed* ones assume the longest, and give the latest.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,11 +31,8 @@ pub(super) const RULES: Rules = Rules {
 const GRACE_TIMEOUTS_MAX: u32 = 30;
 const RESTART_GRACE_TIMEOUTS: u32 = 5;
 
-/// The grace period after an outage of which a member saw `length`, before it is limited to a key's
-/// TTL. The callers add one more election timeout to it.
-///
-/// It is twice the part of the outage beyond an ordinary failover. With an election timeout of 1 s
-/// and an outage threshold of 1.5 s, an outage of 6.5 s gives 2 * (6.5 - 2.5) = 8 s.
+/// Twice the part of an outage beyond an ordinary failover. The callers limit it to a key's TTL,
+/// and add one election timeout.
 fn grace_length(config: &Config, length: Duration, has_restarted: bool) -> Duration {
     let timeout = config.election_timeout;
     let excess = length.saturating_sub(outage_threshold(config) + timeout);
@@ -50,7 +44,6 @@ fn grace_length(config: &Config, length: Duration, has_restarted: bool) -> Durat
     (excess * 2).clamp(minimum, timeout * GRACE_TIMEOUTS_MAX)
 }
 
-/// The entries before and after a gap between commits.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
     before: Index,
@@ -77,20 +70,16 @@ pub(super) struct State {
     first_due: (Index, Vec<(Path, Lease)>),
 }
 
-/// The outages that one process has seen, and the grace periods that follow from them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
-    /// Its applied index, once it has started.
     applied: Option<Index>,
     /// When it last applied an entry of its current term, or else started.
     last_applied_at: Time,
     /// That entry, and whether its store had TTLs afterwards.
     last_applied: Option<(LogId, bool)>,
-    /// The grace periods that it must grant as leader.
     required: Vec<GracePeriod>,
-    /// The start and length of the grace periods that it may grant. These are more than the
-    /// required ones, because a member cannot tell its own disconnection from an outage of the
-    /// cluster.
+    /// The start and length of the periods that it may grant. There are more of these, because a
+    /// member cannot tell its own disconnection from an outage of the cluster.
     allowed: Vec<(ClusterTime, Duration)>,
     /// As a leader: its slowest commit that delays expiry, and the stamp of its first entry.
     slowest_commit: Duration,
@@ -105,14 +94,12 @@ impl Checks {
         self.ledger.get(index).expect("the entry is committed")
     }
 
-    /// The grace periods that a member must grant, now that it has applied entries of its term
-    /// after `previous`.
+    /// The periods that a member must grant, having applied entries of its term after `previous`.
     fn required_periods(&self, step: &Step<'_>, previous: Index) -> Vec<GracePeriod> {
         let member = &self.records[step.node_index].grace;
         let (applied, since) = (step.replica.store().applied(), member.last_applied_at);
         let is_earlier_term = |it: &Committed| it.id.term < applied.term;
-        // A period is required only if TTLs have existed since `first`: the entry that the member
-        // last applied or, after a start, the first new entry of this term.
+        // A period is required only if TTLs have existed since `first`.
         let first = member.last_applied.map_or_else(
             || {
                 Index(self.ledger.entries().partition_point(is_earlier_term) as u64)
@@ -124,8 +111,7 @@ impl Checks {
         if self.suspended_until > since || !self.ttl_periods.spans(first, applied.index) {
             return Vec::new();
         }
-        // Take each outage that ended since the member last applied an entry, and whose end it has
-        // now applied. Only the part after `since` counts, less the error of the member's clock.
+        // Only the part of an outage after `since` counts, less the error of the member's clock.
         let outages = self.grace.outages.iter().rev();
         let recent = outages.take_while(|it| self.committed_entry(it.after).committed > since);
         let ended = recent.filter(|it| it.after <= applied.index);
@@ -143,7 +129,6 @@ impl Checks {
         required.collect()
     }
 
-    /// Records that a member has applied entries of its term, the first of them after `previous`.
     fn on_applied(&mut self, step: &Step<'_>, previous: Index, local: Instant) {
         let (store, required) = (step.replica.store(), self.required_periods(step, previous));
         let (applied, timeout) = (store.applied(), self.config.election_timeout);
@@ -151,8 +136,7 @@ impl Checks {
         let gap = step.now.since(since);
         let gap = gap + self.clock_error(gap, applied.term, applied.term);
         let member = &mut self.records[step.node_index].grace;
-        // A member that has applied nothing yet has just started. One that had no TTLs, and is now
-        // in a later term, is allowed the grace period of a restart too.
+        // A member that had no TTLs, and is in a later term, is allowed a restart's period too.
         let (may_have_restarted, had_ttls) =
             member.last_applied.map_or((true, false), |(id, had_ttls)| {
                 (!had_ttls && id.term < applied.term, had_ttls)
@@ -165,7 +149,6 @@ impl Checks {
             let length = ends.map(|end| end.since(clock)).fold(new, Duration::max);
             member.allowed.push((clock, length));
         }
-        // Forget the required periods that must have ended by now.
         let is_open =
             |it: &GracePeriod| step.now.since(it.since) <= timeout * (GRACE_TIMEOUTS_MAX + 1);
         member.required.retain(is_open);
@@ -174,8 +157,7 @@ impl Checks {
         (member.last_applied_at, member.last_applied) = (step.now, Some((applied, has_ttls)));
     }
 
-    /// The cluster time by which the leader `member` must expire `lease`, if no other is due
-    /// earlier.
+    /// When the leader `member` must expire `lease`, if no other is due earlier.
     fn latest_expiry(&self, member: &Member, lease: Lease) -> ClusterTime {
         let (timeout, granted_at) = (self.config.election_timeout, lease.deadline - lease.granted);
         // A leader delays expiry by its commit time, and a TTL from an earlier term by at least one
@@ -208,8 +190,7 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     };
     let (raft, store, member) = (step.replica.raft(), step.replica.store(), &mut record.grace);
     let applied = store.applied();
-    // Note when the member was last unable to append an expiry, because lateness counts only from
-    // then on.
+    // Lateness counts only from when the member was last unable to append an expiry.
     let is_busy = step.leader_term.is_none()
         || applied != raft.last()
         || store.has_backlog()
@@ -226,7 +207,6 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     {
         member.busy_at = local + checks.config.heartbeat_interval * 4;
     }
-    // The rest applies only if the member has applied new entries of its current term.
     let Some(previous) = member.applied.replace(applied.index) else {
         member.last_applied_at = step.now;
         return Ok(());
@@ -280,8 +260,7 @@ fn nothing_expires_during_an_outage(checks: &mut Checks, step: &Step<'_>) -> Ver
     })
 }
 
-/// Records an outage if TTLs existed throughout a long gap between two commits. Entries that a
-/// later leader committed are skipped: only an entry committed in its own term ends a gap.
+/// Records a long gap between commits with TTLs. Only an entry committed in its own term ends it.
 fn record_outage(checks: &mut Checks, commit: &Commit) -> Verdict {
     let entry = commit.entry(&checks.ledger);
     if !checks.keeps_counters || entry.id.term < entry.committed_in {
@@ -300,8 +279,7 @@ fn record_outage(checks: &mut Checks, commit: &Commit) -> Verdict {
     Ok(())
 }
 
-/// T11: a key from before an outage outlives the grace period, unless a series of outages has
-/// already delayed its expiry by the maximum.
+/// T11: a key from before an outage outlives the grace period.
 fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
     let (entry, timeout) = (commit.entry(&checks.ledger), checks.config.election_timeout);
     let Some(periods) = checks.grace.required.get(&entry.id.term) else {
@@ -347,8 +325,7 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
     Ok(())
 }
 
-/// A leader that is free to append must not be late in expiring a TTL (T2), or in appending the
-/// periodic entry that records cluster time (T5).
+/// A leader that is free to append is not late with an expiry (T2) or a tick (T5).
 fn an_idle_leader_has_nothing_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
     let (node_index, last) = (idle.node_index, checks.ledger.last());
     let (record, interval) = (&checks.records[node_index], checks.config.expiry_interval);
@@ -359,8 +336,6 @@ fn an_idle_leader_has_nothing_overdue(checks: &mut Checks, idle: &Idle<'_>) -> V
     if idle_for <= interval * 3 / 2 || member.applied != Some(last) || checks.clocks_drift {
         return Ok(());
     }
-    // Find the TTLs with the earliest deadline, and the latest time at which one of them may
-    // expire.
     if checks.grace.first_due.0 != last {
         let first = checks.model.timers().map(|(_, lease)| lease.deadline).min();
         let due = checks.model.timers();

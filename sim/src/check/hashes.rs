@@ -1,10 +1,8 @@
 //! Checks the periodic comparison of state hashes between members: it reports only true mismatches,
-//! and its alarm names no intact member (E6). In half of the runs, one member reports wrong hashes.
+//! and its alarm names no intact member (E6).
 //!
 //! Each member's [`HashCheck`] samples its real store, as in the runtime. Its messages are delayed
 //! and lost at random. A member counts as corrupt while one bit of its samples is flipped.
-//!
-//! A *sample* is an applied index with the state hash at that index.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -15,7 +13,6 @@ use quorate_core::{Duration, Index, Instant, NodeId, Replica};
 use super::{Violation, ensure};
 use crate::rng::Draw;
 
-/// The hash comparison of all members, and the simulated network between them.
 #[derive(Debug)]
 pub(crate) struct HashChecks {
     draw: Draw,
@@ -27,15 +24,12 @@ pub(crate) struct HashChecks {
     pub(crate) corruption: Option<(NodeId, Range<Index>)>,
 }
 
-/// One process's [`HashCheck`], with its samples and what it has reported.
 #[derive(Debug)]
 pub(crate) struct Member {
     check: HashCheck,
-    /// Its latest applied indexes, each with the state hash there.
     recent: VecDeque<Sample>,
     /// Messages with their arrival times and senders.
     inbox: Vec<(Instant, NodeId, Message)>,
-    /// The peers with which it has compared a hash.
     pub(crate) compared: BTreeSet<NodeId>,
     pub(crate) alarm: Alarm,
 }
@@ -52,7 +46,6 @@ impl HashChecks {
         }
     }
 
-    /// Whether the member `id` reports a wrong hash for the applied index `index`.
     fn is_corrupt(&self, id: NodeId, index: Index) -> bool {
         (self.corruption.as_ref()).is_some_and(|(member, at)| *member == id && at.contains(&index))
     }
@@ -106,7 +99,6 @@ impl HashChecks {
         Ok(outputs_for_replica)
     }
 
-    /// Delivers the member's due messages, samples its store, and returns its check's outputs.
     fn poll(&mut self, now: Instant, replica: &Replica) -> Vec<Output> {
         let (id, store) = (replica.raft().id(), replica.store());
         let applied = store.applied().index;

@@ -1,14 +1,10 @@
 //! Checks for leaks: a member releases the resources of each request that has ended, and lifts the
 //! restrictions of each fault that is over (B11).
-//!
-//! `Replica::holdings` reports the resources that a member holds. A member is *under pressure*
-//! while its next writes may not fit on its disk.
 
 use quorate_core::Replica;
 
 use super::{Checks, Verdict, ensure};
 
-/// The numbers of a member's requests that have no response yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingCounts {
     pub writes: usize,
@@ -17,8 +13,7 @@ pub(super) struct PendingCounts {
 }
 
 impl Checks {
-    /// Checks that an idle member holds resources only for its pending writes, keepalives and
-    /// membership changes. Keepalives count as writes too.
+    /// An idle member holds resources only for pending requests. Keepalives count as writes too.
     pub(super) fn check_no_leaks(
         &self,
         node_index: usize,
@@ -31,7 +26,6 @@ impl Checks {
     ) -> Verdict {
         let (record, held) = (&self.records[node_index], replica.holdings());
         let has_applied_all = replica.store().applied().index >= replica.raft().committed();
-        // Each resource's name, and whether the member holds it without a reason.
         let leaks = [
             ("quota", held.quota_bytes > 0 && writes == 0),
             ("the cost of a write", held.write_cost > 0 && writes == 0),
@@ -64,8 +58,7 @@ impl Checks {
     }
 }
 
-/// Checks that a member has no reason left to refuse requests, once all faults and requests have
-/// ended.
+/// Once all faults and requests have ended, a member has no reason left to refuse any.
 pub(crate) fn check_recovered(node_index: usize, replica: &Replica, is_disk_full: bool) -> Verdict {
     let (impairment, held) = (replica.impairment(), replica.holdings());
     let lacks_space = is_disk_full || replica.is_quorum_full();

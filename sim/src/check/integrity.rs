@@ -1,5 +1,4 @@
-//! Checks that a member rejects corrupt messages (N13), corrupt snapshots (D14) and messages from
-//! unknown peers (P7). The IDs name faults in `faults/catalog.rs`.
+//! Checks that members reject corrupt messages (N13) and snapshots (D14), and unknown peers (P7).
 
 use super::election::ObservedState;
 use super::{Verdict, ensure};

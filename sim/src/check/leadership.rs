@@ -31,7 +31,6 @@ pub fn check_quorum_contact(
 ) -> Verdict {
     let mut newest = last_contact.to_vec();
     newest.sort_unstable_by(|one, other| other.cmp(one));
-    // The oldest contact within the most recently heard majority.
     let quorum_contact = newest[last_contact.len() / 2];
     let since = tenure.since.max(quorum_contact);
     let may_lead = now.since(since) <= timeout * 2;
@@ -43,11 +42,8 @@ pub fn check_quorum_contact(
     })
 }
 
-/// Checks that a leader with an unusable disk steps down. `stalled_at` is when the disk stalled or
+/// V8: a leader steps down within three election timeouts of `stalled_at`, when its disk stalled or
 /// filled up. Until `faults_until`, faults kept the other members from taking over.
-///
-/// # Errors
-/// Fails with V8 if it still leads after its disk has been unusable for three election timeouts.
 pub fn check_stalled_leader(
     now: Time,
     tenure: LeaderTenure,
@@ -85,7 +81,6 @@ pub fn check_contact_monotonic(
     before: Option<Instant>,
     now: Option<Instant>,
 ) -> Verdict {
-    // `None` (no contact yet) sorts before every time, so forgetting a contact fails too.
     ensure(now >= before, "L6", &[node_index], || {
         format!("the last leader contact of n{node_index} moved back from {before:?} to {now:?}")
     })

@@ -2,11 +2,6 @@
 //!
 //! Each response must equal the model's at the index in its header and respect real-time order. A
 //! forwarded command may appear in the ledger several times, but takes effect only once.
-//!
-//! A client *invokes* an operation once, and *submits* it to a member once per attempt. A request
-//! ID *expires* when the store evicts its cached response.
-//!
-//! `header.index()` is a log index. `checks.witness` is the run's [`ClientHistory`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,7 +38,6 @@ pub enum Invocation {
 /// All client operations of a run.
 #[derive(Clone, Debug, Default)]
 pub struct ClientHistory {
-    /// The operations that clients have not finished, by operation number.
     open: BTreeMap<u64, PendingOperation>,
     /// The highest index that a completed write or linearizable read has shown to a client.
     visible: Index,
@@ -53,7 +47,6 @@ pub struct ClientHistory {
     operation_by_index: BTreeMap<Index, u64>,
     /// Per command: how often it was submitted, refused, applied and expired.
     counts: BTreeMap<Vec<u8>, Counts>,
-    /// The encoded command of each submission.
     submissions: Vec<Vec<u8>>,
     /// Member-assigned request IDs (session and sequence number) of applied commands.
     applied_request_ids: BTreeSet<(u64, u64)>,
@@ -66,7 +59,6 @@ struct PendingOperation {
     visible_at_start: Index,
 }
 
-/// What happened to the submissions of one command.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     submitted: u64,
@@ -104,11 +96,8 @@ impl ClientHistory {
         check_applied_count(&command, *counts)
     }
 
-    /// Checks a report of an unknown outcome for `submission`, made although the client
-    /// is still waiting and no snapshot hides the result.
-    ///
-    /// # Errors
-    /// Fails with L5 unless a forwarded copy committed after its request ID had expired.
+    /// L5: while its client still waits and no snapshot hides the result, `submission` gets an
+    /// unknown outcome only if a forwarded copy committed after its request ID had expired.
     pub fn check_unknown_outcome(&self, node_index: usize, submission: u64) -> Verdict {
         let key = &self.submissions[to_usize(submission)];
         let counts = self.counts[key];
@@ -142,11 +131,8 @@ impl ClientHistory {
     }
 
     /// Records a committed entry. `was_executed` is true if the store executed it, even with an
-    /// error, and false if it was a duplicate.
-    ///
-    /// # Errors
-    /// Fails with L5 if the command was never requested, was refused, or was applied too often, and
-    /// with L4 if a member-assigned request ID was applied twice.
+    /// error, and false for a duplicate. The command must be requested, not refused, and not
+    /// applied too often (L5). A member-assigned request ID must not be applied twice (L4).
     pub fn on_commit(&mut self, payload: &Payload, was_executed: bool) -> Verdict {
         let Payload::Command(command) = payload else {
             return Ok(());
@@ -206,10 +192,8 @@ impl ClientHistory {
         Ok(())
     }
 
-    /// Checks the response to an attempt that the client has abandoned. It must still be correct.
-    ///
-    /// # Errors
-    /// Fails like [`on_response`](Self::on_response), except that real-time order is not checked.
+    /// Checks the response to an attempt that the client has abandoned, like
+    /// [`on_response`](Self::on_response) but without real-time order.
     pub fn on_abandoned_response(
         &mut self,
         operation: u64,
@@ -227,7 +211,6 @@ impl ClientHistory {
         Ok(())
     }
 
-    /// Checks a response against the ledger, and returns its log index if it has one.
     fn check_response(
         &mut self,
         operation: u64,
@@ -338,8 +321,6 @@ impl ClientHistory {
             }
             (Some(_) | None, _) => false,
         };
-        // Choose the ID under which a mismatch is reported. An entry that was not executed is a
-        // retry, which must get the original response.
         let id = if !model.was_executed(index) {
             "L4"
         } else if outcome.is_err() {
@@ -454,8 +435,7 @@ pub const fn is_refusal(result: &Result<Response, RequestError>) -> bool {
     }
 }
 
-/// Encodes a command for use as a map key. A lease grant's ID and TTL are left out, because the
-/// receiving member may choose the ID and raise the TTL.
+/// A map key. It lacks a grant's ID and TTL, which the receiving member may choose and raise.
 fn command_key(command: &Command) -> Vec<u8> {
     let mut command = command.clone();
     if let Operation::V3(call) = &mut command.operation
@@ -468,8 +448,7 @@ fn command_key(command: &Command) -> Vec<u8> {
 
 fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
     let payload = &commit.entry(&checks.ledger).payload;
-    // A new cluster uses up its first two v2 indexes by creating and removing this key. No client
-    // requests those commands, and they must not occur later.
+    // A new cluster uses up its first two v2 indexes on this key, without any request.
     if let Some(change) = checks.model.changes().get(commit.change_count_before)
         && &*change.path == b"/_quorate_bootstrap"
     {
@@ -508,8 +487,7 @@ mod tests {
         append_to, change_id, command, command_with, id_of, log_id, numbered, path_of, put_content,
     };
 
-    /// Test fixture: operation 1 created `/a` at entry 1, and operation 2 failed to create it again
-    /// at entry 2.
+    /// Operation 1 created `/a` at entry 1, and operation 2 failed to create it again at entry 2.
     struct Fixture {
         history: ClientHistory,
         ledger: Ledger,
@@ -539,7 +517,6 @@ mod tests {
             self.commit_command(create_command(operation))
         }
 
-        /// Commits the operation as forwarded by a member under `sequence`.
         fn commit_forwarded(&mut self, operation: u64, sequence: u64) -> Verdict {
             self.commit_command(forwarded(operation, sequence, 0))
         }
@@ -602,7 +579,6 @@ mod tests {
         command_with(client, put_content("/a", content, When::Missing, None))
     }
 
-    /// The operation's command under a request ID that a member has assigned.
     fn forwarded(operation: u64, sequence: u64, acked: u64) -> Command {
         let client = numbered(MEMBER_SESSION_MIN + 7, sequence, acked);
         command_with(client, create_command(operation).operation)

@@ -1,9 +1,5 @@
 //! Checks that the cluster makes progress after faults end (V1 to V11, M8), and that shutdown ends
-//! all requests and watches (L3, W5).
-//!
-//! The [heal phase](crate::world::heal) at the end of a run calls most of these functions. In their
-//! descriptions, E is `timeout`, the longest election timeout. `majority` holds the node indexes of
-//! the healthy majority.
+//! all requests and watches (L3, W5). Below, E is `timeout`, the longest election timeout.
 
 use std::time::Duration;
 
@@ -29,11 +25,8 @@ pub type Outsider = (usize, u64, Term);
 /// Time for crash recovery, added to the election deadline (V1).
 const RECOVERY: Duration = Duration::from_secs(1);
 
-/// Checks that the healthy majority has a leader after `waited`.
-///
-/// # Errors
-/// Fails with V1 after 12 E: 10 for the election, one for partitioned members to notice that the
-/// partition has ended, and one for the result to be observed.
+/// V1: the healthy majority has a leader within 12 E: 10 for the election, one for partitioned
+/// members to notice that the partition has ended, and one for the result to be observed.
 pub fn check_elected(
     majority: &[usize],
     leader: Option<Leader>,
@@ -75,12 +68,9 @@ pub fn check_still_has_leader(majority: &[usize], current: Option<Leader>) -> Ve
     })
 }
 
-/// Compares the terms of the members outside the healthy majority, `now` and `before`, when it had
-/// a leader in `leader_term`. An isolated member loses its pre-votes and so keeps its term (thesis
-/// §9.6). Otherwise it would depose the leader when it reconnects.
-///
-/// # Errors
-/// Fails with V2 if a term rose by more than the one campaign that in-flight pre-votes allow.
+/// V2: between `before`, when the healthy majority had a leader in `leader_term`, and `now`, no
+/// other member's term rises by more than the one campaign that in-flight pre-votes allow. An
+/// isolated member loses its pre-votes (thesis §9.6), or it would depose the leader on its return.
 pub fn check_outsider_terms(before: &[Outsider], now: &[Outsider], leader_term: Term) -> Verdict {
     for &(node_index, incarnation, term) in now {
         let same_process = before
@@ -97,10 +87,8 @@ pub fn check_outsider_terms(before: &[Outsider], now: &[Outsider], leader_term: 
     Ok(())
 }
 
-/// Checks how long a probe request has `waited`. `backlog` is the time needed for earlier work.
-///
-/// # Errors
-/// Fails with V3 after the backlog plus 3 E, of which one is for the first attempt.
+/// V3: a probe is served within the `backlog` of earlier work plus 3 E, of which one is for the
+/// first attempt.
 pub fn check_served(
     majority: &[usize],
     waited: Duration,
@@ -117,11 +105,8 @@ pub fn check_served(
     })
 }
 
-/// Checks the latency of a probe request in an idle cluster.
-///
-/// # Errors
-/// Fails with V3 if it exceeds `limit`, the time for messages and syncs. The request must then have
-/// waited for a timer.
+/// V3: in an idle cluster, a probe takes at most `limit`, the time for messages and syncs. A slower
+/// one must have waited for a timer.
 pub fn check_idle_latency(probe: u64, took: Duration, limit: Duration) -> Verdict {
     ensure(took <= limit, "V3", &[], || {
         format!("probe {probe} took {took:?} in an idle cluster; the limit is {limit:?}")
@@ -242,17 +227,13 @@ pub fn check_shutdown_time(
     })
 }
 
-/// Checks that `node_index` transferred leadership before shutting down. `successor_term` is the
-/// highest term among the members that could have taken over.
-///
-/// # Errors
-/// Fails with M8 if it left them to wait for an election timeout.
+/// M8: a leader that shuts down does not leave the others to wait for an election timeout.
+/// `successor_term` is the highest term among the members that could have taken over.
 pub fn check_leadership_transferred(
     node_index: usize,
     leader_term: Option<Term>,
     successor_term: Option<Term>,
 ) -> Verdict {
-    // A successor's later term shows that an election began. `None` sorts below every term.
     let has_transferred = leader_term.is_none() || successor_term > leader_term;
     ensure(has_transferred, "M8", &[node_index], || {
         format!(
@@ -269,11 +250,8 @@ pub fn check_log_frozen(node_index: usize, before: Index, last: Index) -> Verdic
     })
 }
 
-/// Checks that a non-leader has no pending `writes` once it has closed for shutdown.
-///
-/// # Errors
-/// Fails with V5 otherwise: it can never learn their outcomes, so they would hang until their
-/// clients time out.
+/// V5: a non-leader has no pending `writes` once it has closed for shutdown. It can never learn
+/// their outcomes, so they would hang until their clients time out.
 pub fn check_no_pending_writes(node_index: usize, writes: usize) -> Verdict {
     ensure(writes == 0, "V5", &[node_index], || {
         format!("n{node_index} is closed to peers for shutdown, but {writes} writes still wait")
@@ -288,12 +266,9 @@ pub fn check_successor_known(node_index: usize, is_leader: bool) -> Verdict {
     })
 }
 
-/// Checks the pending requests of `node_index` after a snapshot through `last` replaced its log.
-/// `first` is the first entry that a request waits for.
-///
-/// # Errors
-/// Fails with V5 if that entry is covered by the snapshot or is from an earlier term. It can no
-/// longer arrive, and only an unrelated write would end the wait.
+/// V5: after a snapshot through `last` has replaced the log, the `first` entry that a request waits
+/// for is neither covered by it nor from an earlier term. Such an entry can no longer arrive, and
+/// only an unrelated write would end the wait.
 pub fn check_awaited_entry(node_index: usize, first: Option<LogId>, last: LogId) -> Verdict {
     let can_arrive = first.is_none_or(|first| first.index > last.index && first.term >= last.term);
     ensure(can_arrive, "V5", &[node_index], || {
@@ -309,11 +284,8 @@ pub fn check_watches_caught_up(behind: Option<(WatchId, usize)>) -> Verdict {
     })
 }
 
-/// Returns whether a leadership transfer to an up-to-date member has completed after `waited`.
-/// `request` holds the term of the request and its target.
-///
-/// # Errors
-/// Fails with M8 if no election began within 3 E, or the target does not lead within 12 E. It may
+/// Returns whether a leadership transfer to an up-to-date member has completed. `request` holds its
+/// term and target. An election must begin within 3 E, and the target lead within 12 E (M8). It may
 /// lose an election, so the caller repeats the request at any other winner.
 pub fn check_transfer_progress(
     nodes: &[usize],
@@ -336,16 +308,13 @@ pub fn check_transfer_progress(
     Ok(false)
 }
 
-/// The outcome of a probe write at one member, while a majority has long been healthy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Service {
-    /// Whether the member belongs to that majority.
     pub(crate) is_healthy: bool,
     pub(crate) has_responded: bool,
     pub(crate) has_written: bool,
     /// Whether it has applied all that was committed when the write was sent.
     pub(crate) is_current: bool,
-    /// Why it steps aside, if it does.
     pub(crate) impairment: Option<Impairment>,
     /// Whether the client is one that the member does not send away yet.
     pub(crate) may_wait: bool,
@@ -353,19 +322,14 @@ pub(crate) struct Service {
     pub(crate) watches: usize,
 }
 
-/// Checks that a member either serves writes and watches, or signals its clients to fail over.
-///
-/// # Errors
-/// Fails with V11 if the write hangs, fails without that signal, or is refused by a healthy member,
-/// or if the member keeps a watch open although it has fallen behind.
+/// V11: a member either serves writes and watches, or steps aside. Only an unhealthy one may step
+/// aside, and it keeps no watch open once it has fallen behind.
 pub(crate) fn check_serves_or_steps_aside(node_index: usize, service: &Service) -> Verdict {
-    // A member that does not step aside must have written. Only an unhealthy one may step aside.
     let is_served = match service.impairment {
         None => service.has_written,
         Some(_) => !service.is_healthy,
     };
     let claims_to_keep_up = service.impairment.is_none_or(Impairment::keeps_up);
-    // A member that claims to keep up must be current. Any other must have ended its watches.
     let has_stale_watches = if claims_to_keep_up {
         !service.is_current
     } else {
@@ -378,8 +342,7 @@ pub(crate) fn check_serves_or_steps_aside(node_index: usize, service: &Service) 
     })
 }
 
-/// V11: while no majority is running, a surviving member does not step aside, since no other member
-/// could serve its clients.
+/// V11: no survivor of a lost majority steps aside, since no member could serve its clients.
 pub(crate) fn check_survivor_stays(node_index: usize, impairment: Option<Impairment>) -> Verdict {
     ensure(impairment.is_none(), "V11", &[node_index], || {
         format!("n{node_index} steps aside as {impairment:?}, although no majority is running")
@@ -409,8 +372,7 @@ fn closed_logs_do_not_grow(checks: &mut Checks, step: &Step<'_>) -> Verdict {
 
 fn finished_repairs_end(_: &mut Checks, idle: &Idle<'_>) -> Verdict {
     let raft = idle.replica.raft();
-    // A disk that was restored from an older copy may have a long enough log that ends in the wrong
-    // entries, so only committed entries count.
+    // A restored disk's log may end in the wrong entries, so only committed ones count.
     let reached = match raft.rollback() {
         Some(_) => raft.persisted_index().min(raft.committed()),
         None => raft.persisted_index(),

@@ -1,6 +1,5 @@
-//! Checks Raft's Log Matching, Leader Completeness and State Machine Safety, and the related rules
-//! for truncation, configurations and snapshots (R4 to R7, R9, R12, R14, R15). The manual does not
-//! list these:
+//! Checks Raft's Log Matching, Leader Completeness (R6) and State Machine Safety (R7), and the
+//! related rules that the manual does not list:
 //!
 //! * **R4.** Logs that agree on an index and term are identical up to it.
 //! * **R5.** Leaders only append.
@@ -31,9 +30,7 @@ pub(super) const RULES: Rules = Rules {
 pub struct Logs {
     /// The hash of the log through each (term, index). By Log Matching, it is unique.
     known: BTreeMap<LogId, KnownEntry>,
-    /// Per node: its log at the last check.
     tracked: Vec<TrackedLog>,
-    /// Per node: its last observed log indexes.
     indexes: Vec<LogIndexes>,
     /// Per node: the lowest index truncated since it last submitted entries to its disk.
     truncated_from: Vec<Option<Index>>,
@@ -46,7 +43,6 @@ struct KnownEntry {
     appended_at: Time,
 }
 
-/// The terms and chained hashes of a suffix of one node's log.
 #[derive(Clone, Debug, Default)]
 struct TrackedLog {
     /// The entry before the first tracked one, and the hash of the log through it.
@@ -60,7 +56,6 @@ struct TrackedLog {
 #[derive(Clone, Copy, Debug)]
 struct TrackedEntry {
     term: Term,
-    /// The hash of the log through this entry.
     chain: u128,
 }
 
@@ -92,11 +87,8 @@ impl Logs {
     }
 
     /// Records that `node_index` recovered the log `entries`, which follow the committed entry
-    /// `start`.
-    ///
-    /// # Errors
-    /// Fails with R4 if they differ from entries seen earlier with the same IDs, and with R7 if its
-    /// tables do not match the ledger.
+    /// `start`. They must equal those seen earlier with the same IDs (R4), and its tables must
+    /// match the ledger (R7).
     pub fn on_restart<'a>(
         &mut self,
         now: Time,
@@ -252,10 +244,7 @@ impl Logs {
     }
 
     /// Records the commit index of `node_index` in `term`, and adds newly committed entries to the
-    /// ledger. `entry` looks those up in the node's log.
-    ///
-    /// # Errors
-    /// Fails with R7 if its log differs from the ledger.
+    /// ledger, which its log must match (R7). `entry` looks those up in that log.
     pub fn on_commit<'a>(
         &self,
         now: Time,
@@ -299,11 +288,8 @@ impl Logs {
         })
     }
 
-    /// Checks a WAL write by `node_index` that begins with `first`. `existing_term` is the term of
-    /// the entry previously written at that index.
-    ///
-    /// # Errors
-    /// Fails with R14 if it overwrites an entry with itself, which discards the entries after it.
+    /// R14: a WAL write that begins with `first` does not overwrite an entry with itself, which
+    /// discards the entries after it. `existing_term` is the term previously written at that index.
     pub fn check_overwrite(
         &mut self,
         node_index: usize,
@@ -320,7 +306,6 @@ impl Logs {
         })
     }
 
-    /// Appends `entry` to the tracked log of `node_index`, and checks Log Matching (R4).
     fn push(&mut self, now: Time, node_index: usize, entry: &Entry) -> Verdict {
         let log = &mut self.tracked[node_index];
         let before = log.entries.last().map_or(log.base_chain, |last| last.chain);
@@ -350,7 +335,6 @@ impl Logs {
     }
 }
 
-/// The hash of the ledger through `id`, if `id` is committed.
 fn chain_of(id: LogId, ledger: &Ledger) -> Option<u128> {
     let entry = ledger.get(id.index).map(|entry| entry.id);
     let is_known = id == LogId::ZERO || entry == Some(id);

@@ -1,12 +1,7 @@
 //! Checks a member's background work: checkpoints come neither too late (B2) nor too often (B3), an
 //! idle WAL is sealed (D9), and history slices are described correctly (W6).
 //!
-//! A *seal* is an empty write that a member makes when its WAL is idle, so that recovery can detect
-//! the loss of the write before it.
-//!
-//! A *checkpoint* writes the applied state to disk. One is *due* after `Config::checkpoint_bytes`
-//! of entries, or after `Config::checkpoint_interval`. The checks leave wide margins on both sides,
-//! so that retuning core does not fail them.
+//! The checks leave wide margins on both sides, so that retuning core does not fail them.
 
 use std::time::Duration;
 
@@ -25,17 +20,13 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The delay before retrying a failed checkpoint doubles at most this many times.
 const DOUBLINGS_MAX: u32 = 5;
 
-/// The longest allowed delay before the first retry.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(20);
 
-/// The shortest allowed delay before a retry.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
-/// A checkpoint is early if it has reached neither 1/64 of its size threshold nor 1/64 of its time
-/// threshold.
+/// A checkpoint is early below this fraction of both its size and its time threshold.
 const EARLY_FRACTION: u32 = 64;
 
 const EARLY_CHECKPOINTS_MAX: u32 = 3;
@@ -48,9 +39,7 @@ const SLACK: Duration = Duration::from_secs(2);
 pub struct Maintenance {
     /// Applied entries that no checkpoint covers yet.
     unsaved: Option<Unsaved>,
-    /// The entries covered by the checkpoint in progress.
     saving: Option<Unsaved>,
-    /// When the last checkpoint failed, if it did.
     failed_at: Option<Time>,
     failures: u32,
     early_checkpoints: u32,
@@ -62,7 +51,6 @@ pub struct Maintenance {
     idle_since: Option<Time>,
 }
 
-/// The size of unsaved entries, and when the first was applied.
 #[derive(Clone, Copy, Debug)]
 struct Unsaved {
     bytes: usize,
@@ -94,10 +82,8 @@ impl Maintenance {
         self.unsaved = None;
     }
 
-    /// Records that `node_index` starts a checkpoint.
-    ///
-    /// # Errors
-    /// Fails with B3 if it repeatedly starts one that is nearly empty or right after a failure.
+    /// Records that `node_index` starts a checkpoint. It must not repeatedly start one that is
+    /// nearly empty or right after a failure (B3).
     pub fn on_checkpoint_start(
         &mut self,
         node_index: usize,
@@ -133,7 +119,6 @@ impl Maintenance {
         self.early_checkpoints = 0;
     }
 
-    /// Whether the last checkpoint has failed.
     pub(super) const fn is_failing(&self) -> bool {
         self.failures > 0
     }
@@ -175,11 +160,8 @@ impl Maintenance {
         self.is_unsealed = !is_seal;
     }
 
-    /// Checks an idle `node_index`. Time before `suspended_until` does not count, and `is_blocked`
-    /// says that checkpoints cannot run now.
-    ///
-    /// # Errors
-    /// Fails with B2 if a checkpoint is overdue, and with D9 if an idle WAL stays unsealed.
+    /// An idle `node_index` has no overdue checkpoint (B2), and seals its WAL (D9). Time before
+    /// `suspended_until` does not count, and `is_blocked` says that checkpoints cannot run now.
     pub fn check_idle(
         &mut self,
         node_index: usize,
@@ -197,7 +179,6 @@ impl Maintenance {
                 format!("the WAL of n{node_index} is idle since {since} but not sealed")
             })?;
         }
-        // A checkpoint cannot start while another is in progress.
         let must_wait = is_blocked || self.saving.is_some();
         if must_wait {
             return Ok(());
@@ -208,8 +189,6 @@ impl Maintenance {
         let (limit, interval) = (2 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
         let is_late = match self.failed_at {
             Some(failed_at) => {
-                // Allow 2 s for the retry, doubled for each further failure up to 64 s, and at
-                // least `RETRY_DELAY_MAX`.
                 let doublings = (self.failures - 1).min(DOUBLINGS_MAX);
                 has_exceeded(
                     failed_at,
@@ -274,8 +253,7 @@ fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
         || idle.replica.store().has_backlog();
     let maintenance = &mut checks.records[idle.node_index].maintenance;
     let suspended_until = checks.suspended_until;
-    // A member may scale its checkpoint threshold to 1/32 of its store, up to four times the
-    // configured size.
+    // A member may scale its threshold to 1/32 of its store, up to four times the setting.
     let mut config = checks.config.clone();
     let share = usize::try_from(idle.replica.store().row_bytes() / 32).unwrap_or(usize::MAX);
     if idle.replica.policy().scales_checkpoints {

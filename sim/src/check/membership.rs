@@ -2,9 +2,6 @@
 //! (R13), and that a membership request takes effect at most once and never after a refusal (L5).
 //!
 //! The quorum arithmetic here is independent of core's.
-//!
-//! To detect a request that takes effect wrongly, the simulated operator gives each request a
-//! unique first peer URL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,13 +27,11 @@ pub(super) struct Changes {
     /// URLs that were refused or replaced. Each request adds a unique URL, so if one of these
     /// appears again, its request has taken effect wrongly.
     retired_urls: BTreeSet<String>,
-    /// Other members' URLs that a request has listed after its own, to provoke a conflict. These
-    /// may appear again.
+    /// Other members' URLs that a request has listed to provoke a conflict. These may reappear.
     borrowed_urls: BTreeSet<String>,
 }
 
-/// Whether the nodes that satisfy `includes` are a majority of the voters of `configuration` and,
-/// if it is joint, also of its outgoing voters.
+/// Whether `includes` selects a majority of the voters, and of any outgoing voters.
 pub(crate) fn is_quorum(configuration: &Configuration, includes: impl Fn(NodeId) -> bool) -> bool {
     let is_majority = |voters: &BTreeSet<NodeId>| {
         2 * voters.iter().filter(|&&id| includes(id)).count() > voters.len()
@@ -48,8 +43,7 @@ pub(crate) fn is_quorum(configuration: &Configuration, includes: impl Fn(NodeId)
 /// R13: `new` has a voter, and each of its quorums intersects each quorum of `old`.
 fn check_quorums_intersect(node_index: usize, old: &Configuration, new: &Configuration) -> Verdict {
     let voters: Vec<_> = old.voters.union(&old.outgoing).copied().collect();
-    // Try each subset of the old voters, as a bit mask: can it be a quorum of `old` while all other
-    // nodes are a quorum of `new`?
+    // Try each subset of the old voters, as a bit mask.
     let can_split = (0..1_u32 << voters.len()).any(|subset| {
         let includes = |id| {
             voters
@@ -132,7 +126,6 @@ impl Checks {
     }
 
     /// The latest configuration, and its index, in a log that was compacted through `start`.
-    /// `term_at` gives the term of each later entry; for the compacted part, the ledger is used.
     pub(super) fn configuration_of(
         &self,
         start: Index,
@@ -198,7 +191,6 @@ pub(crate) fn check_acknowledged(
             (id, committed.find_by_disk(identity.disk) == Some(*id))
         }
         MembershipChange::Promote { id } => (id, committed.configuration().is_voter(*id)),
-        // A removal shows only in `is_removed`, below. A format change names no member.
         MembershipChange::Remove { id } => (id, false),
         MembershipChange::RaiseFormat { format } => (&NodeId::ZERO, committed.format() >= *format),
         _ => unreachable!("the simulator never requests {change:?}"),
@@ -225,10 +217,9 @@ fn changes_are_safe(checks: &mut Checks, step: &Step<'_>) -> Verdict {
             .iter()
             .next_back()
             .map_or(LogId::ZERO, |it| it.id);
-        // An entry that only raises the cluster format repeats the old configuration. The leader
-        // may append it in the same step that commits the previous change, which the ledger does
-        // not show yet. The leader's own commit index is safe to use here, because this entry
-        // changes no quorum.
+        // An entry that only raises the format may be appended in the step that commits the
+        // previous change, which the ledger does not show yet. The leader's commit index is safe to
+        // use, because the entry changes no quorum.
         if old == new {
             committed.index = committed.index.max(raft.committed());
         }

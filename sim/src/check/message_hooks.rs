@@ -1,8 +1,4 @@
-//! The hooks through which the simulator runs the checkers on peer messages, client responses and
-//! watch events.
-//!
-//! `witness` is the history of client operations, `streams` tracks v2 watches, and `windows` the
-//! appends that await a response.
+//! The hooks that run the checkers on peer messages, client responses and watch events.
 
 use quorate_core::raft::{AppendOutcome, Forwarded, Message, MessageBody};
 use quorate_core::store::v3::Request;
@@ -56,8 +52,7 @@ impl Checks {
                 self.read_rounds.on_round_received(node_index, term, *round)
             }
             // With up to three voters, the requester and the leader are a quorum, so a request
-            // needs no round of heartbeats and may overtake others. So the order is only checked in
-            // larger clusters of fixed size.
+            // needs no round and may overtake others.
             MessageBody::ReadIndex { .. }
                 if self.ids.len() > 3
                     && self.ids.len() == self.initial_members.voters.len()
@@ -112,11 +107,9 @@ impl Checks {
         (election::term_to_adopt(message), state)
     }
 
-    /// Checks the replica after it handled a message, given the result of
+    /// After a message, the replica has adopted a later term (R3), and an ignored message has had
+    /// no effect (R16). Takes the result of
     /// [`capture_before_message`](Self::capture_before_message).
-    ///
-    /// # Errors
-    /// Fails with R3 if it did not adopt a later term, or R16 if an ignored message had an effect.
     pub fn check_after_message(
         &self,
         node_index: usize,
@@ -240,8 +233,7 @@ impl Checks {
         }
     }
 
-    /// Records a response whose content the caller checks itself, so that the request no longer
-    /// counts as a pending forwarded write.
+    /// Records a response whose content the caller checks itself.
     pub(crate) fn on_session_response(&mut self, node_index: usize, request: RequestId) {
         self.forwarding.on_response(node_index, request);
     }
@@ -268,7 +260,6 @@ impl Checks {
             return Ok(());
         }
         let change = self.model.change_at(event.id.index().0);
-        // For coverage only: note a v2 watch that sees a change made through v3.
         let is_from_v3 = change.is_some_and(|it| self.model.v3_response(it.by).is_some());
         self.model
             .marks
@@ -312,9 +303,7 @@ impl Checks {
             return Ok(());
         }
         let (v2_index, watches) = (replica.store().recorded_revision(), replica.watches());
-        // A member that divides large operations into steps may still have events queued: those of
-        // a removal are delivered only in its next step, and those of a large write are delivered
-        // in parts.
+        // A member that works in batches may still have events of a large operation queued.
         let may_be_queued = watches.has_work() && replica.policy().removal_step.is_some();
         let is_live = |watch| watches.is_live(watch) && !may_be_queued;
         let is_replaying = watches.has_work() || is_reading_history;

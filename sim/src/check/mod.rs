@@ -111,12 +111,10 @@ pub struct Checks {
     audits_every_step: bool,
     /// Whether clocks drift beyond the bound (C4), so that TTL guarantees do not hold.
     clocks_drift: bool,
-    /// Whether any member has evicted history for disk space.
     has_evicted: bool,
     /// Until when some machine's clock is suspended (C5).
     suspended_until: Time,
-    /// Whether to keep counters and timestamps. The exhaustive search turns this off, since they
-    /// would make every state distinct.
+    /// Off in the exhaustive search, where counters and timestamps would make every state distinct.
     keeps_counters: bool,
     /// The committed entries.
     pub ledger: Ledger,
@@ -135,7 +133,6 @@ pub struct Checks {
     durability: Durability,
     states: States,
     events: Events,
-    /// The unacknowledged appends of each leader.
     windows: AppendWindows,
     /// When each leader last got a response from each peer in its current term.
     last_response: BTreeMap<(usize, NodeId), Time>,
@@ -148,7 +145,6 @@ pub struct Checks {
     /// By node index. A restart resets the node's record.
     records: Vec<NodeRecord>,
     machines: Vec<Machine>,
-    /// The limits of all members.
     config: Config,
     initial_members: Configuration,
     ids: Vec<NodeId>,
@@ -160,19 +156,14 @@ pub struct Checks {
     renewal_window: Duration,
 }
 
-/// What the checkers know about the current process of a node.
 #[derive(Clone, Debug, Default)]
 struct NodeRecord {
     leader_term: Option<Term>,
     /// The start and end of its log when its configuration was last checked.
     checked_log_bounds: Option<(Index, LogId)>,
-    /// The index before its log's first entry at the last check.
     log_start: Index,
-    /// Its commit index at the last check.
     committed: Index,
-    /// Its last log index at the last check.
     last_index: Index,
-    /// Its applied index at the last check.
     applied: Index,
     /// Whether its store was just loaded from disk, and has not been compared yet.
     just_loaded: bool,
@@ -186,31 +177,25 @@ struct NodeRecord {
     retained_history: RetainedHistory,
     /// The state of its disk if all its submitted writes were durable.
     submitted_image: Image,
-    /// Its v2 index when its events were last checked.
     v2_index: V2Index,
     /// The operations missing from its statistics, which start at zero in each process.
     stats_offset: Option<OperationCounts>,
-    /// Its statistics at the last check.
     stats: OperationCounts,
     queues: Queues,
     /// The uncommitted bytes that it inherited when it became leader.
     inherited_bytes: usize,
     /// The index of a durable checkpoint through which the log has not been trimmed yet.
     trimmable_through: Option<Index>,
-    /// Peers that it sends snapshots to.
     snapshot_targets: BTreeSet<NodeId>,
     /// The largest size of its state at the start of such a transfer.
     snapshot_bytes: u64,
-    /// The cluster time that it has reported to clients.
     time: cluster_time::Member,
-    /// The outages that it has seen, which delay the expiry of TTLs.
     grace: grace::Member,
     read_quorum: read_quorum::Member,
     /// Its oldest retained event when a history read last completed or failed.
     oldest_event: V2Index,
     /// Whether its open history slice had lost values at its start or its last checkpoint.
     had_lost_slice: bool,
-    /// The checkpoints and WAL seals that it still has to write.
     maintenance: Maintenance,
     /// The size of its forward queue before the write that it just received.
     forwarded_bytes_before: Option<usize>,
@@ -218,23 +203,18 @@ struct NodeRecord {
     within_capacity: BTreeSet<RequestId>,
     quota: quota::Writes,
     decisions: decisions::Member,
-    /// The term and time at which its shutdown began.
     shutdown_term: Option<Term>,
     shutdown_at: Time,
-    /// Whether it has closed to new input for shutdown.
     is_closed: bool,
     just_checkpointed: bool,
     /// Whether a snapshot transfer has begun in this step, perhaps after a trim.
     just_began_transfer: bool,
-    /// Whether it knows that its disk is full (D12).
     is_disk_full: bool,
     /// Whether a write has completed since its disk was last full.
     has_written_with_space: bool,
     /// Whether it refuses requests because it has fallen behind.
     is_lagging: bool,
-    /// Whether it was notified that disk space is short.
     is_under_pressure: bool,
-    /// Whether a snapshot is replacing its tables.
     is_installing: bool,
     v3: v3::Member,
 }
@@ -249,7 +229,6 @@ impl NodeRecord {
 /// What the checkers know about a node across its restarts.
 #[derive(Clone, Debug, Default)]
 struct Machine {
-    /// The expected size of its WAL.
     wal_usage: WalUsage,
     pending_trims: Vec<Index>,
     /// The highest index that it has submitted to its disk, even if a crash lost the write.
@@ -275,7 +254,6 @@ impl Checks {
         Self::with_nodes(enabled, initial_members, ids, clock_resolution, config)
     }
 
-    /// As [`new`](Self::new), given the ID of each node, including nodes that may join later.
     pub(crate) fn with_nodes(
         enabled: bool,
         initial_members: Configuration,
@@ -331,10 +309,8 @@ impl Checks {
         self.keeps_counters = false;
     }
 
-    /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`.
-    ///
-    /// # Errors
-    /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
+    /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`. It must not
+    /// keep doing so while an earlier snapshot is in flight (B5).
     pub fn on_snapshot_request(
         &mut self,
         now: Time,
@@ -376,11 +352,8 @@ impl Checks {
         self.enabled
     }
 
-    /// Checks the state that a node recovered from its disk. `repair_through` is set if corruption
-    /// has removed its log entries through that index.
-    ///
-    /// # Errors
-    /// Fails with R3 or R11 if durable state was lost, and with R4 or R7 if its log is wrong.
+    /// A node has recovered all durable state (R3, R11) and the right log (R4, R7).
+    /// `repair_through` is set if corruption has removed its log entries through that index.
     pub fn on_restart(
         &mut self,
         now: Time,
@@ -427,14 +400,12 @@ impl Checks {
         self.election.on_disk_rollback(node_index);
     }
 
-    /// P8: a node that started on an older copy must neither vote nor acknowledge until its log
-    /// reaches `acknowledged` again.
+    /// P8: the node must neither vote nor acknowledge until its log reaches `acknowledged` again.
     pub(crate) fn require_repair(&mut self, node_index: usize, acknowledged: Index) {
         let image = self.durability.image_mut(node_index);
         *image = std::mem::take(image).needing_repair(Some(acknowledged));
     }
 
-    /// Records why a node refuses requests (steps aside), or that it serves again.
     pub(crate) fn on_impairment(&mut self, node_index: usize, impairment: Option<Impairment>) {
         self.records[node_index].is_lagging = impairment == Some(Impairment::Lagging);
     }
@@ -444,7 +415,6 @@ impl Checks {
         self.outages.on_stop(now, node_index);
     }
 
-    /// Records an input before the replica handles it.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "no checker needs the others"
@@ -538,11 +508,8 @@ impl Checks {
         record.quota.is_exact &= matches!(input, Input::SetPolicy(_));
     }
 
-    /// Checks that keys expire although the leader was killed every two election timeouts.
-    ///
-    /// # Errors
-    /// Fails with T4 if one has lived longer than three times its TTL or `ttl_min`, whichever is
-    /// longer.
+    /// T4: although the leader is killed every two election timeouts, no key lives longer than
+    /// three times its TTL or `ttl_min`, whichever is longer.
     pub fn check_expiry_under_churn(&self, now: Time, ttl_min: Duration) -> Verdict {
         if !self.enabled {
             return Ok(());
@@ -571,7 +538,6 @@ impl Checks {
     }
 }
 
-/// Converts a log or v2 index to a position in a vector.
 fn to_usize(index: u64) -> usize {
     usize::try_from(index).expect("an index of a simulated run fits in usize")
 }

@@ -1,6 +1,4 @@
 //! Detects what changed in a node's step and runs the matching [rules](super::rule).
-//!
-//! An *audit* compares a node's whole store with the model.
 
 use std::borrow::Cow;
 
@@ -15,7 +13,6 @@ use super::{Checks, Verdict, ttl};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 
-/// The number of entries between two full comparisons of a store with the model.
 const AUDIT_INTERVAL: u64 = 64;
 
 impl Checks {
@@ -68,7 +65,6 @@ impl Checks {
         Ok(())
     }
 
-    /// Adds newly committed entries to the ledger and applies them to the model.
     fn track_commit_index(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, raft) = (step.node_index, step.replica.raft());
         let (previously_committed, committed) = (self.ledger.last(), raft.committed());
@@ -113,7 +109,6 @@ impl Checks {
     fn track_log_indexes(&mut self, step: &Step<'_>) -> Verdict {
         let (replica, record) = (step.replica, &mut self.records[step.node_index]);
         let (raft, applied) = (replica.raft(), replica.store().applied().index);
-        // Nothing needs checking unless one of the indexes has moved.
         let log = (raft.log_start().index, raft.committed(), raft.last().index);
         if log == (record.log_start, record.committed, record.last_index)
             && applied == record.applied
@@ -131,13 +126,11 @@ impl Checks {
         self.logs.observe_indexes(step.node_index, indexes)
     }
 
-    /// Runs the `apply` rules if the node's store has changed, and the `audit` rules when they are
-    /// due.
+    /// Runs the `apply` rules if the store has changed, and the `audit` rules when they are due.
     fn track_store(&mut self, step: &Step<'_>) -> Verdict {
         let index = step.replica.store().applied().index;
         let record = &mut self.records[step.node_index];
-        // Skip a store that is unchanged, or that has applied only part of an entry: the model has
-        // no such state.
+        // The model has no state for a part of an entry.
         if index == record.applied && !record.just_loaded || step.replica.store().is_mid_entry() {
             return Ok(());
         }
@@ -173,9 +166,8 @@ impl Checks {
     }
 }
 
-/// The replica as it will be once it has worked off its *backlog*: the removals that it has
-/// applied, but not yet recorded in its watch history. A copy of the replica does that work, one
-/// part per `Input::Deadline`, at local time zero so that no timer fires.
+/// The replica as it will be once its history has caught up with its keys. A copy does that work,
+/// at local time zero so that no timer fires.
 pub(crate) fn without_backlog(replica: &Replica) -> Cow<'_, Replica> {
     let mut replica = Cow::Borrowed(replica);
     while replica.store().has_backlog() && !replica.store().is_mid_entry() {

@@ -1,7 +1,4 @@
 //! Checks that members finish a purge, and then have no purged value in memory or on disk (A8).
-//!
-//! In core's rows, `Row::Answer` is a cached response, `Row::Slice` describes a file of history,
-//! and `id.revision` is a v2 index.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
@@ -21,11 +18,9 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The length of the prefix by which encoded entries are looked up.
 const PREFIX_BYTES: usize = 8;
 
-/// Checks that the store has recorded the model's latest purge, and serves none of its revisions.
-/// The store may purge more than the model, because it removes history in whole files.
+/// The store may purge more than the model, because it removes history in whole slices.
 fn purged_revisions_are_gone(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store) = (apply.node_index, apply.replica.store());
     let purge = checks.model.v3.purge(apply.index);
@@ -43,7 +38,6 @@ fn purged_revisions_are_gone(checks: &mut Checks, apply: &Apply<'_>) -> Verdict 
     })
 }
 
-/// The first of the encoded `entries` that occurs in `bytes`.
 fn find_entry(entries: &BTreeMap<Vec<u8>, Index>, bytes: &[u8]) -> Option<Index> {
     // Zero bytes can be skipped: an encoded entry begins with its term, which is never zero.
     let starts = (0..bytes.len()).filter(|&at| bytes[at] != 0);
@@ -56,15 +50,13 @@ fn find_entry(entries: &BTreeMap<Vec<u8>, Index>, bytes: &[u8]) -> Option<Index>
 }
 
 impl Checks {
-    /// Records that the WAL of `node_index` has begun a new segment for a purge.
     pub(crate) fn on_log_rotated(&mut self, node_index: usize, last: Index, segment: u64) {
         self.machines[node_index]
             .wal_usage
             .on_rotation(last, segment);
     }
 
-    /// Records that `node_index` starts a checkpoint, which may come early for a purge, or to
-    /// replace the events of a lost slice.
+    /// A checkpoint may come early for a purge, or to replace the events of a lost slice.
     pub(crate) fn before_checkpoint(&mut self, node_index: usize, replica: &Replica) {
         let record = &mut self.records[node_index];
         let is_lost = replica.store().lost_slice().is_some();
@@ -75,9 +67,8 @@ impl Checks {
         }
     }
 
-    /// Checks a member that has reached the last stage of the purge at `index`, in which only the
-    /// files of its `tables` (the checkpointed store) remain to be merged. `segments` are its WAL
-    /// files, with their contents.
+    /// Checks a member in the last stage of the purge at `index`, in which only the files of its
+    /// `tables` remain to be merged.
     pub(crate) fn check_purged(
         &mut self,
         node_index: usize,
@@ -107,8 +98,7 @@ impl Checks {
             self.is_purged(index, &row).then_some(row)
         });
         require_gone(stale_row.is_none(), format!("{stale_row:?}"))?;
-        // No WAL file may still contain a command that was committed up to the purge. The ledger is
-        // the simulator's list of all committed entries.
+        // No WAL file may still contain a command that was committed up to the purge.
         let commands = self.ledger.iter().filter(|it| it.id.index <= index);
         let commands = commands.filter(|it| matches!(it.payload, Payload::Command(_)));
         let encode = |entry| postcard::to_allocvec(&entry).expect("an entry encodes");
@@ -140,8 +130,7 @@ impl Checks {
             || matches!(row, Row::Tombstone(_))
     }
 
-    /// Checks that a member that has long been healthy has finished its purge, unless it waits to
-    /// retry a checkpoint.
+    /// A long healthy member has finished its purge, unless it waits to retry a checkpoint.
     pub(crate) fn check_purge_finished(&self, node_index: usize, replica: &Replica) -> Verdict {
         let stage = replica.purge_stage();
         let is_exempt = !self.enabled || self.records[node_index].maintenance.is_failing();

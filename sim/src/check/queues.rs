@@ -1,8 +1,6 @@
 //! Checks that queues and caches stay within the limits of [`Config`] and [`Settings`], and that a
 //! member refuses requests as busy only at a limit (B1, B4). A leader with a full disk must accept
 //! no new data (D12).
-//!
-//! A *held* message waits for an fsync before it is sent.
 
 use quorate_core::raft::{Entry, Payload, Raft};
 use quorate_core::store::Settings;
@@ -26,11 +24,8 @@ const HELD_MESSAGES_MAX: usize = 12;
 /// An upper bound on the size of a client's write. A transaction can put several large values.
 const WRITE_BYTES: usize = 16 << 10;
 
-/// Checks a member's queues. `inherited_bytes` were uncommitted when it became leader.
-///
-/// # Errors
-/// Fails with B1 for too many pending writes, uncommitted bytes or held messages, and with B4 for
-/// too many reads or watches.
+/// Checks the limits on pending writes, uncommitted bytes and held messages (B1), and on reads and
+/// watches (B4). `inherited_bytes` were uncommitted when the member became leader.
 pub fn check_limits(
     node_index: usize,
     queues: Queues,
@@ -45,7 +40,6 @@ pub fn check_limits(
         .max(last_entry_bytes);
     // A single forwarded write may exceed its limit too.
     let forwarded_max = 2 * config.uncommitted_bytes_max + WRITE_BYTES;
-    // Each row has the property's ID, a description, the actual count and the limit.
     let limits = [
         ("B1", "writes", queues.writes, config.proposals_max),
         (
@@ -98,11 +92,8 @@ pub fn check_pending_requests(
     })
 }
 
-/// Checks the forward queue of `node_index`, which went from `before` to `after` bytes with a new
-/// write.
-///
-/// # Errors
-/// Fails with B1 if it grew beyond `limit`, unless it was empty.
+/// B1: a new write, which takes the forward queue from `before` to `after` bytes, does not grow it
+/// beyond `limit`, unless it was empty.
 pub fn check_forward_queue(
     node_index: usize,
     before: usize,
@@ -135,11 +126,8 @@ pub fn check_busy_write(node_index: usize, had_capacity: bool) -> Verdict {
     })
 }
 
-/// Checks an entry that a leader appended while it knew that its disk was full.
-///
-/// # Errors
-/// Fails with D12 for a write that adds data, other than a member publishing its client URLs, or a
-/// TTL refresh.
+/// D12: a leader that knows that its disk is full appends no write that adds data, other than a
+/// member publishing its client URLs, or a TTL refresh.
 pub fn check_full_disk_append(node_index: usize, entry: &Entry) -> Verdict {
     let Payload::Command(command) = &entry.payload else {
         return Ok(());
@@ -149,10 +137,8 @@ pub fn check_full_disk_append(node_index: usize, entry: &Entry) -> Verdict {
     })
 }
 
-/// Checks a read or watch that a member refused as busy while `open` others were pending.
-///
-/// # Errors
-/// Fails with B4 if they are below the limit, less the slots that may be reserved.
+/// B4: a read or watch is refused as busy only if the `open` others have reached the limit, less
+/// the slots that may be reserved.
 pub fn check_busy_refusal(
     node_index: usize,
     description: &str,
@@ -194,11 +180,8 @@ pub fn check_slice_reads(node_index: usize, reading: usize, limit: usize) -> Ver
     })
 }
 
-/// Checks the size of the response cache at index `applied`. The limit was set at `configured`, and
-/// each later entry evicts a bounded number of excess responses.
-///
-/// # Errors
-/// Fails with B4 if too many remain.
+/// B4: the response cache is within its limit at index `applied`. The limit was set at
+/// `configured`, and each later entry evicts a bounded number of excess responses.
 pub fn check_response_cache(
     node_index: usize,
     cached: usize,

@@ -1,9 +1,6 @@
-//! Checks that the storage quota refuses the writes that would grow the live data beyond it, and no
-//! others (B7).
-//!
-//! The *live data* is the current keys, directories and leases, without history. A member also
-//! *reserves* quota for each pending write. The checker knows only bounds on those reservations, so
-//! it predicts a result only where the bounds decide it.
+//! Checks that the storage quota refuses exactly the writes that would grow the live data beyond it
+//! (B7). A member also reserves quota for each pending write. The checker knows only bounds on
+//! those reservations, so it predicts a result only where the bounds decide it.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +57,6 @@ impl Bounds {
 pub(super) struct Writes {
     /// Whether the quota must refuse or must accept each write. Uncertain writes have no entry.
     must_refuse: BTreeMap<RequestId, bool>,
-    /// The bytes that the member has reserved for each.
     reserved: BTreeMap<RequestId, Bounds>,
     /// Whether the member's own reservations are known to match `reserved`. That holds only while
     /// it is idle: otherwise it may have released one for a response that it has not yet sent.
@@ -68,7 +64,6 @@ pub(super) struct Writes {
 }
 
 impl Writes {
-    /// Records a write on arrival, and predicts whether the quota refuses it.
     pub(super) fn admit(
         &mut self,
         request: RequestId,
@@ -81,8 +76,7 @@ impl Writes {
             return;
         };
         let Bounds { min, max } = write_bounds(command, replica, model);
-        // A write with a request ID may be a retry, which gets its cached response and adds
-        // nothing.
+        // A write with a request ID may be a retry, which adds nothing.
         let min = if command.client.is_some() { 0 } else { min };
         let reserved = self
             .reserved
@@ -91,9 +85,7 @@ impl Writes {
             .fold(Bounds::ZERO, Bounds::plus);
         let reserved_min = if self.is_exact { reserved.min } else { 0 };
         let exceeds = |bytes: usize| replica.store().live_bytes() + bytes as u64 > quota;
-        // The write must be accepted if even the upper bounds fit, and refused if even the lower
-        // bounds do not. With 100 bytes of quota left and no reservations, a write of 40 to 90
-        // bytes must pass, one of 110 to 200 must fail, and one of 90 to 110 may do either.
+        // It must be accepted if even the upper bounds fit, and refused if even the lower do not.
         if max == 0 || !exceeds(reserved.max + max) {
             self.must_refuse.insert(request, false);
         } else if min > 0 && exceeds(reserved_min + min) {
@@ -111,8 +103,7 @@ impl Writes {
         self.reserved.remove(&request);
     }
 
-    /// Checks a response against the prediction. A refusal for another reason, such as `Busy`,
-    /// always passes, because the member may test that reason before the quota.
+    /// Any other refusal passes, because the member may test that reason before the quota.
     pub(super) fn on_response(
         &mut self,
         node_index: usize,
@@ -134,7 +125,6 @@ impl Writes {
 /// The bytes that the member may count against the quota for `command`.
 fn write_bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
     let at = replica.store().applied().index;
-    // The value matched is the v3 request, or `None` for any other command.
     match call_in(command).map(|call| &call.request) {
         Some(request) if !adds_data(request) => Bounds::exactly(0),
         // The store has applied part of an entry, and the model has no such state to compare with.
@@ -153,8 +143,7 @@ fn write_bounds(command: &Command, replica: &Replica, model: &Model) -> Bounds {
     }
 }
 
-/// The bounds for a v3 operation. The member does not know a transaction's branch yet, so it must
-/// allow for the larger one.
+/// The member does not know a transaction's branch yet, so it must allow for the larger one.
 fn op_bounds(op: &Op, at: Index, model: &Model) -> Bounds {
     let branch = |ops: &[Op]| {
         ops.iter()
@@ -188,7 +177,6 @@ fn put_bounds(key: &Value, value: &Value, at: Index, model: &Model) -> Bounds {
     }
 }
 
-/// Checks that a member computes the size of its live data as documented.
 fn live_bytes_match(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, found) = (apply.node_index, apply.replica.store().live_bytes());
     let expected = live_bytes(apply.index, &checks.model);
@@ -211,8 +199,6 @@ pub(crate) const fn is_quota_error(error: &RequestError) -> bool {
     matches!(error.reason, Refusal::QuotaExceeded { .. })
 }
 
-/// Whether a v2 put names a path that is both a v2 directory and a v3 key. The directory then hides
-/// (*shadows*) the key from v2.
 fn targets_shadowed_key(operation: &Operation, at: Index, model: &Model) -> bool {
     let Operation::Put(put) = operation else {
         return false;
@@ -223,8 +209,7 @@ fn targets_shadowed_key(operation: &Operation, at: Index, model: &Model) -> bool
         && model.v3.get_at(at, put.path.as_key()).is_some()
 }
 
-/// The size of the live data after the entry `at`: the v2 tree, the v3 keys that the tree does not
-/// show, and the leases.
+/// The size of the v2 tree, the v3 keys that it does not show, and the leases.
 fn live_bytes(at: Index, model: &Model) -> usize {
     let tree: usize = model
         .paths()

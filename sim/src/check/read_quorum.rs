@@ -1,16 +1,9 @@
 //! Checks that a quorum of voters confirms the leader after a linearizable read arrives, and before
 //! the read is served (R20).
 //!
-//! To confirm its leadership, the leader sends a *round* number with its heartbeats and appends,
-//! and followers *echo* it in their replies. The checker orders reads and messages by their
-//! *moment*, a global sequence number.
-//!
-//! An echo counts from the moment at which the leader first sent that round, because the leader
-//! cannot know more about its age. A follower's request for a read index confirms the leader too.
-//!
-//! For example, a read arrives at moment 10. An echo of a round that was first sent at moment 9
-//! does not confirm it, even if the echo arrives at 12; one of a round sent at 11 does. Round 0
-//! means that a message carries no round.
+//! The leader sends a *round* number (0 for none) with its heartbeats and appends, and followers
+//! *echo* it. An echo counts from the moment at which the leader first sent that round, because the
+//! leader cannot know more about its age. A request for a read index confirms the leader too.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +35,7 @@ struct Start {
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     moment: Moment,
-    /// Requests for a read index, by sender and by the nonce that pairs a request with its reply. A
-    /// reused nonce keeps its first start.
+    /// Requests for a read index, by sender and nonce. A reused nonce keeps its first start.
     requests: BTreeMap<(NodeId, u64), Start>,
 }
 
@@ -54,7 +46,6 @@ impl State {
     }
 }
 
-/// One process's pending reads, and the confirmations that it has received.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     reads: BTreeMap<RequestId, Start>,
@@ -65,7 +56,6 @@ pub(super) struct Member {
     terms: BTreeMap<Term, Rounds>,
 }
 
-/// The read rounds of one term, as one process knows them.
 #[derive(Clone, Debug, Default)]
 struct Rounds {
     /// As a follower: the highest one that it has received.
@@ -80,8 +70,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// The latest moment, up to `now`, since which a quorum is known to have followed `leader`, or
-    /// 0 if there is none. `now` qualifies only if the leader alone is a quorum.
+    /// The latest moment since which a quorum is known to have followed `leader`, or 0.
     fn confirmed(&self, configuration: &Configuration, leader: NodeId, now: Moment) -> Moment {
         let has_quorum = |since: &Moment| {
             is_quorum(configuration, |id| {
@@ -124,7 +113,6 @@ impl Checks {
         check_read_index(node_index, header.index(), start)
     }
 
-    /// Records a message before the replica handles it.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the rest confirm nothing")]
     pub(super) fn record_confirmation(
         &mut self,
@@ -149,8 +137,7 @@ impl Checks {
                 member.latest = self.read_quorum.next_moment();
                 let arrival = rounds.requests.entry((from, nonce));
                 let arrival = arrival.or_insert(member.latest);
-                // With `counts`, the request itself is its sender's confirmation of the leader. If
-                // the two are a quorum, no round is needed, which the arrival moment 0 records.
+                // With `counts`, the request itself is its sender's confirmation of the leader.
                 if counts && is_quorum(raft.configuration(), |id| id == from || id == raft.id()) {
                     *arrival = 0;
                 }
@@ -173,7 +160,6 @@ fn check_read_index(node_index: usize, index: Index, start: Start) -> Verdict {
     })
 }
 
-/// Advances the moment before which a leader's reads are confirmed.
 fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let member = &mut checks.records[step.node_index].read_quorum;
     if let Some(term) = step.leader_term
@@ -189,8 +175,7 @@ fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     Ok(())
 }
 
-/// R20: a member echoes only rounds that it has received, and a leader grants a read index only
-/// after a confirmation.
+/// R20: a member echoes only rounds that it has received, and grants only a confirmed index.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the rest confirm nothing")]
 fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     if !checks.keeps_counters {
@@ -200,8 +185,7 @@ fn check_message(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     let state = &mut checks.read_quorum;
     let member = &mut checks.records[node_index].read_quorum;
     let rounds = member.terms.entry(sent.message.term).or_default();
-    // A member that has lost part of its log, and awaits repair, must not confirm a leader: it may
-    // have forgotten a vote for a later one.
+    // A member under repair may have forgotten a vote for a later leader.
     let may_confirm = raft.repairing().is_none();
     let is_justified = match *body {
         MessageBody::Append { round, .. } | MessageBody::Heartbeat { round, .. } => {

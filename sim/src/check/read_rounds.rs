@@ -19,14 +19,12 @@ pub(super) const RULES: Rules = Rules {
 #[derive(Clone, Debug)]
 pub struct ReadRounds {
     records: Vec<NodeRecord>,
-    /// The number of read-index requests so far. Each request's *position* is this count at its
-    /// arrival.
+    /// The number of read-index requests so far, which gives each its position.
     count: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct NodeRecord {
-    /// The term to which the other fields belong.
     term: Term,
     /// The arrival position of each peer's pending request. `None` if the peer sent another before
     /// getting a response, because the new request may replace the old one or queue behind it.
@@ -106,8 +104,7 @@ impl ReadRounds {
         self.check_no_backlog(node_index, term, is_follower)
     }
 
-    /// `is_follower` is whether the node must confirm rounds: it follows a known leader, and is not
-    /// refetching log entries that it lost to corruption.
+    /// `is_follower` says that the node follows a known leader, and is not under repair.
     fn check_no_backlog(&mut self, node_index: usize, term: Term, is_follower: bool) -> Verdict {
         let record = &mut self.records[node_index];
         if record.term != term {
@@ -181,7 +178,6 @@ mod tests {
 
     const TERM: Term = Term(3);
 
-    /// Checks a leader that received requests from `requests`, in order, and served `responses`.
     fn leader(requests: &[u64], responses: &[u64]) -> &'static str {
         let mut rounds = ReadRounds::new(1);
         for &from in requests {

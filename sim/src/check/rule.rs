@@ -12,7 +12,6 @@ use crate::check::ledger::{Committed, Ledger};
 use crate::check::model::Lease;
 use crate::env::clock::Time;
 
-/// The rules of one family of properties, grouped by when they run.
 pub(super) struct Rules {
     pub step: &'static [fn(&mut Checks, &Step<'_>) -> Verdict],
     pub commit: &'static [fn(&mut Checks, &Commit) -> Verdict],
@@ -34,9 +33,8 @@ impl Rules {
     };
 }
 
-/// Runs the rules of all families for one hook. The first violation returns from the caller. A
-/// family is one checker module. More specific ones come first, so that an expiry in the wrong
-/// order is reported as that (T7), and not as a general difference from the model (E5).
+/// Runs the rules of all families for one hook. The first violation returns from the caller. More
+/// specific families come first, so that an expiry in the wrong order is reported as T7, not E5.
 ///
 /// This is a macro so that the calls, made several times per event, are direct.
 macro_rules! enforce {
@@ -74,7 +72,6 @@ impl Step<'_> {
         self.leader_term.is_some() && self.leader_term == self.previous_leader_term
     }
 
-    /// The term in which it was elected in this step, if it was.
     pub(super) fn elected_term(&self) -> Option<Term> {
         self.leader_term
             .filter(|_| self.leader_term != self.previous_leader_term)

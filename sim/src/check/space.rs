@@ -1,7 +1,5 @@
 //! Checks that the log stays within its size limits, in memory and on disk (B2), and that a member
 //! leaves no obsolete files (B3).
-//!
-//! To *trim* the log is to drop its oldest entries once a checkpoint covers them.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -27,14 +25,10 @@ const RECORD_BYTES: u64 = 160;
 /// The total size of the WAL's segment list and seal files, for any page size.
 const METADATA_BYTES_MAX: u64 = 256 << 10;
 
-/// The disk's allocation unit.
 const PAGE_BYTES: u64 = 4 << 10;
 
-/// Checks a trimmed log of `bytes` that starts after `start`. The member itself needs only the
-/// entries from `needed_from` on.
-///
-/// # Errors
-/// Fails with B2 if it retains more than `limit` for its peers.
+/// B2: a trimmed log of `bytes` that starts after `start` retains at most `limit` for peers. The
+/// member itself needs only the entries from `needed_from` on.
 pub fn check_log_retention(
     node_index: usize,
     start: Index,
@@ -52,10 +46,8 @@ pub fn check_log_retention(
     })
 }
 
-/// Checks a trim that removes `trimmed` bytes that a peer may still need, and leaves `bytes`.
-///
-/// # Errors
-/// Fails with B2 if the log was no larger than `retention_min`.
+/// B2: a trim removes `trimmed` bytes that a peer may still need, and leaves `bytes`, only if the
+/// log was larger than `retention_min`.
 pub fn check_trim(
     node_index: usize,
     trimmed: usize,
@@ -91,10 +83,8 @@ pub fn check_log_size(node_index: usize, reported: usize, actual: usize) -> Verd
 pub struct WalUsage {
     /// The last index and size of each write that is still needed.
     writes: VecDeque<(Index, u64)>,
-    /// The total size of `writes`, and the size of the largest write.
     bytes: u64,
     largest_write: u64,
-    /// Whether a full disk delayed the removal of segments.
     is_trim_delayed: bool,
 }
 
@@ -126,8 +116,7 @@ impl WalUsage {
         self.largest_write = self.largest_write.max(bytes);
     }
 
-    /// Records that a purge of history has closed a segment of `bytes` early, after the entry
-    /// `last`.
+    /// Records that a purge has closed a segment of `bytes` early, after the entry `last`.
     pub(super) fn on_rotation(&mut self, last: Index, bytes: u64) {
         self.writes.push_back((last, bytes));
         self.bytes += bytes;
@@ -144,11 +133,8 @@ impl WalUsage {
         }
     }
 
-    /// Checks a WAL that takes `bytes` on disk, in segments of `segment` bytes.
-    ///
-    /// # Errors
-    /// Fails with B2 if it exceeds twice the needed writes (a segment's end may stay empty), plus
-    /// spare segments: the preceding one, the preallocated one and the one being written.
+    /// B2: a WAL of `bytes` takes at most twice the needed writes (a segment's end may stay empty),
+    /// plus spare segments: the preceding one, the preallocated one and the one being written.
     pub fn check_size(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
         // A segment may be rounded up to pages.
         let segment = segment.max(self.largest_write).next_multiple_of(PAGE_BYTES);
@@ -167,11 +153,8 @@ pub fn write_bytes_max(write: &Write) -> u64 {
     RECORD_BYTES + entries as u64
 }
 
-/// Checks a member's `files`, given with their lengths. Its WAL takes `log` bytes and may keep
-/// `spare` more for recycling. The `listed` history slices are still referenced.
-///
-/// # Errors
-/// Fails with B3 for excess segments, an unreferenced slice or any other stray file.
+/// B3: `files`, given with their lengths, have no excess segment, no slice that is not `listed`,
+/// and no other stray file. The WAL takes `log` bytes, and may keep `spare` more for recycling.
 pub fn check_files(
     node_index: usize,
     files: &[(u64, String)],
@@ -222,8 +205,7 @@ fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let appended_bytes: usize = record.new_entries(raft).map(Entry::weight).sum();
     let is_sending_snapshot = !record.snapshot_targets.is_empty() || !raft.sending().is_empty();
     let mut limit = checks.config.log_bytes_max;
-    // A peer that receives a snapshot needs the log after it. So the limit grows by its own size or
-    // that of the snapshot, whichever is larger.
+    // A peer that receives a snapshot needs the log after it, so the limit grows.
     if is_sending_snapshot {
         let snapshot_bytes = usize::try_from(record.snapshot_bytes).unwrap_or(usize::MAX);
         limit = limit.saturating_add(limit.max(snapshot_bytes));
@@ -268,15 +250,13 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let Some(lowest) = lowest.filter(|lowest| *lowest < start) else {
         return Ok(());
     };
-    // Sum the bytes that this step has trimmed although the slowest responsive peer lacks them.
     let trimmed = (lowest.max(record.log_start).0 + 1..=start.0).map(Index);
     let trimmed = trimmed.filter_map(|index| checks.ledger.get(index));
     let trimmed = trimmed.map(|entry| entry.entry().weight()).sum();
     // More is retained for a peer that is receiving a snapshot.
     let is_sending_snapshot = raft.sending().values().any(|last| last.next() >= start);
     let limit = checks.config.log_bytes_max;
-    // The log size up to which such a trim is a violation. For a limit of 16 MB, that is 7 MB, or
-    // 18 MB during a snapshot transfer that began before this step.
+    // The log size up to which such a trim is a violation.
     let retention_min = if is_sending_snapshot && !is_new_transfer {
         limit.saturating_add(limit / 8)
     } else {

@@ -1,15 +1,8 @@
 //! Checks that stores are equal at equal log indexes, also after a restart or a snapshot, and match
-//! the reference model (E1, E2, E4, E5, R15). Also checks how much watch history they retain (W6,
-//! B3). The manual does not list these:
+//! the model (E1, E2, E4, E5, R15). Also checks how much history they retain (W6, B3).
 //!
 //! * **E1.** Equal applied indexes have equal state hashes.
 //! * **E2.** Saving and loading a store reproduces it.
-//!
-//! History is evicted in whole slices. A *tombstone* records when a key was removed.
-//!
-//! Every `revision` in this file is a v2 index, unless it comes from `model.v3`. A slice's
-//! `id.revision` is the v2 index of its first event. `oldest_by_count` is the oldest event that the
-//! limit on the number of events retains.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -106,12 +99,9 @@ impl RetainedHistory {
         }
     }
 
-    /// Checks the retained history against `limits` and against the history `before`, which had the
-    /// same limits. The count limit retains events from `oldest_by_count` on. Events after
-    /// `previous_index` belong to the last entry and are always retained.
-    ///
-    /// # Errors
-    /// Fails with W6 if history was evicted too early or too late.
+    /// W6: history is evicted neither too early nor too late, given `limits` and the history
+    /// `before`, which had the same limits. The count limit retains events from `oldest_by_count`
+    /// on. Events after `previous_index` belong to the last entry and are always retained.
     pub fn check_retention(
         &self,
         node_index: usize,
@@ -144,9 +134,8 @@ impl RetainedHistory {
         if self.oldest.0 != oldest_by_count.max(first.id.revision.0) {
             return fail("the oldest index does not match the retention settings");
         }
-        // An entry evicts at most one slice, however many are due. So a slice over a limit is an
-        // error only if it was already the first one at the previous check, and has no event of the
-        // last entry.
+        // An entry evicts at most one slice. So one over a limit is an error only if it was already
+        // the first at the previous check, and has no event of the last entry.
         let was_first = before.slices.first().is_some_and(|it| it.id == first.id);
         let is_new = first.last_index.0 > previous_index;
         if was_first
@@ -157,8 +146,7 @@ impl RetainedHistory {
         {
             return fail("the first slice should have been dropped");
         }
-        // The newest evicted slice must have been over a limit. A history within 7/8 of its size
-        // limit counts as too small to evict from.
+        // The last evicted slice must have been over a limit, or over 7/8 of that on size.
         let last_dropped = before
             .slices
             .iter()
@@ -197,11 +185,8 @@ impl States {
         (*other, StoreSummary { hash, ..*first })
     }
 
-    /// Compares the store of `node_index` with other stores at the same index and with the model.
-    ///
-    /// # Errors
-    /// Fails with E1 if another store differed (E4 after recovery, R15 after a snapshot), and with
-    /// E5 if the model has another v2 index or clock.
+    /// The store of `node_index` equals the others at the same index (E1; E4 after recovery, R15
+    /// after a snapshot), and has the model's v2 index and clock (E5).
     pub fn check_store(
         &mut self,
         node_index: usize,
@@ -247,11 +232,8 @@ impl States {
         })
     }
 
-    /// Checks the `store` that `node_index` loaded from `rows`.
-    ///
-    /// # Errors
-    /// Fails with E2 if it encodes to other rows, with W6 if its history size is wrong, and with B3
-    /// if it has tombstones older than its history.
+    /// The `store` that `node_index` loaded from `rows` encodes to the same rows (E2), has the
+    /// right history size (W6), and has no tombstones older than its history (B3).
     pub fn check_round_trip(node_index: usize, store: &Store, rows: &Rows) -> Verdict {
         let encoded: Rows = store.encode().collect();
         ensure(encoded == *rows, "E2", &[node_index], || {
@@ -293,9 +275,8 @@ impl States {
             }
         });
         let stale = tombstones.filter(|removed| *removed < first).count() as u64;
-        // An entry removes at most `TOMBSTONES_RETIRED_MAX` tombstones, so stale ones may remain
-        // while the cleanup catches up. Each tombstone had an event of its own. So that excuse
-        // holds only if more events were evicted than that limit plus the stale tombstones.
+        // An entry removes at most `TOMBSTONES_RETIRED_MAX` tombstones. Each had an event of its
+        // own, so stale ones may remain only if that many more events were evicted.
         let is_cleanup_running = first.0 > Settings::TOMBSTONES_RETIRED_MAX as u64 + stale;
         let is_clean = stale == 0 || is_cleanup_running;
         ensure(is_clean, "B3", &[node_index], || {
@@ -351,10 +332,8 @@ impl States {
         })
     }
 
-    /// Checks the `oldest` event that `node_index` retains at `applied`.
-    ///
-    /// # Errors
-    /// Fails with W6 if the last entry's events were evicted before watchers could get them.
+    /// W6: the `oldest` event that `node_index` retains at `applied` is no later than the last
+    /// entry's events, so that watchers can get those.
     pub fn check_oldest_event(
         node_index: usize,
         applied: Index,
@@ -362,7 +341,6 @@ impl States {
         model: &Model,
     ) -> Verdict {
         let previous_index = model.revision_at(Index(applied.0.saturating_sub(1)));
-        // A purge or a skip of the v2 index clears all history through this index (0 for none).
         let cleared = model.cleared_through(applied);
         let has_no_cleared_event = cleared == 0 || oldest.0 > cleared;
         ensure(has_no_cleared_event, "W6", &[node_index], || {
@@ -485,8 +463,7 @@ fn history_is_within_limits(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
         && let Some(previous_index) = model.revision_at(Index(apply.index.0.saturating_sub(1)))
     {
         if apply.since < model.configured().max(model.v3.purge(apply.index).index) {
-            // The earlier history cannot be compared if it was purged since, or was kept under
-            // other limits.
+            // The earlier history was purged since, or kept under other limits.
             record.retained_history = RetainedHistory::default();
         }
         let history = RetainedHistory::of(apply.replica.store());

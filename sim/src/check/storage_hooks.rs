@@ -1,10 +1,4 @@
-//! The hooks through which the simulator runs the checkers on WAL writes, checkpoints and
-//! snapshots.
-//!
-//! An [`Image`] is the durable state of one node.
-//!
-//! `records` holds the checkers' state for each running process, and `machines` the state that
-//! survives a restart.
+//! The hooks that run the checkers on WAL writes, checkpoints and snapshots.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +32,6 @@ impl Checks {
             self.logs
                 .check_overwrite(node_index, first.id, existing_term)?;
         }
-        // This image is the log as it will be once all submitted writes are durable.
         submitted.on_synced(write);
         self.records[node_index].maintenance.on_write_submitted();
         self.records[node_index].is_installing |= write.install.is_some();
@@ -104,11 +97,8 @@ impl Checks {
         space::check_files(node_index, files, log, listed)
     }
 
-    /// Checks a checkpoint that `node_index` starts.
-    ///
-    /// # Errors
-    /// Fails if it breaks the rules for checkpoints or history slices (B3, W6), or starts while a
-    /// snapshot is being installed (E4).
+    /// A checkpoint follows the rules for checkpoints and slices (B3, W6), and does not start while
+    /// a snapshot is being installed (E4).
     pub fn on_checkpoint_start(
         &mut self,
         now: Time,
@@ -136,10 +126,8 @@ impl Checks {
             .on_snapshot_installed(last);
     }
 
-    /// Checks a snapshot that was received, verified and loaded.
-    ///
-    /// # Errors
-    /// Fails with R15 if it does not match the ledger, and with E2 if it does not match its rows.
+    /// A snapshot that was received, verified and loaded matches the ledger (R15) and its rows
+    /// (E2).
     pub fn on_snapshot_received(
         &mut self,
         node_index: usize,
@@ -154,7 +142,6 @@ impl Checks {
         States::check_round_trip(node_index, store, rows)
     }
 
-    /// Checks a checkpoint that was recovered from a copy of the disk of `node_index`.
     pub(crate) fn check_stored(&mut self, node_index: usize, store: &Store) -> Verdict {
         if store.applied() == LogId::ZERO {
             return Ok(());
@@ -162,13 +149,11 @@ impl Checks {
         (self.states).check_snapshot(node_index, StoreSummary::of(store), &self.ledger)
     }
 
-    /// Records that `node_index` starts with corrupt values in its open slice.
     pub(crate) fn on_open_slice_lost(&mut self, node_index: usize, store: &Store) -> Verdict {
         self.machines[node_index].has_lost_open_slice = true;
         self.check_image(node_index, store)
     }
 
-    /// Whether any member has ever started with corrupt values in its open slice.
     pub(super) fn has_lost_open_slice(&self) -> bool {
         self.machines.iter().any(|it| it.has_lost_open_slice)
     }
@@ -187,7 +172,6 @@ impl Checks {
     /// R11: the images recovered after a simulated power cut cannot lose an acknowledged write.
     pub fn check_power_loss(&self, recovered: &[Image]) -> Verdict {
         let acknowledged = self.ledger.get(self.witness.acknowledged());
-        // Whether `voters` are a quorum of the configuration in the log of `image`.
         let is_electable = |image: &Image, voters: &[usize]| {
             let term_at = |index| image.term_at(index);
             let (_, configuration) = self.configuration_of(image.start.index, &term_at);

@@ -55,7 +55,6 @@ pub(super) const fn numbered(client: u64, sequence: u64, acked: u64) -> Option<C
     })
 }
 
-/// A WAL write in `term`, without a vote.
 pub(super) fn wal_write(term: u64, entries: &[Entry]) -> Write {
     let (term, vote) = (Term(term), None);
     Write {
@@ -70,7 +69,6 @@ pub(super) fn command_payload(operation: Operation) -> Payload {
     Payload::Command(command(operation).into())
 }
 
-/// Empty entries of the first term.
 pub(super) fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
     let entry = |index| Entry {
         id: log_id(1, index),
@@ -80,7 +78,6 @@ pub(super) fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
     indexes.map(entry).collect()
 }
 
-/// An unconditional write of the value "v".
 pub(super) fn set(path: &str, ttl: Option<Duration>) -> Operation {
     put_content(path, Content::Value("v".into()), When::Always, ttl)
 }
@@ -99,7 +96,6 @@ pub(super) fn put_content(
     })
 }
 
-/// Commits an entry of the first term.
 pub(super) fn append_to(ledger: &mut Ledger, stamp: ClusterTime, payload: Payload) {
     ledger.push(Committed {
         id: log_id(1, ledger.last().0 + 1),

@@ -1,8 +1,5 @@
 //! Checks the limits on peer traffic: the appends and snapshots in flight (B5), and the messages of
-//! an idle cluster (B6).
-//!
-//! A leader's *window* for a peer holds the batches that it has sent since that peer last responded
-//! to an append.
+//! an idle cluster (B6). A *window* holds the batches sent to a peer since its last response.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,8 +21,7 @@ pub(super) const RULES: Rules = Rules {
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
-/// Messages per entry between a leader and a peer: the append, the commit notification, and a
-/// response to each.
+/// Between a leader and a peer: the append, the commit notification, and a response to each.
 const MESSAGES_PER_ENTRY: u64 = 4;
 
 /// B5: an encoded message does not exceed its entries' weight, on which batch and queue limits
@@ -44,8 +40,7 @@ pub fn check_encoded_size(node_index: usize, body: &MessageBody, bytes: usize) -
     })
 }
 
-/// The unacknowledged batches per peer that are allowed at a pipeline depth of one. Each further
-/// level of depth allows one more.
+/// The unacknowledged batches per peer at a pipeline depth of one. Each level adds one.
 const UNPIPELINED_BATCHES_MAX: usize = 4;
 
 /// Unacknowledged batches by sender and receiver.
@@ -55,7 +50,6 @@ pub struct AppendWindows(BTreeMap<(usize, NodeId), Window>);
 #[derive(Clone, Debug, Default)]
 struct Window {
     term: Term,
-    /// The size of each batch, by its first entry.
     batches: BTreeMap<LogId, usize>,
     /// The heartbeats that the peer has answered since the window was cleared. Each allows one more
     /// batch, so that a peer with a stalled disk can serve its clients.
@@ -63,11 +57,9 @@ struct Window {
 }
 
 impl AppendWindows {
-    /// Records that `node_index` sends `entries` to a peer.
-    ///
-    /// # Errors
-    /// Fails with B5 if the batch is too large, or too many were sent since the peer last
-    /// responded. A retransmission does not count as a new batch.
+    /// Records that `node_index` sends `entries` to a peer. The batch must not be too large, nor
+    /// one too many since the peer last responded (B5). A retransmission does not count as a new
+    /// batch.
     pub fn on_append(
         &mut self,
         node_index: usize,
@@ -83,8 +75,7 @@ impl AppendWindows {
             .map(drop)
     }
 
-    /// As [`on_append`](Self::on_append), with the pipeline depth and size in `limits`. Returns the
-    /// number of batches in the window.
+    /// As `on_append`, with the pipeline's `limits`. Returns the number of batches in the window.
     fn on_pipelined_append(
         &mut self,
         (node_index, to, term): (usize, NodeId, Term),
@@ -109,8 +100,7 @@ impl AppendWindows {
             window.heartbeat_replies = 0;
         }
         window.batches.insert(first.id, bytes);
-        // The newest `UNPIPELINED_BATCHES_MAX` batches are always allowed, so only the older ones
-        // count against the pipeline's limits. Six unacknowledged batches are a depth of 1 + 2 = 3.
+        // Only the batches beyond those that are always allowed count against the pipeline.
         let pipelined = window.batches.values().rev().skip(UNPIPELINED_BATCHES_MAX);
         let depth = 1 + pipelined.len();
         let pipelined_bytes: usize = pipelined.sum();
@@ -156,10 +146,8 @@ struct RequestSeries {
 }
 
 impl SnapshotRequests {
-    /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`.
-    ///
-    /// # Errors
-    /// Fails with B5 if it keeps doing so while an earlier snapshot is in flight.
+    /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`. It must not
+    /// keep doing so while an earlier snapshot is in flight (B5).
     pub fn on_request(&mut self, now: Time, node_index: usize, to: NodeId, term: Term) -> Verdict {
         let before = self.0.get(&(node_index, to)).filter(|it| it.term == term);
         let count = before.map_or(1, |it| it.count + u32::from(now > it.last_at));
@@ -207,11 +195,8 @@ pub struct Traffic {
     pub entries: u64,
 }
 
-/// Checks the idle traffic of the healthy `majority` in a cluster of `members`.
-///
-/// # Errors
-/// Fails with B6 if it exceeds what heartbeats, committed entries and responses to the other
-/// members' vote requests need.
+/// B6: the idle traffic of the healthy `majority` in a cluster of `members` is within what
+/// heartbeats, committed entries and responses to the other members' vote requests need.
 pub fn check_idle_traffic(
     majority: &[usize],
     members: usize,
@@ -230,11 +215,9 @@ pub fn check_idle_traffic(
     };
     let (peers, majority_peers) = (members as u64 - 1, majority.len() as u64 - 1);
     let outside = (members - majority.len()) as u64;
-    // The leader sends heartbeats to all peers, and those in the majority respond. Allow 2.5 times
-    // the configured rate.
+    // Heartbeats to all peers at 2.5 times the configured rate, and the majority's responses.
     let heartbeats = timer_firings(config.heartbeat_interval * 2 / 5) * (peers + majority_peers);
-    // Each member outside the majority may request votes twice per election timeout, and each
-    // member of the majority responds.
+    // Two vote requests per election timeout from each other member, and their responses.
     let votes = timer_firings(config.election_timeout / 2) * outside * majority.len() as u64;
     let limit = heartbeats + votes + entries * MESSAGES_PER_ENTRY * peers;
     ensure(messages <= limit, "B6", majority, || {

@@ -1,10 +1,8 @@
 //! Checks the verification of a received snapshot. The simulated transfer itself reports H1 and H2.
 //!
 //! * **H1.** A sender can produce every frame that the receiver requests.
-//! * **H2.** A receiver is sent no slice (file of watch history) that it already has.
+//! * **H2.** A receiver is sent no slice that it already has.
 //! * **H3.** Verification rejects a snapshot whose position, hash or slices differ from its header.
-//!
-//! The snapshot's *header* states its last log entry, its state hash and its slices.
 
 use quorate_core::snapshot::SnapshotHeader;
 use quorate_core::store::{SliceId, SliceSum, Store};
@@ -12,7 +10,6 @@ use quorate_core::store::{SliceId, SliceSum, Store};
 use super::{Verdict, ensure};
 
 /// H3: given that `header` verifies `store`, any change to the header or a slice must be rejected.
-/// `sum_of` returns the checksum of a slice's file at the receiver.
 pub(crate) fn check_verification(
     node_index: usize,
     header: &SnapshotHeader,
@@ -24,9 +21,7 @@ pub(crate) fn check_verification(
     altered[1].last.term.0 += 1;
     altered[2].last.index.0 += 1;
     let mut is_correct = true;
-    // For each of the last three slices, add a header that omits it. Also verify the true header
-    // against a missing and a wrong checksum of that slice. That must fail if the header states the
-    // file's length (`bytes`), and succeed otherwise.
+    // A missing or wrong checksum must fail exactly if the header states the file's length.
     for (position, file) in header.slices.iter().enumerate().rev().take(3) {
         altered.push(header.clone());
         altered.last_mut().expect("pushed").slices.remove(position);

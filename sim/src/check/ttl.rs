@@ -1,10 +1,8 @@
 //! Checks that keys expire neither early nor too late (T1 to T5, T11), that cluster time follows
 //! true time (T9), and that expiries are batched (B6).
 //!
-//! A *renewal* is a new leader's first entry, if it restarts the TTLs that were granted just before
-//! the election.
-//!
-//! `lease.by` is the entry that granted a TTL. Most checks are off if `clocks_drift`.
+//! A *renewal* is a new leader's first entry, if it restarts the TTLs that were granted just
+//! before.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -37,12 +35,10 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// A step in which a leader applied entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaderProgress {
     at: Time,
     term: Term,
-    /// The timestamp of the last entry applied.
     stamp: ClusterTime,
 }
 
@@ -54,12 +50,9 @@ pub(super) struct ExpiryEntry {
     hit_limit: bool,
 }
 
-/// Checks the timestamps of two consecutive ledger entries, with a tolerance of the `resolution`
-/// of the coarsest simulated clock. No member ran during `outages`.
-///
-/// # Errors
-/// Fails with T9 if cluster time decreased or ran faster than true time, and with T5 if it advanced
-/// during an outage, which would shorten the remaining TTLs.
+/// Between two consecutive ledger entries, cluster time neither decreases nor runs faster than true
+/// time (T9). It does not advance during `outages`, in which no member ran, since that would
+/// shorten the remaining TTLs (T5). The tolerance is the `resolution` of the coarsest clock.
 pub fn check_timestamps(
     before: Option<&Committed>,
     entry: &Committed,
@@ -91,11 +84,8 @@ pub fn check_timestamps(
     })
 }
 
-/// Checks that after a snapshot replaced its log, `node_index` resumes cluster time (`clock`) from
-/// the timestamp of its new `last` entry.
-///
-/// # Errors
-/// Fails with T9 otherwise: as leader it would stamp entries based on the discarded log.
+/// T9: after a snapshot has replaced its log, `node_index` resumes cluster time (`clock`) from the
+/// stamp of its new `last` entry. As leader it would otherwise build on the discarded log.
 pub fn check_resumed_clock(
     node_index: usize,
     clock: ClusterTime,
@@ -125,9 +115,7 @@ pub fn check_clock_rate(before: &Committed, entry: &Committed, resolution: Durat
 #[derive(Clone, Debug)]
 pub struct Outages {
     is_running: Vec<bool>,
-    /// The start and end of each past outage.
     ended: Vec<(Time, Time)>,
-    /// The start of the latest outage.
     since: Time,
 }
 
@@ -187,12 +175,8 @@ pub fn check_deadlines_kept(node_index: usize, tree: &Tree, found: &Found) -> Ve
     children.try_for_each(|(child, expected)| check_deadlines_kept(node_index, child, expected))
 }
 
-/// Checks the renewal done by a new leader's first entry, which follows an entry stamped `last`.
-/// Only TTLs granted within `window` before `last` may restart, because the previous leader may not
-/// have committed those.
-///
-/// # Errors
-/// Fails with T5 if an older TTL was restarted.
+/// T5: a new leader's first entry, which follows one stamped `last`, restarts only TTLs granted
+/// within `window` before `last`, because the previous leader may not have committed those.
 pub fn check_renewal(
     last: ClusterTime,
     before: &BTreeMap<Path, Lease>,
@@ -240,8 +224,7 @@ pub fn check_not_early(
 ) -> Verdict {
     let grant = ledger.get(lease.by).expect("granted by a committed entry");
     let committer = committing_entry(grant, ledger, window);
-    // A TTL shorter than a failover can expire first, so that its expiry precedes the next leader's
-    // first entry.
+    // A TTL shorter than a failover can expire before the next leader's first entry.
     let start = if committer.id.index < expiry.id.index {
         committer
     } else {
@@ -271,9 +254,7 @@ pub fn check_not_early(
     })
 }
 
-/// The entry from which the TTL of `grant` counts. That is the first entry of a later leader if
-/// that leader committed `grant`, and `grant` was stamped within `window` of the end of the old
-/// log. Otherwise it is `grant` itself.
+/// The entry from which the TTL of `grant` counts. See [`check_not_early`].
 fn committing_entry<'a>(
     grant: &'a Committed,
     ledger: &'a Ledger,
@@ -326,11 +307,8 @@ pub struct HealthyPeriod {
     pub slack: Duration,
 }
 
-/// Checks that expiries due within `interval` share an entry. `last` holds the previous expiry
-/// entry's ID and timestamp, and whether it reached its limit and so may have left due keys.
-///
-/// # Errors
-/// Fails with B6 if one leader appends expiry entries too close together.
+/// B6: one leader's expiries that are due within `interval` share an entry. `last` holds the
+/// previous expiry entry's ID and stamp, and whether it reached its limit and may have left keys.
 pub fn check_expiry_batching(
     last: (LogId, ClusterTime, bool),
     (id, stamp): (LogId, ClusterTime),
@@ -358,12 +336,8 @@ pub fn check_not_overdue(model: &Model, now: Time, healthy: HealthyPeriod) -> Ve
     Ok(())
 }
 
-/// Checks the keys and leases that still exist at `now`, while the leader was killed every two
-/// election timeouts.
-///
-/// # Errors
-/// Fails with T4 if one has lived longer than three times its TTL or `ttl_min`, whichever is
-/// longer.
+/// T4: although the leader is killed every two election timeouts, no key or lease lives longer than
+/// three times its TTL or `ttl_min`, whichever is longer.
 pub fn check_expiry_under_churn(
     model: &Model,
     ledger: &Ledger,
@@ -393,11 +367,7 @@ pub(crate) fn check_survived(model: &Model, path: &Path, outage: impl Debug) -> 
     })
 }
 
-/// Checks a key or lease whose holder has been dead for the duration `dead`, while the leader has
-/// kept changing.
-///
-/// # Errors
-/// Fails with T4 if it still exists after `limit`.
+/// T4: a timer whose holder is `dead` expires within `limit`, although the leader keeps changing.
 pub(crate) fn check_abandoned_expires(
     model: &Model,
     path: &Path,
@@ -409,11 +379,8 @@ pub(crate) fn check_abandoned_expires(
     })
 }
 
-/// Checks that the healthy `majority` records cluster time while TTLs exist. After a
-/// restart, time resumes from the ledger's `last` entry.
-///
-/// # Errors
-/// Fails with T5 if that entry is older than `limit`: a restart would lose the time since.
+/// T5: while TTLs exist, the ledger's `last` entry is no older than `limit`. After a restart,
+/// cluster time resumes from that entry, so the time since would be lost.
 pub fn check_time_recorded(
     majority: &[usize],
     last: &Committed,
@@ -446,7 +413,6 @@ fn longest_true_time(span: Duration) -> Duration {
     scale(span, FASTEST_PPM, SLOWEST_PPM)
 }
 
-/// The least cluster time that passes under one leader in `span` of true time.
 fn shortest_cluster_time(span: Duration) -> Duration {
     scale(span, SLOWEST_PPM, FASTEST_PPM)
 }
@@ -493,9 +459,8 @@ fn stamps_follow_true_time(checks: &mut Checks, commit: &Commit) -> Verdict {
     Ok(())
 }
 
-/// Whether the leader went without applying an entry for so long that cluster time may have stopped
-/// between two of its stamps. The caller then skips the check of the clock's rate. Time stops after
-/// 1.5 ticks (the interval of an idle leader's entries); 1.25 leaves a margin.
+/// Whether the leader applied no entry for so long that cluster time may have stopped between two
+/// of its stamps. Time stops after 1.5 ticks; 1.25 leaves a margin.
 fn may_span_outage(checks: &Checks, before: &Committed, entry: &Committed) -> bool {
     let mut progress = checks.leader_progress.iter().rev();
     let last = progress.find(|it| it.at < before.stamped && it.term == before.id.term);
@@ -539,8 +504,7 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
     {
         // Allow more than core does, so that retuning core does not fail the check.
         let interval = (checks.config.expiry_interval / 4).saturating_sub(checks.clock_resolution);
-        // The interval is measured in true time, because cluster time stops while commits are slow.
-        // The value is wrapped in `ClusterTime` only to fit `check_expiry_batching`.
+        // In true time, because cluster time stops while commits are slow.
         let (id, appended_at) = (entry.id, ClusterTime(entry.stamped.0));
         let hit_limit = checks.model.last_expiry_count >= limit as usize;
         let current = ExpiryEntry {
@@ -548,8 +512,7 @@ fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
             appended_at,
             hit_limit,
         };
-        // Consecutive entries that are appended at the same time are exempt: they share one disk
-        // write.
+        // Consecutive entries of the same time are exempt: they share one disk write.
         if let Some(last) = checks.last_expiry.replace(current)
             && (last.id.index.next(), last.appended_at) != (id.index, appended_at)
         {

@@ -8,12 +8,8 @@
 //! * **W12.** A long poll returns the first match.
 //! * **W13.** Progress notifications never overtake events.
 //!
-//! A watch first *replays* events from history, and is *live* once it has caught up. It is
-//! *cleared* if it needs history that was evicted.
-//!
-//! The parameter `revision` is a v2 index. Several checks detect the same gap or repeat, and choose
-//! the ID by its circumstances: W1 in general, W3 at the switch from replay to live delivery, and
-//! W10 after a snapshot.
+//! A watch first *replays* events from history, and is *live* once it has caught up. A gap or
+//! repeat is W1 in general, W3 at the switch to live delivery, and W10 after a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +32,6 @@ pub(super) const RULES: Rules = Rules {
 pub struct Streams {
     open: BTreeMap<u64, Stream>,
     watches: BTreeMap<WatchId, Watch>,
-    /// Watches that were open when a snapshot was installed.
     crossed_snapshot: BTreeSet<WatchId>,
     /// Watches of a member that could not read some of its history.
     may_lose_history: BTreeSet<WatchId>,
@@ -49,10 +44,8 @@ struct Stream {
     filter: Filter,
     /// The first v2 index requested, or `None` for a watch from now on.
     requested: Option<u64>,
-    /// The first v2 index that may still be delivered; `None` until a watch without a start index
-    /// has begun.
+    /// The first v2 index that may still be delivered, once that is known.
     next: Option<u64>,
-    /// Whether it ends after one event.
     once: bool,
 }
 
@@ -61,14 +54,11 @@ struct Watch {
     id: WatchId,
     stream: u64,
     node_index: usize,
-    /// Events that may still be delivered.
     credit: u64,
-    /// The v2 index when credit last arrived. Events up to it are replayed, and later ones are
-    /// live.
+    /// Events up to this v2 index, at which credit last arrived, are replayed.
     replay_through: u64,
     /// No event through this index was missing at the last check.
     checked_through: u64,
-    /// The number of other watches open at its member when it was requested.
     other_watches: usize,
 }
 
@@ -209,7 +199,6 @@ impl Streams {
             return Err(Violation::new("W1", &[node_index], description));
         };
         let requested = stream.requested;
-        // A watch without a start index has `None`, which every index exceeds.
         ensure(Some(index) >= requested, "W7", &[node_index], || {
             format!("{watch} of {filter:?} starts at {requested:?} but receives {index}")
         })?;
@@ -237,12 +226,9 @@ impl Streams {
         Ok(())
     }
 
-    /// Checks a progress notification, which says that all matches below `progress` were delivered.
-    ///
-    /// # Errors
-    /// Fails with W1 if the watch is closed, and with W13 if an event below `progress` was skipped
-    /// or `progress` is behind the watch. Both become W10 if a snapshot was installed during the
-    /// watch.
+    /// Checks a progress notification: the watch is open (W1), has had all matches below
+    /// `progress`, and is not ahead of it (W13). Both become W10 if a snapshot was installed during
+    /// the watch.
     pub fn on_progress(&mut self, watch: WatchId, progress: V2Index, model: &Model) -> Verdict {
         let verdict = self.check_progress(watch, progress, model);
         self.attribute_to_snapshot(watch, verdict)
@@ -265,13 +251,9 @@ impl Streams {
         Ok(())
     }
 
-    /// Checks the watches of `node_index` at `v2_index`. `is_live` says whether the member
-    /// regards a watch as caught up, and `is_replaying` whether any replay is scheduled or waiting
-    /// for the disk.
-    ///
-    /// # Errors
-    /// Fails with W3 if a live watch missed an event, and with V6 if a replaying watch has credit
-    /// but will never make progress.
+    /// At `v2_index`, no live watch of `node_index` has missed an event (W3), and each replaying
+    /// one with credit can make progress (V6). `is_live` says whether the member regards a watch as
+    /// caught up, and `is_replaying` whether any replay is scheduled or waiting for the disk.
     pub fn check_idle(
         &mut self,
         node_index: usize,
@@ -392,7 +374,6 @@ impl Streams {
             let range = (from, resume.0);
             return Err(state.gap_violation(id, &stream.filter, range, missed));
         }
-        // A resumed watch continues from here.
         stream.next = Some(resume.0);
         self.watches.remove(&watch);
         Ok(())
@@ -462,11 +443,8 @@ pub fn check_history_requested(node_index: usize, needed: usize, reading: usize)
     })
 }
 
-/// Checks that `node_index` may end `watch` at `resume` for a history read error. `oldest` is the
-/// oldest index that it retained.
-///
-/// # Errors
-/// Fails with W6 if that history was already evicted, which must be reported as cleared.
+/// W6: `node_index` ends `watch` at `resume` for a read error only if it retained that history,
+/// from `oldest` on. Evicted history must be reported as cleared.
 pub fn check_history_lost(
     node_index: usize,
     watch: WatchId,
@@ -478,7 +456,6 @@ pub fn check_history_lost(
     })
 }
 
-/// The first change in `from..to` that matches `filter`.
 fn first_missed<'a>(model: &'a Model, filter: &Filter, from: u64, to: u64) -> Option<&'a Change> {
     let first = to_usize(from.max(1) - 1);
     let changes = model.changes().iter().skip(first);
@@ -488,7 +465,6 @@ fn first_missed<'a>(model: &'a Model, filter: &Filter, from: u64, to: u64) -> Op
 }
 
 impl Watch {
-    /// Builds the violation `id` for skipping the change `missed` between two v2 indexes.
     fn gap_violation(
         self,
         id: &'static str,
@@ -567,7 +543,6 @@ mod tests {
         opened(Some(since), false, 0)
     }
 
-    /// A watch opened at `v2_index`, with credit for ten events.
     fn opened(since: Option<u64>, once: bool, v2_index: u64) -> Streams {
         let mut streams = Streams::default();
         open(&mut streams, WATCH, since, once, v2_index);

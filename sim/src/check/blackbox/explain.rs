@@ -1,7 +1,4 @@
-//! Describes why a history is not linearizable.
-//!
-//! `top` names a partition. A *dead end* is the furthest point that the search for a linearization
-//! reached.
+//! Describes why a history is not linearizable in the partition `top`.
 
 use std::fmt::Write;
 
@@ -18,8 +15,7 @@ use crate::env::clock::Time;
 /// How many related operations a report shows after those that cannot be linearized.
 const CONTEXT_MAX: usize = 24;
 
-/// Returns the violated property, and a description of the shortest prefix of the history that is
-/// not linearizable in the partition of `top`.
+/// Returns the violated property, and describes the shortest prefix that is not linearizable.
 pub(super) fn describe_violation(
     history: &History,
     clocks: &Clocks,
@@ -47,7 +43,6 @@ pub(super) fn describe_violation(
     format_report(&prefix, &prepared, top, &dead_end)
 }
 
-/// The furthest point of the search in the partition of `top`, if that search fails.
 fn find_dead_end(
     history: &History,
     clocks: &Clocks,
@@ -61,7 +56,6 @@ fn find_dead_end(
     let (_, ops) = partitions.next()?;
     match Search::new(&prepared, ops).run(&[]) {
         Outcome::NotLinearizable(dead_end) => {
-            // Convert indexes in the partition to indexes in the whole history.
             let blocked = dead_end.blocked.iter().map(|&op| ops[op]).collect();
             let dead_end = DeadEnd {
                 blocked,
@@ -73,8 +67,7 @@ fn find_dead_end(
     }
 }
 
-/// Returns the violated property (L1 for keys, L2 for directories), and a report that lists the
-/// operations that cannot come next, followed by related ones.
+/// Returns L1 for keys or L2 for directories, and lists the operations that cannot come next.
 fn format_report(
     history: &History,
     prepared: &Prepared,

@@ -1,5 +1,4 @@
-//! Records the clients' v2 requests and responses, with their invocation and return times, for the
-//! black-box linearizability checker.
+//! Records the clients' v2 requests and responses, with their invocation and return times.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,7 +42,6 @@ pub struct History {
     positions: BTreeMap<u64, usize>,
     /// Whether the store may have evicted a cached response, if already computed.
     known_may_evict: Option<bool>,
-    /// The lowest limits that the response cache has had.
     cache_limits: CacheLimits,
     largest_command: usize,
 }
@@ -77,7 +75,6 @@ impl History {
         history
     }
 
-    /// Lowers the known cache limits to those of `settings`, which may apply at some time.
     fn lower_cache_limits(&mut self, settings: &Settings) {
         let limits = &mut self.cache_limits;
         limits.count = limits.count.min(settings.requests_max);
@@ -107,7 +104,6 @@ impl History {
             }
         }
         self.records.push(Record {
-            // The upper half of an operation's number is its client's number.
             client: operation >> 32,
             asked: invocation.clone(),
             invoked: now,
@@ -148,8 +144,7 @@ impl History {
             {
                 Err(error.clone())
             }
-            // The write may have taken effect before its response was evicted or permissions
-            // changed.
+            // It may have taken effect before its response was evicted or permissions changed.
             Err(
                 RequestError::Store { .. }
                 | RequestError::NotLeader { .. }
@@ -172,8 +167,7 @@ impl History {
     #[must_use]
     pub fn until(&self, end: Time) -> Self {
         let mut prefix = self.clone();
-        // Keep the answer for the whole history. Recomputed from fewer records, it could rule out
-        // evictions, and so reject a prefix of a valid history.
+        // From fewer records, it could rule out evictions, and so reject a valid prefix.
         prefix.known_may_evict = Some(self.may_evict());
         prefix.records.retain(|record| record.invoked <= end);
         for record in &mut prefix.records {
@@ -192,8 +186,7 @@ impl History {
             None => accepted,
             // Each submission may come after the previous response was evicted.
             Some(ClientRequest::Opaque(_)) if self.may_evict() => accepted,
-            // The request ID limits the command to one effect. A numbered request is refused, not
-            // repeated, once its response is evicted.
+            // A numbered request is refused, not repeated, once its response is evicted.
             Some(
                 ClientRequest::Opaque(_)
                 | ClientRequest::Numbered { .. }
@@ -203,7 +196,6 @@ impl History {
         effects.saturating_sub(answered)
     }
 
-    /// Whether the store may have evicted a cached response during the run.
     fn may_evict(&self) -> bool {
         if let Some(may_evict) = self.known_may_evict {
             return may_evict;

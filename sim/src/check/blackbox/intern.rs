@@ -1,7 +1,4 @@
-//! Maps the paths and values of a history to small integers, so that the search for a linearization
-//! can compare them cheaply.
-//!
-//! An *in-order key* is one that a v2 POST has created and named after its index.
+//! Maps the paths and values of a history to small integers, which the search compares cheaply.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +27,6 @@ pub(super) const IN_ORDER_NAME_LEN: usize = 20;
 #[derive(Clone, Debug)]
 pub(super) struct PathInfo {
     pub(super) path: Path,
-    /// Whether listings of its directory omit it.
     pub(super) is_hidden: bool,
     /// Its ancestors from the top down, without the root.
     pub(super) ancestors: Vec<PathId>,
@@ -38,27 +34,21 @@ pub(super) struct PathInfo {
     pub(super) children: Vec<PathId>,
     /// Its top-level ancestor, or itself for the root and top-level paths.
     pub(super) top: PathId,
-    /// The set of only this path.
     pub(super) bit: PathSet,
-    /// The set of this path and its ancestors.
     pub(super) ancestry: PathSet,
-    /// The set of this path and its descendants, once [`Interner::finish`] was called.
     pub(super) subtree: PathSet,
 }
 
-/// All paths and values of a history. A path's ID is its position in `infos`.
 #[derive(Clone, Debug)]
 pub(super) struct Interner {
     infos: Vec<PathInfo>,
     paths: BTreeMap<Path, PathId>,
-    /// How many bits are in use, by partition.
     bits_used: BTreeMap<PathId, u32>,
     single_partition: bool,
     values: BTreeMap<Value, ValueId>,
 }
 
 impl Interner {
-    /// Creates an interner with a single partition, or else with one per top-level name.
     pub(super) fn new(single_partition: bool) -> Self {
         let root = PathInfo {
             path: Path::root(),

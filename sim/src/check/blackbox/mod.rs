@@ -46,10 +46,8 @@ use self::search::{Guide, Outcome, Search};
 use super::{Verdict, Violation};
 use crate::check::model::Change;
 
-/// A sweep (a run of many seeds) fails if this many partitions per thousand are undecided.
 const UNDECIDED_PER_MILLE_MAX: u64 = 1;
 
-/// The share of undecided partitions is not checked below this many partitions.
 const PARTITIONS_MIN: u64 = 1_000;
 
 /// Counts of the partitions checked.

@@ -59,7 +59,6 @@ impl Clocks {
 
 #[derive(Clone, Debug)]
 pub(super) struct Op {
-    /// Its index in the history.
     pub(super) record: usize,
     pub(super) request: Request,
     pub(super) observed: Observed,
@@ -92,7 +91,6 @@ pub(super) struct Prepared {
     pub(super) partitions: BTreeMap<PathId, Vec<usize>>,
 }
 
-/// How much is inferred about writes without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Inference {
     /// Use every observation of their effects.
@@ -108,7 +106,6 @@ struct UnattributedValue {
     path: PathId,
     /// The node's modification index, if the response showed it.
     modified: Option<u64>,
-    /// When that response returned.
     at: u64,
 }
 
@@ -123,10 +120,8 @@ struct Builder<'a> {
     unanswered: Vec<Unanswered>,
     /// By value: the history index of the unanswered write that has this value.
     writers: BTreeMap<ValueId, usize>,
-    /// The observations of each record's effects.
     unattributed_values: BTreeMap<usize, Vec<UnattributedValue>>,
-    /// Valueless in-order keys that unacknowledged writes may have created, by directory and TTL.
-    /// Only the TTL distinguishes such writes.
+    /// Only the directory and the TTL distinguish the writes of valueless in-order keys.
     in_order_groups: BTreeMap<(PathId, Option<u64>), InOrderKeys>,
     /// Keys whose last change may be an unacknowledged refresh.
     refreshed: BTreeSet<PathId>,
@@ -134,7 +129,6 @@ struct Builder<'a> {
     index_observations: BTreeMap<(PathId, u64), IndexObservation>,
     /// The node that a change left at its path, if a response shows it.
     nodes_by_index: BTreeMap<(PathId, u64), NodeView>,
-    /// All top-level names that are not hidden.
     top_level: Vec<PathId>,
     ops: Vec<Op>,
 }
@@ -145,7 +139,6 @@ struct Answered {
     observed: Observed,
 }
 
-/// A write that may have taken effect without a response.
 #[derive(Clone, Copy)]
 struct Unanswered {
     record: usize,
@@ -156,18 +149,15 @@ struct Unanswered {
 /// The paths at which responses show one v2 index.
 struct IndexObservation {
     paths: BTreeSet<PathId>,
-    /// When the first of these responses returned.
     first_at: u64,
 }
 
-/// The in-order keys (those that a v2 POST creates) of one directory that have no value and the
-/// same TTL, so that the writes that created them cannot be told apart.
+/// The valueless in-order keys of one directory that have the same TTL.
 #[derive(Clone, Debug)]
 struct InOrderKeys {
     /// The earliest invocation of a write that may have created one.
     since: Time,
     seen: Vec<UnattributedValue>,
-    /// How many of them have been accounted for.
     attributed: usize,
 }
 
@@ -215,7 +205,6 @@ impl Prepared {
 }
 
 impl Builder<'_> {
-    /// Interns one record, and notes whether it has a response.
     fn add_record(&mut self, position: usize) {
         let history = self.history;
         let record = &history.records()[position];
@@ -306,8 +295,7 @@ impl Builder<'_> {
         });
     }
 
-    /// Converts a command to interned form, or returns `None` if it does not concern keys. `child`
-    /// is the key that an append created, if known.
+    /// `None` if the command concerns no key. `child` is the key that an append created, if known.
     fn intern_request(
         &mut self,
         record: &Record,
@@ -472,7 +460,6 @@ impl Builder<'_> {
         }
     }
 
-    /// Collects the effects of unacknowledged writes from all responses.
     fn collect_observations(&mut self) {
         for answered in std::mem::take(&mut self.answered) {
             let at = self.return_time(answered.record);
@@ -484,8 +471,7 @@ impl Builder<'_> {
                     }
                 }
                 Observed::Changed(changed) => {
-                    // The modification index is not reliable here: the node may be removed, or a
-                    // directory, which keeps its index.
+                    // Its modification index is unreliable: it may be removed, or a directory.
                     self.observe_index(changed.path, Some(changed.node.created), at);
                     self.observe_node(changed.path, &changed.node, at);
                     if let Some(previous) = &changed.previous {
@@ -548,7 +534,6 @@ impl Builder<'_> {
         observation.map_or_else(Vec::new, |it| it.paths.iter().copied().collect())
     }
 
-    /// Adds a gap for each observed index that no known write accounts for.
     fn add_gaps(&mut self) {
         let mut attributed_indexes = BTreeSet::new();
         for position in 0..self.ops.len() {
@@ -660,8 +645,7 @@ impl Builder<'_> {
             | Operation::Guarded { .. } => Vec::new(),
         };
         let first_seen_at = seen.iter().map(|it| it.at).min();
-        // An observation cannot be attributed if several copies or an acknowledged one could
-        // explain it.
+        // Several copies, or an acknowledged one, could explain the same observation.
         let is_unambiguous = copies == 1 || effects.is_empty();
         let may_infer = source.answer.is_none() && self.inference == Inference::Full;
         let first_seen_at = first_seen_at.filter(|_| is_unambiguous && may_infer);
@@ -763,7 +747,6 @@ impl Builder<'_> {
         seen.into_iter().skip(attributed).take(copies).collect()
     }
 
-    /// The top-level names that a listing of the root shows.
     fn visible_top_level(&self) -> Vec<PathId> {
         let all = (1..self.interner.len()).map(|path| (path, self.interner.info(path)));
         let visible = all.filter(|(path, info)| info.top == *path && !info.is_hidden);
@@ -816,7 +799,6 @@ impl Builder<'_> {
         });
     }
 
-    /// Splits a recursive listing of the root into one listing per partition.
     fn split_root_listing(&mut self, record: usize, found: &[(PathId, NodeView)]) {
         let source = &self.history.records()[record];
         let mut parts: BTreeMap<PathId, Vec<(PathId, NodeView)>> = BTreeMap::new();
@@ -851,8 +833,7 @@ impl Builder<'_> {
         for (position, op) in self.ops.iter_mut().enumerate() {
             op.reads = op.request.reads(&self.interner);
             let top = self.interner.info(op.request.path()).top;
-            // The root belongs to no partition and cannot change, so operations on it only matter
-            // when the history is checked as a whole.
+            // The root belongs to no partition, and cannot change.
             if self.single_partition {
                 partitions.entry(ROOT).or_default().push(position);
             } else if top != ROOT {
@@ -881,7 +862,6 @@ fn earliest_per_index<'a>(
     firsts.into_values().collect()
 }
 
-/// The key that an acknowledged append created.
 fn appended_key(operation: &Operation, response: &ClientResponse) -> Option<Path> {
     let (Operation::Append(append), Ok(Body::Changed(event))) = (operation, response) else {
         return None;

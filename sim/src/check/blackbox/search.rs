@@ -34,12 +34,10 @@ pub(super) use self::guide::Guide;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Linearizable,
-    /// The step limit was reached.
     Undecided,
     NotLinearizable(DeadEnd),
 }
 
-/// The furthest point that a failed search reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DeadEnd {
     pub(super) placed: usize,
@@ -47,8 +45,7 @@ pub(super) struct DeadEnd {
     pub(super) blocked: Vec<usize>,
 }
 
-/// The passes, tried in order. Only the last is exhaustive. The arguments of `quick` are the limits
-/// on consecutive unobserved changes (`u32::MAX` for none) and on steps.
+/// The passes, tried in order. Only the last is exhaustive.
 const PASSES: [Pass; 4] = [
     Pass::quick(1, 200_000),
     Pass::quick(3, 400_000),
@@ -60,14 +57,13 @@ const PASSES: [Pass; 4] = [
     },
 ];
 
-/// How thorough a search is.
 #[derive(Clone, Copy, Debug)]
 struct Pass {
     unobserved_max: u32,
     /// Whether memoized failures include the set of unobserved writes used. Without it the pass may
     /// miss a linearization, but any that it finds is valid.
     is_exhaustive: bool,
-    /// The limit on attempts to place an operation.
+    /// The limit on tries to place an operation.
     steps: u64,
 }
 
@@ -83,12 +79,10 @@ impl Pass {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Choice {
-    /// The operation at this index of the partition.
     Op(usize),
     Expiry(PathId),
 }
 
-/// A required operation that may come next.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     op: usize,
@@ -96,7 +90,6 @@ struct Candidate {
     filler: Option<usize>,
 }
 
-/// How much an unobserved change helps the operations that did not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Benefit {
     /// It changes a relevant path.
@@ -109,22 +102,17 @@ enum Benefit {
 
 #[derive(Clone, Copy, Debug)]
 struct Savepoint {
-    /// The length of [`Search::placed_order`].
     placed_order: usize,
     undo_log: usize,
-    /// The value of [`Search::ordered_placed`].
     ordered: usize,
 }
 
-/// A node of the search tree, with the choices tried from it and why they failed.
 #[derive(Debug)]
 struct SearchNode {
-    /// The position before the choice that led here.
     before: Savepoint,
     /// The position after that choice, and after placing all reads that then fit.
     after_reads: Savepoint,
     key: u128,
-    /// The required operations that may come next.
     candidates: Vec<Candidate>,
     next_candidate: usize,
     /// Those that do not fit here, each with the paths that conflict.
@@ -140,16 +128,13 @@ struct SearchNode {
 }
 
 impl SearchNode {
-    /// Records that the current choice failed because of the paths in `conflict`.
     fn add_conflict(&mut self, conflict: PathSet) {
         self.conflict |= conflict & !self.overwritten;
     }
 }
 
 enum Entered {
-    /// All required operations are placed.
     Done,
-    /// The node is known to fail, with this conflict.
     Failed(PathSet),
     Open(SearchNode),
 }
@@ -162,33 +147,27 @@ pub(super) struct Search<'a> {
     /// The operations with a known position among the writes, in order, and how many are placed.
     ordered: Vec<usize>,
     ordered_placed: usize,
-    /// The required operations not yet placed, as a circular linked list whose head is the extra
-    /// element at `ops.len()`.
+    /// The unplaced required operations, as a circular linked list with its head at `ops.len()`.
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// The operations that need not have happened.
     optional: Vec<usize>,
     /// The unacknowledged writes whose index is unknown.
     unindexed: Vec<usize>,
-    /// Maps positions in the whole history to positions in the partition.
     positions: BTreeMap<usize, usize>,
     placed: Vec<bool>,
     placed_order: Vec<usize>,
     required_left: usize,
     state: State<'a>,
-    /// The XOR hash of the set of placed operations.
     placed_hash: u128,
     /// The conflict of each search node that has failed, by its memoization key.
     known_failures: BTreeMap<u128, PathSet>,
     steps: u64,
     pass: Pass,
-    /// Whether `unobserved_max` pruned any choice.
     was_pruned: bool,
     dead_end: DeadEnd,
 }
 
 impl<'a> Search<'a> {
-    /// Creates a search over `ops`, which are indexes into `prepared`.
     pub(super) fn new(prepared: &'a Prepared, ops: &[usize]) -> Self {
         let positions = ops.iter().enumerate();
         let positions = positions.map(|(position, &op)| (op, position)).collect();
@@ -229,7 +208,7 @@ impl<'a> Search<'a> {
         search
     }
 
-    /// Tries the order of `changes`, and if that fails, searches up to the step limit.
+    /// Tries the order of `changes`, and if that fails, searches.
     pub(super) fn run(&mut self, changes: &[&Change]) -> Outcome {
         let start = self.savepoint();
         if self.try_order(changes) {
@@ -243,8 +222,7 @@ impl<'a> Search<'a> {
             self.steps = 0;
             match self.explore() {
                 Some(true) => return Outcome::Linearizable,
-                // A quick pass is conclusive too if it pruned nothing, and no write has an unknown
-                // index.
+                // A quick pass is conclusive if it pruned nothing, and all indexes are known.
                 Some(false)
                     if pass.is_exhaustive || !self.was_pruned && self.unindexed.is_empty() =>
                 {
@@ -256,7 +234,7 @@ impl<'a> Search<'a> {
         Outcome::Undecided
     }
 
-    /// Returns whether a linearization exists, or `None` if the step limit is reached.
+    /// Returns whether a linearization exists, or `None` once the tries are used up.
     fn explore(&mut self) -> Option<bool> {
         let mut stack: Vec<SearchNode> = Vec::new();
         let mut entered = self.enter(self.savepoint(), 0);
@@ -288,7 +266,6 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Enters a search node that follows `consecutive_unobserved` consecutive unobserved changes.
     fn enter(&mut self, before: Savepoint, consecutive_unobserved: u32) -> Entered {
         let (next_required, deadline) = self.place_reads();
         if self.required_left == 0 {
@@ -332,8 +309,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Takes the next untried choice, and returns the resulting number of consecutive unobserved
-    /// changes, or `None` if no choice is left.
+    /// Takes the next untried choice. Returns the number of consecutive unobserved changes.
     fn advance(&mut self, node: &mut SearchNode) -> Option<u32> {
         while let Some(&candidate) = node.candidates.get(node.next_candidate) {
             node.next_candidate += 1;
@@ -403,7 +379,6 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// All unobserved changes that may come next.
     fn choices(&self, node: &SearchNode) -> Vec<Choice> {
         // Latest first, since most writes take effect soon after their invocation or never.
         let open = self.placeable(&self.optional, node.deadline);
@@ -415,8 +390,7 @@ impl<'a> Search<'a> {
             .collect()
     }
 
-    /// Whether the earlier copies of the same write are placed. Identical writes are
-    /// interchangeable, so trying them in one order is enough.
+    /// Identical writes are interchangeable, so trying them in one order is enough.
     fn is_next_copy(&self, op: usize) -> bool {
         let previous = self.ops[op].previous_copy;
         let previous = previous.and_then(|it| self.positions.get(&it));
@@ -442,14 +416,12 @@ impl<'a> Search<'a> {
         invoked.filter(|&op| !self.placed[op] && self.is_next_copy(op))
     }
 
-    /// The next operation in `ordered`, if it has this `order_key`.
     fn next_ordered(&self, order_key: u64) -> Option<usize> {
         let next_write = self.ordered.get(self.ordered_placed).copied();
         next_write.filter(|&next_write| self.ops[next_write].order_key == Some(order_key))
     }
 
-    /// Places every read and failed write that fits. Returns the operations that real-time order
-    /// allows next, and their earliest return time.
+    /// Places every read and failed write that fits, and returns `next_required`.
     fn place_reads(&mut self) -> (Vec<usize>, u64) {
         loop {
             let (next_required, deadline) = self.next_required();
@@ -470,8 +442,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The unplaced required operations that were invoked before any of them returned, and the
-    /// earliest of their return times. This file calls that time the `deadline`.
+    /// The unplaced required operations invoked before any of them returned, and that `deadline`.
     fn next_required(&self) -> (Vec<usize>, u64) {
         let (mut next_required, mut deadline) = (Vec::new(), u64::MAX);
         let mut op = self.next[self.ops.len()];
@@ -485,7 +456,6 @@ impl<'a> Search<'a> {
         (next_required, deadline)
     }
 
-    /// Whether all writes that precede `op` are placed.
     fn may_be_next(&self, op: usize) -> bool {
         let Some(key) = self.ops[op].order_key else {
             return true;
@@ -497,7 +467,6 @@ impl<'a> Search<'a> {
         next_write.is_some_and(|next_write| *next_write == op || is_tied(next_write))
     }
 
-    /// The highest index shown so far.
     fn highest_index(&self) -> u64 {
         let last = self
             .ordered_placed
@@ -532,7 +501,6 @@ impl<'a> Search<'a> {
         fits
     }
 
-    /// Whether the index of a change is higher than all before it.
     fn is_index_increasing(&self, observed: &Observed) -> bool {
         match observed {
             Observed::Changed(changed) => changed.index > self.highest_index(),
@@ -544,7 +512,6 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Applies a required operation, or fills a gap, if it fits.
     fn try_candidate(&mut self, Candidate { op, filler }: Candidate) -> bool {
         let (Some(filler), Observed::Gap(index, paths)) = (filler, &self.ops[op].observed) else {
             return self.try_apply(op);
@@ -591,7 +558,6 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The paths that `choice` overwrites regardless of their previous state.
     fn overwritten_paths(&self, choice: Choice) -> PathSet {
         let interner = &self.prepared.interner;
         match choice {
@@ -602,7 +568,6 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The paths on which the effect of an unobserved change depends.
     fn dependencies(&self, choice: Choice) -> PathSet {
         match choice {
             Choice::Op(op) => self.ops[op].reads,
@@ -626,7 +591,6 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The paths that an unobserved change could write if it succeeded.
     fn writable_paths(&self, choice: Choice) -> PathSet {
         let op = match choice {
             Choice::Op(op) => op,
@@ -673,7 +637,6 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The operation's contribution to the XOR hash of the placed set.
     fn op_hash(&self, op: usize) -> u128 {
         if self.pass.is_exhaustive || self.ops[op].is_required {
             xxhash_rust::xxh3::xxh3_128(&(op as u64).to_le_bytes())

@@ -48,7 +48,6 @@ pub(super) struct NodeView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
     NotFound(PathId),
-    /// A failed comparison, with the value and index that were found instead.
     CompareFailed {
         path: PathId,
         value: Option<ValueId>,
@@ -85,14 +84,12 @@ pub(super) enum Content {
     Kept,
 }
 
-/// What a key is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Compare {
     pub(super) value: Option<ValueId>,
     pub(super) modified: Option<u64>,
 }
 
-/// The condition of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum When {
     Always,
@@ -211,7 +208,6 @@ impl Request {
     }
 }
 
-/// A change, as its client saw it.
 #[derive(Clone, Debug)]
 pub(super) struct Changed {
     pub(super) index: u64,
@@ -244,19 +240,14 @@ impl Observed {
     }
 }
 
-/// What is known about the index of an unacknowledged change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Index {
-    /// Other responses show it.
     Known(u64),
-    /// No response shows it.
     Unobserved,
 }
 
-/// What a command does.
 enum Effect {
-    /// Writes a node. Where `created` or `kept_modified` is `None`, the node gets this command's
-    /// index.
+    /// Where `created` or `kept_modified` is `None`, the node gets this command's index.
     Write {
         action: Action,
         value: Option<ValueId>,
@@ -283,7 +274,6 @@ pub(super) struct State<'a> {
 }
 
 impl<'a> State<'a> {
-    /// Creates a state with only the root.
     pub(super) fn new(interner: &'a Interner) -> Self {
         let mut nodes = vec![None; interner.len()];
         nodes[ROOT] = Some(Node {
@@ -305,7 +295,6 @@ impl<'a> State<'a> {
         self.hash
     }
 
-    /// The paths whose state contradicted the response of the last operation.
     pub(super) const fn conflict(&self) -> PathSet {
         self.conflict
     }
@@ -330,8 +319,6 @@ impl<'a> State<'a> {
         self.nodes[path].as_ref()
     }
 
-    /// Whether `request` could have written the nodes that were observed for a `gap` (see
-    /// [`Observed::Gap`]).
     pub(super) fn could_fill_gap(
         request: &Request,
         interner: &Interner,
@@ -379,8 +366,7 @@ impl<'a> State<'a> {
         })
     }
 
-    /// Whether all of `paths` were written at `index`. Otherwise records one that was not as the
-    /// conflict.
+    /// Whether all of `paths` were written at `index`. One that was not becomes the conflict.
     pub(super) fn was_written_at(
         &mut self,
         index: u64,
@@ -516,7 +502,6 @@ impl<'a> State<'a> {
         self.fail_at(highest)
     }
 
-    /// Records `path` as the conflict, and returns false.
     fn fail_at(&mut self, path: Option<PathId>) -> bool {
         self.conflict = path.map_or(0, |path| self.interner.info(path).bit);
         false
@@ -666,7 +651,6 @@ impl<'a> State<'a> {
         Ok(Effect::Remove { action, old })
     }
 
-    /// Checks that `path` exists, or returns the error for looking it up.
     fn lookup(&self, path: PathId) -> Result<(), Reason> {
         for &ancestor in &self.interner.info(path).ancestors {
             match &self.nodes[ancestor] {

@@ -1,8 +1,5 @@
 //! Tests the black-box linearizability checker on example histories, and compares it with a
-//! brute-force search on random small ones.
-//!
-//! The two numbers that `write`, `read` and `record` take are the invocation and return times. L1
-//! is the ID of a violation that concerns a key, and L2 of one that concerns a directory.
+//! brute-force search on random small ones. The two numbers of a call are its start and end.
 
 use std::time::Duration;
 
@@ -67,7 +64,6 @@ impl TestHistory {
         self.apply(operation).expect("the write succeeds");
     }
 
-    /// Expires all TTLs.
     fn expire(&mut self) {
         let id = self.next_log_id();
         self.clock = self.clock + Duration::from_secs(1);
@@ -142,7 +138,6 @@ impl TestHistory {
         unguided
     }
 
-    /// Whether the order of `changes` explains all responses without a search.
     fn is_explained_by(&self, changes: &[Change]) -> bool {
         let prepared = Prepared::new(&self.history, &self.clocks, true, Inference::Full);
         let guide = Guide::new(&prepared, changes, true);
@@ -640,7 +635,6 @@ impl<'a> BruteForce<'a> {
         }
         false
     }
-    /// Whether a linearization continues with `op`.
     fn continues_with(&mut self, op: usize, observed: &Observed, next: u64) -> bool {
         let mark = self.state.mark();
         if !self.state.try_apply(&self.ops[op].request, observed) {

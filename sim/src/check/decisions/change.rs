@@ -1,10 +1,5 @@
 //! A reference model of membership changes: the membership that results from a request, or the
 //! reasons to refuse it. It shares no code with core.
-//!
-//! An added member is a learner without an identity, until a starting process claims its ID.
-//!
-//! A change of voters takes two steps (Raft's joint consensus). In the first, `outgoing` holds the
-//! old voters; `finalized` is the second.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +9,6 @@ use quorate_core::membership::{
 };
 use quorate_core::raft::Configuration;
 
-/// The documented limits.
 const MEMBERS_MAX: usize = 64;
 const URLS_MAX: usize = 16;
 const TEXT_BYTES_MAX: usize = 1024;
@@ -27,7 +21,6 @@ struct Member {
     auto_promote: bool,
 }
 
-/// The parts of a membership that an operator can see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Members {
     pub format: ClusterFormat,
@@ -73,7 +66,7 @@ impl Members {
         learners.map(|(&id, _)| MembershipChange::Promote { id })
     }
 
-    /// The state after leaving a joint configuration.
+    /// The state after leaving a joint configuration, whose `outgoing` holds the old voters.
     pub(super) fn finalized(&self) -> Self {
         let mut next = self.clone();
         for id in std::mem::take(&mut next.configuration.outgoing) {
@@ -169,8 +162,7 @@ impl Members {
         self.member(id).urls.extend(urls.iter().cloned());
     }
 
-    /// Gives the member `id` its identity. Repeating the same claim is allowed, so the member's own
-    /// identity is taken out before the search for another member with that disk or name.
+    /// Repeating a claim is allowed, so the member's own identity does not count as a conflict.
     fn claim(&mut self, id: NodeId, identity: &Identity, errors: &mut Vec<MembershipError>) {
         if self
             .member(id)

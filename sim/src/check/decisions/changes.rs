@@ -4,9 +4,6 @@
 //! * **G3.** A promoted learner responds, has disk space and has caught up.
 //! * **G4.** A format is activated only if every started member has announced it and, unless a
 //!   purge requests it, is up.
-//!
-//! Each member *announces* the highest cluster format that it supports, and the leader *activates*
-//! a higher one with a new membership.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,7 +31,6 @@ pub(super) struct Decision {
     error: Option<MembershipError>,
 }
 
-/// One process's membership requests, and the state that a decision on them depends on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
     /// The requests that may await a decision here, with the time of their arrival.
@@ -66,8 +62,7 @@ impl Changes {
 }
 
 impl Checks {
-    /// Checks the membership that a leader has appended in this step, if any, and records the state
-    /// that the next check needs.
+    /// Checks the membership that a leader has appended in this step, if any.
     pub(super) fn check_new_membership(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica, raft) = (step.node_index, step.replica, step.replica.raft());
         let new = raft.membership();
@@ -103,8 +98,7 @@ impl Checks {
         Ok(())
     }
 
-    /// G1: a new membership ends a joint configuration, raises the format, or carries out one valid
-    /// request.
+    /// G1: it ends a joint configuration, raises the format, or carries out one valid request.
     fn check_transition(&mut self, step: &Step<'_>, old: &Members, new: &Members) -> Verdict {
         let node_index = step.node_index;
         let no_valid_request = || {
@@ -114,14 +108,12 @@ impl Checks {
                 format!("n{node_index} changes {old:?} to {new:?} without a valid request"),
             )
         };
-        // A joint configuration (one with outgoing voters) can only be ended.
         if !old.configuration.outgoing.is_empty() {
             if old.finalized() != *new {
                 return Err(no_valid_request());
             }
             return Ok(());
         }
-        // Test whether the format is the only difference.
         let mut activated = old.clone();
         activated.format = new.format;
         if new.format > old.format && activated == *new {
@@ -132,9 +124,8 @@ impl Checks {
             }
         }
         let changes = &self.records[node_index].decisions.changes;
-        // Find the requests that turn `old` into `new`. An automatic promotion has no request, and
-        // counts as having arrived at time 0. If several fit, the earliest gives the weakest
-        // condition on the quorum's responses, so it cannot raise a false alarm.
+        // An automatic promotion counts as a request from time 0. If several fit, the earliest
+        // gives the weakest condition on the quorum's responses, so it cannot raise a false alarm.
         let requested = changes
             .local
             .iter()
@@ -192,8 +183,6 @@ impl Checks {
         let (now, timeout) = (member.now(), self.config.election_timeout);
         let peer = member.peers.get(id);
         let log_growth = &member.changes.log_growth;
-        // The learner needs the leader's log as it was three election timeouts ago, or else at the
-        // election.
         let old_log_end = log_growth
             .iter()
             .rfind(|(at, _)| now.since(*at) >= 3 * timeout);
@@ -219,9 +208,7 @@ impl Checks {
         })
     }
 
-    /// G4: every started member has announced the format. Unless an operator has requested the
-    /// format, each member must also be up, because a stopped one may have been rolled back to an
-    /// older release.
+    /// G4. Each member must be up, because a stopped one may have been rolled back.
     fn check_activation(&self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
         let (node_index, raft) = (step.node_index, step.replica.raft());
         let member = &self.records[node_index].decisions;
@@ -235,7 +222,6 @@ impl Checks {
                 continue;
             }
             let before = member.changes.formats.get(other).copied().flatten();
-            // The higher of the announcements before and after this step. `None` sorts below all.
             let announced = before.max(step.replica.peer_format(id));
             let is_up = member.peers.get(id).last_response.is_some()
                 && member.peers.silence(member.changes.clock, id)
@@ -276,8 +262,7 @@ impl Checks {
         Ok(())
     }
 
-    /// J6: the result of a request that arrived at `since` is either a leader's decision, or
-    /// follows from the member's own state.
+    /// J6: the result is either a leader's decision, or follows from the member's own state.
     pub(super) fn check_change_result(
         &mut self,
         node_index: usize,
@@ -293,8 +278,7 @@ impl Checks {
         }
         let membership = replica.membership();
         let is_justified = match (error, change) {
-            // A removal succeeds without a decision of its own if another request removed the
-            // member.
+            // Another request may have removed the member.
             (None, MembershipChange::Remove { .. }) => true,
             (None, _) => false,
             (Some(MembershipError::InvalidMember), _) => is_invalid(change),
@@ -355,8 +339,7 @@ impl Checks {
             }
             (_, Ok(_)) => false,
             (_, Err(errors)) => {
-                // The error follows from the membership, which is outdated on a deposed leader. So
-                // a quorum must have confirmed the leader since the request arrived.
+                // A deposed leader's membership is outdated, so a quorum must have confirmed it.
                 self.check_quorum_responded("J6", node_index, &old.configuration, since)?;
                 errors.contains(error)
             }
@@ -369,14 +352,12 @@ impl Checks {
         })
     }
 
-    /// Whether the leader may count `id` as unavailable: it is silent, is repairing its log, or has
-    /// a full disk that may not hold what it still has to receive.
+    /// Whether `id` is silent, is under repair, or has a full disk that may not hold what it lacks.
     fn may_be_unavailable(&self, node_index: usize, id: NodeId, replica: &Replica) -> bool {
         let (member, raft) = (&self.records[node_index].decisions, replica.raft());
         let (peer, silence) = (member.peers.get(id), member.peers.silence(member.now(), id));
         let (limits, default_limits) = (replica.policy().thresholds, Thresholds::default());
-        // That can happen if the run has lowered the byte limits for a full disk, or if the peer is
-        // behind the start of the leader's log, and so needs a snapshot.
+        // The run may have lowered the limits for a full disk, or the peer may need a snapshot.
         let may_not_fit = limits.leftover_bytes_max < default_limits.leftover_bytes_max
             || limits.drain_bytes_max < default_limits.drain_bytes_max
             || raft.matched().get(&id) < Some(&raft.log_start().index);

@@ -1,6 +1,5 @@
-//! Checks the entries that a leader appends, other than memberships: compactions within their
-//! limits (G6), and no new data while its checkpoint is far behind (G8) or no quorum has disk space
-//! (G9). The manual does not list these:
+//! Checks the entries that a leader appends, other than memberships: no new data while it is
+//! throttled (G8) or no quorum has disk space (G9), and compactions:
 //!
 //! * **G6.** Automatic compaction keeps the configured period or number of revisions.
 
@@ -16,19 +15,16 @@ use crate::check::v3::request::call_in;
 use crate::check::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
 
-/// The earlier state of a process on which the checks of its new entries depend.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EntryContext {
-    /// With automatic compaction: each v3 revision of the member, with the time at which it reached
-    /// it.
+    /// With automatic compaction: each v3 revision, and when the member reached it.
     revisions: VecDeque<(Instant, i64)>,
     /// Whether, at the previous step, the member knew that no quorum had disk space.
     was_quorum_full: bool,
 }
 
 impl EntryContext {
-    /// The highest revision that automatic compaction may discard history up to, or `None` if no
-    /// compaction is allowed yet. A period allows the revision that was current that long ago.
+    /// The highest revision that automatic compaction may discard history up to, if any.
     fn compaction_limit(&self, now: Instant, replica: &Replica) -> Option<i64> {
         match replica.policy().auto_compaction? {
             AutoCompaction::Revisions(count) => Some(replica.store().v3_revision() - count),
@@ -44,8 +40,6 @@ impl EntryContext {
 }
 
 impl Checks {
-    /// Checks the entries that a leader appended in this step, and records the state that the next
-    /// step's check needs.
     pub(super) fn check_new_entries(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica) = (step.node_index, step.replica);
         if step.is_still_leader() {
@@ -79,8 +73,7 @@ impl Checks {
             ensure(!is_throttled, "G8", &[node_index], || {
                 format!("n{node_index} accepts {at} although its checkpoint is too far behind")
             })?;
-            // The entry was appended at some point during this step, so the refusal was required
-            // only if the quorum was full both before and after the step.
+            // It was appended during this step, so the quorum must be full before and after.
             let is_quorum_full = context.was_quorum_full && replica.is_quorum_full();
             ensure(!is_quorum_full, "G9", &[node_index], || {
                 format!("n{node_index} accepts {at} although no quorum has disk space")

@@ -34,7 +34,6 @@ pub(super) const RULES: Rules = Rules {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
-    /// Every member that has been a leader.
     leaders: BTreeSet<NodeId>,
     /// All decisions on membership changes, in order.
     membership: Vec<changes::Decision>,
@@ -45,8 +44,7 @@ pub(super) struct Member {
     /// Its local time. `None` under a driver without these hooks, such as the exhaustive search.
     clock: Option<Instant>,
     requests: refusals::Requests,
-    /// Since when it has reported an *impairment* (a reason to refuse requests) under which it
-    /// cannot keep up with the cluster.
+    /// Since when it has reported an impairment under which it cannot keep up.
     impaired_since: Option<Instant>,
     peers: peers::Peers,
     priorities: priority::Priorities,
@@ -65,8 +63,7 @@ impl Member {
         self.clock.unwrap_or_default()
     }
 
-    /// Whether its checkpoint was too far behind when the member was last idle, so that it may
-    /// refuse new data.
+    /// Whether its checkpoint was too far behind when it was last idle.
     pub(super) const fn may_throttle(&self) -> bool {
         self.throttle.was_behind
     }
@@ -91,12 +88,10 @@ impl Member {
 }
 
 impl Checks {
-    /// Sets the local time of `node_index` for the calls that follow.
     pub(crate) fn set_clock(&mut self, node_index: usize, local: Instant) {
         self.records[node_index].decisions.clock = self.enabled.then_some(local);
     }
 
-    /// Checks an output before the driver carries it out.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others decide nothing")]
     pub(crate) fn check_output(
         &mut self,
@@ -110,7 +105,6 @@ impl Checks {
         }
         match output {
             Output::Reply { request, result } => {
-                // Check the cluster time in the response's header, from which clients compute TTLs.
                 let header = match result {
                     Ok(Reply { header, .. }) | Err(RequestError::Store { header, .. }) => {
                         self.check_header(now, node_index, *header)?;
@@ -154,7 +148,6 @@ impl Checks {
         }
     }
 
-    /// Runs the checks that are valid only when the member has sent all its outputs.
     fn check_idle(&mut self, node_index: usize, replica: &Replica) -> Verdict {
         let record = &mut self.records[node_index];
         if record.decisions.clock.is_none() {

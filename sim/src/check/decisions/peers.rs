@@ -13,7 +13,6 @@ use crate::check::membership::is_quorum;
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::Time;
 
-/// The responses of one peer to the current leader.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Peer {
     pub last_response: Option<Arrival>,
@@ -44,7 +43,6 @@ struct CaughtUp {
 }
 
 impl Peer {
-    /// Whether it has kept up with the leader for two election timeouts.
     pub(super) fn has_kept_up(&self, now: Instant, timeout: Duration) -> bool {
         self.caught_up.is_some_and(|CaughtUp { first, last }| {
             last.since(first) > 2 * timeout && now.since(last) < timeout / 2
@@ -72,8 +70,7 @@ impl Peers {
         self.peers.get(&id).copied().unwrap_or_default()
     }
 
-    /// How long the leader has gone without a response from `id`, counted from its election at
-    /// most.
+    /// The time without a response from `id`, counted from the election at most.
     pub(super) fn silence(&self, now: Instant, id: NodeId) -> Duration {
         now.since(
             self.get(id)
@@ -84,7 +81,6 @@ impl Peers {
 }
 
 impl Checks {
-    /// Records a message from a current member before the replica handles it.
     pub(crate) fn before_message(
         &mut self,
         now: Time,
@@ -160,10 +156,8 @@ impl Checks {
         let (record, raft) = (&self.records[node_index], replica.raft());
         let (peers, now) = (&record.decisions.peers, record.decisions.now());
         let (own_id, timeout) = (self.ids[node_index], self.config.election_timeout);
-        // A leader decides from its peers' reports, and a follower from its leader's heartbeats. A
-        // report younger than half an election timeout must count, but an older one may or may not.
-        // So the checker computes both when the member may, and when it must, treat the quorum as
-        // full.
+        // A report younger than half an election timeout must count, but an older one may or may
+        // not. So compute both when the member may, and when it must, treat the quorum as full.
         let (may_be_full, must_be_full) = if raft.is_leader() {
             let configuration = raft.configuration();
             let is_full = |id| {
@@ -178,7 +172,6 @@ impl Checks {
                 .iter()
                 .chain(&configuration.outgoing)
                 .any(|&id| is_full(id));
-            // Whether the members that are up and have disk space form a quorum.
             let has_space = |is_up: &dyn Fn(NodeId) -> bool| {
                 is_quorum(configuration, |id| {
                     !is_full(id) && (id == own_id || is_up(id))

@@ -24,7 +24,6 @@ pub(super) struct Priorities {
     /// The time and the commit index of its last announcement.
     announced: (Instant, Index),
     owes_announcement: bool,
-    /// The followers in the term in which it last led.
     term: Term,
     followers: BTreeMap<NodeId, Follower>,
     /// The number of its recent transfers because of priorities, and the time of the last.
@@ -47,7 +46,6 @@ struct Follower {
 }
 
 impl Checks {
-    /// Records a message before the replica handles it.
     pub(super) fn track_priorities(
         &mut self,
         node_index: usize,

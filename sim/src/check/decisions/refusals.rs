@@ -1,12 +1,7 @@
 //! Checks that a request fails only for a reason that held between its arrival and its reply (J1 to
 //! J5, J8, J9).
 //!
-//! The IDs cover the errors `Stopping` (J1), `NotLeader` (J2), `DiskFull` (J3), `Busy` (J4) and
-//! `Dropped` (J5). `queues.rs` checks writes and reads that are refused as busy, and `quota.rs`
-//! refusals by the quota.
-//!
-//! A member's [`Impairment`] is its reason to step aside. To *send a client away* is to refuse its
-//! requests and end its watches.
+//! `queues.rs` checks writes and reads that are refused as busy, and `quota.rs` the quota.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,17 +22,14 @@ use crate::marks::CoverageMark;
 /// An upper bound on the size of a batch of keepalives.
 const KEEPALIVES_BYTES: usize = 1024;
 
-/// The kinds of request that can be refused for different reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
     /// A write that adds data, which a full disk or throttling refuses.
     NewData,
     /// A write that is accepted even on a full disk.
     OtherWrite,
-    /// A transaction with new data. Before proposing it, the member makes a read to check the
-    /// user's permissions on its leases.
+    /// A transaction with new data, whose leases the member checks with a read first.
     CheckedWrite,
-    /// This many keepalives.
     KeepAlive(usize),
     Read,
     Change(MembershipChange),
@@ -56,11 +48,9 @@ impl Kind {
 /// The reasons to refuse a request that have held at some time since it arrived.
 #[derive(Clone, Copy, Debug, Default)]
 struct Justifications {
-    /// This member or the quorum lacks disk space.
     no_space: bool,
     /// This member is a follower with a full disk, and lacks committed entries.
     stalled: bool,
-    /// A queue that the request has to pass is full.
     overloaded: bool,
     /// This member has sent the request's client away as [`Impairment::Isolated`].
     isolated: bool,
@@ -80,7 +70,6 @@ struct PendingRequest {
     justifications: Justifications,
 }
 
-/// The unanswered requests of one process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests(BTreeMap<RequestId, PendingRequest>);
 
@@ -103,8 +92,7 @@ impl Requests {
     }
 }
 
-/// The class of the simulated client behind a request or a watch. It determines how soon a member
-/// that steps aside sends the client away. IDs cycle through the classes.
+/// The class of the client behind a request or a watch. IDs cycle through the classes.
 pub(crate) const fn failover_of(id: u64) -> Failover {
     match id % 3 {
         0 => Failover::Immediate,
@@ -130,7 +118,6 @@ fn is_refresh(put: &Put) -> bool {
     put.content == Content::Kept && put.when != When::Missing
 }
 
-/// Whether `command` adds data, so that a full disk or throttling refuses it.
 pub(in crate::check) fn is_new_data(command: &Command) -> bool {
     match &command.operation {
         Operation::Guarded { write, .. } => {
@@ -146,7 +133,6 @@ pub(in crate::check) fn is_new_data(command: &Command) -> bool {
 }
 
 impl Checks {
-    /// Records a client's request before the replica handles it.
     pub(crate) fn before_request(
         &mut self,
         now: Time,
@@ -172,7 +158,6 @@ impl Checks {
         self.add_pending(now, node_index, request, kind, replica);
     }
 
-    /// Records an operator's request before the replica handles it.
     pub(crate) fn before_change(
         &mut self,
         now: Time,
@@ -217,9 +202,8 @@ impl Checks {
             }
             Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::Read => false,
         };
-        // New data must be refused if no quorum has disk space, or by a follower whose disk is
-        // full. A leader with a full disk is exempt: it may be transferring leadership, and then
-        // forwards the write.
+        // A leader with a full disk is exempt: it may be transferring leadership, and then forwards
+        // the write.
         let has_no_space =
             replica.is_quorum_full() || record.is_disk_full && !replica.raft().is_leader();
         let must_refuse =
@@ -248,7 +232,6 @@ impl Checks {
         self.update_justifications(node_index, replica);
     }
 
-    /// Adds the reasons to refuse that hold now to each pending request.
     pub(super) fn update_justifications(&mut self, node_index: usize, replica: &Replica) {
         let (record, raft) = (&mut self.records[node_index], replica.raft());
         let no_space = record.is_disk_full || replica.is_quorum_full();
@@ -270,7 +253,6 @@ impl Checks {
         }
     }
 
-    /// Checks that an error in `result` had a reason while `request` was pending.
     pub(super) fn check_reply(
         &mut self,
         node_index: usize,
@@ -288,7 +270,6 @@ impl Checks {
         };
         let (record, justifications) = (&self.records[node_index], pending.justifications);
         let is_stopping = record.shutdown_term.is_some();
-        // The property that governs this error, and whether the error had a reason.
         let (id, is_justified) = match (result, &pending.kind) {
             (Ok(_), Kind::Change(change)) => {
                 return self.check_change_result(
@@ -341,8 +322,7 @@ impl Checks {
                 return Ok(());
             }
             (Err(RequestError::Dropped), Kind::KeepAlive(_)) => {
-                // The member cannot know the result if a snapshot skipped the entry, or if the
-                // entry committed after its request ID had expired.
+                // A snapshot may have skipped the entry, or its request ID may have expired.
                 let mut entries = (pending.committed.0 + 1..=self.ledger.last().0).map(Index);
                 let is_result_lost = record.has_installed_snapshot
                     || entries.any(|index| self.model.was_id_expired(index));
@@ -380,8 +360,7 @@ impl Checks {
         })
     }
 
-    /// J9: a member sends each class of clients away neither too early nor too late, and then has
-    /// none of their watches.
+    /// J9: a member sends each class of clients away on time, and then has none of their watches.
     pub(super) fn check_failovers(&self, node_index: usize, replica: &Replica) -> Verdict {
         let record = &self.records[node_index];
         // These two send all clients away at once.
@@ -394,9 +373,7 @@ impl Checks {
         }
         let member = &record.decisions;
         let lasted = member.impaired_since.map(|it| member.now().since(it));
-        // Each class is sent away after its number of `units`, give or take a factor of two: with a
-        // unit of 1 s, `Delayed` clients go after 2 to 8 s. `lasted` is `None` if the member is not
-        // impaired, which compares below every duration.
+        // Each class is sent away after its number of `units`, give or take a factor of two.
         let unit = self.config.election_timeout.max(Duration::from_secs(1));
         for (failover, units) in [
             (Failover::Immediate, 0),
@@ -416,8 +393,7 @@ impl Checks {
         Ok(())
     }
 
-    /// J1, J3: no pending request had to be refused. J4: the queues count no more than the pending
-    /// requests.
+    /// J1, J3: no pending request had to be refused. J4: the queues count no more than these.
     pub(super) fn check_pending_requests(&self, node_index: usize, replica: &Replica) -> Verdict {
         let requests = &self.records[node_index].decisions.requests;
         let queues = replica.queues();

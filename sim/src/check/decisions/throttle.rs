@@ -1,7 +1,5 @@
-//! Checks *throttling*: a member stops accepting new data exactly while too many of its applied
-//! entries wait for a checkpoint (G8). Those entries are its *backlog*. A backlog that exceeds the
-//! limit by a further *margin*, `apply_backlog_max`, makes a leader refuse deletes and keepalives
-//! too.
+//! Checks that a member is throttled exactly while too many applied entries await a checkpoint
+//! (G8). Beyond a further *margin*, `apply_backlog_max`, it refuses deletes and keepalives too.
 
 use quorate_core::raft::Entry;
 use quorate_core::{Index, Policy, Replica, Write};
@@ -12,12 +10,10 @@ use crate::marks::CoverageMark;
 /// No simulated run writes this much, so a limit at or above it is never reached.
 const REACHABLE_BYTES: usize = 64 << 20;
 
-/// Predicts when a process must throttle writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Throttle {
     pub is_checkpointing: bool,
-    /// Whether throttling was required when the member was last idle: its backlog exceeded the
-    /// limit although a checkpoint was in flight.
+    /// Whether it was behind when last idle, although a checkpoint was in flight.
     was_required: bool,
     /// Whether the backlog exceeded its limit then, with or without a checkpoint in flight.
     pub was_behind: bool,
@@ -32,8 +28,7 @@ impl Throttle {
         self.was_required = self.was_behind && self.is_checkpointing;
     }
 
-    /// Records a change of the margin. The checker errs toward allowing refusals: it assumes a low
-    /// margin as soon as one is set, but a high one only once the member is next idle.
+    /// Errs toward allowing refusals: a low margin counts at once, a high one only once idle.
     pub(super) fn on_new_policy(&mut self, policy: &Policy) {
         self.has_low_margin |= has_low_margin(policy);
     }
@@ -50,7 +45,6 @@ fn has_low_margin(policy: &Policy) -> bool {
         .is_some_and(|bytes| bytes < REACHABLE_BYTES)
 }
 
-/// Whether the backlog, the applied entries that no checkpoint covers, exceeds its limit.
 fn is_behind(replica: &Replica) -> bool {
     let limit = replica.policy().checkpoint_backlog_max;
     limit.is_some_and(|limit| {
@@ -65,7 +59,6 @@ fn is_behind(replica: &Replica) -> bool {
 }
 
 impl Checks {
-    /// Checks that a throttled follower writes no entries, and so acknowledges none.
     pub(super) fn check_throttled_write(
         &mut self,
         node_index: usize,
@@ -73,8 +66,7 @@ impl Checks {
         replica: &Replica,
     ) -> Verdict {
         let record = &self.records[node_index];
-        // A leader's new entries are checked in `entries.rs`. A follower with a full disk is
-        // exempt.
+        // `entries.rs` checks a leader's new entries.
         if replica.raft().is_leader() || record.is_disk_full {
             return Ok(());
         }

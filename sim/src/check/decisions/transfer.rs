@@ -10,7 +10,6 @@ use quorate_core::{NodeId, Replica, RequestError, RequestId};
 
 use crate::check::{Checks, Verdict, ensure};
 
-/// The replies that are valid for the state in which a transfer request arrived.
 #[derive(Clone, Debug)]
 pub(super) struct AllowedReplies {
     to: NodeId,
@@ -43,7 +42,6 @@ impl AllowedReplies {
 }
 
 impl Checks {
-    /// Records a request for a leadership transfer before the replica handles it.
     pub(crate) fn before_transfer(
         &mut self,
         node_index: usize,
@@ -75,10 +73,7 @@ impl Checks {
             let (peer, silence) = (member.peers.get(to), member.peers.silence(now, to));
             let cannot_store = peer.is_full || peer.is_repairing;
             let timeout = self.config.election_timeout;
-            // `silence` is the time since the target last responded. Below half an election timeout
-            // the target counts as available, and from two timeouts on as unavailable. In between,
-            // both results are allowed. A *repairing* target is refetching entries lost to
-            // corruption.
+            // Between half an election timeout and two of silence, both results are allowed.
             may_start = !cannot_store && silence < 2 * timeout;
             if cannot_store || silence >= timeout / 2 {
                 membership_errors.push(MembershipError::Unavailable(to));

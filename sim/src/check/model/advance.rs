@@ -1,5 +1,4 @@
-//! Applies [`Operation::advance_index`](quorate_core::store::Operation::advance_index) to the
-//! reference model. That operation raises the v2 index, and clears the history before it.
+//! Applies [`advance_index`](quorate_core::store::Operation::advance_index) to the model.
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::{Action, Path, Publish};
@@ -9,15 +8,13 @@ use super::{Model, Node};
 use crate::marks::CoverageMark;
 
 impl Model {
-    /// The target index, if `publish` encodes a request to advance the v2 index. The log stores
-    /// that request as the attributes of member 0, with the name `advance-index N`.
+    /// The log stores such a request as the attributes of member 0, named `advance-index N`.
     pub(super) fn requested_index(&self, publish: &Publish) -> Option<u64> {
         let index = publish.name.strip_prefix("advance-index ")?.parse().ok();
         index.filter(|_| publish.member == NodeId::ZERO && self.format >= ClusterFormat::V2)
     }
 
-    /// Raises the v2 index to `to`. The model stores a placeholder change for each skipped index,
-    /// so simulated clients must skip only a few.
+    /// Stores a placeholder change for each skipped index, so clients must skip only a few.
     pub(super) fn advance_index(&mut self, to: u64) {
         if to <= self.revision() {
             return;
@@ -40,7 +37,6 @@ impl Model {
         self.cleared.set(self.current_entry(), Some(to));
     }
 
-    /// The last v2 index whose history was cleared by the entries through `at`.
     pub(crate) fn cleared_through(&self, at: Index) -> u64 {
         self.cleared.get(at).copied().unwrap_or(0)
     }

@@ -1,5 +1,4 @@
-//! Computes the records that a backup of the reference model would have, including the fields that
-//! no read shows.
+//! Computes the records of a backup of the model, including the fields that no read shows.
 
 use quorate_core::store::backup::{self, Record};
 use quorate_core::store::{Path, Value};
@@ -7,9 +6,7 @@ use quorate_core::store::{Path, Value};
 use super::{Model, Node};
 
 impl Model {
-    /// The v3 revision, keys, directories and leases, in any order. A *transient* directory exists
-    /// only as the parent of v3 keys. The model does not track `Record::Directory::explicit`, and
-    /// always sets it to false.
+    /// In any order. `Record::Directory::explicit` is not tracked, and always false.
     pub(crate) fn backup_records(&self) -> Vec<Record> {
         let has_v3 = self.v3.revision > 0;
         let mut records = Vec::from_iter(has_v3.then_some(Record::Revision(self.v3.revision)));
@@ -19,7 +16,6 @@ impl Model {
             };
             let node = self.backup_node(path, found);
             records.push(match found.value.clone() {
-                // Once v3 is active, keys are exported as `Record::Kv`, below.
                 Some(_) if has_v3 => continue,
                 Some(value) => Record::Key {
                     node,

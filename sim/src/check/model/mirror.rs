@@ -1,12 +1,5 @@
-//! Mirrors each change in the reference model to the other API. Unlike the real store, the model
-//! keeps the v2 tree and the v3 keys apart.
-//!
-//! A v3 key is *shadowed* if a v2 directory has the same path: v2 then shows only the directory. A
-//! directory is *transient* if it exists only as the parent of v3 keys, and it disappears with its
-//! last child.
-//!
-//! `self.revision() + 1` is the index of the next v2 event. The second argument of `record_change`
-//! and `record_removal` says whether v2 watches see the event.
+//! Mirrors each change to the other API. Unlike the real store, the model keeps the v2 tree and the
+//! v3 keys apart.
 
 use quorate_core::store::{Action, Path, Value};
 
@@ -28,22 +21,18 @@ impl Model {
         let key = path.as_key();
         let is_leased = self.v3.get(key).is_some_and(|kv| kv.lease != 0);
         match self.node(path).and_then(|node| node.value.clone()) {
-            // A v2 write detaches the key from its v3 lease (0 means none). So even a TTL refresh,
-            // which otherwise changes nothing in v3, is a v3 put if the key had a lease.
+            // A v2 write detaches the key from its lease, so then even a refresh is a v3 put.
             Some(value) if is_leased || !is_refresh => {
                 self.marks.add_if(is_leased, CoverageMark::DetachedByV2);
                 self.v3.put(key, value, 0);
             }
-            // The node is a directory. It has replaced any v3 key at its path, unless it shadows
-            // that key.
+            // A directory replaces any v3 key at its path, unless it shadows that key.
             None if !self.shadowed.contains_key(path) => self.v3.delete(key),
-            // A refresh of a key without a lease, or a directory that shadows a key.
             Some(_) | None => {}
         }
     }
 
-    /// Mirrors a v3 put of `key`. With `keeps_ttl`, a key that has a v2 TTL keeps that TTL and its
-    /// creation index.
+    /// With `keeps_ttl`, a key that has a v2 TTL keeps that TTL and its creation index.
     pub(super) fn mirror_put_to_v2(&mut self, key: &Value, keeps_ttl: bool) {
         self.written_by_v2.remove(key);
         let Some(path) = path_of(key) else {
@@ -85,7 +74,6 @@ impl Model {
         self.record_change(Action::Set, !self.is_directory(&path), &path, node, old);
     }
 
-    /// Mirrors a renewal of the lease of `key`.
     pub(super) fn mirror_lease_to_v2(&mut self, key: &Value, lease: Lease) {
         if let Some(path) = path_of(key)
             && let Some(node) = self.key_node(&path)
@@ -112,8 +100,7 @@ impl Model {
         }
     }
 
-    /// After `path` left the v2 tree: reveals the key that it shadowed, or else drops the parents
-    /// that existed only for it.
+    /// Reveals the key that `path` shadowed, or else drops the parents that existed only for it.
     pub(super) fn after_removal(&mut self, path: &Path) {
         self.transient.remove(path);
         if let Some(mut node) = self.shadowed.remove(path) {
@@ -130,7 +117,6 @@ impl Model {
         }
     }
 
-    /// Stores the v2 fields of a key, in the tree unless a directory shadows it.
     pub(super) fn write_key(&mut self, path: &Path, node: Node) {
         if self.is_directory(path) {
             self.shadowed.insert(path.clone(), node);
@@ -139,7 +125,6 @@ impl Model {
         }
     }
 
-    /// The v2 fields of the key at `path`, even if it is shadowed.
     pub(super) fn key_node(&self, path: &Path) -> Option<Node> {
         self.node(path)
             .filter(|it| it.value.is_some())
@@ -151,8 +136,7 @@ impl Model {
         self.node(path).is_some_and(|node| node.value.is_none())
     }
 
-    /// Uses up a v2 index for a v3 key that is not a valid v2 path. The change is recorded at the
-    /// root, and no watch sees it.
+    /// Uses up a v2 index, unseen by watches, for a v3 key that is not a valid v2 path.
     fn consume_v2_index(&mut self) {
         let root = self.node(&Path::root()).cloned().expect("the root exists");
         self.record_change(Action::Set, false, &Path::root(), root, None);

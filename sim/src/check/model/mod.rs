@@ -1,12 +1,9 @@
 //! The reference model: a simple, slow store that is independent of the real one, apart from the
-//! row encoding that sizes cached responses. It applies every committed entry, and the checkers
-//! compare members with it.
+//! row encoding that sizes cached responses. It applies every committed entry, and keeps every
+//! version of every path, so that a response can be checked at any past index.
 //!
-//! It keeps every version of every path, so a response can be checked at any past index. The calls
-//! on `marks` only record coverage.
-//!
-//! The model has three counters: the log's [`Index`], the v2 index (a `u64`, often called
-//! `revision` here), and `v3.revision` (an `i64`), which is 0 until v3 is activated.
+//! It has three counters: the log's [`Index`], the v2 index (a `u64`, often called `revision`
+//! here), and `v3.revision` (an `i64`), which is 0 until v3 is activated.
 
 mod advance;
 mod backup;
@@ -56,7 +53,6 @@ type Versions = Vec<(Index, Option<Node>)>;
 /// The state of the store after every committed entry.
 #[derive(Clone, Debug)]
 pub struct Model {
-    /// Every version of every path.
     versions: BTreeMap<Path, Versions>,
     /// The event with v2 index `i` is at position `i - 1`.
     changes: Vec<Change>,
@@ -68,7 +64,6 @@ pub struct Model {
     revisions: Vec<u64>,
     clock: ClusterTime,
     settings: Settings,
-    /// The entry that last changed the settings.
     configured: Index,
     /// The v2 index of the oldest event that `Settings::history_events` retains after each entry.
     oldest_by_count: Vec<u64>,
@@ -79,7 +74,6 @@ pub struct Model {
     cached_counts: Vec<usize>,
     /// The attributes that each member published, with their entries.
     members: BTreeMap<NodeId, Vec<(Index, Publish)>>,
-    /// Every version of the users and roles.
     users: Vec<Users>,
     /// The v3 grants, with one version for each version of `users`.
     grants: Vec<permissions::Grants>,
@@ -87,23 +81,20 @@ pub struct Model {
     written_by_v2: BTreeSet<Value>,
     /// The nodes that were below each removed directory, by the v2 index of the removal.
     removed_below: BTreeMap<u64, Vec<Path>>,
-    /// The number of TTLs and leases that the last expiry entry ended.
     pub(crate) last_expiry_count: usize,
     pub(crate) v3: Mvcc,
     v3_responses: BTreeMap<Index, V3Response>,
     /// The v3 revisions that v2 commands made.
     pub(crate) v2_revisions: BTreeSet<i64>,
-    /// The *shadowed* keys: v3 keys that v2 does not show, because a directory has their path.
+    /// The v3 keys that v2 does not show, because a directory has their path.
     shadowed: BTreeMap<Path, Node>,
-    /// The directories that exist only as the parents of v3 keys, because v2 has not written to
-    /// them or below them. Each disappears with its last child.
+    /// The directories that exist only as parents of v3 keys, and go with their last child.
     transient: BTreeSet<Path>,
     format: ClusterFormat,
     /// The entry that activated cluster format 4, which allows purges.
     purge_enabled_at: Option<Index>,
     /// The v2 index through which each entry has cleared the history.
     cleared: mvcc::Timeline<Index, u64>,
-    /// The coverage marks: rare situations that this run has reached.
     pub(crate) marks: Reached,
 }
 
@@ -160,7 +151,6 @@ impl Model {
     pub fn apply(&mut self, stamp: ClusterTime, payload: &Payload) {
         self.clock = stamp;
         let first_v2_index = self.revision() + 1;
-        // Begin this entry's state as a copy of the previous one. Its command then updates it.
         self.revisions.push(self.revision());
         self.stats
             .push(*self.stats.last().expect("starts with the initial state"));
@@ -198,8 +188,7 @@ impl Model {
         };
         self.response_cache.evict(stamp, &self.settings);
         self.cached_counts.push(self.response_cache.responses.len());
-        // Compute the oldest v2 event that the `history_events` limit (0 for none) retains. It
-        // never moves back, because raising the limit does not restore evicted events.
+        // This never moves back, because raising the limit does not restore evicted events.
         let before = self.oldest_by_count.last().copied().unwrap_or_default();
         let by_count = match self.settings.history_events {
             0 => 0,
@@ -372,10 +361,7 @@ impl Model {
             .chain(leases)
     }
 
-    /// Reads `path` as of the entry at `at`.
-    ///
-    /// # Errors
-    /// Fails with the error that the store would return.
+    /// Reads `path` as of the entry at `at`, with the error that the store would return.
     pub fn get(&self, at: Index, path: &Path, recursive: bool) -> Result<Found, Refusal> {
         self.check_ancestors(at, path)?;
         let node = self
@@ -394,8 +380,7 @@ impl Model {
         if change.path == *path {
             return true;
         }
-        // A recursive watch omits hidden nodes below its path: those with a name that starts with
-        // `_`.
+        // A recursive watch omits hidden nodes below its path.
         if let Some(names) = relative_path(&change.path, path) {
             return recursive
                 && !names
@@ -408,7 +393,6 @@ impl Model {
             .is_some_and(|removed| removed.contains(path))
     }
 
-    /// The entry being applied.
     const fn current_entry(&self) -> Index {
         Index(self.results.len() as u64 + 1)
     }
@@ -417,12 +401,10 @@ impl Model {
         self.versions.get(path)?.last()?.1.as_ref()
     }
 
-    /// All descendants of `path` that have ever existed, in order.
     fn descendants(&self, path: &Path) -> impl Iterator<Item = (&Path, &Versions)> {
         let prefix = if path.is_root() { b"" } else { &path[..] };
         let end = |byte: u8| [prefix, &[byte]].concat();
-        // Descendants sort between `prefix/` and `prefix0`. The lower bound is excluded, because
-        // for the root it is the root itself.
+        // The lower bound is excluded, because for the root it is the root itself.
         let range = (Bound::Excluded(end(b'/')), Bound::Excluded(end(b'/' + 1)));
         self.versions.range::<[u8], _>((
             range.0.as_ref().map(Vec::as_slice),
@@ -430,7 +412,6 @@ impl Model {
         ))
     }
 
-    /// Fails if an ancestor of `path` is a key.
     fn check_ancestors(&self, at: Index, path: &Path) -> Result<(), Refusal> {
         let mut parents: Vec<_> = path.ancestors().collect();
         parents.reverse();
@@ -456,8 +437,7 @@ impl Model {
         Refusal::NotFound(first)
     }
 
-    /// `node` with `depth` levels of its children, without hidden ones (whose names start with
-    /// `_`).
+    /// `node` with `depth` levels of its children, without hidden ones.
     fn listing(&self, at: Index, path: &Path, node: &Node, depth: usize) -> Found {
         let mut children = Vec::new();
         if node.value.is_none() && depth > 0 {
@@ -483,13 +463,11 @@ impl Default for Model {
     }
 }
 
-/// The version that is current after the entry `at`.
 fn version_at(versions: &Versions, at: Index) -> Option<&Node> {
     let after = versions.partition_point(|(since, _)| *since <= at);
     versions[..after].last()?.1.as_ref()
 }
 
-/// The part of `path` below `ancestor`, if it is a descendant.
 pub(crate) fn relative_path<'a>(path: &'a Path, ancestor: &Path) -> Option<&'a [u8]> {
     let (path, ancestor): (&'a [u8], &[u8]) = (path, ancestor);
     let prefix = if ancestor == b"/" { b"" } else { ancestor };

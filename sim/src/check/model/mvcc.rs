@@ -1,6 +1,4 @@
-//! The v3 keyspace of the reference model: every version of every key, the events and the leases.
-//!
-//! A parameter `at` is a log index, and selects the state after that entry.
+//! The v3 keyspace of the model: every version of every key, the events and the leases.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -35,7 +33,6 @@ impl<At: Ord, T> Timeline<At, T> {
     }
 }
 
-/// A v3 watch event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyEvent {
     pub is_delete: bool,
@@ -216,7 +213,6 @@ impl Mvcc {
             })
     }
 
-    /// Whether the comparisons hold at `revision`, and the branch that this selects.
     pub(crate) fn branch<'a>(&self, revision: i64, txn: &'a Txn) -> (bool, &'a [Op]) {
         let succeeded = txn
             .compare
@@ -274,7 +270,6 @@ impl Mvcc {
         }
     }
 
-    /// Evaluates an operation without writes.
     pub(crate) fn read(&self, at: Index, op: &Op) -> Result<OpResult, Error> {
         self.check(at, op)?;
         match op {
@@ -346,8 +341,7 @@ impl Mvcc {
 
     fn compare_holds(&self, revision: i64, compare: &Compare) -> bool {
         let mut kvs = self.scan(revision, &compare.keys);
-        // As in etcd, a missing key fails every comparison of its value, and has 0 in all other
-        // fields.
+        // As in etcd, a missing key fails every comparison of its value, and is otherwise all 0.
         if kvs.is_empty() {
             if matches!(compare.target, Target::Value(_)) {
                 return false;
@@ -372,8 +366,7 @@ impl Mvcc {
     }
 }
 
-/// As in etcd, an empty `end` selects one key, and an `end` of one zero byte all keys from `key`
-/// on.
+/// As in etcd, an empty `end` selects one key, and a zero byte all keys from `key` on.
 fn contains(range: &KeyRange, key: &Value) -> bool {
     if range.end.is_empty() {
         return *key == range.key;

@@ -1,10 +1,4 @@
-//! Evaluates the permission rules of `docs/security.md` key by key, on the users and roles of the
-//! reference model.
-//!
-//! A role has v2 *patterns*, such as `/a/*`, and v3 *grants*, which are key ranges. A *guest* is a
-//! v2 client without credentials.
-//!
-//! The boolean `write` of the methods below selects write access if true, and read access if false.
+//! Evaluates the permission rules of `docs/security.md` key by key, on the model's users and roles.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +21,6 @@ pub(crate) struct Rights<'a> {
     grants: &'a Grants,
 }
 
-/// The kinds of node that a v2 request may act on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AllowedKinds {
     pub key: bool,
@@ -94,7 +87,6 @@ impl Grants {
 
 /// In these methods, the user `None` is a v2 guest.
 impl<'a> Rights<'a> {
-    /// Whether `auth` has exactly these users, roles and grants, and the same guest access.
     pub(crate) fn matches(self, auth: &Auth) -> bool {
         let users = auth.users().iter().map(|(name, user)| (name, &**user));
         let roles = auth.roles().iter().map(|(name, role)| (name, &**role));
@@ -120,8 +112,7 @@ impl<'a> Rights<'a> {
         self.is_root(user) || covers(&spans, &span(&keys.key, &keys.end))
     }
 
-    /// The kinds of node that a v2 request may act on at `raw_path`, the path as the client sent
-    /// it.
+    /// `raw_path` is the path as the client sent it.
     pub(crate) fn allowed_kinds(
         self,
         user: Option<&str>,
@@ -187,7 +178,6 @@ pub(crate) fn single(key: &[u8]) -> KeyRange {
     KeyRange::new(key, b"")
 }
 
-/// The keys that start with `name` and a slash.
 pub(crate) fn prefix_of(name: &[u8]) -> KeyRange {
     KeyRange::new(&[name, b"/"].concat(), &[name, b"0"].concat())
 }
@@ -215,8 +205,7 @@ impl Model {
         versions.map(|(users, grants)| Rights { users, grants })
     }
 
-    /// Whether `user` may read or write every key of a lease after the entry `at`. Here `None` is
-    /// unrestricted.
+    /// Whether `user` may read or write every key of a lease. Here `None` is unrestricted.
     pub(crate) fn may_use_lease(
         &self,
         at: Index,
@@ -229,8 +218,7 @@ impl Model {
         user.is_none() || keys().iter().all(allows)
     }
 
-    /// Whether a read of leases is denied after the entry `at`, because the user may not read a key
-    /// that is attached to one of them.
+    /// Whether a read of leases is denied, because the user may not read an attached key.
     pub(crate) fn forbids_read(&self, at: Index, call: &Call) -> bool {
         let is_forbidden_lease = |id| !self.may_use_lease(at, call.user.as_deref(), false, id);
         matches!(call.request, Request::TimeToLive { id, keys: true } if is_forbidden_lease(id))
@@ -238,9 +226,8 @@ impl Model {
                 && self.v3.leases(at).any(|(id, _)| is_forbidden_lease(id))
     }
 
-    /// Whether the write that is being applied is denied because of an existing key that the user
-    /// may not write: one attached to the write's lease, or a v2 key that the write would hide
-    /// behind a directory.
+    /// Whether the current write is denied because of a key that the user may not write: one
+    /// attached to its lease, or a v2 key that it would shadow.
     pub(super) fn forbids_write(&self, call: &Call) -> bool {
         let (at, user) = (self.applied(), call.user.as_deref());
         let hides_protected_key = |ancestor: Path| {
@@ -264,8 +251,8 @@ impl Model {
         }
     }
 
-    /// Refuses a *guarded* write, which is permitted only on a directory or only on a key, if the
-    /// other kind of node is at its path.
+    /// Refuses a write that is permitted only on a directory or only on a key, if it finds the
+    /// other.
     pub(super) fn check_guard(&self, directory: bool, write: &GuardedWrite) -> Result<(), Refusal> {
         let path = match write {
             GuardedWrite::Put(put) => &put.path,

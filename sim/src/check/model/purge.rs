@@ -1,10 +1,6 @@
-//! Applies a purge to the reference model, which also erases the cached responses that could hold
-//! old values.
+//! Applies a purge to the model, which also erases the cached responses that could hold old values.
 //!
-//! The real store removes history in whole files (slices), which the model does not have. So the
-//! model knows only the minimum that a purge must remove.
-//!
-//! In this file, a variable `revision` is a v3 revision.
+//! The real store removes whole slices, so the model knows only the minimum that must go.
 
 use quorate_core::Index;
 use quorate_core::store::Refusal;
@@ -14,7 +10,6 @@ use super::mvcc::Purge;
 use super::{CommandResult, Model, weight};
 
 impl Model {
-    /// Whether cluster format 4, which allows purges, is active after the entry `at`.
     pub(crate) fn can_purge(&self, at: Index) -> bool {
         self.purge_enabled_at.is_some_and(|from| from <= at)
     }
@@ -30,8 +25,7 @@ impl Model {
         }
         let purged = self.v3.purge(at).revision;
         if revision > purged {
-            // v2 history is cleared through the first event of the last purged revision. If the v2
-            // events 7, 8 and 9 have the revisions 4, 5 and 5, a purge of 5 clears through 8.
+            // v2 history is cleared through the first event of the last purged revision.
             let v3_revision_of = |index| self.v3.revision_at_v2_index(index);
             let is_purged = |&index: &u64| {
                 v3_revision_of(index) <= revision && v3_revision_of(index - 1) < revision
@@ -49,8 +43,7 @@ impl Model {
         Ok(Reply::Done)
     }
 
-    /// Replaces each cached response that has an event or an error with the error `Expired`,
-    /// because both can contain an old value.
+    /// Expires each cached response with an event or an error, since both can hold an old value.
     fn redact_responses(&mut self) {
         let mut cached = std::mem::take(&mut self.response_cache.responses);
         for response in cached

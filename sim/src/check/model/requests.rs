@@ -1,7 +1,4 @@
-//! The reference model's cache of responses, which makes retried requests idempotent.
-//!
-//! `ClientRequest::Passed` is an opaque ID on a forwarded write. A numbered request also carries
-//! `acked`, the sequence number through which its session needs no more responses.
+//! The model's cache of responses, which makes retried requests idempotent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,17 +12,14 @@ use super::{CommandResult, weight};
 pub(super) struct CachedResponse {
     /// The entry that created it or, for an opaque request ID, last retried it.
     pub(super) last_used: Index,
-    /// That entry's timestamp.
     pub(super) last_used_at: ClusterTime,
     pub(super) request: ClientRequest,
     pub(super) result: CommandResult,
-    /// The entry that executed the request.
     pub(super) origin: Index,
     pub(super) bytes: u64,
 }
 
 pub(super) enum Lookup {
-    /// The request has not been executed.
     New,
     Cached(CommandResult),
     /// The request may have been executed, but its response was evicted.
@@ -38,7 +32,6 @@ pub(super) struct ResponseCache {
     pub(super) responses: Vec<CachedResponse>,
     /// Per session: the highest sequence number whose response was evicted.
     evicted_through: BTreeMap<u64, u64>,
-    /// The latest entry whose response to an opaque request ID was evicted.
     last_opaque_evicted: Index,
 }
 
@@ -50,8 +43,7 @@ impl ResponseCache {
             .map(|cached| cached.origin)
     }
 
-    /// Looks up the cached response to `request` for the entry `at`, stamped `now`. Also drops the
-    /// responses that `request` acknowledges. `age` is how long a response may be cached.
+    /// Also drops the responses that `request` acknowledges. `age` is how long one may be cached.
     pub(super) fn lookup(
         &mut self,
         request: &ClientRequest,

@@ -1,5 +1,4 @@
-//! Counts v2 writes and expiries in the reference model, for comparison with a member's store
-//! statistics.
+//! Counts v2 writes and expiries in the model, for comparison with a store's statistics.
 
 use quorate_core::store::{Operation, Scope, StoreStats, When};
 
@@ -61,7 +60,6 @@ impl OperationCounts {
     }
 
     pub(super) fn add(&mut self, operation: &Operation, refused: bool) {
-        // Positions in `succeeded` and `refused`, in the order that the type documents.
         let kind = match operation {
             Operation::Put(put) => match put.when {
                 When::Always => 0,

@@ -1,10 +1,4 @@
-//! Applies v3 requests, lease expiries and the activation of the v3 API (cluster format 3) to the
-//! reference model.
-//!
-//! The model keeps its state after each log entry, so `self.applied()` selects the state before the
-//! current command, and `self.current_entry()` the state that this command is building.
-//!
-//! `mirror` copies each v3 change to the v2 tree.
+//! Applies v3 requests, lease expiries and the activation of the v3 API to the model.
 
 use std::time::Duration;
 
@@ -29,8 +23,7 @@ impl Model {
         self.v3_responses.get(&index)
     }
 
-    /// Activates v3. The v2 index `i` becomes the revision `i + 1`, both for the store and for each
-    /// existing key, because v2 counts from 0 and v3 from 1.
+    /// The v2 index `i` becomes the revision `i + 1`, because v2 counts from 0 and v3 from 1.
     pub(super) fn activate_v3(&mut self) {
         let keys = self.paths().filter_map(|path| {
             let node = self.node(path)?;
@@ -103,7 +96,6 @@ impl Model {
             Request::Renew(ref ids) => {
                 self.marks
                     .add_if(ids.len() > 1, CoverageMark::KeepalivesBatched);
-                // A keepalive needs write permission on every key that is attached to the lease.
                 let needs_write = true;
                 let renew = |&id| {
                     if self.may_use_lease(last_applied, call.user.as_deref(), needs_write, id) {
@@ -138,7 +130,6 @@ impl Model {
         }
     }
 
-    /// Runs an operation that `Mvcc::check` has accepted.
     fn execute(&mut self, op: &Op) -> OpResult {
         match op {
             Op::Range(range) => self.v3.range(self.v3.revision, range),
@@ -157,7 +148,6 @@ impl Model {
             Op::Txn(txn) => {
                 // As in etcd, even a nested transaction compares with the state before the request.
                 let (succeeded, ops) = self.v3.branch(self.v3.revision_at(self.applied()), txn);
-                // For coverage only: note a transaction that is a compare-and-swap of one key.
                 if let ([compare], [Op::Put(put)]) = (&txn.compare[..], &txn.success[..])
                     && let (Relation::Equal, Target::Value(old)) =
                         (compare.relation, &compare.target)
@@ -212,8 +202,7 @@ impl Model {
         }
     }
 
-    /// Sets the deadline of lease `id` to `granted` from now. `by` is the log entry to record as
-    /// having granted it.
+    /// Sets a lease's deadline to `granted` from now, as granted `by` that entry.
     fn start_lease(&mut self, id: i64, granted: Duration, by: Index) {
         let (entry, deadline) = (self.current_entry(), self.clock + granted);
         let lease = Lease {
@@ -231,8 +220,7 @@ impl Model {
         }
     }
 
-    /// Expires up to `limit` leases that are due by `until`, each in its own revision, and returns
-    /// their number.
+    /// Expires up to `limit` leases, each in its own revision, and returns their number.
     pub(super) fn expire_leases(&mut self, until: ClusterTime, limit: usize) -> usize {
         let mut due = Vec::from_iter(
             self.v3

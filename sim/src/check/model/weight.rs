@@ -1,7 +1,4 @@
-//! Computes the stored size of the model's cached responses, on which their eviction depends. The
-//! store caches the response to each request that has an ID, as one row of its tables.
-//!
-//! `Row::Answer` is that row. The `revision` fields of core's types below hold a v2 index.
+//! Computes the stored size of the model's cached responses, on which their eviction depends.
 
 use std::sync::Arc;
 
@@ -14,8 +11,7 @@ use serde::Serialize;
 
 use super::{Change, CommandResult, Node, V3Response, returns_keys};
 
-/// The size of the row that caches `result` to `request`. `at` and `stamp` identify the log entry,
-/// `v2_index` is the v2 index after it, and `change` is the response's event, if any.
+/// The size of the row that caches `result`. `change` is the response's event, if any.
 #[must_use]
 pub(super) fn row_size(
     request: &ClientRequest,
@@ -65,7 +61,6 @@ pub(super) fn v3_response_size((revision, reply): &V3Response) -> u64 {
     BLANK_EVENT + encode(&value).len() as u64
 }
 
-/// The part of a row's size taken by the index and timestamp of the entry that last used it.
 pub(super) fn last_use_size(at: Index, stamp: ClusterTime) -> u64 {
     encode(&(at, stamp)).len() as u64
 }
@@ -87,7 +82,6 @@ fn event(change: &Change, at: ClusterTime) -> Event {
 }
 
 fn node_state(node: &Node) -> NodeState {
-    // A v2 TTL is stored as a private lease. A *mirrored* lease is the v2 view of a v3 lease.
     let lease = node.lease.map(|lease| store::Lease {
         id: if lease.is_mirrored() {
             LeaseId(0)

@@ -1,8 +1,4 @@
-//! Applies commands, v2 writes and v2 expiries to the reference model.
-//!
-//! `Content::Kept` is a TTL refresh. A node without a value is a directory.
-//!
-//! `mirror` copies each v2 write to the v3 keys, and defines *shadowed* and *transient*.
+//! Applies commands, v2 writes and v2 expiries to the model.
 
 use std::time::Duration;
 
@@ -18,7 +14,6 @@ use crate::check::to_usize;
 use crate::marks::CoverageMark;
 
 impl Model {
-    /// Executes `command` unless it is a retry, and caches its response if it has a request ID.
     pub(super) fn apply_command(&mut self, command: &Command) -> CommandResult {
         if let Some(result) = self.result_without_executing(command) {
             *self.executed.last_mut().expect("the entry has begun") = false;
@@ -106,8 +101,7 @@ impl Model {
                 }
             }
         }
-        // `admitted` is the version of the users and roles that authorized the command. This
-        // refusal is not cached, so that the request can be retried once reauthorized.
+        // This refusal is not cached, so that the request can be retried once reauthorized.
         let is_outdated = command
             .admitted
             .is_some_and(|it| it != self.users(at).changed);
@@ -141,8 +135,7 @@ impl Model {
         let old = self.node(path).cloned();
         let index = self.revision() + 1;
         let is_directory = old.as_ref().is_some_and(|node| node.value.is_none());
-        // A conditional update needs an existing node, and so does a refresh that does not ask for
-        // `prevExist=false`.
+        // A refresh needs an existing node too, unless it asks for `prevExist=false`.
         let needs_old = !matches!(put.when, When::Always | When::Missing)
             || (put.content == Content::Kept && put.when == When::Always);
         if needs_old && old.is_none() {
@@ -287,8 +280,7 @@ impl Model {
     }
 
     pub(super) fn renew(&mut self, since: ClusterTime) {
-        // A TTL was granted at `deadline - granted`. The two filters test that this is not before
-        // `since`.
+        // Select the TTLs that were granted at `since` or later.
         let recent = self
             .leased()
             .filter(|(_, _, lease)| lease.deadline.since(since) >= lease.granted)
@@ -368,7 +360,6 @@ impl Model {
         });
     }
 
-    /// Creates the missing ancestors of `path` as directories, with the v2 index `index`.
     pub(super) fn make_parents(&mut self, path: &Path, index: u64) {
         let missing: Vec<_> = path
             .ancestors()

@@ -1,9 +1,4 @@
-//! Describes a client's credentials ([`Login`]) and its request ([`Intent`]), and decides whether
-//! one version of the users and roles ([`Rights`]) allows that request.
-//!
-//! The boolean argument of `Rights::allows` and `Rights::allowed_kinds` is true for a write and
-//! false for a read. A v2 permission can cover a path only as a key or only as a directory;
-//! [`AllowedKinds`] says which.
+//! A client's credentials and request, and whether one version of the users and roles allows it.
 
 use quorate_core::session::Denial;
 use quorate_core::store::v3::{Call, KeyRange, Op, Request};
@@ -15,8 +10,7 @@ use crate::check::linearizability::Invocation;
 use crate::check::model::{AllowedKinds, Rights, prefix_of, single};
 use crate::check::v3::request::leases_in;
 
-/// A client's credentials. A password stands for a token too, since a change of the password
-/// invalidates both.
+/// A password stands for a token too, since a change of the password invalidates both.
 #[derive(Clone, Debug)]
 pub(crate) enum Login {
     Anonymous,
@@ -30,7 +24,6 @@ pub(crate) enum Intent {
     Call(Request),
     /// The creation of a v3 watch.
     Range(KeyRange),
-    /// A change to users or roles.
     Edit(Vec<AuthEdit>),
     Read(Value, Query),
     Watch(Value, Filter),
@@ -65,7 +58,6 @@ impl Login {
         require(rights.allows(self.user(rights)?, false, keys))
     }
 
-    /// The kinds of node that a v2 read may return.
     pub(super) fn readable_kinds(
         &self,
         rights: Rights<'_>,
@@ -104,8 +96,7 @@ impl Intent {
                 let user = login.v2_user(rights)?;
                 let mut kinds = rights.allowed_kinds(user, true, raw_path, self.is_recursive());
                 let path = self.path().expect("a v2 write has a path");
-                // A directory's expiry removes all keys below it, so its TTL needs write access to
-                // them.
+                // A directory's expiry removes all keys below it, so its TTL needs access to them.
                 if sets_directory_ttl(operation) {
                     kinds.directory &= rights.allows(user, true, &prefix_of(path));
                 }
@@ -121,7 +112,6 @@ impl Intent {
         })
     }
 
-    /// Whether a v2 request is meant for everything below its path.
     pub(crate) fn is_recursive(&self) -> bool {
         matches!(self, Self::Read(_, query) if query.recursive)
             || matches!(self, Self::Watch(_, filter) if filter.recursive)
@@ -167,8 +157,7 @@ fn allows_call(rights: Rights<'_>, user: Option<&str>, request: &Request) -> boo
     allows_op(&|write, keys| rights.allows(user, write, keys), op)
 }
 
-/// Whether every branch of `op` is permitted. `allows(is_write, keys)` tests one access. A write
-/// that returns the previous value needs read access too.
+/// Whether `allows(is_write, keys)` permits every branch of `op`.
 fn allows_op(allows: &dyn Fn(bool, &KeyRange) -> bool, op: &Op) -> bool {
     let writes =
         |keys: &KeyRange, prev_kv: bool| allows(true, keys) && (!prev_kv || allows(false, keys));

@@ -1,8 +1,5 @@
-//! Checks what clients see of core's [`session`](quorate_core::session) state machines, which
-//! authorize requests and implement watch streams, locks and elections.
-//!
-//! Each simulated request or stream carries its own checker, which the simulator calls with the
-//! [`TrueState`].
+//! Checks what clients see of core's [`session`](quorate_core::session) state machines. Each
+//! simulated request or stream carries its own checker, which is called with the [`TrueState`].
 
 mod intent;
 mod permissions;
@@ -20,8 +17,7 @@ use super::ledger::Ledger;
 use super::model::Model;
 use super::{Verdict, ensure};
 
-/// The committed entries (`ledger`), the reference store that has applied them (`model`), and how
-/// many of them one member has applied.
+/// The ledger, the model, and how many entries one member has applied.
 #[derive(Clone, Copy)]
 pub(crate) struct TrueState<'a> {
     pub model: &'a Model,

@@ -1,12 +1,8 @@
 //! Checks that no client writes, reads or watches what it may not, and that every denial is
 //! justified (U1 to U4).
 //!
-//! Users and roles can change while a request runs, so the checks consider each *version* of them
-//! (`Rights`) that was in force meanwhile. A member *submits* a write again if the version that
-//! authorized it is no longer current when the write is applied.
-//!
-//! `actual` gives access to the reference model and the committed entries. A version of the users
-//! and roles is identified by the log index that made it.
+//! Users and roles can change while a request runs, so the checks consider each version of them
+//! (`Rights`) that was in force meanwhile. A version is identified by the log index that made it.
 
 use quorate_core::raft::Payload;
 use quorate_core::session::Denial;
@@ -30,7 +26,6 @@ pub(crate) struct Submission {
 }
 
 impl Submission {
-    /// The log index at which the store produced it.
     pub(super) const fn index(&self) -> Option<Index> {
         match &self.result {
             Ok(Response { header, .. }) | Err(RequestError::Store { header, .. }) => {
@@ -50,7 +45,6 @@ impl Submission {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestCheck {
-    /// The member's applied index when the request arrived.
     applied: Index,
     /// The last write acknowledged to any client by then.
     acknowledged: Index,
@@ -70,7 +64,6 @@ impl RequestCheck {
         (self.applied, self.acknowledged) = (actual.applied, actual.acknowledged);
     }
 
-    /// Records the result of the read with which the member brings its permissions up to date.
     pub(crate) const fn on_catch_up(&mut self, succeeded: bool) {
         self.may_be_stale |= !succeeded;
     }
@@ -126,8 +119,7 @@ impl RequestCheck {
         let (model, before) = (actual.model, Index(at.0 - 1));
         let node = intent.path().and_then(|path| model.node_at(before, path));
         let is_directory = node.map(|node| node.value.is_none());
-        // A user may have permission for a path only as a key, or only as a directory. The store
-        // then refuses the write if it finds the other kind of node, so it has no effect.
+        // A user may be permitted only a key or only a directory. The store refuses the other.
         let is_refused_by_guard = submission.refusal().is_some() && self.found_directory.is_some();
         let verdict = intent.authorize(login, model.rights(before), is_directory);
         actual.ensure(verdict.is_ok() || is_refused_by_guard, "U1", || {
@@ -151,21 +143,18 @@ impl RequestCheck {
         actual.ensure(refusal != Some(&Refusal::AuthChanged), "U4", || {
             format!("{intent:?} fails because users or roles changed, and is not repeated")
         })?;
-        // A forwarded write may be in the log twice, and the response may carry the index of the
-        // duplicate. That index does not say when the write took effect, so it is ignored.
+        // A forwarded write's response may carry the index of a duplicate, which is ignored.
         let is_forwardable = matches!(intent, Intent::Edit(_) | Intent::Write(_, _, None))
             || matches!(intent, Intent::Call(it) if !Access::of_v3(it).is_read());
         let index = submission.and_then(Submission::index);
         let index = index.filter(|&at| !is_forwardable || actual.model.was_executed(at));
-        // The log index from which versions count. A change to users or roles is judged by the
-        // version before it, because it may revoke its own author's permission.
+        // An edit may revoke its author's permission, so the version before it counts.
         let since = match index {
             Some(at) if matches!(intent, Intent::Edit(_)) => Index(at.0 - 1),
             Some(at) => at,
             None => self.applied,
         };
-        // A write with a request ID may get a cached response, which says nothing about the kind of
-        // node that is at its path now.
+        // A cached response says nothing about the kind of node that is at its path now.
         let is_directory = self
             .found_directory
             .filter(|_| !matches!(intent, Intent::Write(_, _, Some(_))));
@@ -194,8 +183,7 @@ impl RequestCheck {
         denial: Denial,
     ) -> Verdict {
         let may_be_stored = self.is_replayed_refusal && denial == Denial::Forbidden;
-        // Normally a denial must reflect every change that was acknowledged before the request
-        // arrived. A member that may be stale need only reflect what it had applied.
+        // A denial must reflect every acknowledged change, unless the member may be stale.
         let since = if self.may_be_stale || may_be_stored {
             self.applied
         } else {
@@ -238,8 +226,7 @@ impl RequestCheck {
         })
     }
 
-    /// U3: a transaction is denied at index `at` only if the user may not use a lease in one of its
-    /// branches, or if applying the entry at that index denied it.
+    /// U3: the user may not use a lease in one of the branches, or the entry `at` was denied.
     pub(crate) fn check_transaction_denial(
         actual: TrueState<'_>,
         call: &Call,
@@ -286,9 +273,8 @@ impl RequestCheck {
             && matches!(payload, Some(Payload::Command(it)) if it.admitted == self.admitted)
     }
 
-    /// Checks the permissions that depend on the keys attached to leases. The check of v3 responses
-    /// (A1) does so only for the user that the member named in the command. This one covers the
-    /// client's real user, and branches that did not run.
+    /// Checks the permissions that depend on the keys attached to leases. Unlike A1, this covers
+    /// the client's real user, and branches that did not run.
     fn check_stored_keys(
         &self,
         actual: TrueState<'_>,
@@ -303,8 +289,7 @@ impl RequestCheck {
             user: user.map(String::from),
             request: request.clone(),
         };
-        // The leases that the request uses, and the first log index at which the member may have
-        // checked them. Except for a transaction, that is the state just before the entry `at`.
+        // The request's leases, and the first index at which the member may have checked them.
         let (leases, first) = if let Request::Kv(op) = request {
             // A transaction's leases are checked by a read before it is proposed.
             let is_txn = matches!(op, Op::Txn(_));
@@ -401,9 +386,8 @@ impl V2WatchCheck {
         kinds.unwrap_or_default()
     }
 
-    /// Whether `rights` let the client see `event`. The watched key itself needs permission as a
-    /// key, and a node below it as a directory. Either suffices for other events, such as a
-    /// parent's removal.
+    /// The watched key itself needs permission as a key, and a node below it as a directory. Either
+    /// suffices for other events, such as a parent's removal.
     fn may_see(&self, login: &Login, rights: Rights<'_>, event: &Event) -> bool {
         let AllowedKinds { key, directory } = self.allowed_kinds(login, rights);
         let has_value = event

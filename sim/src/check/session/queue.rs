@@ -1,16 +1,8 @@
 //! Checks that locks and elections have one holder at a time, are granted in order, fence off
-//! former holders, and never leave a waiter or observer stuck (Q1 to Q5). The manual does not list
-//! these:
+//! former holders, and never leave a waiter or observer stuck (Q1 to Q5).
 //!
 //! * **Q5.** Leader and Observe report the true leader. An observer misses no proclamation unless
 //!   its watch was ended.
-//!
-//! As in etcd, each *contender* creates a key under the lock's name. These keys form a *queue*, and
-//! the oldest one holds the lock. A *ticket* names a contender's key, with its creation revision
-//! and lease.
-//!
-//! A *proclamation* is a new value set by an election's leader. `actual` gives access to the
-//! reference model, which has the true keys at every revision.
 
 use quorate_core::Index;
 use quorate_core::session::{QueueError, QueueReply, Ticket};
@@ -23,7 +15,6 @@ use crate::check::model::{KeyEvent, prefix_of, single};
 use crate::check::v3::request::Access;
 
 impl<'a> TrueState<'a> {
-    /// The oldest key of the queue `name` at `revision`.
     fn holder(self, name: &str, revision: i64) -> Option<KeyValue> {
         let keys = self.model.v3.scan(revision, &prefix_of(name.as_bytes()));
         keys.into_iter().min_by_key(|kv| kv.create_revision)
@@ -52,14 +43,11 @@ pub(crate) struct ContenderCheck {
     acknowledged_revision: i64,
     /// The revision of the first reply that concerned the key, when the call joined the queue.
     joined_at: Option<i64>,
-    /// The revision of the last reply.
     revision: i64,
     created_at: Option<i64>,
     /// Whether an earlier call with this lease held the lock when this one joined.
     was_held: bool,
-    /// Whether the latest request is a write.
     is_writing: bool,
-    /// Whether any request has failed, and whether the latest one has.
     has_failed: bool,
     last_failed: bool,
     pub is_canceled: bool,
@@ -104,8 +92,7 @@ impl ContenderCheck {
         let before = actual.model.v3.revision_at(Index(at.0 - 1));
         let has_written = self.is_writing && actual.model.was_executed(at) && revision > before;
         let own_key = actual.key_at(&key, revision);
-        // The first reply about the key shows whether the call created it, or found the key of an
-        // earlier call with the same lease.
+        // The call may have found the key of an earlier call with the same lease.
         if self.joined_at.is_none() {
             self.joined_at = Some(revision);
             let is_new = has_written && own_key.as_ref().is_some_and(|kv| kv.version == 1);
@@ -113,9 +100,7 @@ impl ContenderCheck {
             self.was_held =
                 !is_new && own_key.is_some() && own_key == actual.holder(self.name, revision);
         }
-        // The key may have been deleted and created again by another call. So a write is this
-        // call's own only if it changes the key with the creation revision that the call saw on
-        // joining.
+        // Another call may have created the key again, so compare creation revisions.
         let joined = self
             .joined_at
             .and_then(|joined| actual.key_at(&key, joined));
@@ -136,9 +121,7 @@ impl ContenderCheck {
         })
     }
 
-    /// Q1, Q2: the call acquires the lock only if, at an up-to-date revision, its key exists and no
-    /// older one does. So there is one holder at a time, holders follow the order of their keys,
-    /// and their ticket revisions rise.
+    /// Q1, Q2: the call acquires only if, at a current revision, its key exists and is the oldest.
     pub(crate) fn check_acquired(&self, actual: TrueState<'_>, ticket: &Ticket) -> Verdict {
         let (key, holder) = (self.key(), actual.holder(self.name, self.revision));
         let own_key = actual.key_at(&key, self.revision);
@@ -191,7 +174,6 @@ impl ContenderCheck {
         let created = |revision| Some(actual.key_at(&self.key(), revision)?.create_revision);
         let own_key = created(actual.revision());
         let holder = actual.holder(self.name, actual.revision());
-        // The key with which the call joined still exists, and the holder's key is older.
         let is_behind = own_key.is_some()
             && own_key == self.joined_at.and_then(created)
             && holder.as_ref().map(|kv| kv.create_revision) < own_key;
@@ -233,8 +215,7 @@ impl TicketUse {
                 });
             }
         };
-        // If the entry at `at` is a duplicate of a forwarded write, the response is a cached one.
-        // The write's real position in the log is then unknown, so its effect cannot be checked.
+        // The response to a duplicate is a cached one, so the write's real position is unknown.
         if !actual.model.was_executed(at) {
             return Ok(());
         }
@@ -243,8 +224,6 @@ impl TicketUse {
         let is_valid = old
             .as_ref()
             .is_some_and(|kv| kv.create_revision == ticket.revision);
-        // With a valid ticket, Proclaim sets the value and Resign deletes the key (both sides are
-        // then `None`). With a stale one, nothing changes.
         let has_expected_effect = if is_valid {
             new.map(|kv| (kv.value, kv.lease)) == value.map(|it| (it.clone(), ticket.lease))
         } else {
@@ -280,8 +259,7 @@ impl ObserverCheck {
         self.has_read = true;
     }
 
-    /// Q5, U2: each report names the actual leader, and has the next proclamation unless the leader
-    /// has changed.
+    /// Q5, U2: each report names the true leader, and skips none of its proclamations.
     pub(crate) fn on_report(
         &mut self,
         actual: TrueState<'_>,

@@ -1,13 +1,7 @@
-//! Checks the responses of a v3 watch stream as its client sees them (S1 to S4), and their delivery
-//! to the client (S5). The manual does not list these:
+//! Checks a v3 watch stream's responses as its client sees them (S1 to S4), and their delivery:
 //!
 //! * **S5.** Pacing keeps the order of events and delays none by more than 50 ms. Unread events
 //!   stay within their credit.
-//!
-//! A member queues responses in an *outbox*, and may delay them briefly to batch them (*pacing*).
-//!
-//! `actual` gives access to the reference model and the member's applied index. `Rights` are one
-//! version of the users and roles.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,16 +16,13 @@ use crate::env::clock::Time;
 
 /// The watch ID in the response to a progress request.
 const WHOLE_STREAM: i64 = -1;
-/// The longest time for which pacing may hold an event back.
 const DELAY_MAX: Duration = Duration::from_millis(50);
 
-/// An input to a stream's task.
 #[derive(Clone, Debug)]
 pub(crate) enum StreamRequest {
     Create(Watch, WatchOptions),
     Cancel(i64),
     Progress,
-    /// The timer for periodic progress fires.
     Timer,
 }
 
@@ -57,7 +48,6 @@ struct CreateRequest {
     filter: Watch,
     options: WatchOptions,
     authorized: Result<(), Denial>,
-    /// What the member had applied when it got the request.
     applied: Index,
     may_be_duplicate: bool,
     may_be_busy: bool,
@@ -111,8 +101,7 @@ impl StreamCheck {
         }
     }
 
-    /// Records that the progress timer fired. `is_quiet` says that neither the member nor the
-    /// stream has anything left to do.
+    /// `is_quiet` says that neither the member nor the stream has anything left to do.
     pub(crate) fn on_timer(&mut self, actual: TrueState<'_>, is_quiet: bool) {
         for watch in self.open.values_mut() {
             let is_idle = !std::mem::take(&mut watch.has_had_events);
@@ -202,8 +191,7 @@ impl StreamCheck {
         })
     }
 
-    /// S4, U2: on an idle member, a client that has read everything has no outstanding event or
-    /// response, and has only watches that it is allowed to have.
+    /// S4, U2: on an idle member, a client is owed nothing, and has only permitted watches.
     pub(crate) fn check_idle(&mut self, actual: TrueState<'_>, login: &Login) -> Verdict {
         let (model, revision) = (actual.model, actual.revision());
         for watch in self.open.values_mut() {
@@ -228,7 +216,6 @@ impl StreamCheck {
         })
     }
 
-    /// Whether the oldest create request justifies this response. Also records the watch as open.
     fn is_valid_creation(
         &mut self,
         actual: TrueState<'_>,
@@ -348,7 +335,6 @@ impl CreateRequest {
 /// S5: checks the delivery of items from a member's outbox to one reader.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DeliveryCheck {
-    /// When each item that is still in the outbox was queued, and its digest.
     queued: VecDeque<(Time, u64)>,
     /// The credit that the unread items of each watch use.
     unread: BTreeMap<WatchId, u64>,
@@ -359,8 +345,7 @@ impl DeliveryCheck {
         self.queued.is_empty()
     }
 
-    /// Records that a batch of size `cost` is queued for `watch`. Its unread events must be below
-    /// its `credit` before that, so only the last batch may exceed the credit.
+    /// Only the last batch that is queued for `watch` may exceed its `credit`.
     pub(crate) fn on_charge(
         &mut self,
         node_index: usize,

@@ -1,10 +1,5 @@
 //! Checks the v3 API (A1 to A7). This file compares each member's keys and leases (A2), and the
-//! revisions that it retains (A3), with the reference model.
-//!
-//! Real-time order, retries and lease timing are checked as for v2, in [`super::linearizability`]
-//! and [`super::ttl`].
-//!
-//! v2 and v3 share one history, so dropping old v2 events raises the floor too.
+//! revisions that it retains (A3), with the model. Order, retries and timing are checked as for v2.
 
 pub(crate) mod request;
 mod response;
@@ -37,14 +32,12 @@ pub(crate) struct State {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
-    /// The highest value so far of its *floor*, the oldest revision that it serves. A snapshot may
-    /// lower the floor while a response from before it is still pending.
+    /// Its highest floor so far. A snapshot may lower it while a response is still pending.
     floor: i64,
     pub(super) watches: Watches,
 }
 
 impl Checks {
-    /// The reads that together return all keys and leases of the model after the entry `at`.
     pub(super) fn state_queries(&self, at: Index) -> impl Iterator<Item = Request> {
         let listings = [
             Request::Kv(Op::Range(KeyRange::all().into())),
@@ -101,15 +94,13 @@ fn revision_matches(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
 fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store, model) = (apply.node_index, apply.replica.store(), &checks.model);
     let last_dropped_v2_index = store.oldest_available().0.saturating_sub(1);
-    // The floor must lie in `floor_min..=floor_max`. The minimum follows from the committed
-    // compactions, imports and purges. The maximum also allows for dropped v2 events: if the last
-    // one belonged to revision 7, the floor may be 8.
+    // The minimum follows from compactions, imports and purges. The maximum also allows for dropped
+    // v2 events, since both APIs share one history.
     let floor_min = model.v3.floor(apply.index).max(1);
     let mut floor_max = floor_min.max(model.v3.revision_at_v2_index(last_dropped_v2_index) + 1);
     // The revision of an activation or import may have no v2 event.
     floor_max = floor_max.max(model.v3.revision_at_v2_index(last_dropped_v2_index + 1));
-    // The newest revision must stay available if the entry of the last v2 event (`by`) made it,
-    // unless history was evicted for disk space, lost at this member, or purged.
+    // The newest revision must stay if the entry of the last v2 event made it.
     let last_change = model.change_at(store.revision().0);
     let last_event_has_newest_revision = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());

@@ -6,7 +6,6 @@ use quorate_core::store::{Command, Consistency, Operation};
 
 use crate::check::linearizability::Invocation;
 
-/// How a member serves a request of either API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     /// By a log entry of its own.
@@ -102,7 +101,6 @@ pub(super) fn reads_below(request: &Request, floor: i64) -> bool {
             .any(|op| matches!(op, Op::Range(it) if is_below(&it.revision)))
 }
 
-/// The ranges, puts and deletes in all branches.
 fn operations(request: &Request) -> Vec<&Op> {
     if let Request::Kv(op) = request {
         leaf_ops(op)

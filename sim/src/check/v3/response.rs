@@ -1,5 +1,4 @@
-//! Checks that a v3 response equals that of the reference model, at the log index at which the
-//! member produced it (A1).
+//! Checks that a v3 response equals the model's, at the index at which it was produced (A1).
 
 use quorate_core::raft::Payload;
 use quorate_core::store::Header;
@@ -25,16 +24,14 @@ impl Checks {
         let (at, request) = (header.index(), &call.request);
         let (response_revision, reply) = response;
         let revision = self.model.v3.revision_at(at);
-        // The model computes no hashes. The first one reported for a revision is expected from then
-        // on.
+        // The model computes no hashes, so the first one reported for a revision is expected.
         if let (&Request::HashKv(requested), &Ok(Reply::Hash { hash, .. })) = (request, reply) {
             self.v3
                 .hashes
                 .entry(if requested > 0 { requested } else { revision })
                 .or_insert(hash);
         }
-        // Revision 0 means that v3 is not active. Every request then fails with `NotCapable`, which
-        // `expected_read` returns.
+        // Revision 0 means that v3 is not active, for which `expected_read` returns an error.
         let is_write = revision > 0 && !Access::of_v3(request).is_read();
         let expected = if !is_write {
             let result = if self.model.forbids_read(at, call) {
@@ -51,8 +48,7 @@ impl Checks {
 
         let member = &self.records[node_index];
         let is_retry = is_write && !self.model.was_executed(at);
-        // The model has no history limits, so a member may have evicted a revision that the model
-        // still has. A3 checks its floor, the oldest revision that it serves.
+        // The model has no history limits, so it has revisions below a member's floor (A3).
         let reads_evicted = reads_below(request, member.v3.floor.min(revision));
         // A committed write may get `ResultLost` in place of a response that returns keys, if the
         // member cannot produce those keys: they were evicted, the cached response for a retry
@@ -84,8 +80,7 @@ impl Checks {
         })
     }
 
-    /// The model's response to the write `request`, or `None` if the committed entry at `at` holds
-    /// a different request.
+    /// The model's response, or `None` if the entry `at` holds a different request.
     fn expected_write(&self, at: Index, request: &Request) -> Option<V3Response> {
         let Payload::Command(command) = &self.ledger.get(at)?.payload else {
             return None;

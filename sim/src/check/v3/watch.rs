@@ -2,7 +2,6 @@
 //! earlier events (A5), end only for a valid reason (A6), and catch up (A7).
 //!
 //! A member may send a batch while a watch's credit is positive, so the credit can become negative.
-//! A *stream* is one gRPC call with any number of watches.
 
 use std::collections::BTreeMap;
 
@@ -20,21 +19,18 @@ pub(in crate::check) struct Watches {
     requested: BTreeMap<u64, i64>,
 }
 
-/// The state of one watch: what it has received, and what it may receive.
 #[derive(Clone, Debug, Default)]
 struct Cursor {
     stream: u64,
     filter: Watch,
     /// The member's revision when the watch was opened.
     opened_at: i64,
-    /// The number of other watches then.
     other_watches: usize,
     starts_compacted: bool,
     is_created: bool,
     /// The first revision that neither an event nor a progress notification has covered.
     next: i64,
-    /// The revision through which `check_idle` has found no undelivered event. It can be ahead of
-    /// `next`, because revisions without a matching event send nothing.
+    /// No event through this revision is undelivered. It can be ahead of `next`.
     checked: i64,
     credit: i64,
     /// Credit that the driver took back at the revision `reclaimed_at`. It still covers the events
@@ -131,8 +127,7 @@ impl Watches {
             })?;
             cursor.checked = revision;
         }
-        // A progress request may stay unanswered only while one of the stream's watches has no
-        // credit, or starts at a future revision.
+        // A progress request may wait only for a watch without credit, or from a future revision.
         for &stream in self.requested.keys() {
             let mut cursors = self.open.values().filter(|it| it.stream == stream);
             let is_blocked = cursors.any(|it| it.credit <= 0 || it.next > revision + 1);
@@ -161,7 +156,6 @@ impl Watches {
 }
 
 impl Checks {
-    /// Records a v3 watch that `replica` is about to open.
     pub(crate) fn on_v3_watch_open(
         &mut self,
         node_index: usize,
@@ -201,15 +195,13 @@ impl Checks {
             .insert(stream, revision);
     }
 
-    /// Records that `node_index` failed to read a history file (fault D10).
     pub(crate) fn on_history_unreadable(&mut self, node_index: usize) {
         self.streams.on_history_unreadable(node_index);
         let cursors = self.records[node_index].v3.watches.open.values_mut();
         cursors.for_each(|cursor| cursor.may_lose_history = true);
     }
 
-    /// Checks an update that a member sends to a v3 watch or stream (A4 to A6), and its credit
-    /// (W11).
+    /// Checks an update to a v3 watch or stream (A4 to A6), and its credit (W11).
     pub(crate) fn check_v3_update(
         &mut self,
         node_index: usize,
@@ -234,8 +226,7 @@ impl Checks {
         let Some(cursor) = watches.open.get_mut(&watch) else {
             return Ok(());
         };
-        // Updates that keep the watch open return from their arms. The others end it, and yield
-        // whether their reason is valid.
+        // Updates that keep the watch open return from their arms.
         let may_end = match *update {
             WatchUpdate::Created { revision } => {
                 let is_first = !std::mem::replace(&mut cursor.is_created, true);
@@ -259,7 +250,6 @@ impl Checks {
                     prev_kv: event.prev_kv,
                 };
                 let events: Vec<_> = batch.events().map(convert).collect();
-                // The rest, up to the delivery, only records coverage.
                 let has_multi_key_revision = events
                     .windows(2)
                     .any(|it| it[0].kv.mod_revision == it[1].kv.mod_revision);

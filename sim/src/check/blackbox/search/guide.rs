@@ -14,7 +14,6 @@ use super::{Candidate, Search};
 use crate::check::model::Change;
 use crate::env::clock::nanos;
 
-/// The changes of the ledger, by partition, in their order.
 pub(in super::super) struct Guide<'a> {
     changes: BTreeMap<PathId, Vec<&'a Change>>,
 }
@@ -47,13 +46,11 @@ impl<'a> Guide<'a> {
     }
 }
 
-/// For each in-order key (from a v2 POST) whose name no client saw: its real path, and the ID of
-/// the made-up path under which the search stores it.
+/// The placeholder of each in-order key whose name no client saw, by its real path.
 type Placeholders<'a> = BTreeMap<&'a Path, PathId>;
 
 impl Search<'_> {
-    /// Whether the order of `changes` explains all responses. On failure, the operations placed so
-    /// far stay placed.
+    /// Whether the order of `changes` explains all responses. It does not rewind on failure.
     pub(in super::super) fn try_order(&mut self, changes: &[&Change]) -> bool {
         let mut placeholders = Placeholders::new();
         for change in changes {
@@ -69,17 +66,13 @@ impl Search<'_> {
         self.required_left == 0
     }
 
-    /// Places the operation that made `change`. Real-time order requires that it was invoked no
-    /// later than `invoked_by`, the earliest return time among the required operations still
-    /// unplaced.
+    /// Places the operation that made `change`, which real-time order has invoked by `invoked_by`.
     fn place_change<'c>(
         &mut self,
         change: &'c Change,
         invoked_by: u64,
         placeholders: &mut Placeholders<'c>,
     ) -> bool {
-        // An operation or a gap may already be known to have the index of this change. The `false`
-        // asks for the key of a successful write, not that of an error.
         let indexed_op = self.next_ordered(order_key(change.index, false));
         if let Some(indexed_op) = indexed_op
             && !matches!(self.ops[indexed_op].observed, Observed::Gap(..))
@@ -123,8 +116,6 @@ impl Search<'_> {
         false
     }
 
-    /// Expires the node of `change` if its TTL can have run out by the time `invoked_by`, and
-    /// returns whether it did.
     fn place_expiry(
         &mut self,
         change: &Change,
@@ -143,7 +134,6 @@ impl Search<'_> {
         is_due
     }
 
-    /// Whether applying `request` left the same node as `change`.
     fn produced_node(&self, request: &Request, change: &Change) -> bool {
         let node = self.state.node(request.path());
         if change.removes() {
@@ -159,7 +149,6 @@ impl Search<'_> {
     }
 }
 
-/// Whether `request` has the path and action of `change`.
 fn could_cause(request: &Request, change: &Change, prepared: &Prepared) -> bool {
     let path = &prepared.interner.info(request.path()).path;
     if request.action() != Some(change.action) {

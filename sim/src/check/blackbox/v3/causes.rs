@@ -1,8 +1,6 @@
 //! Checks that each revision has a cause. If no acknowledged write created it, that must be a call
-//! without a response, a lock call, or an expiry that was due.
-//!
-//! A revision without a cause violates L5, and an early expiry T1. A cause must precede the first
-//! observation of its revision.
+//! without a response, a lock call (L5), or an expiry that was due (T1). A cause must precede the
+//! first observation of its revision.
 
 use std::collections::BTreeMap;
 
@@ -21,21 +19,17 @@ enum Cause {
     /// The call at this position among those without a response.
     Unanswered(usize),
     LeaseEnded(i64),
-    /// A lock call or the expiry of a v2 key. Neither needs to be marked as used, because the
-    /// events already show that it happens only once.
+    /// A lock call or the expiry of a v2 key. The events show that either happens only once.
     Other,
 }
 
-/// Finds the possible causes of each revision that no acknowledged write created. Records in
-/// `leases` the lease ends that this reveals.
+/// Also records in `leases` the lease ends that this reveals.
 pub(super) fn check(
     history: &History,
     log: &Log,
     order: &Order,
     leases: &mut Leases<'_>,
 ) -> Verdict {
-    // Collect the revision of each acknowledged write, and the earliest time at which each v2 value
-    // with a TTL may expire.
     let mut acknowledged = BTreeMap::new();
     let mut v2_deadlines = BTreeMap::new();
     for record in &history.records {
@@ -70,8 +64,6 @@ pub(super) fn check(
         {
             causes.push(Cause::Other);
         }
-        // If the events look like the end of a lease or of a v2 TTL: that cause, and the earliest
-        // time at which it may happen.
         let expiry = match (ended_lease(log, revision, events), &events[..]) {
             (Some(id), _) => Some((Cause::LeaseEnded(id), leases.earliest_end(id))),
             (None, [event]) if event.is_delete => {
@@ -108,7 +100,6 @@ fn unexplained_revision(events: &[KeyEvent], observed: Time, deadline: Option<Ti
     }
 }
 
-/// Whether the call, applied as `revision`, has exactly these events.
 fn produces(record: &Record, log: &Log, revision: i64, events: &[KeyEvent]) -> bool {
     match (&record.call, events) {
         (Call::V3(Request::Kv(op)), _) => log.evaluate(revision - 1, op).1 == events,
@@ -119,8 +110,7 @@ fn produces(record: &Record, log: &Log, revision: i64, events: &[KeyEvent]) -> b
     }
 }
 
-/// Whether `events` can come from the lock call `record`. Such a call creates its key, and deletes
-/// it again unless it acquires the lock.
+/// A lock call creates its key, and deletes it again unless it acquires the lock.
 fn is_from_lock(record: &Record, events: &[KeyEvent]) -> bool {
     let (Call::Lock { name, lease }, [event]) = (&record.call, events) else {
         return false;

@@ -1,5 +1,4 @@
-//! The input of the black-box v3 checker: the clients' calls with their times, and the updates that
-//! each watch received.
+//! The input of the black-box v3 checker: calls with their times, and each watch's updates.
 
 use std::fmt;
 use std::time::Duration;

@@ -11,16 +11,13 @@ use super::responses::leases_of;
 use crate::check::{Verdict, ensure};
 use crate::env::clock::Time;
 
-/// What the clients observed of each lease, by ID.
 pub(super) struct Leases<'a>(BTreeMap<i64, Lease<'a>>);
 
 #[derive(Default)]
 struct Lease<'a> {
-    /// The latest time that an acknowledged grant or keepalive promised, counted from when the call
-    /// was sent.
+    /// The latest time that an acknowledged grant or keepalive promised, counted from its sending.
     deadline: Time,
     revoked_at: Option<Time>,
-    /// The latest call, by invocation time, that found the lease.
     last_found: Option<&'a Record>,
     /// The earliest time and the lowest revision at which it is known to have ended.
     ended_at: Option<Time>,
@@ -47,11 +44,9 @@ impl<'a> Leases<'a> {
             return;
         };
         match *response {
-            // A revocation succeeded, or TimeToLive did not find the lease.
             Response::V3(revision, Reply::Done | Reply::TimeToLive { granted: 0, .. }) => {
                 return self.on_ended(id, *at, Some(revision));
             }
-            // A keepalive or another call did not find the lease.
             Response::V3(_, Reply::Lease { ttl: ..=0, .. })
             | Response::Rejected(Error::LeaseNotFound) => return self.on_ended(id, *at, None),
             Response::V3(_, Reply::Lease { ttl, .. }) => {
@@ -59,8 +54,7 @@ impl<'a> Leases<'a> {
                 lease.deadline = lease.deadline.max(promised);
             }
             Response::V3(_, Reply::TimeToLive { .. }) | Response::Locked(..) => {}
-            // These do not prove that the lease exists: a transaction may name it in a branch that
-            // did not run. `check` looks at the events instead.
+            // A transaction may name the lease in a branch that did not run.
             Response::V3(..) | Response::Rejected(_) | Response::V2Done | Response::V2Found(_) => {
                 return;
             }
@@ -73,22 +67,19 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Notes that the lease had ended by the time `at`, and by `revision` if that is known.
     pub(super) fn on_ended(&mut self, id: i64, at: Time, revision: Option<i64>) {
         let lease = self.0.entry(id).or_default();
         lease.ended_at = earliest(lease.ended_at, Some(at));
         lease.ended_by_revision = earliest(lease.ended_by_revision, revision);
     }
 
-    /// The first moment at which the lease may end: its promised deadline, or an earlier
-    /// revocation.
+    /// Its promised deadline, or an earlier revocation.
     pub(super) fn earliest_end(&self, id: i64) -> Time {
         let end = |lease: &Lease<'_>| earliest(lease.revoked_at, Some(lease.deadline));
         self.0.get(&id).and_then(end).unwrap_or_default()
     }
 
-    /// Checks each lease that has ended: it did not end early (T1 in `docs/simulation.md`), no call
-    /// that began afterwards found it (L3), and no key remains or becomes attached to it (A2).
+    /// No lease ends early (T1), is found afterwards (L3), or keeps or gains a key then (A2).
     pub(super) fn check(&self, log: &Log) -> Verdict {
         for (&id, lease) in &self.0 {
             let Some(ended) = lease.ended_at else {

@@ -1,7 +1,4 @@
-//! Rebuilds the store's history from watch events, and checks each watch against it.
-//!
-//! The `Log` here is a list of revisions, not the Raft log. The IDs in failures stand for wrong v3
-//! events (A4), a progress notification that skips events (A5), and wrong v2 events (W1).
+//! Rebuilds the store's history from watch events, and checks each watch against it (A4, A5, W1).
 
 use std::collections::BTreeMap;
 
@@ -14,7 +11,6 @@ use crate::check::{Verdict, Violation, ensure};
 
 /// The store's history, as the unfiltered watches report it.
 pub(super) struct Log {
-    /// A watch without filters on all keys of the history.
     all_keys: Watch,
     /// The last revision up to which the history is complete.
     pub(super) last: i64,

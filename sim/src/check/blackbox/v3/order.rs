@@ -5,9 +5,7 @@ use super::history::{Call, History, Record, Response};
 use super::log::Log;
 use crate::env::clock::Time;
 
-/// When each revision was first observed by a client.
 pub(super) struct Order {
-    /// The times at which the highest observed revision rose, with that revision.
     observations: Vec<(Time, i64)>,
 }
 
@@ -34,13 +32,11 @@ impl Order {
 
     fn from_observations(mut observations: Vec<(Time, i64)>) -> Self {
         observations.sort_unstable();
-        // Keep only the observations that raise the highest revision so far.
         observations.dedup_by(|(_, later), (_, earlier)| *later <= *earlier);
         Self { observations }
     }
 
-    /// The highest revision that a client observed before `time`. The first observation is the
-    /// revision at which the history starts, so there always is one.
+    /// The first observation is the revision at which the history starts, so there always is one.
     pub(super) fn highest_before(&self, time: Time) -> i64 {
         let before = self.observations.partition_point(|&(at, _)| at < time);
         self.observations[before.saturating_sub(1)].1
@@ -55,7 +51,6 @@ impl Order {
     }
 }
 
-/// When the response of `record` arrived, and the revision that it reveals, if any.
 fn observation(record: &Record, log: &Log) -> Option<(Time, i64)> {
     let (at, response) = record.response.as_ref()?;
     let revision = match (&record.call, response) {

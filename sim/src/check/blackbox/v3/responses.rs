@@ -29,8 +29,7 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
     }
     match (&record.call, response) {
         (Call::V3(request @ Request::Kv(op)), Response::V3(revision, Reply::Kv(result))) => {
-            // A write ran on the revision before the one in its response. A serializable (local)
-            // read may be stale.
+            // A write ran on the revision before its response's. A serializable read may be stale.
             let before = revision - i64::from(has_written(result));
             if Access::of_v3(request) != Access::LocalRead {
                 check_not_stale(before)?;

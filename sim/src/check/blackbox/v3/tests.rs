@@ -1,7 +1,5 @@
 //! Tests the black-box v3 checker. Each rule has a history that is just legal and one that breaks
-//! it.
-//!
-//! Times are in milliseconds. A verdict is "holds", or the ID of the violated property.
+//! it. Times are in milliseconds.
 
 use std::time::Duration;
 
