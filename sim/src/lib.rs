@@ -15,7 +15,7 @@
 //!
 //! # Layers
 //!
-//! Each module imports only from the rows below it, and from the modules to its right.
+//! Each module imports only from the layers below it, and from the modules to its right.
 //!
 //! | Modules | Purpose |
 //! |---|---|
@@ -27,18 +27,22 @@
 //!
 //! # Terms
 //!
+//! The terms of [`quorate_core`], the code under test (*core*), apply here too. The *thesis* is
+//! Ongaro's "Consensus: Bridging Theory and Practice".
+//!
 //! Runs and faults:
 //!
-//! * *Core* is the crate `quorate_core`, which holds the code under test.
 //! * An ID such as D11 or R10 names a fault in [`faults`] or a property in `docs/simulation.md`. A
 //!   checker whose description cites a property fails with a violation of it.
 //! * *True time* is the simulator's global virtual time (`now`). Members see only their own
-//!   drifting clocks (`local`). A *step* handles one event.
+//!   drifting clocks (`local`). `timeout_max` is the longest election timeout.
+//! * A *step* is one event handled by the simulator, or one input handled by a state machine.
 //! * A *released* item is part of a published version's API, as is every `#[doc(hidden)]` alias.
 //!   Its name cannot change, and a released enum cannot gain variants, so later fault kinds and
 //!   marks are *added* ones, in enums of their own.
 //! * A run has a *fault phase* with random faults, and then a *heal phase* that checks for
-//!   progress: a *probe client* sends requests to the *healthy majority*, whose faults have ended.
+//!   progress: the *probe* client sends requests to the *healthy majority*, whose faults have
+//!   ended. A *scenario* or *drill* then scripts a situation, often for one member, its *victim*.
 //! * A run draws its faults and operations from a seed, or follows a *plan* that lists them. A
 //!   `Draw` is a seeded random stream. A *profile* prefers certain faults and loads, such as
 //!   *churn* (membership changes). A *sweep* runs many seeds, and must reach each required
@@ -49,34 +53,32 @@
 //!
 //! Members:
 //!
-//! * A node's *incarnation* numbers its processes. A `dead` node is kept from starting. A spare
-//!   machine joins by a *claim*, which binds a member ID that the *operator* has added to its disk.
-//! * The *driver* feeds inputs to a replica, and *polls* it for its outputs.
-//! * The *tables* hold the last checkpoint of the store, as *rows*. A *slice* is a run of
-//!   consecutive watch events, stored in one immutable file once it is *closed*. An entry's
-//!   *weight* is the approximate size in bytes that limits count.
-//! * A member that has lost log entries is *impaired*, or under *repair*: it neither votes nor
-//!   counts toward a quorum until the leader has sent them again.
-//! * A member is *throttled* while it refuses new data because too many entries are unapplied or
-//!   await a checkpoint. One that cannot keep up *steps aside*: it refuses requests and ends
-//!   watches, so that clients fail over. Its *staleness* is the time since it last heard from its
-//!   leader or, as leader, from a quorum.
-//! * The *cluster format* is the version of the log and peer protocol that all members use.
-//! * *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it.
-//!   An *outage* is a long gap between commits.
+//! * A node's *index* (or `seat`) numbers its machine, and its *incarnation* its processes. A
+//!   `dead` node is kept from starting. A spare machine joins by a *claim*, which binds a member ID
+//!   that the *operator* has added to its disk. The *roster* records the true membership.
+//! * A node's files are on its *volume*. A storage *worker* stands for a thread of the runtime: it
+//!   takes *mail*, runs a disk *job* and returns *reports*. A *collection* frees space in the
+//!   *value files*, which hold large values.
+//! * A member under repair is *impaired*. One that refuses new data because its *backlog* of
+//!   unapplied or unsaved entries is too long is *throttled*. Its *staleness* is the time since it
+//!   last heard from its leader or, as leader, from a quorum.
+//! * An *outage* is a long gap between commits. TTLs get a *grace period* after it.
 //!
 //! Clients and checkers:
 //!
+//! * A client's *operation* takes one or more *attempts*, each a *request* to one member. A *timer*
+//!   is a v2 key with a TTL, or a lease, and its *holder* the client that renews it.
 //! * The *ledger* lists all committed entries. The *model* is the reference implementation of the
-//!   store.
+//!   store, in which `at` is a log index. An *audit* compares a whole store or volume with it.
+//! * A *record* is an item of a client history, of a log or of a backup file.
 //! * The `revision` of a store, model, header or error is a *v2 index*, which counts v2 events. A
-//!   store's *floor* is the oldest v3 revision that it serves. A *purge* is a compaction that also
-//!   erases the old values from disks, logs and cached responses.
+//!   store's *floor* is the oldest v3 revision that it serves.
 //! * A request ID is *numbered* (a session and a sequence number) or *opaque* (arbitrary bytes).
 //! * A watch's *credit* is what the member may still send it: events for v2, and bytes for v3. The
 //!   *pacer* holds updates back briefly, to deliver them in batches.
-//! * A *restricted client* logs in and is subject to permissions. An `Intent` is its request before
-//!   authorization, and a *task* simulates the server's handler of one call or stream.
+//! * A *guest* is a client without credentials. A *restricted client* logs in and is subject to
+//!   permissions. An `Intent` is its request before authorization, and a *task* simulates the
+//!   server's handler of one call or stream.
 //!
 //! # Invariants
 //!

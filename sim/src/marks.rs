@@ -1,10 +1,6 @@
-//! Coverage marks: rare situations that a sweep must reach in order to pass.
+//! Coverage marks, which show that a sweep's faults and workload really exercise these code paths.
 //!
-//! A sweep is a series of simulation runs with different seeds. The marks show that its faults and
-//! workload really exercise these code paths.
-//!
-//! To add one, add a row (variant, name in reports, description) to the table below and record it
-//! with `checks.model.marks.add`.
+//! To add one, add an entry to the table below and record it with `checks.model.marks.add`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -21,7 +17,6 @@ macro_rules! marks {
             $(#[doc = $what] $mark,)*
         }
 
-        /// The name of each mark, in order.
         pub(crate) const NAMES: &[&str] = &[$($name,)*];
 
         impl FromStr for CoverageMark {
@@ -101,11 +96,9 @@ marks! {
     DirectoryLost "directory-lost" "a member whose directory was emptied withdraws",
 }
 
-/// The marks that one run has reached.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reached {
     marks: BTreeSet<CoverageMark>,
-    /// The values that a compare-and-swap has replaced, each with the winning API's mark.
     swapped: BTreeMap<Value, CoverageMark>,
 }
 
@@ -118,9 +111,8 @@ impl Reached {
         self.marks.extend(is_reached.then_some(mark));
     }
 
-    /// Records a compare-and-swap of the value `old`. `win_mark` identifies its API, v2 or v3. The
-    /// mark is reached if this swap succeeds, and a later swap of `old` through the other API
-    /// fails.
+    /// Records a compare-and-swap of `old`. Its API's `win_mark` is reached if it succeeds, and a
+    /// later swap of `old` through the other API fails.
     pub(crate) fn swap(&mut self, old: &Value, succeeded: bool, win_mark: CoverageMark) {
         if succeeded {
             self.swapped.insert(old.clone(), win_mark);

@@ -3,9 +3,6 @@
 //! A seed produces a different run whenever the generator changes, but a plan stays valid. Only
 //! details such as normal message latency and the sectors lost in a power cut still come from the
 //! seed. They are keyed by [`Occasion`], so removing one item leaves the others unchanged.
-//!
-//! The added fault kinds are kept in separate lists. Some released field names are unusual: `knobs`
-//! are the parameters, `dials` the fault intensities, and `strikes` the scheduled faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -23,8 +20,7 @@ use crate::marks::CoverageMark;
 use crate::options::{Options, Run};
 use crate::workload::client::GeneratedOperation;
 
-/// This bit in the sequence number of a process crash (fault P1) means that the crash targets
-/// whichever member is the leader at that time.
+/// Set in the sequence number of a crash (P1) that targets the leader of that time.
 pub(crate) const LEADER_KILL: u64 = 1 << 33;
 
 const FORMAT: u32 = 1;
@@ -44,7 +40,6 @@ pub struct Plan {
     pub faults: Vec<PlannedFault>,
     /// What clients do, in order.
     pub operations: Vec<PlannedOperation>,
-    /// The faults of kinds that [`Fault`] does not have.
     #[serde(default)]
     pub(crate) added_faults: Vec<(Time, AnyOccasion)>,
     /// The coverage mark that counts as a failure. See [`Plan::fail_at`].
@@ -127,7 +122,6 @@ impl PlannedOperation {
         }
     }
 
-    /// The request, its first node and its watch parameters.
     pub(crate) const fn details(&self) -> &GeneratedOperation {
         &self.wanted
     }
@@ -165,8 +159,7 @@ impl Parameters {
         &mut self.dials
     }
 
-    /// Checks as often as possible that the members' disks would survive a power cut, and that
-    /// their whole stores match the model. Normally, those checks run only at intervals.
+    /// Checks power cuts and whole stores as often as possible, instead of at intervals.
     pub(crate) const fn check_power_cuts_constantly(&mut self) {
         self.fork_every = 0;
     }
@@ -216,7 +209,6 @@ impl Plan {
         self.fails_at = Some(mark);
     }
 
-    /// The occasions of the fault kinds that [`Fault`] does not have.
     pub(crate) fn added_faults(&self) -> impl Iterator<Item = AnyOccasion> {
         self.added_faults.iter().map(|&(_, occasion)| occasion)
     }
@@ -279,8 +271,7 @@ impl Plan {
 }
 
 impl Parameters {
-    /// Validates the parameters, so that a mistake in an edited plan is not reported as a
-    /// violation.
+    /// A mistake in an edited plan must not be reported as a violation.
     fn validate(&self) -> Result<(), String> {
         let (members, segment) = (self.members, self.segment_bytes);
         if !(1..=7).contains(&members) {
@@ -350,7 +341,6 @@ pub struct Script {
     pub operations: BTreeMap<usize, VecDeque<PlannedOperation>>,
     /// The index of the node that each fault targets, by kind and sequence number.
     targets: BTreeMap<(Fault, u64), usize>,
-    /// The scheduled faults of kinds that [`Fault`] does not have.
     pub(crate) added: Vec<(Time, AnyOccasion)>,
 }
 
@@ -366,9 +356,7 @@ impl Script {
             targets: BTreeMap::new(),
             added: plan.added_faults.clone(),
         };
-        // A kind's `gap` is nonzero if it is injected at scheduled times. The other kinds occur
-        // when their occasion arises, such as a certain message, so they need no entry in the
-        // script.
+        // The kinds without a `gap` occur when their occasion arises, and need no entry.
         script
             .added
             .retain(|(_, it)| it.fault.added().is_some_and(|kind| kind.gap > 0));

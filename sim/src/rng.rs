@@ -182,8 +182,7 @@ impl Draw {
     /// A number around `mean` with a long tail, up to 12 times the mean. From a table, since
     /// logarithms differ between machines.
     pub fn skewed(&mut self, mean: u64) -> u64 {
-        // Quantiles of the exponential distribution at 1/32, 3/32, … 31/32, in thousandths; the
-        // last step is drawn out into a tail.
+        // The exponential distribution's quantiles at 1/32, 3/32, … 31/32, in thousandths.
         const QUANTILES: [u64; 16] = [
             32, 98, 170, 247, 330, 421, 521, 632, 757, 898, 1_065, 1_263, 1_511, 1_846, 2_360,
             3_466,

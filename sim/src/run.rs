@@ -20,7 +20,6 @@ use crate::world::{FaultSource, Simulation};
 #[doc(hidden)]
 pub use Instrumentation as Look;
 
-/// The number of log lines in a failure report.
 const REPORTED_LINES: usize = 40;
 
 /// How a run is observed. None of this changes what happens.
@@ -67,8 +66,7 @@ pub struct Report {
     pub snapshots: u64,
     /// The number of faults of each kind.
     pub counters: Counters,
-    /// Statistics of the black-box checker, which checks the clients' histories in partitions
-    /// (independent groups of keys).
+    /// Statistics of the black-box checker.
     pub tally: PartitionCounts,
     /// The coverage marks reached.
     pub marks: Marks,

@@ -1,7 +1,6 @@
 //! Conversions for the types that a plan stores as text.
 
-/// Converts each type to and from `String` through its `Display` and `FromStr`, as serde's `into`
-/// and `try_from` attributes need.
+/// Converts to and from `String`, as serde's `into` and `try_from` attributes need.
 macro_rules! convert_via_text {
     ($($type:ty),*) => {$(
         impl From<$type> for String {

@@ -205,8 +205,7 @@ fn shrink(
     limit: Duration,
 ) -> io::Result<bool> {
     let mut plan = subject.plan();
-    // `name` is either a `Mark`, which the shrinker takes, or a `CoverageMark`, which the plan
-    // does.
+    // A `Mark` goes to the shrinker, and a `CoverageMark` to the plan.
     let mark = name.and_then(|name| name.parse().ok());
     if let (Some(name), None) = (name, mark) {
         plan.fail_at(name.parse().map_err(io::Error::other)?);
@@ -227,7 +226,6 @@ fn shrink(
             ..
         } = &shrink.plan;
         let (nodes, operations, faults) = (parameters.members, operations.len(), faults.len());
-        // Print the run's name too, since shrinking may switch to another seed.
         let _ = writeln!(
             io::stderr(),
             "{run}: {nodes} nodes, {operations} operations, {faults} faults after {} tries",
@@ -303,7 +301,6 @@ fn run_one(
     Ok(passed)
 }
 
-/// Writes the page of a run, whether it fails or not.
 fn show(
     out: &mut impl Write,
     subject: &Subject,
@@ -358,8 +355,7 @@ fn run_sweep(
     seeds: u64,
     fail_fast: bool,
 ) -> io::Result<bool> {
-    // v3 clients and churn are encoded in a seed's high bits, so the name can change the first
-    // seed.
+    // v3 clients and churn are in a seed's high bits, so the name can change the first seed.
     let (profile, from) = match profile {
         Some(name) if name == "v3" => {
             let first = Run {

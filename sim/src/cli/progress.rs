@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use quorate_sim::search::sweep::Totals;
 
-/// A one-line progress display for a terminal.
 #[derive(Debug)]
 pub(super) struct Progress {
     seeds: u64,
@@ -16,7 +15,6 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// The minimum interval between redraws.
     const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
     pub(super) fn new(seeds: u64) -> Self {

@@ -1,5 +1,4 @@
-//! Hidden aliases that keep the method names of earlier releases compiling. In each row, the old
-//! name is on the left of `=>` and the current one on the right.
+//! Hidden aliases that keep the method names of earlier releases compiling, as `old => new`.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -26,8 +25,7 @@ use crate::workload::client::{Attempt, Client, GeneratedOperation, Pending, Read
 use crate::workload::{Memory, PlannedRequest};
 use crate::world::node::Node;
 
-/// Defines each `old` method of a type as a hidden call of `new`. A trailing `const` makes it a
-/// `const fn`.
+/// Defines each `old` method as a hidden call of `new`. A trailing `const` makes it a `const fn`.
 macro_rules! forward {
     ($owner:ty: $(
         $old:ident$(<$life:lifetime>)? => $new:ident($($argument:ident: $type:ty),*)

@@ -152,7 +152,6 @@ impl Process {
     }
 }
 
-/// Maps a full disk to `false` and success to `true`.
 fn or_full(outcome: Result<(), WalError>) -> Result<bool, WalError> {
     match outcome {
         Ok(()) => Ok(true),

@@ -1,5 +1,4 @@
-//! Simulates the limited bandwidth of one direction of a network link (fault N15). Three lanes
-//! share it, in order of priority.
+//! The limited bandwidth of one direction of a link (N15), which three lanes share.
 
 use std::time::Duration;
 
@@ -28,17 +27,12 @@ impl Bandwidth {
         }
     }
 
-    /// How long a new message in `lane` would wait.
     pub(crate) const fn backlog(&self, now: Time, lane: Lane) -> Duration {
         self.idle_at[lane as usize].since(now)
     }
 
-    /// Queues a message and returns the time until its last byte is sent.
-    ///
-    /// The message waits only for its own lane and those of higher priority, and it delays its own
-    /// lane and the lower ones. At 1,000 bytes/s with 2,000 bulk bytes queued, a control message of
-    /// 10 bytes takes 10 ms, and the next bulk message starts at 2,010 ms. The bulk messages that
-    /// were already queued keep their arrival times, since those are already scheduled.
+    /// Queues a message and returns the time until its last byte is sent. It waits for its own lane
+    /// and higher ones, and delays later messages of its own and lower ones.
     pub(crate) fn transmit(&mut self, now: Time, lane: Lane, bytes: usize) -> Duration {
         let duration = Duration::from_nanos(bytes as u64 * 1_000_000_000 / self.bytes_per_second);
         for idle_at in &mut self.idle_at[lane as usize..] {

@@ -37,7 +37,6 @@ pub const fn coarsest_resolution(intensities: &Intensities) -> Duration {
 pub struct Clock {
     /// The true time at which the current rate takes effect. The clock is frozen until then.
     since: Time,
-    /// The reading at `since`.
     reading: u64,
     /// Clock nanoseconds per million true nanoseconds.
     rate: u64,
@@ -67,7 +66,6 @@ impl Clock {
         let drifts_excessively = site.intensities().is_enabled(Fault::EXCESSIVE_DRIFT);
         let drifts_excessively = site.try_inject(Fault::EXCESSIVE_DRIFT, drifts_excessively);
         let intensities = site.intensities();
-        // The largest rate error, in parts per million.
         let mut bound = 0;
         if drifts {
             bound += intensities.scale(Fault::CLOCK_DRIFT, RATE_ERROR_PPM);
@@ -89,7 +87,7 @@ impl Clock {
     /// The first true time at which the node reads at least `deadline`.
     #[must_use]
     pub fn true_time_of(&self, deadline: Instant) -> Time {
-        // A coarse clock shows the deadline only at its next step.
+        // A coarse clock shows the deadline only at its next tick.
         let Some(reading) = deadline.0.checked_next_multiple_of(self.resolution) else {
             return Time(u64::MAX);
         };
@@ -129,8 +127,7 @@ impl Clock {
     }
 
     fn exact_reading(&self, now: Time) -> u64 {
-        // This is `passed * rate / MILLION`, split so that it cannot overflow 64 bits. It runs
-        // several times per simulation step, so it avoids the slower 128-bit division.
+        // `passed * rate / MILLION` without overflow, and without the slower 128-bit division.
         let passed = now.0.saturating_sub(self.since.0);
         self.reading + passed / MILLION * self.rate + passed % MILLION * self.rate / MILLION
     }

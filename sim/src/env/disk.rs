@@ -56,8 +56,7 @@ impl LatencyModel {
         latency
     }
 
-    /// The latency of reading a slice (a file with a part of the event history). A stall can last
-    /// long enough for the history to change meanwhile.
+    /// The latency of reading a slice. A stall can last until the history has changed.
     pub fn slice_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let latency = self.read_latency(site, draw);
         let stalls = draw.percent(site.intensities().scale(Fault::STALLED_SYNC, 30));

@@ -1,7 +1,5 @@
-//! Simulates the links between nodes, with delay, loss, duplication, reordering and partitions.
-//!
-//! The network only computes when, and whether, each packet arrives; the caller delivers it. A
-//! `Cut` blocks some links for a while.
+//! Simulates the links between nodes, with delay, loss, duplication, reordering and partitions. It
+//! only computes when, and whether, each packet arrives; the caller delivers it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -81,7 +79,6 @@ struct Link {
     /// Arrival times of messages in flight, for queue overflow (N10).
     in_flight: VecDeque<Time>,
     queue_capacity: usize,
-    /// The bandwidth limit (N15), if any.
     bandwidth: Option<Bandwidth>,
     stalled_until: Time,
     /// Intermittent stalls (N9), applied after `stalled_until`.
@@ -90,7 +87,6 @@ struct Link {
     reset: Time,
 }
 
-/// A link that delivers in periodic bursts, so that each link is slow at different times.
 #[derive(Clone, Copy, Debug)]
 struct Bursts {
     since: Time,
@@ -98,7 +94,6 @@ struct Bursts {
     until: Time,
 }
 
-/// A network fault that blocks some links for a while.
 #[derive(Clone, Debug)]
 pub(crate) struct Cut {
     pub(crate) fault: Fault,
@@ -239,7 +234,6 @@ impl Network {
         }
     }
 
-    /// Drops every message in flight.
     pub(crate) fn reset_all(&mut self, now: Time) {
         for link in &mut self.links {
             link.reset = now;
@@ -264,7 +258,6 @@ impl Network {
         self.cuts.iter().filter(move |cut| cut.until > now)
     }
 
-    /// If all links of `node` are stalled, when the first of them resumes.
     pub(crate) fn stalled_until(&self, node: usize, now: Time) -> Option<Time> {
         let own = self.directed_links().filter(|&(_, from, to)| {
             let is_own = from == node || to == node;
@@ -326,7 +319,6 @@ impl Network {
         let mut period = None;
         let links: Vec<bool> = match fault {
             Fault::PARTITION => {
-                // Isolate one node, split the nodes at random, or split them into halves.
                 let side: Vec<bool> = match draw.below(3) {
                     0 => (0..self.node_count)
                         .map(|node_index| node_index == node)
@@ -402,7 +394,6 @@ impl Network {
         }
     }
 
-    /// Makes the links of `node` deliver in bursts, each with its own period (N9).
     fn start_bursts(&mut self, node: usize, since: Time, until: Time, draw: &mut Draw) {
         for (link, from, to) in self.directed_links() {
             if from == node || to == node {
@@ -522,7 +513,6 @@ impl Link {
         now + self.base_latency + Duration::from_nanos(tail)
     }
 
-    /// The actual arrival time of a packet due at `at`, given the link's stalls.
     fn delivery_time(&self, at: Time) -> Time {
         let at = at.max(self.stalled_until);
         match self.bursts {
@@ -533,7 +523,6 @@ impl Link {
 }
 
 impl Bursts {
-    /// The time of the first burst at or after `at`.
     fn next(&self, at: Time) -> Time {
         let (elapsed, period) = (nanos(at.since(self.since)), nanos(self.period));
         let next = self.since + Duration::from_nanos(elapsed.div_ceil(period) * period);
@@ -583,8 +572,7 @@ impl Arrivals {
         self.spoiled
     }
 
-    /// Applies the result of [`Network::transmit`]: a delay, or for `None` a loss that the
-    /// transport notices.
+    /// Applies the result of [`Network::transmit`]. `None` is a loss that the transport notices.
     pub(crate) fn delay(&mut self, by: Option<Duration>) {
         match by {
             Some(by) => self.times = self.times.map(|at| at + by),

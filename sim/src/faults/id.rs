@@ -1,14 +1,9 @@
-//! The IDs of all fault kinds.
+//! The IDs of all fault kinds: the released [`Fault`]s, and the added ones that this file defines.
 //!
-//! The released kinds are the variants of [`Fault`]. This file defines the added ones.
-//!
-//! To add a fault, add a row to the table below and inject it where the
+//! To add a fault, add an entry to the table below and inject it where the
 //! [`FaultSchedule`](super::schedule::FaultSchedule) allows. A fault with a nonzero `gap` is
 //! injected at scheduled times, and needs an arm in `Simulation::inject_added`. Seeds, plans,
-//! sweeps and the shrinker need no change.
-//!
-//! In the table, `runs` is the percentage of runs that enable the fault, and `gap` is the mean time
-//! between two injections at full intensity, in longest election timeouts.
+//! sweeps and the shrinker need no change. [`AddedKind`] explains the columns.
 
 use std::fmt;
 use std::str::FromStr;
@@ -130,7 +125,7 @@ impl FaultId {
         ADDED.get(self.index().checked_sub(KINDS)?)
     }
 
-    /// The kind's random stream. It depends on the name, so rows can be reordered.
+    /// The kind's random stream. It depends on the name, so entries can be reordered.
     pub(crate) fn stream(self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(self.to_string().as_bytes())
     }

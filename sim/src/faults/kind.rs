@@ -1,7 +1,4 @@
-//! The [`Fault`] enum, and the per-run intensities and counters of all fault kinds.
-//!
-//! [`catalog`] describes each variant. The enum is published and cannot gain variants, so new kinds
-//! go into [`id`](super::id).
+//! The released [`Fault`]s, which [`catalog`] describes, and a run's intensities and counters.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -146,7 +146,6 @@ impl AnyOccasion {
         }
     }
 
-    /// The same occasion as the public type, or `None` for an added kind.
     fn released(self) -> Option<Occasion> {
         Some(Occasion {
             fault: self.fault.released()?,
@@ -193,9 +192,7 @@ pub struct FaultSchedule {
     pub counters: Counters,
     /// The planned faults, or `None` if they are random.
     planned: Option<BTreeSet<AnyOccasion>>,
-    /// The faults that occurred and when, if they are being recorded.
     recorded: Option<Vec<(Time, Occasion)>>,
-    /// The recorded faults of the kinds that [`Fault`] does not have.
     pub(crate) recorded_added: Vec<(Time, AnyOccasion)>,
     /// The simulation's true time, as opposed to a node's drifting clock. It dates recorded faults.
     pub now: Time,

@@ -1,19 +1,9 @@
 //! Derives the parameters of a simulation run from its profile and its seed.
 //!
-//! A *mixed* run has both v2 and v3 clients. Some public fields of [`Options`] keep unusual names
-//! from earlier releases, and have accessors with the usual ones.
-//!
-//! In a sweep over many seeds, five runs in seven are mixed, and their names have the prefix `v3-`:
-//! every second client uses the v3 API, on the v2 clients' keys and others. These runs add
-//! restricted clients (`world/session`) for permissions, watch streams, locks and elections. They
-//! skip the black-box checker, which judges only the v2 clients' requests and responses. Their
-//! write transactions read past revisions only if the run reaches no history limit, because the
-//! model cannot predict whether such a limit fails the transaction.
-//!
-//! Nine runs in ten use the server's own resource limits and thresholds (`world/policy.rs`),
-//! lowered at random so that a short run reaches them. Three in four start in cluster format 5, and
-//! most others upgrade under faults. Half of the links report a round trip of at least 2 or 30 ms,
-//! to run the code for distant members.
+//! In a *mixed* run, whose name has the prefix `v3-`, every second client uses the v3 API, on the
+//! v2 clients' keys and others. These runs add restricted clients, and skip the black-box checker,
+//! which knows only v2. Their write transactions read past revisions only if the run reaches no
+//! history limit, because the model cannot predict whether such a limit fails the transaction.
 
 pub(crate) mod mix;
 mod profiles;
@@ -34,7 +24,6 @@ use crate::faults::kind::{Fault, Intensities};
 use crate::rng::{Draw, Purpose, Seed};
 use crate::text::convert_via_text;
 
-/// The machines that can join a cluster in the `churn` profile.
 const SPARES: usize = 6;
 
 /// Which faults and loads a run prefers. For membership changes, see [`Run::churn`], and
@@ -154,8 +143,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// The released [`Profile`] enum cannot gain variants, so the top byte of the seed encodes the
-    /// newer kinds of run. A `churn` run is a `swarm` run whose seed has this prefix.
+    /// [`Profile`] is released, so the top byte of the seed encodes the newer kinds of run.
     const CHURN_PREFIX: u64 = 0xc4 << 56;
     /// The prefixes of mixed v2 and v3 runs, without and with churn.
     const V3_PREFIX: u64 = 0xc3 << 56;
@@ -199,7 +187,6 @@ impl Run {
             )
     }
 
-    /// The seed as it appears in the run's name.
     pub(crate) fn number(self) -> u64 {
         if self.is_churn() || self.has_v3() {
             self.seed & Self::SEED_MASK
@@ -291,8 +278,7 @@ impl Options {
         } else {
             run.profile as usize
         };
-        // Each group of parameters draws from its own random stream, numbered by `topic`, so that
-        // adding a parameter does not change the others of an existing seed.
+        // One stream per `topic`, so that a new parameter does not change the others of a seed.
         let draw = |topic| seed.draw(Purpose::Options, stream as u64, topic);
         let config = config(run.profile, &mut draw(1));
         let timeout_max = longest_election(&config);
@@ -300,8 +286,7 @@ impl Options {
         let members = *size.pick(&[1, 2, 3, 3, 3, 3, 4, 5, 5, 5]);
         let clients = usize::try_from(size.between(1, 16)).expect("the count fits usize");
         let operations = 300 + size.skewed(400).min(2_700);
-        // Spread the operations over `length`. Client timeouts and the heal phase then stretch a
-        // typical run to about 90 s.
+        // Client timeouts and the heal phase stretch a typical run from this to about 90 s.
         let length = Duration::from_secs(30).max(25 * timeout_max);
         let think = nanos(length) * clients as u64 / operations;
         let mut options = Self {
@@ -335,8 +320,6 @@ impl Options {
         }
         options.apply_profile(&mut draw(6));
         options.set_intensity(Fault::UPGRADE, upgrade_intensity(run, &mut draw(10)));
-        // The fault kinds that are newer than the released `Fault` enum. Each is enabled in its own
-        // percentage of the runs.
         for kind in ADDED {
             let mut draw = draw(kind.id.stream());
             if draw.percent(kind.runs) {
@@ -352,8 +335,7 @@ impl Options {
             options.clients = options.clients.max(2);
         }
         if options.members == 1 && options.enables(Fault::FULL_DISK) {
-            // A single member cannot transfer leadership. It refuses writes once its WAL needs a
-            // new segment, which small segments make happen while the disk is still full.
+            // A single member refuses writes once its WAL needs a new segment, so keep them small.
             options.segment_bytes = 4_096;
             options.set_intensity(Fault::FULL_DISK, 100);
         }
@@ -415,8 +397,6 @@ impl Options {
         self.turn
     }
 
-    /// The mean interval between power-cut checks in longest election timeouts, or `None` to check
-    /// as often as possible.
     pub(crate) fn power_cut_interval(&self) -> Option<u64> {
         (self.fork_every > 0).then_some(self.fork_every)
     }
@@ -455,12 +435,10 @@ impl Options {
     }
 }
 
-/// The intensity of rolling upgrades (P9). One run in four starts in an old cluster format, and at
-/// the lowest intensity usually stays there. Runs with v3 clients upgrade quickly, since those
-/// clients must wait for the upgrade.
+/// The intensity of rolling upgrades (P9). At the lowest, a run usually stays in its old format.
+/// Runs with v3 clients upgrade quickly, since those must wait for the upgrade.
 fn upgrade_intensity(run: Run, draw: &mut Draw) -> u64 {
-    // `leader-killer` checks that keys expire within a time bound despite leader changes (T4). The
-    // restarts of an upgrade would exceed that bound.
+    // The restarts of an upgrade would exceed the time bound of T4.
     if run.profile == Profile::LeaderKiller || !draw.one_in(4) {
         return 0;
     }
@@ -479,8 +457,7 @@ pub fn longest_election(config: &Config) -> Duration {
 fn config(profile: Profile, draw: &mut Draw) -> Config {
     let heartbeat = Duration::from_millis(draw.between(20, 150));
     let tiny = profile == Profile::Tiny;
-    // Half of the limits keep their defaults. The others are so low that rare paths become common.
-    // The `tiny` profile always takes one of the two lowest choices.
+    // Half of the limits are so low that rare paths become common.
     let mut lowered = |normal: usize, choices: &[usize]| {
         if tiny || draw.percent(50) {
             *draw.pick(if tiny { &choices[..2] } else { choices })
@@ -519,8 +496,7 @@ fn config(profile: Profile, draw: &mut Draw) -> Config {
     config
 }
 
-/// The log retention for lagging members in bytes, or `None` for the default. An entry takes about
-/// a hundred bytes.
+/// The log retention in bytes, or `None` for the default. An entry takes about a hundred.
 fn log_retention(profile: Profile, draw: &mut Draw) -> Option<usize> {
     let is_low = draw.percent(50);
     let lowered = *draw.pick(&[1, 500, 2_000, 10_000]);
@@ -531,9 +507,8 @@ fn log_retention(profile: Profile, draw: &mut Draw) -> Option<usize> {
     (is_low && profile != Profile::LongQuiet).then_some(lowered)
 }
 
-/// The factor for client timeouts in the fault phase. In the `snap` profile, some runs wait ten
-/// times as long. A request can then still be pending when its member installs a snapshot, which
-/// hides the request's outcome from that member.
+/// Some `snap` runs wait ten times as long, so that a request can still be pending when its member
+/// installs a snapshot, which hides its outcome.
 fn timeout_factor(profile: Profile, draw: &mut Draw) -> u32 {
     if profile == Profile::Snap {
         *draw.pick(&[1, 1, 10])

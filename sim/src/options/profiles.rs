@@ -1,8 +1,4 @@
-//! The cluster size, faults and limits that each profile sets on top of the random options.
-//!
-//! Each fault comes with its intensity in percent. `add_faults` keeps the run's other random
-//! faults, and `use_only_faults` turns them off. `think` is a client's mean pause between
-//! operations. [`Profile`] describes the aim of each profile.
+//! The cluster size, faults and limits that each [`Profile`] sets on top of the random options.
 
 use std::time::Duration;
 
@@ -28,7 +24,6 @@ impl Options {
             self.set_intensity(kind.fault, if is_on { intensity } else { 0 });
         }
         self.set_intensity(Fault::BIT_ROT, *draw.pick(&[0, 100, 100]));
-        // Spread the operations over 50 election timeouts.
         let operations = draw.between(150, 400);
         self.think = Duration::from_nanos(
             nanos(self.election_timeout_max()) * 50 * self.clients as u64 / operations,
@@ -106,7 +101,6 @@ impl Options {
             }
             Profile::Stall => {
                 self.members = *draw.pick(&[3, 3, 5]);
-                // In some runs the disks fill up too.
                 let full = *draw.pick(&[0, 0, 30]);
                 self.use_only_faults(&[
                     (Fault::STALLED_SYNC, 100 - full),
@@ -123,8 +117,7 @@ impl Options {
             Profile::Rot => {
                 self.members = *draw.pick(&[3, 3, 5]);
                 self.target_overwritten_entries(draw.between(40, 95));
-                // A corrupt last record is detectable only after the idle WAL has recorded where it
-                // ends (the seal). Seal early, so that the last record can be a target too.
+                // Seal early, so that the last record can be corrupted too.
                 self.config.seal_after = Duration::from_millis(draw.between(5, 40));
                 self.clients = self.clients.min(4);
                 self.operations = draw.between(100, 300);

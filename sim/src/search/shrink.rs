@@ -45,7 +45,6 @@ const DOWN_TO_SINGLE_ITEMS: usize = usize::MAX;
 
 type Candidates = Vec<Plan>;
 
-/// The plan of a run up to its failure, and that failure.
 type FailingRun = (Plan, Failure);
 
 impl Shrink {
@@ -78,9 +77,8 @@ impl Shrink {
         self.tries.load(Ordering::Relaxed)
     }
 
-    /// Some properties are checked only at intervals. If the failing one is among them, checks it
-    /// as often as possible. Otherwise a removal that shifts the timing could move the violation
-    /// between two checks, and the smaller plan would wrongly pass.
+    /// Checks a sampled property as often as possible. Otherwise a removal that shifts the timing
+    /// could move the violation between two checks, and the smaller plan would wrongly pass.
     fn sample_constantly(&mut self) {
         if SAMPLED_PROPERTIES.contains(&self.failure.violation.id) {
             let mut plan = self.plan.clone();
@@ -148,8 +146,7 @@ impl Shrink {
                 shorter.run.seed = options.run.seed.wrapping_add(n);
                 shorter.operations = options.operations / u64::from(part);
                 if n % 2 == 0 {
-                    // In every second run, lengthen the clients' pauses so that the run lasts as
-                    // long as before. Some failures need time for elections, but few operations.
+                    // Keep the run as long as before. Some failures need time, but few operations.
                     shorter.think *= part;
                 }
                 shorter
@@ -174,8 +171,7 @@ impl Shrink {
         Instant::now() >= self.end
     }
 
-    /// Adopts the first candidate that reproduces the failure, as it actually ran, and returns its
-    /// index.
+    /// Adopts the first candidate that fails, as it actually ran, and returns its index.
     fn adopt_first_failing(&mut self, candidates: Candidates) -> Option<usize> {
         let found = self.first_failing(&candidates, |plan| {
             let hash = xxh3_128(plan.to_string().as_bytes());
@@ -205,7 +201,6 @@ impl Shrink {
         Some(index)
     }
 
-    /// The plan and failure of an attempt, if it violated the same property.
     fn same_failure(&self, (report, plan): (Report, Plan)) -> Option<FailingRun> {
         self.tries.fetch_add(1, Ordering::Relaxed);
         let id = self.failure.violation.id;
@@ -213,8 +208,7 @@ impl Shrink {
         Some((plan, failure))
     }
 
-    /// Runs `attempt` on the candidates in parallel, and returns the first one that fails, with its
-    /// index.
+    /// Runs `attempt` on the candidates in parallel, and returns the first that fails.
     fn first_failing<T: Sync>(
         &self,
         candidates: &[T],
@@ -266,8 +260,7 @@ impl Shrink {
         );
     }
 
-    /// Replaces crashes at the n-th write with crashes at a fixed time, so that earlier writes can
-    /// be removed.
+    /// Moves crashes from the n-th write to a fixed time, so that earlier writes can be removed.
     fn try_timed_crashes(&mut self) {
         loop {
             let faults = self.plan.faults.iter().map(|planned| planned.fault.fault);
@@ -305,7 +298,6 @@ impl Shrink {
                 // The high 32 bits identify the counter, and the low 32 bits are its value.
                 let counter_kind = planned.fault.count >> 32 << 32;
                 let count = planned.fault.count - counter_kind;
-                // Try 0/16 to 15/16 of the value, and the value minus one.
                 let parts = (0..16).map(|part| count * part / 16);
                 let earlier: BTreeSet<u64> = parts.chain(count.checked_sub(1)).collect();
                 earlier
@@ -371,7 +363,6 @@ impl Shrink {
         );
     }
 
-    /// Removes writes, and lowers the start indexes of later watches to match.
     fn remove_writes_and_shift_watches(&mut self, parts: usize) {
         let mut operations = self.plan.operations.iter_mut();
         if operations.all(|operation| watch_start(operation).is_none()) {
@@ -392,8 +383,6 @@ impl Shrink {
 
     /// Delta debugging: removes pieces of a list, and keeps each removal after which the plan still
     /// fails. The first piece is the whole list, and the size is halved down to `1 / parts` of it.
-    /// For 16 items and 4 `parts`, the sizes are 16, 8 and 4. `len` measures the list, and `drain`
-    /// removes a range from it.
     fn remove_ranges(
         &mut self,
         parts: usize,
@@ -430,7 +419,6 @@ impl Shrink {
         }
     }
 
-    /// Removes spans of time with everything in them, and moves later items forward.
     fn remove_time(&mut self, parts: usize) {
         self.remove_ranges(parts, time_slices, |plan, range| {
             let [from, to] = [range.start, range.end].map(|n| Time(n as u64 * TIME_SLICE_NANOS));
@@ -438,7 +426,6 @@ impl Shrink {
         });
     }
 
-    /// Resets parameters to their defaults one by one, then starts the heal phase earlier.
     fn reset_parameters(&mut self) {
         for reset in PARAMETER_RESETS {
             let mut plan = self.plan.clone();
@@ -450,7 +437,6 @@ impl Shrink {
         while let End::Heal(at) = self.plan.end {
             let mut plan = self.plan.clone();
             plan.end = End::Heal(Time(at.0 / 2));
-            // Halve the fault phase until it is below a millisecond, or the failure disappears.
             if at.0 < 1_000_000 || self.adopt_first_failing(vec![plan]).is_none() {
                 return;
             }
@@ -458,11 +444,9 @@ impl Shrink {
     }
 }
 
-/// The IDs of the properties that are checked only at intervals, because the check must copy a disk
-/// or compare whole stores.
+/// The properties that are checked only at intervals, since that copies a disk or a whole store.
 const SAMPLED_PROPERTIES: [&str; 4] = ["R11", "B2", "E5", "W6"];
 
-/// Each function resets parameters to their defaults.
 const PARAMETER_RESETS: [fn(&mut Parameters); 18] = [
     // No bootstrap simulation, no poll delay, and normal client timeouts.
     |parameters| parameters.births = false,
@@ -488,8 +472,7 @@ const PARAMETER_RESETS: [fn(&mut Parameters); 18] = [
     },
 ];
 
-/// `plan` with a quarter more time, plus a second, if it is cut off at its failure. A smaller plan
-/// may fail later.
+/// Extends a plan that is cut off at its failure, since a smaller plan may fail later.
 fn with_extra_time(plan: &Plan) -> Plan {
     let mut plan = plan.clone();
     if let End::Cut(at) = &mut plan.end {
@@ -501,13 +484,11 @@ fn with_extra_time(plan: &Plan) -> Plan {
 /// The crashes that are triggered by a count, such as a node's n-th write, and not by the time.
 const COUNTED_CRASHES: [Fault; 2] = [Fault::SYNC_ERROR, Fault::CRASH_MID_STEP];
 
-/// How many of those crashes are tried in one round.
 const COUNTED_CRASHES_PER_ROUND: usize = 4;
 
 /// How many variants of a timed crash are tried. They differ in power loss and downtime.
 const TIMED_CRASH_VARIANTS: u64 = 8;
 
-/// How many shorter runs are tried, of each length.
 const SHORTER_RUNS_PER_LENGTH: u64 = 200;
 
 /// Earlier occasions are tried only for a plan with at most this many faults.
@@ -523,7 +504,6 @@ fn unused_crash_number(plan: &Plan) -> u64 {
         .unwrap_or(0)
 }
 
-/// The unit in which time is removed, in nanoseconds.
 const TIME_SLICE_NANOS: u64 = 50_000_000;
 
 /// Removes the span from `from` to `to` and everything in it. Items at time zero stay.
@@ -601,7 +581,6 @@ fn clients(plan: &Plan) -> Vec<usize> {
     clients.into_iter().collect()
 }
 
-/// The largest of the numbers of time slices, faults and operations.
 fn item_count_max(plan: &Plan) -> usize {
     let time_slices = time_slices(plan);
     let faults = plan.faults.len().max(plan.added_faults.len());

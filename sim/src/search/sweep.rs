@@ -32,8 +32,7 @@ pub struct Totals {
     pub entries: u64,
     /// Snapshots installed.
     pub snapshots: u64,
-    /// Statistics of the black-box checker, which checks the clients' histories in partitions
-    /// (independent groups of keys).
+    /// Statistics of the black-box checker.
     pub tally: PartitionCounts,
     /// The number of faults of each kind.
     pub counters: Counters,

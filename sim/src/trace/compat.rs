@@ -1,5 +1,4 @@
-//! Formats core's older `Input` and `Output` types as trace lines, for programs written against an
-//! earlier release. New code calls `input_line` and `output_line` in `trace::log`.
+//! Formats core's released `Input` and `Output` types as trace lines.
 #![allow(missing_docs, reason = "hidden aliases of documented items")]
 
 use quorate_core::{Input, Output};

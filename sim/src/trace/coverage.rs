@@ -1,6 +1,4 @@
-//! Counts coverage marks: rare situations that a sweep of many seeds must reach in order to pass.
-//!
-//! This file defines the marks of the published [`Mark`] enum, and [`crate::marks`] the later ones.
+//! Defines the released coverage [`Mark`]s, and counts them with the [added ones](crate::marks).
 
 use std::fmt;
 use std::str::FromStr;
@@ -139,7 +137,6 @@ impl FromStr for Mark {
     }
 }
 
-/// The number of marks: those of [`TABLE`], then the [added ones](crate::marks).
 const COUNT: usize = TABLE.len() + ADDED_NAMES.len();
 
 /// For each mark, the number of runs that reached it.

@@ -147,7 +147,7 @@ pub enum Event {
     Tick,
 }
 
-/// Defines a constructor for each row: `name(arguments) => Variant { fields }`.
+/// Defines a constructor for each entry: `name(arguments) => Variant { fields }`.
 macro_rules! constructors {
     ($($name:ident($($argument:ident: $type:ty),*) => $variant:ident $fields:tt,)*) => {
         impl Event {$(

@@ -21,7 +21,6 @@ pub const RESPONSE: u8 = 104;
 pub const BOOTSTRAP: u8 = 105;
 /// A client that is subject to permissions acts, or a server task that handles its call.
 pub(crate) const SESSION: u8 = 140;
-/// A step of the storage code.
 pub(crate) const STORAGE: u8 = 141;
 
 /// The hash of a run so far. Equal runs have equal hashes, and neither checking nor logging changes

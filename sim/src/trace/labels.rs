@@ -13,7 +13,6 @@ use quorate_core::{LogId, RequestError, V2Index};
 use crate::check::linearizability::Invocation;
 use crate::check::v3::request::Access;
 
-/// Labels are truncated to this many characters.
 const LABEL_CHARS_MAX: usize = 240;
 
 /// A request's description, its key, and whether it is a write.

@@ -1,5 +1,4 @@
-//! The events of a run, and its records: hash, text log, timeline and coverage. Recording never
-//! changes a run (X5).
+//! The events of a run, and its hash, text log, timeline and coverage, which never change it (X5).
 
 mod compat;
 pub mod coverage;

@@ -50,8 +50,7 @@ pub(super) fn apply(request: &mut PlannedRequest, draw: &mut Draw) {
     }
 }
 
-/// A number at most 1 away from a limit of 32- or 64-bit integers, or from such a 64-bit limit
-/// converted from nanoseconds to seconds.
+/// A number next to a limit of 32- or 64-bit integers, or to one in nanoseconds as seconds.
 fn number(draw: &mut Draw) -> u64 {
     let limit = *draw.pick(&[
         1 << 31,

@@ -2,12 +2,6 @@
 //!
 //! After a lost response the outcome is unknown; a request with an ID is retried at another node.
 //! Clients react only to responses, never to checker state.
-//!
-//! Public fields keep their released names, which plans also use: `seat` is a node's index, `asked`
-//! and `wish` are the request, and `pace` is a watcher's credit and reading time.
-//!
-//! A *stream* is a sequence of watches, each of which resumes the previous one. `memory` is what
-//! the client has seen, from which it builds later requests; its `revision` is a v2 index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +27,6 @@ const STREAMS_MAX: usize = 4;
 /// How long a watcher takes to read its events under the slow-watcher fault (K5).
 const SLOWEST_MILLIS: u64 = 1_000;
 
-/// The maximum number of attempts per operation.
 const ATTEMPTS_MAX: u64 = 12;
 
 /// One client.
@@ -50,14 +43,12 @@ pub struct Client {
     /// What it has seen.
     pub memory: Memory,
     pub(crate) v3: v3::Memory,
-    /// The sequence number of its last numbered request.
     sequence: u64,
     /// How often it has died (K4).
     deaths: u64,
     /// The node that it tries first.
     pub favourite: usize,
-    /// Whether this is the extra client that probes the cluster. It retries a request that has an
-    /// ID forever, and never retries one without.
+    /// The probe client retries a request that has an ID forever, and never one without.
     is_probe: bool,
 }
 
@@ -75,7 +66,6 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// The first attempt of an operation.
     pub(crate) const fn new(operation: u64, request: Invocation, node_index: usize) -> Self {
         Self {
             operation,
@@ -286,8 +276,6 @@ impl Client {
             request
         };
         let mut node_index = self.favourite;
-        // These three matter only for a watch. `early` is the remaining credit at which it grants
-        // more.
         let (mut credit, mut read_millis, mut early) = (1_000, 0, 0);
         if matches!(request, PlannedRequest::Watch { .. }) {
             credit = *draw.pick(&[1, 2, 10, 1_000]);
@@ -316,14 +304,12 @@ impl Client {
         }
     }
 
-    /// Occasionally turns a v2 request into an edge case.
     fn vary_v2(&self, request: &mut PlannedRequest, tag: &str, options: &Options, draw: &mut Draw) {
         request.vary(&self.memory, tag, &options.settings, draw);
         if draw.one_in(30) {
             super::boundaries::apply(request, draw);
         }
-        // Only runs with v3 clients get this operation. The others use the black-box checker, which
-        // judges the clients' responses alone and does not know it.
+        // The black-box checker, which runs without v3 clients, does not know this operation.
         if options.run.has_v3()
             && draw.one_in(300)
             && let PlannedRequest::Write(command) = request
@@ -344,7 +330,6 @@ impl Client {
     /// Begins an operation, as a pending operation or as a stream to open.
     pub fn begin(&mut self, generated: GeneratedOperation) -> Started {
         self.begun = generated.number;
-        // The high 32 bits are the client, and the low 32 count its operations.
         let operation = ((self.number as u64) << 32) | self.begun;
         let node_index = generated.node_index();
         let request = match generated.wish {
@@ -524,8 +509,7 @@ impl Client {
         let Some(pending) = &mut self.pending else {
             return Step::Over;
         };
-        // The probing client tests progress after the faults have ended. If its request has no ID,
-        // the simulator sends a new one itself, to a member of its choice, so do not retry here.
+        // The heal phase itself repeats a probe without an ID, at a member of its choice.
         let is_over = if self.is_probe {
             !pending.has_request_id()
         } else {
@@ -541,7 +525,6 @@ impl Client {
         }
     }
 
-    /// Picks the ID of the next request, if it gets one.
     fn request_id(
         &mut self,
         options: &Options,
@@ -557,7 +540,6 @@ impl Client {
             let text = format!("{client}:{number}");
             return Some(ClientRequest::Opaque(Value::from(text.as_str())));
         }
-        // `acked` tells the members up to which sequence number the client has its responses.
         let acked = self.sequence.saturating_sub(draw.below(3));
         self.sequence += 1;
         Some(ClientRequest::Numbered {
@@ -612,7 +594,6 @@ impl GeneratedOperation {
         &mut self.wish
     }
 
-    /// The node of the first attempt.
     pub(crate) const fn node_index(&self) -> usize {
         self.seat
     }

@@ -1,8 +1,4 @@
-//! Generates the random v2 operations of simulated clients, on a key space small enough to cause
-//! conflicts.
-//!
-//! A [`Mix`] has one run's weights for the kinds of operation. A *refresh* is a put with
-//! `Content::Kept`, which changes only the TTL.
+//! Generates random v2 operations, on a key space small enough to cause conflicts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -153,8 +149,7 @@ impl PlannedRequest {
         if draw.one_in(80) {
             command.operation = Operation::Authorize(edits(tag, draw));
         }
-        // A server attaches the index of the users and roles under which it authorized a write. Do
-        // the same with the last one that the client has seen, which may be stale.
+        // Like a server, attach the version of the users and roles. This one may be stale.
         if draw.one_in(4) {
             command.admitted = Some(memory.authorized);
         }
@@ -213,8 +208,7 @@ impl Memory {
         }
     }
 
-    /// Sometimes makes a comparison of a known key test both the value and the index, to cover the
-    /// case in which only one of the two conditions holds.
+    /// Sometimes tests both value and index, to cover the case in which only one holds.
     fn add_condition(&self, path: &Path, compare: &mut Compare, draw: &mut Draw) {
         if let Some((value, modified)) = self.seen.get(path)
             && draw.one_in(3)
@@ -225,7 +219,6 @@ impl Memory {
     }
 }
 
-/// Generates random edits to users, roles and whether authentication is enabled.
 fn edits(tag: &str, draw: &mut Draw) -> Vec<AuthEdit> {
     let names = |draw: &mut Draw| {
         let is_some = draw.percent(70);
@@ -264,7 +257,6 @@ pub fn generate(
     let path = choose(paths, draw);
     // Values are unique, so each identifies its write.
     let value = Value::from(format!("{client}.{sequence}").as_str());
-    // One comparison in five ignores what the client has seen of the key.
     let known = memory.seen.get(&path).cloned().filter(|_| draw.percent(80));
     let put = |path: Path, content, when, ttl| {
         Operation::Put(Put {
@@ -442,7 +434,6 @@ fn watch(path: Path, parent: Path, memory: &Memory, once: bool, draw: &mut Draw)
         _ => path,
     };
     let now = memory.revision.0;
-    // Start from now, anywhere in the past, in the future, or in the recent past.
     let since = match draw.below(4) {
         0 => None,
         1 => Some(1 + draw.below(now.max(1))),

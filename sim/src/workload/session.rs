@@ -20,7 +20,6 @@ use crate::rng::Draw;
 pub(crate) const ADMIN: &str = "admin";
 /// The names of locks and elections. One is a prefix of the other, but their keys do not overlap.
 pub(crate) const QUEUES: [&str; 4] = ["/app/lock", "/app/lock", "/app/lock", "/app/lock0"];
-/// The leases that restricted clients share.
 pub(crate) const LEASES: [i64; 2] = [7_001, 7_002];
 
 const USERS: [&str; 2] = ["alice", "bob"];
@@ -44,13 +43,11 @@ const RANGES: [(&str, &str); 13] = [
     ("/key", "\0"),
     ("\0", "\0"),
 ];
-/// Pairs of these give every other shape of range: all keys, no upper bound, empty, inverted, and
-/// one key short of a grant or beyond it.
+/// Pairs of these give every other shape of range, including empty and inverted ones.
 const BOUNDS: [&str; 12] = [
     "\0", "\0", "/app", "/app\0", "/app/", "/app/a", "/app/a\0", "/app/b", "/app0", "/app0\0",
     "/key", "/key0",
 ];
-/// The key patterns of v2 permissions.
 const PATTERNS: [&str; 10] = [
     "/app/*", "/app", "/app", "/app/", "/app/a", "/app/b", "/app/b*", "/key", "*", "key*",
 ];
@@ -83,7 +80,6 @@ fn role(name: &str, draw: &mut Draw) -> [AuthEdit; 2] {
     ]
 }
 
-/// Creates all users and roles, and turns authentication on.
 pub(crate) fn setup(draw: &mut Draw) -> Vec<AuthEdit> {
     let mut edits = vec![
         user(ADMIN, "", &["root"]),
@@ -112,8 +108,7 @@ pub(crate) fn edit(draw: &mut Draw) -> Vec<AuthEdit> {
     }]
 }
 
-/// Random credentials: the administrator's with a probability of `admin_percent`, and otherwise
-/// mostly a user's current password in `auth`.
+/// The administrator in `admin_percent` of the cases, and otherwise mostly a valid password.
 pub(crate) fn login(auth: &Auth, admin_percent: u64, draw: &mut Draw) -> Login {
     let name = *draw.pick(&USERS);
     let password = auth.users().get(name).map_or("first", |it| &it.password);
@@ -200,9 +195,8 @@ fn op(value: &Value, depth: u32, draw: &mut Draw) -> Op {
     }
 }
 
-/// A v3 request. `value` is unique in the run. About half of the time, this draws again until it
-/// finds a write that `permissions` allow, so that the checks on the stored keys decide the
-/// outcome.
+/// About half of the requests are writes that `permissions` allow, so that the checks on the stored
+/// keys decide the outcome. `value` is unique in the run.
 pub(crate) fn call(value: &Value, permissions: Permissions<'_>, draw: &mut Draw) -> Intent {
     let tries = if draw.percent(45) { 12 } else { 0 };
     let mut requests = (0..tries).map(|_| Request::Kv(op(value, 0, draw)));
@@ -306,7 +300,6 @@ pub(crate) fn write(value: &Value, draw: &mut Draw) -> (Value, Operation) {
     )
 }
 
-/// A request on a watch stream whose member is at `revision`.
 pub(crate) fn stream_request(revision: i64, draw: &mut Draw) -> StreamRequest {
     match draw.weighted(&[9, 4, 4, 3]) {
         0 => {} // A new watch, which is generated below.
@@ -314,14 +307,12 @@ pub(crate) fn stream_request(revision: i64, draw: &mut Draw) -> StreamRequest {
         2 => return StreamRequest::Progress,
         _ => return StreamRequest::Timer,
     }
-    // Start from now (0), in the past, or in the future.
     let start = match draw.weighted(&[10, 9, 1]) {
         0 => 0,
         1 => (revision - draw.skewed(40).cast_signed()).max(1),
         _ => revision + 4,
     };
     let filter = Watch {
-        // Sometimes an inverted range.
         keys: if draw.one_in(8) {
             KeyRange::new(b"/app/b", b"/app/a")
         } else {

@@ -76,7 +76,6 @@ impl TenantCall {
         }
     }
 
-    /// What the server asks of the rates for it.
     pub(crate) fn demand(&self, auth: &Auth) -> Demand {
         match &self.request {
             TenantRequest::V3(request) => {
@@ -109,7 +108,6 @@ impl TenantCall {
         auth.rules().iter().filter(applies).cloned().collect()
     }
 
-    /// Its operation, if it changes keys.
     pub(crate) fn into_write(self) -> Option<Operation> {
         match self.request {
             TenantRequest::V3(request) if request.is_write() && self.keys.is_some() => {
@@ -188,7 +186,6 @@ const fn put_v2(path: Path, content: Content) -> Operation {
     })
 }
 
-/// Sets or removes a rule.
 pub(crate) fn rule_edit(auth: &Auth, draw: &mut Draw) -> Option<AuthEdit> {
     let mut allowance = Allowance::default();
     let mut limit = |min, max| draw.percent(55).then(|| draw.between(min, max));

@@ -26,18 +26,14 @@ const NON_PATHS: [&[u8]; 7] = [
     b"\xff\xff",
     b"/a/../b",
 ];
-/// Lease IDs that all clients share.
 const LEASES: [i64; 8] = [1, 1, 1, 1, 2, -1, i64::MIN, i64::MAX];
 const TXN_OPS_MAX: usize = 128;
 
-/// What a v3 client remembers of its responses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Memory {
     revision: i64,
     keys: BTreeMap<Value, KeyValue>,
-    /// The last lease that it granted or renewed.
     lease: Option<i64>,
-    /// The next page of its last listing.
     next_page: Option<Range>,
 }
 
@@ -84,7 +80,6 @@ impl Memory {
     }
 }
 
-/// Generates one operation of one client.
 pub(super) struct Generator<'a> {
     pub paths: &'a [Path],
     pub memory: &'a mut Memory,
@@ -101,7 +96,6 @@ pub(super) struct Generator<'a> {
 
 type Kind = fn(&mut Generator<'_>) -> Request;
 
-/// The kinds of request and their base weights.
 const KINDS: [(u64, Kind); 16] = [
     (36, |it| Request::Kv(it.put())),
     (36, |it| Request::Kv(it.swap())),
@@ -126,10 +120,8 @@ const KINDS: [(u64, Kind); 16] = [
 ];
 
 impl Generator<'_> {
-    /// Generates the next operation. `run_draw` gives the same numbers throughout a run, and so
-    /// scales or disables each kind of request for the whole run. `id` is the request ID for a
-    /// write, and `authorized` is the index of the last change to users and roles that the client
-    /// has seen.
+    /// `run_draw` gives the same numbers throughout a run, and so scales or disables each kind of
+    /// request for all of it. `authorized` is the last version of users and roles that was seen.
     pub(super) fn generate(
         &mut self,
         run_draw: &mut Draw,
@@ -185,8 +177,7 @@ impl Generator<'_> {
         }))
     }
 
-    /// A v2 client's key, or now and then its parent or a child. A v3 put to one of those can hide
-    /// (*shadow*) a key from v2.
+    /// A v2 client's key, or now and then its parent or a child, so that keys get shadowed.
     fn path(&mut self) -> Path {
         let path = choose(self.paths, self.draw);
         match self.draw.below(12) {
@@ -205,7 +196,6 @@ impl Generator<'_> {
         }
     }
 
-    /// A range with a probability of `percent`, and otherwise a single key.
     fn keys(&mut self, percent: u64) -> KeyRange {
         let key = self.key();
         if !self.draw.percent(percent) {
@@ -226,7 +216,6 @@ impl Generator<'_> {
         Value::from(format!("{}.{}{padding}", self.tag, self.draw.below(100)).as_str())
     }
 
-    /// Usually the client's last lease, and otherwise a shared one.
     fn lease(&mut self) -> i64 {
         if let Some(lease) = self.memory.lease
             && self.draw.percent(70)
@@ -236,8 +225,7 @@ impl Generator<'_> {
         *self.draw.pick(&LEASES)
     }
 
-    /// The keepalives of one stream as the server submits them, or now and then the single one that
-    /// a program which embeds the library may submit.
+    /// One stream's keepalives as the server submits them, or a library user's single one.
     fn keepalives(&mut self) -> Request {
         match *self.draw.pick(&[0, 1, 1, 1, 2, 5]) {
             0 => Request::KeepAlive(self.lease()),
@@ -245,7 +233,6 @@ impl Generator<'_> {
         }
     }
 
-    /// Usually a recent revision, and sometimes an old, future or extreme one.
     fn revision(&mut self) -> i64 {
         let known = self.memory.revision;
         match self.draw.below(20) {
@@ -397,8 +384,7 @@ impl Generator<'_> {
         Op::Txn(self.txn(|it| match it.draw.below(8) {
             0 if levels > 1 => it.write_txn(levels - 1),
             1 => it.delete(),
-            // Read a past revision only if history is kept. Otherwise a history limit may have
-            // dropped it, and the model cannot predict whether the transaction then fails.
+            // The model cannot predict whether a history limit fails a read of a past revision.
             2 | 3 => Op::Range(it.range(it.keeps_history)),
             _ => it.put(),
         }))
@@ -465,7 +451,6 @@ pub(crate) fn watch(filter: &Filter, next: Option<V2Index>, draw: &mut Draw) -> 
     }
 }
 
-/// All keys, those from or before `key`, its children, or those that share a prefix with it.
 fn range_around(key: &[u8], draw: &mut Draw) -> KeyRange {
     let prefix = &key[..=draw.index(key.len())];
     match draw.below(7) {

@@ -43,7 +43,6 @@ fn id(term: u64, index: u64) -> LogId {
     }
 }
 
-/// A write, a crash and a slow disk write, each at any point.
 #[test]
 fn one_election_with_a_crash_and_a_slow_write() {
     let report = search(
@@ -67,7 +66,6 @@ fn two_elections_and_a_write() {
     assert!(report.committed >= id(2, 4), "{report}");
 }
 
-/// Linearizable reads, at any member.
 #[test]
 fn one_election_with_a_write_and_a_read() {
     let report = search(budget(1, "wr"), 30_000);

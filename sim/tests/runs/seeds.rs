@@ -16,7 +16,6 @@ use quorate_sim::search::sweep::{default_run, with_last_events};
 use quorate_sim::trace::coverage::{Marks, Reach};
 use quorate_sim::trace::timeline::Span;
 
-/// Runs `check` for all `runs` in parallel, and fails with all its errors.
 fn for_each_run(runs: &[Run], check: impl Fn(Run) -> Result<(), String> + Sync) {
     let next = AtomicUsize::new(0);
     let failures = Mutex::new(Vec::new());
@@ -179,7 +178,6 @@ fn seeds_that_once_failed_pass() {
     for_each_run(&runs, check_deterministic);
 }
 
-/// The minimized plans of past failures.
 #[test]
 fn saved_plans_pass() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/plans");

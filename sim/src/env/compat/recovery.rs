@@ -107,8 +107,6 @@ fn open_log(
     disk.borrow_mut().evict_dropped_data();
     let hard_state = recovered.hard_state;
     let sole_voter = is_sole_voter(&recovered.entries);
-    // Reconcile the log with the checkpoint, which ends at `tables.applied`. The resulting tail
-    // holds the entries with which the member continues.
     let tail = recovered
         .beside(tables.applied, sole_voter)
         .map_err(|mismatch| Refusal::Broken(mismatch.to_string()))?;

@@ -10,7 +10,6 @@ use crate::faults::kind::Intensities;
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::rng::{Purpose, Seed};
 
-/// A disk with one file of `bytes`, which is synced together with its name.
 fn disk_with(name: &str, bytes: usize) -> (Rc<RefCell<Disk>>, SimFiles) {
     let disk = Rc::new(RefCell::new(Disk::default()));
     let mut files = SimFiles::new(disk.clone());

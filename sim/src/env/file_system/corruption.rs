@@ -1,11 +1,7 @@
-//! Corrupts the durable WAL records of a stopped node, by bit rot, zeroed records, a misdirected or
-//! lost write, or an unreadable sector (faults D6 to D10).
+//! Corrupts the durable WAL records of a stopped node (D6 to D10).
 //!
-//! A *record* is one write to a file of the log. A *seal* is a small record in a separate file,
-//! with which an idle WAL notes where it ends. Without a seal, a corrupt last record looks like a
-//! write that a crash interrupted.
-//!
-//! Writes are numbered across all files, so a seal covers the records with lower numbers.
+//! A record is one write to a file of the log. Without a seal, a corrupt last record looks like an
+//! interrupted write. Writes are numbered across all files, so a seal covers the lower numbers.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -18,7 +14,6 @@ use crate::env::disk::{SECTOR, Sector, is_segment};
 use crate::faults::kind::Fault;
 use crate::rng::Draw;
 
-/// The file that holds the seals.
 const SEALS: &str = "wal.seals";
 
 /// Corruption favors this many of the latest records.
@@ -96,14 +91,12 @@ impl Tree {
         };
         let last_number = last.number;
         if fault == Fault::READ_ERROR {
-            // Recovering from an unreadable sector needs an intact last record, so skip this fault
-            // if that record was corrupted earlier.
+            // Recovering from an unreadable sector needs an intact last record.
             return self.targets.corrupted_last != Some(last_number)
                 && self.make_earlier_sector_unreadable(&records, &last, draw);
         }
-        // The last record may be a target only if a seal covers it and every sector is readable.
-        // Recovery from an unreadable sector needs that record, since a seal does not show whether
-        // more records followed.
+        // Recovery from an unreadable sector needs the last record, since a seal does not show
+        // whether more followed.
         let is_readable = |record: &Record| self.files[&record.inode].unreadable.is_empty();
         let seal = self.records(directory, |name| name == SEALS).pop();
         if seal.is_some_and(|seal| seal.number > last_number)
@@ -167,7 +160,6 @@ impl Tree {
         file.replace(Arc::new(contents));
     }
 
-    /// Notes that the newest durable record overwrites earlier entries.
     pub(in crate::env) fn note_overwrite(&mut self, directory: &Path) {
         self.targets.overwrite = self
             .records(directory, is_segment)
@@ -176,7 +168,6 @@ impl Tree {
         self.targets.is_overwrite_corrupted = false;
     }
 
-    /// A random sector of the last durable record, if there is one.
     pub(in crate::env) fn end_of_log(&self, directory: &Path, draw: &mut Draw) -> Option<Sector> {
         let last = self.records(directory, is_segment).pop()?;
         let sectors = sectors(&last.range);
@@ -213,7 +204,6 @@ impl Tree {
     }
 }
 
-/// The index of a random record, usually a recent one.
 fn pick_record(records: &[Record], draw: &mut Draw) -> usize {
     let first = if draw.percent(60) {
         records.len().saturating_sub(RECENT_RECORDS)

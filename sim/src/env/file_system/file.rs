@@ -9,9 +9,7 @@ use crate::env::disk::SECTOR;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::env) struct FileData {
-    /// The contents that a process reads.
     pub(in crate::env) bytes: Arc<Vec<u8>>,
-    /// The contents of the device.
     pub(super) durable: Arc<Vec<u8>>,
     /// Encloses the bytes that the next sync writes.
     pub(super) dirty: Range<usize>,
@@ -22,7 +20,6 @@ pub(in crate::env) struct FileData {
     /// The writes to a file of the log, by offset, and how many of them are durable.
     pub(super) records: Arc<Vec<Record>>,
     pub(super) durable_records: usize,
-    /// The disk space that it takes.
     pub(super) allocated: u64,
     pub(super) modified_nanos: u64,
     /// Its names and open handles. At zero, its space is free.
@@ -39,12 +36,10 @@ pub(in crate::env) enum Dropped {
 }
 
 impl FileData {
-    /// Whether a power cut would leave the file as it is.
     pub(super) fn is_synced(&self) -> bool {
         self.dirty.is_empty() && self.dropped.is_none()
     }
 
-    /// Whether none of these bytes is in an unreadable sector.
     pub(in crate::env) fn is_readable(&self, range: &Range<usize>) -> bool {
         !self.unreadable.iter().any(|it| sectors(range).contains(it))
     }
@@ -99,7 +94,6 @@ impl FileData {
         }
     }
 
-    /// Replaces the contents, durably.
     pub(super) fn replace(&mut self, bytes: Arc<Vec<u8>>) {
         self.forget_unsynced_records();
         (self.bytes, self.durable) = (Arc::clone(&bytes), bytes);
@@ -121,7 +115,6 @@ impl FileData {
     }
 }
 
-/// The sectors that hold these bytes.
 pub(super) const fn sectors(range: &Range<usize>) -> Range<usize> {
     if range.start == range.end {
         return 0..0;

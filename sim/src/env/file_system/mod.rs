@@ -2,11 +2,8 @@
 //!
 //! It promises only what POSIX does. A power cut loses and reorders unsynced data and directory
 //! entries, and tears writes. A failed sync drops its data. The volume can fill up, operations on
-//! one kind of file can fail, and the process can die after any operation. Operations take no time:
-//! the caller delays whole steps.
-//!
-//! A *change* is any operation but a read. A *table store* is the model, in `rows.rs`, of fjall,
-//! the LSM-tree database that holds a member's checkpoints.
+//! one kind of file can fail, and the process can die after any *change*, which is any operation
+//! but a read. Operations take no time: the caller delays whole steps.
 
 mod corruption;
 pub(super) mod file;
@@ -33,15 +30,12 @@ use file::Dropped;
 use power_cut::PowerCut;
 use tree::{Inode, Tree, text};
 
-/// The size of a volume that never fills up.
 pub(crate) const AMPLE_BYTES: u64 = 1 << 40;
 
-/// The directory of the log.
 const LOG: &str = "/wal";
 
 const EIO: i32 = 5;
 
-/// The files that fail or hang together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileKind {
     Log,
@@ -82,7 +76,6 @@ impl FileKind {
     }
 }
 
-/// The operations that fail together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Read,
@@ -92,7 +85,6 @@ pub(crate) enum Operation {
     Name,
 }
 
-/// Makes `percent` of these operations on these files fail with `EIO`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Failure {
     pub(crate) kind: FileKind,
@@ -106,8 +98,7 @@ pub(crate) enum Fullness {
     None,
     /// All that was free. The member can reuse what it frees.
     Full,
-    /// All but this many bytes for the log, and as many again for the other files. The reserve
-    /// file, which a member releases when its disk is full, cannot be allocated.
+    /// All but this many bytes for the log, and as many for the other files. No reserve fits.
     AllBut(u64),
 }
 
@@ -128,29 +119,23 @@ struct State {
     fullness: Fullness,
     /// Whether overwriting data needs free space too, as on ZFS.
     copies_on_write: bool,
-    /// The free bytes of a full volume.
     free: u64,
     /// The log's separate free bytes under `Fullness::AllBut`.
     free_for_log: u64,
     /// Whether the table stores find no space, although the volume reports some.
     are_tables_full: bool,
-    /// How often the log has found no space.
     log_refusals: u64,
     sync_error: Option<SyncError>,
     now: Time,
     /// The number of the running process. The operations of earlier ones fail.
     process: u64,
-    /// The number of changes after which the process dies.
     changes_left: Option<u64>,
-    /// The number of changes after which `copied` is taken.
     changes_until_copy: Option<u64>,
     /// A copy of the volume in the middle of a step, on which recovery can be tested.
     copied: Option<Box<Self>>,
     failure: Option<Failure>,
-    /// The operations so far, and those that failed with `EIO`.
     operations: u64,
     failures: u64,
-    /// The files of which a read has failed, with their contents then.
     failed_reads: BTreeMap<PathBuf, Arc<Vec<u8>>>,
     /// Background compaction runs once this many checkpoints are unmerged.
     compacts_at: usize,
@@ -237,7 +222,6 @@ impl SimFileSystem {
         (self.lock().tree).corrupt_log(LOG.as_ref(), fault, overwrite_percent, draw)
     }
 
-    /// Notes that the newest record of the log overwrites earlier entries.
     pub(crate) fn note_overwrite(&self) {
         self.lock().tree.note_overwrite(LOG.as_ref());
     }
@@ -250,7 +234,6 @@ impl SimFileSystem {
         }
     }
 
-    /// A file of the log that a power cut could still change.
     pub(crate) fn find_unsynced_log(&self) -> Option<String> {
         self.lock().tree.find_unsynced(LOG.as_ref())
     }
@@ -291,12 +274,10 @@ impl SimFileSystem {
         self.lock().free_for_log = 0;
     }
 
-    /// Sets whether the table stores find no space, although the volume reports some.
     pub(crate) fn set_tables_full(&self, is_full: bool) {
         self.lock().are_tables_full = is_full;
     }
 
-    /// How often the log has found no space.
     pub(crate) fn log_refusals(&self) -> u64 {
         self.lock().log_refusals
     }
@@ -313,12 +294,10 @@ impl SimFileSystem {
         self.lock().failure = failure;
     }
 
-    /// The number of operations that have failed with `EIO`.
     pub(crate) fn failures(&self) -> u64 {
         self.lock().failures
     }
 
-    /// The files of which a read has failed, with their contents then.
     pub(crate) fn failed_reads(&self) -> BTreeMap<PathBuf, Arc<Vec<u8>>> {
         self.lock().failed_reads.clone()
     }
@@ -331,7 +310,6 @@ impl SimFileSystem {
         self.lock().copies_on_write = copies_on_write;
     }
 
-    /// Whether the volume is neither small nor full.
     pub(crate) fn is_ample(&self) -> bool {
         let state = self.lock();
         state.capacity == AMPLE_BYTES && state.fullness == Fullness::None
@@ -371,8 +349,7 @@ impl SimFileSystem {
         found
     }
 
-    /// Durably replaces or deletes a file behind the back of the process. Without its directory,
-    /// nothing happens.
+    /// Durably replaces or deletes a file behind the back of the process, if its directory exists.
     pub(crate) fn overwrite(&self, path: &Path, bytes: Option<Arc<Vec<u8>>>) {
         let mut state = self.lock();
         let found = state.tree.find(path);
@@ -395,8 +372,8 @@ impl SimFileSystem {
         self.lock().operations
     }
 
-    /// The earliest `change_number` at which a row was overwritten or deleted, among the old rows
-    /// that are still in the files of a table store.
+    /// The earliest `change_number` at which a row that is still on disk was overwritten or
+    /// deleted.
     pub(crate) fn oldest_dead_row(&self) -> Option<u64> {
         let state = self.lock();
         let files = state.tree.files.values().filter(|file| file.references > 0);
@@ -486,7 +463,6 @@ impl State {
         }
     }
 
-    /// Changes the disk space that a file takes.
     fn allocate(&mut self, inode: Inode, kind: FileKind, bytes: u64) -> io::Result<()> {
         let before = self.tree.file(inode).allocated;
         if bytes.saturating_sub(before) > self.available(kind) {
@@ -498,7 +474,6 @@ impl State {
         Ok(())
     }
 
-    /// Updates the used and free space for a file whose size goes from `before` to `after`.
     fn account(&mut self, kind: FileKind, before: u64, after: u64) {
         self.used = self.used + after - before;
         if let Some(free) = self.pool(kind) {
@@ -671,9 +646,7 @@ struct SimFile {
     volume: SimFileSystem,
     inode: Inode,
     kind: FileKind,
-    /// The name under which it was opened.
     path: PathBuf,
-    /// Where the next append goes.
     position: u64,
 }
 

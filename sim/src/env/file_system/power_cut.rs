@@ -16,7 +16,6 @@ const FAULTS: [Fault; 4] = [
     Fault::LOST_RENAME,
 ];
 
-/// Which unsynced sectors a power cut loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
     Nothing,
@@ -27,25 +26,21 @@ enum Loss {
     Subset(u64),
 }
 
-/// One power cut.
 #[derive(Debug)]
 pub(in crate::env) struct PowerCut<'a> {
     faults: Vec<Fault>,
     loss: Loss,
     /// The probability that an unsynced change to a directory survives, in percent.
     name_percent: u64,
-    /// The faults that have lost something.
     effects: BTreeSet<Fault>,
     draw: &'a mut Draw,
 }
 
 impl<'a> PowerCut<'a> {
-    /// A power cut with every kind of loss.
     pub(super) fn with_all_faults(draw: &'a mut Draw) -> Self {
         Self::with(FAULTS.to_vec(), draw)
     }
 
-    /// A power cut with the faults that the run has at `site`.
     pub(in crate::env) fn at(site: &mut FaultSite<'_>, draw: &'a mut Draw) -> Self {
         let faults = FAULTS.into_iter().filter(|&it| site.try_arm(it, draw));
         Self::with(faults.collect(), draw)
@@ -79,12 +74,10 @@ impl<'a> PowerCut<'a> {
         }
     }
 
-    /// Counts the faults that have lost something.
     pub(in crate::env) fn count_effects(self, site: &mut FaultSite<'_>) {
         self.effects.into_iter().for_each(|fault| site.count(fault));
     }
 
-    /// Whether an unsynced change to a directory survives.
     pub(super) fn keeps_name(&mut self) -> bool {
         let survives = self.draw.percent(self.name_percent);
         self.effects
@@ -92,7 +85,6 @@ impl<'a> PowerCut<'a> {
         survives
     }
 
-    /// Leaves `file` with what has reached the device.
     pub(super) fn hit(&mut self, file: &mut FileData) {
         if file.is_synced() {
             return;

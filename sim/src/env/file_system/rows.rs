@@ -1,13 +1,9 @@
-//! Models fjall, the LSM-tree database that holds a member's checkpoints, as a map that changes
-//! atomically and durably.
+//! Models fjall, the database that holds the tables, as a map that changes atomically and durably.
 //!
-//! Like fjall, it keeps overwritten rows until it is compacted, keeps the files that a merge has
-//! replaced until it is reopened, and cannot be opened while a handle or a view exists.
-//!
-//! A *view* is a read snapshot, and a *merge* is a compaction. An overwritten row goes through
-//! three stages before it is gone from the disk: `dead` in a current file, `replaced` after a
-//! merge, and `deleted` until the file's removal is synced. The model tracks them so that the
-//! simulator can check that a purge really erases old data.
+//! Like fjall, it keeps overwritten rows until a *merge* (a compaction), keeps the files that a
+//! merge has replaced until it is reopened, and cannot be opened while a handle or a view exists.
+//! An overwritten row is `dead` in a current file, `replaced` after a merge, and `deleted` until
+//! the file's removal is synced. The simulator can thus check that a purge really erases it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,13 +20,11 @@ use super::{FileKind, Operation, SimFile, SimFileSystem, State};
 /// The one file of a simulated store. It carries the rows and their disk usage.
 pub(super) const FILE_NAME: &str = "version";
 
-/// How often a merge is polled before it has ended.
 const MERGE_POLLS: u32 = 2;
 
 type Shared = Arc<[u8]>;
 type Map = BTreeMap<Shared, Shared>;
 
-/// Overwritten or deleted rows.
 #[derive(Clone, Copy, Debug, Default)]
 struct Dead {
     bytes: u64,
@@ -45,7 +39,6 @@ impl Dead {
     }
 }
 
-/// What a table store has on disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TableFiles {
     rows: Arc<Map>,
@@ -239,7 +232,6 @@ impl Rows for SimRows {
     }
 
     fn take_merged(&mut self) -> Option<Result<(), TablesError>> {
-        // Count down the polls. The merge happens in the poll that finds zero.
         self.merge = self.merge?.checked_sub(1);
         self.merge.is_none().then(|| self.merge_now())
     }

@@ -1,5 +1,4 @@
-//! The files and directories of the simulated file system, each with what the process sees and what
-//! is durable.
+//! The simulated files and directories, each with what the process sees and what is durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -14,8 +13,7 @@ pub(in crate::env) type Inode = u64;
 
 const ROOT: Inode = 0;
 
-/// A change to a directory, which a power cut keeps or loses as a whole. Each name gets a new
-/// inode, or is removed by `None`.
+/// A power cut keeps or loses this as a whole. Each name gets a new inode, or is removed.
 type NameChange = Vec<(String, Option<Inode>)>;
 
 #[derive(Clone, Debug, Default)]
@@ -25,7 +23,6 @@ struct DirectoryData {
     unsynced: Vec<NameChange>,
 }
 
-/// The contents of a volume. Paths are relative to its root.
 #[derive(Clone, Debug)]
 pub(in crate::env) struct Tree {
     pub(in crate::env) files: BTreeMap<Inode, FileData>,
@@ -70,7 +67,6 @@ impl Tree {
             .collect())
     }
 
-    /// Creates an empty file or directory at a path that has none.
     pub(super) fn create(&mut self, path: &Path, is_file: bool) -> io::Result<Inode> {
         let inode = self.last_inode + 1;
         self.change(path, None, Some(inode))?;
@@ -112,7 +108,6 @@ impl Tree {
         Ok(())
     }
 
-    /// Keeps the unsynced changes to directories and files that survive `cut`.
     pub(in crate::env) fn lose_power(&mut self, cut: &mut PowerCut<'_>) {
         for directory in self.directories.values_mut() {
             if !directory.unsynced.is_empty() {
@@ -125,7 +120,6 @@ impl Tree {
         self.files.values_mut().for_each(|file| cut.hit(file));
     }
 
-    /// The files in a directory, with their names.
     pub(in crate::env) fn files_in(
         &self,
         path: &Path,
@@ -167,8 +161,7 @@ impl Tree {
         named.map(|file| file.allocated).sum()
     }
 
-    /// Drops the files and directories that have no name now, and could have none after a power
-    /// cut.
+    /// Drops what has no name now, and could have none after a power cut.
     pub(in crate::env) fn forget_unreachable(&mut self, keeps_open_files: bool) {
         let (mut open, mut reached) = (vec![ROOT], BTreeSet::new());
         while let Some(inode) = open.pop() {

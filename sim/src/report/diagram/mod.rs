@@ -22,7 +22,6 @@ use crate::world::node::node_ids;
 
 const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
-/// The scripts, concatenated in this order.
 const SCRIPT: [&str; 12] = [
     include_str!("palette.js"),
     include_str!("things.js"),
@@ -44,7 +43,6 @@ pub fn page(options: &Options, report: &Report, replay: &str) -> String {
     let data = data(options, report, replay);
     let mut page = String::with_capacity(100_000 + data.len());
     for piece in PAGE.split_inclusive("-->") {
-        // Each placeholder comment ends its piece.
         match piece.rsplit_once("<!--") {
             Some((before, "style-->")) => page.extend([before, STYLE]),
             Some((before, "script-->")) => page.extend([&[before], &SCRIPT[..]].concat()),
@@ -113,7 +111,6 @@ fn data(options: &Options, report: &Report, replay: &str) -> String {
     json.end()
 }
 
-/// The violation, and the event being handled when it was found.
 fn failure(report: &Report, recording: &Recording) -> Value {
     let Some(failure) = &report.failure else {
         return Value::Null;
@@ -135,7 +132,6 @@ fn failure(report: &Report, recording: &Recording) -> Value {
     })
 }
 
-/// Builds the JSON object, with a table of deduplicated strings.
 #[derive(Default)]
 struct JsonWriter {
     out: String,
@@ -199,7 +195,6 @@ const fn micros(time: Time) -> u64 {
     time.0 / 1_000
 }
 
-/// Encodes a missing time as -1.
 fn optional_time(time: Option<Time>) -> Value {
     time.map_or(json!(-1), |time| json!(micros(time)))
 }

@@ -8,13 +8,11 @@ use super::{Bounds, MEMBERS};
 use crate::check::linearizability::Invocation;
 use crate::world::node::bootstrap_record;
 
-/// The members, their configuration and the client operations.
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) bounds: Bounds,
     pub(super) bootstrap: BootstrapRecord,
     pub(super) nodes: [NodeId; MEMBERS],
-    /// The join tickets of the members that have joined as learners.
     pub(super) tickets: [Option<JoinTicket>; MEMBERS],
     pub(super) config: Config,
     /// The operations in the order in which they are issued, followed by those of the setup.
@@ -48,9 +46,7 @@ impl Cluster {
         node_index.expect("messages name only members")
     }
 
-    /// For a write, the submission number that [`ClientHistory::on_submit`] returned.
-    ///
-    /// [`ClientHistory::on_submit`]: crate::check::linearizability::ClientHistory::on_submit
+    /// For a write, the submission number that `ClientHistory::on_submit` returned.
     pub(super) fn submission_number(&self, request: RequestId) -> Option<u64> {
         let position = usize::try_from(request.0).expect("the request ID fits usize");
         let is_write = |it: &&Request| matches!(it, Request::Client(Invocation::Write(_)));

@@ -1,5 +1,4 @@
-//! Hashes members and checker state so that the exhaustive search, which tries every order of
-//! events, recognizes states that it has already seen.
+//! Hashes members and checker state, so that the search recognizes states that it has seen.
 
 use std::fmt::{self, Debug, Write};
 
@@ -24,7 +23,6 @@ pub(super) fn fingerprint(value: &impl Debug) -> u128 {
     xxh3_128(text.kept.as_bytes())
 }
 
-/// `Debug` output without the irrelevant parts.
 #[derive(Default)]
 struct Filter {
     kept: String,

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::rc::Rc;
 
-/// All distinct values seen so far. Values with equal keys are equal.
 #[derive(Debug)]
 pub(super) struct Interned<K, T: ?Sized> {
     ids: HashMap<K, u32>,

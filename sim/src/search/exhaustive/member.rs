@@ -1,8 +1,5 @@
-//! One member in the exhaustive search: the production replica, a disk and a clock.
-//!
-//! A member's clock moves only through its own timer events. `Checks` holds the property checkers,
-//! which are told of every input and output; its `witness` checks the clients' requests and
-//! responses, and its `ledger` has the committed entries.
+//! One member in the exhaustive search: the production replica, a disk, and a clock that moves only
+//! through the member's own timer events.
 
 use std::fmt;
 use std::rc::Rc;
@@ -34,7 +31,6 @@ pub(super) const QUANTUM: Duration = Duration::from_secs(1);
 /// True time is constant in a search.
 pub(super) const NOW: Time = Time(0);
 
-/// All of a member's state that outlives a step.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) replica: Replica,
@@ -50,7 +46,6 @@ struct Disk {
     /// The installed snapshot, if any. A search has no checkpoints, so no other store is on disk.
     tables: Option<Rc<Store>>,
     entries: Vec<Entry>,
-    /// The sequence number of the last durable write.
     last: WriteSeq,
     writing: Option<Write>,
     /// Received snapshots that may be installed.
@@ -73,7 +68,6 @@ pub(super) enum MemberEvent<'a> {
     Invocation {
         operation: usize,
     },
-    /// A snapshot of this store arrives intact.
     Snapshot {
         store: &'a Store,
     },
@@ -92,15 +86,12 @@ pub(super) struct Outcome {
     pub(super) has_output: bool,
     /// Operations that were answered, one bit for each.
     pub(super) answered: u64,
-    /// A description of its outputs, if requested.
     pub(super) lines: Option<Vec<String>>,
 }
 
 impl Member {
-    /// Creates a member with an empty disk.
     pub(super) fn new(cluster: &Cluster, node_index: usize) -> Self {
-        // A leader earns the allowance for pipelined appends over time, counted from its clock's
-        // origin. To test pipelining, start one quantum late, so that it already has some.
+        // A leader earns its allowance for pipelining from its clock's origin, so start late.
         let now = Instant(0) + QUANTUM * u32::from(cluster.bounds.pipeline);
         let disk = Disk::default();
         Self {
@@ -122,7 +113,6 @@ impl Member {
         follows && raft.age(self.now).is_some_and(|age| age < QUANTUM)
     }
 
-    /// Handles an event and all of its immediate effects.
     pub(super) fn handle(
         &mut self,
         cluster: &Cluster,
@@ -174,12 +164,10 @@ impl Member {
         self.poll(cluster, node_index, checks, outcome)
     }
 
-    /// Whether it knows a leader to forward requests to.
     pub(super) fn knows_leader(&self) -> bool {
         self.replica.raft().leader().is_some()
     }
 
-    /// The state that would survive a power cut now.
     pub(super) fn durable(&self) -> Image {
         let start = self.disk.start();
         Image::recovered(self.disk.hard_state, start, start, &self.disk.entries)
@@ -198,7 +186,6 @@ impl Member {
         self.replica.raft().committed() < other.replica.store().applied().index
     }
 
-    /// Completes the write in flight.
     fn complete_write(&mut self, node_index: usize, checks: &mut Checks) {
         let write = self.disk.writing.take().expect("a write is in flight");
         self.disk.write(&write);
@@ -276,7 +263,6 @@ impl Member {
         checks.on_restart(NOW, node_index, *hard_state, start, entries, start, None)
     }
 
-    /// Polls until there is nothing left to do.
     fn poll(
         &mut self,
         cluster: &Cluster,
@@ -463,7 +449,6 @@ fn start_replica(
             format_max: ClusterFormat::LATEST,
         };
         replica.handle_input(now, connected);
-        // To test pipelining, report a round trip of 100 ms. Otherwise report zero.
         let time = QUANTUM / 10 * u32::from(cluster.bounds.pipeline);
         replica.handle_input(now, Input::RoundTrip { peer, time });
     }
@@ -489,7 +474,6 @@ pub(super) fn config(batch: usize) -> Config {
     }
 }
 
-/// Describes an output in one line.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "a search causes no other output"

@@ -57,7 +57,6 @@ pub(super) struct Search {
     transitions: u64,
     /// Bit set of the operations that got a response in some state.
     answered: u64,
-    /// The latest entry committed in any state.
     committed: LogId,
 }
 
@@ -70,7 +69,6 @@ struct Step {
     member: u32,
     /// The receivers and IDs of the messages that it sent.
     sent: Vec<(usize, u32)>,
-    /// Whether anything was written.
     wrote: bool,
 }
 
@@ -453,7 +451,6 @@ impl Search {
         Ok(step)
     }
 
-    /// Runs the checkers on an event and returns their new state.
     fn check_step(
         &mut self,
         state: &State,
@@ -488,7 +485,6 @@ impl Search {
         Ok(checker_state)
     }
 
-    /// Handles an event, reporting a panic in core as a violation.
     fn handle(
         &self,
         member: &mut Member,
@@ -565,7 +561,6 @@ impl Search {
             .intern(key, || Rc::new(Envelope { from, message }))
     }
 
-    /// Describes the path to state `at` and the event that fails there.
     fn explain(&self, at: usize, node_index: usize, event: Event, violation: Violation) -> Failure {
         let mut path = vec![(node_index, event)];
         let mut at = at;

@@ -1,4 +1,4 @@
-//! Builds the members with which the exhaustive search begins. `bounds` are that search's settings.
+//! Builds the members with which the exhaustive search begins.
 
 use std::collections::VecDeque;
 
@@ -34,7 +34,7 @@ pub(super) fn start(cluster: &mut Cluster, checks: &mut Checks) -> Vec<Member> {
             learner: true,
         };
         let identity = Identity::new(machine.name, machine.disk, machine.key);
-        // A member joins in two steps: it is added, and a machine then claims that ID.
+        // A member is added, and a machine then claims that ID.
         for change in [add, MembershipChange::Claim { id, identity }] {
             let operation = cluster.operations.len();
             cluster.operations.push(Request::Change(change));

@@ -2,7 +2,6 @@
 
 use super::{Bounds, MEMBERS};
 
-/// The three members, their inboxes, the checkers' state and the remaining budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     pub(super) members: [u32; MEMBERS],
@@ -41,7 +40,6 @@ pub(super) enum EventKind {
     LeaderContactLost,
     Heartbeat,
     WriteDone,
-    /// A client issues this operation.
     Invocation(u8),
     /// A snapshot of the member state with this ID arrives.
     Snapshot(u32),
@@ -51,7 +49,6 @@ pub(super) enum EventKind {
 }
 
 impl State {
-    /// The first state.
     pub(super) fn new(
         members: [u32; MEMBERS],
         inbox: u32,
@@ -72,8 +69,7 @@ impl State {
                 snapshots: budget.snapshots,
                 operations: budget.operations.len(),
             },
-            // Once a leader is elected, the members are no longer symmetric, so all count as
-            // touched.
+            // Once a leader is elected, the members are no longer symmetric.
             touched: if bounds.starts_with_leader() {
                 u8::MAX
             } else {
@@ -82,13 +78,11 @@ impl State {
         }
     }
 
-    /// Whether the member has handled an event.
     pub(super) const fn is_touched(&self, node_index: usize) -> bool {
         self.touched & (1 << node_index) != 0
     }
 
-    /// Whether to explore events at `node_index`. Members that have handled no event are symmetric,
-    /// so only the first of them is explored.
+    /// Members that have handled no event are symmetric, so only the first of them is explored.
     pub(super) fn may_touch(&self, node_index: usize) -> bool {
         self.is_touched(node_index) || (0..node_index).all(|before| self.is_touched(before))
     }

@@ -1,6 +1,4 @@
 //! The types of item on a timeline, which the diagram draws with one lane per node or client.
-//!
-//! The names are published API and cannot change. A field named `seat` is a node's index.
 
 use quorate_core::LogId;
 

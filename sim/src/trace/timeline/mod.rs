@@ -1,18 +1,5 @@
 //! Records the messages, roles, disk jobs, requests and faults of a run, for the HTML diagram.
 //!
-//! The item types are published API, so they keep these names:
-//!
-//! | Name | Meaning |
-//! |---|---|
-//! | [`Standing`], [`Part`] | A node's role, term, vote and leader; the role alone |
-//! | [`Progress`] | A node's log indexes |
-//! | [`Writing`] | A disk job |
-//! | [`Band`] | The interval in which a fault affects a node |
-//! | [`Mark`], [`Sign`] | A point event; its kind |
-//! | [`Notice`] | A watch notification |
-//! | [`Try`] | One attempt of a client operation |
-//! | `seat` | A node's index |
-//!
 //! A [`Ring`] keeps only the latest items. Items with a duration stay in an `open_` map until they
 //! end.
 
@@ -68,7 +55,6 @@ pub struct Recording {
     pub(crate) now: Time,
     pub(crate) step: u64,
     pub(crate) event: Option<Event>,
-    /// The faults so far.
     pub(crate) counters: Counters,
     /// The number of messages lost because a link's queue overflowed.
     pub(crate) overflows: u64,
@@ -270,8 +256,7 @@ impl Recording {
         }
     }
 
-    /// Records the start of a disk job. `number` orders it among the jobs of its kind, and
-    /// `indexes` is the range of log indexes that it covers.
+    /// `number` orders the job among those of its kind, and `indexes` are those that it covers.
     pub(crate) fn start_job(
         &mut self,
         node_index: usize,
@@ -295,9 +280,7 @@ impl Recording {
         self.open_jobs.insert((node_index, job, number), disk_job);
     }
 
-    /// Tracks a kind of job of which only one runs at a time. `entry` is the entry whose state is
-    /// being written, or `None` if the job has ended. `is_done` says whether that state became
-    /// durable.
+    /// Tracks a kind of job of which only one runs at a time. `entry` is `None` once it has ended.
     pub(crate) fn track_job(
         &mut self,
         node_index: usize,
@@ -320,7 +303,6 @@ impl Recording {
         }
     }
 
-    /// Ends the disk jobs through `number`, as durable if `is_durable`.
     pub(crate) fn finish_jobs(
         &mut self,
         node_index: usize,
@@ -356,7 +338,6 @@ impl Recording {
         }
     }
 
-    /// Sets the faults that are active now, and ends the intervals of all others.
     pub(crate) fn set_active_faults(&mut self, active: Vec<ActiveFault>) {
         let mut ended = std::mem::take(&mut self.open_fault_intervals);
         for ActiveFault {
@@ -384,7 +365,6 @@ impl Recording {
         }
     }
 
-    /// Sets the snapshot transfers that are in progress now, and ends all others.
     pub(crate) fn set_transfers(&mut self, in_progress: Vec<ActiveTransfer>) {
         let mut finished = std::mem::take(&mut self.open_transfers);
         for ActiveTransfer {
@@ -421,8 +401,7 @@ impl Recording {
         }
     }
 
-    /// Records an operation, unless it is already known. `describe` returns its description, its
-    /// key, and whether it writes.
+    /// `describe` returns a new operation's description, its key, and whether it writes.
     pub(crate) fn record_operation(
         &mut self,
         client: usize,
@@ -450,7 +429,6 @@ impl Recording {
         });
     }
 
-    /// Returns operation `number` for an update in the current step.
     pub(crate) fn operation(&mut self, number: u64) -> Option<&mut Operation> {
         let step = self.step;
         let operation = self.operations.get_mut(&number)?;

@@ -1,5 +1,4 @@
-//! Translates the reference model's results into the store's types, with the IDs and times that the
-//! model leaves out.
+//! Translates the model's results into the store's types, adding IDs and times.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -101,7 +100,6 @@ impl Expected {
         }
     }
 
-    /// The events at `indexes` that a watch with `filter` receives.
     pub(super) fn events(&self, filter: &Filter, indexes: Range<V2Index>) -> Vec<Event> {
         let changes = self.model.changes().iter();
         changes
@@ -145,7 +143,6 @@ impl Expected {
     }
 }
 
-/// The part of a request ID that all retries share.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum RequestKey {
     Opaque(Value),

@@ -50,7 +50,7 @@ enum Step {
         back: Option<i64>,
         credit: u32,
     },
-    /// `nth` selects one of the open watches, here and in the next two steps.
+    /// `nth` selects one of the open watches, here and in the next two actions.
     Credit {
         nth: usize,
         events: u32,
@@ -64,7 +64,7 @@ enum Step {
     BeginCheckpoint,
     EndCheckpoint(CheckpointOutcome),
     Reload,
-    /// Makes slice reads fail during this step.
+    /// Makes slice reads fail during this action.
     FailSliceReads,
 }
 
@@ -120,7 +120,6 @@ struct Watcher {
     received: Vec<Event>,
 }
 
-/// A member's store, watches and disk, and the model.
 struct Harness {
     store: Store,
     watches: Watches,
@@ -309,7 +308,6 @@ impl Harness {
         );
     }
 
-    /// Handles the watches' outputs until they are idle.
     fn poll_watches(&mut self) {
         loop {
             match self.watches.poll(&self.store) {
@@ -426,7 +424,6 @@ proptest! {
 #[derive(Clone, Debug)]
 enum RemovalEntry {
     Command(Command),
-    /// A command, after which a watch opens.
     CommandThenWatch(Command, Filter),
     Expire,
     RenewTtls,
@@ -496,9 +493,8 @@ fn observe(
 }
 
 proptest! {
-    /// With a `removal_step`, the store records large removals in its history later, in steps.
-    /// However far history lags, responses, watch events and checkpoints are those of a store that
-    /// finishes every entry at once.
+    /// However far history lags behind large removals, responses, watch events and checkpoints are
+    /// those of a store that finishes every entry at once.
     #[test]
     fn deferring_removals_changes_no_result(entries in vec((0..2_u64, removal_entry()), 1..150)) {
         assert_eq!(observe(&entries, NonZeroUsize::new(1)), observe(&entries, None));
