@@ -17,7 +17,6 @@ pub fn codec(data: &[u8]) {
     let _ = check_round_trip(&mut Unstructured::new(data));
 }
 
-/// Checks that whatever decodes as a message also round-trips.
 fn check_decoding(bytes: &[u8]) {
     let frame_length = frame_bytes(bytes);
     if let Ok(message) = decode_message(bytes) {
@@ -30,7 +29,6 @@ fn check_decoding(bytes: &[u8]) {
     }
 }
 
-/// A frame with a valid header and checksum around any `body`.
 fn valid_frame(tag: u8, body: &[u8]) -> Vec<u8> {
     let mut frame = vec![VERSION, tag];
     let length = u32::try_from(body.len()).expect("a fuzz input is below 4 GiB");
@@ -42,7 +40,6 @@ fn valid_frame(tag: u8, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Generates a message, and checks its encoding.
 fn check_round_trip(input: &mut Unstructured<'_>) -> Result<()> {
     let (position, mask): (usize, u8) = input.arbitrary()?;
     let mut message = Message::arbitrary(input)?;
@@ -76,7 +73,6 @@ fn make_consecutive(previous: &mut LogId, entries: &Entries) -> Entries {
     entries.iter().map(renumber).collect()
 }
 
-/// Checks that a truncated, extended or corrupted frame is rejected.
 fn check_corruption_is_rejected(frame: &[u8], position: usize, mask: u8) {
     let position = position % frame.len();
     let error = decode_message(&frame[..position]).err();

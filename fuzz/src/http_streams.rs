@@ -123,13 +123,11 @@ pub fn http2(data: &[u8]) {
     );
 }
 
-/// Splits off the first frame, if it is complete.
 fn take_frame<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[a, b, c] = bytes.first_chunk()?;
     bytes.split_off(..FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize)
 }
 
-/// Reads until the input ends.
 fn read_all(stream: &mut (impl AsyncRead + Unpin), read_size: usize) -> Vec<u8> {
     let context = &mut Context::from_waker(Waker::noop());
     let (mut all, mut bytes) = (Vec::new(), vec![0; read_size]);

@@ -48,7 +48,6 @@ pub fn export(data: &[u8]) {
     }
 }
 
-/// If the contents form a store, checks that it round-trips through etcd's snapshot format.
 fn check_etcd_round_trip(contents: Contents) {
     let header = contents.header;
     let Ok(records) = contents.records.collect::<Result<Vec<_>, _>>() else {
@@ -64,7 +63,6 @@ fn check_etcd_round_trip(contents: Contents) {
     assert_eq!(read, Ok(snapshot.into_backup().collect()));
 }
 
-/// Checks that the records round-trip through a backup file and, if they form one, a store.
 fn check_backup_round_trip(header: Header, records: &[Record]) {
     let keys = records.iter().filter_map(Record::value).count() as u64;
     let file: Vec<u8> = format::encode(Header { keys, ..header }, records.iter().cloned())

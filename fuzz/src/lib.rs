@@ -15,7 +15,7 @@
 //!
 //! A target reports failure by panicking. Types that derive `Arbitrary` are decoded by the position
 //! of their variants and fields, so reordering those changes the meaning of a corpus. Regenerate it
-//! with `cargo fuzz run <target>` then.
+//! with `cargo fuzz run <target>` then. The glossary of [`quorate_core`] defines the terms.
 #![forbid(unsafe_code)]
 
 mod codec;

@@ -38,7 +38,6 @@ fn short_duration(raw: Duration) -> Duration {
     }
 }
 
-/// Narrows every number and duration in `command`.
 pub(crate) fn narrow_command(command: &mut Command) {
     match &mut command.client {
         Some(ClientRequest::Numbered {

@@ -15,10 +15,8 @@ use quorate_core_testing::Checkpoint;
 
 use crate::narrow::{narrow_command, small_number};
 
-/// The maximum number of actions per input.
 const ACTIONS_MAX: usize = 400;
 
-/// The maximum number of open watches.
 const WATCHES_MAX: usize = 8;
 
 /// Applies arbitrary commands at arbitrary times. Checks that the incremental hash matches the
@@ -29,34 +27,26 @@ pub fn store(data: &[u8]) {
     let _ = Harness::new().run(&mut input);
 }
 
-/// One fuzzed action.
 #[derive(Debug, Arbitrary)]
 enum Action {
     /// A log entry is applied, `millis` after the previous one.
     Apply { millis: u16, entry: Entry },
     /// A checkpoint is taken. A failure is reported only when the next checkpoint starts.
     Checkpoint { succeeds: bool, hot_bytes: u16 },
-    /// The second store is reloaded from the last checkpoint and the log.
     Load,
-    /// A key is read.
     Get { path: Path, recursive: bool },
-    /// A watch is opened.
     Watch {
         filter: Filter,
         since: Option<u64>,
         credit: u8,
     },
-    /// A watch gets more credit.
     Credit { watch: u8, events: u8 },
-    /// A watcher requests a progress notification.
     Progress { watch: u8 },
-    /// A watch is closed.
     Unwatch { watch: u8 },
-    /// The pending reads of slices (the chunks in which watch history is stored) succeed or fail.
+    /// The pending reads of slices succeed or fail.
     ReadHistory { succeeds: bool },
 }
 
-/// The content of a log entry.
 #[derive(Debug, Arbitrary)]
 enum Entry {
     Command(Command),
@@ -221,7 +211,6 @@ impl Harness {
         self.log.clear();
     }
 
-    /// Rebuilds the second store as recovery would, from the checkpoint and the log.
     fn load(&mut self) {
         let Some(mut reloaded) = self.checkpoint.load() else {
             return;
@@ -247,7 +236,6 @@ impl Harness {
             .open(&self.store, watch, filter, since, credit.into());
     }
 
-    /// Drains and checks the output of the watches.
     fn poll_watches(&mut self) {
         loop {
             match self.watches.poll(&self.store) {
@@ -323,7 +311,6 @@ impl Harness {
     }
 }
 
-/// The result of applying an entry, in a comparable form.
 type Outcome = std::result::Result<Option<Applied>, String>;
 
 fn apply(store: &mut Store, id: LogId, stamp: ClusterTime, entry: &Entry) -> Outcome {

@@ -7,7 +7,6 @@ use quorate::v2::{json, mime, path};
 use quorate_core::store::Path;
 use serde_json::Value as Json;
 
-/// The value size limit in bytes.
 const VALUE_BYTES_MAX: usize = 64;
 
 /// Parses the input as five lines: path, query, method, content type and body (the remainder).

@@ -38,12 +38,10 @@ pub fn v3(data: &[u8]) {
     harness.check_saved_state();
 }
 
-/// Two stores that apply the same entries, and the expected keys.
 struct Harness {
     store: Store,
-    /// Applies the same entries in the smallest steps.
+    /// Applies the same entries in the smallest batches.
     stepped: Store,
-    /// The keys at each revision.
     states: BTreeMap<i64, Vec<KeyValue>>,
 }
 
@@ -59,7 +57,6 @@ impl Harness {
         }
     }
 
-    /// Decodes and executes one record. An invalid one is skipped.
     fn handle_record(&mut self, name: &[u8], body: &[u8]) {
         if let Some(operation) = v2_write(name, body) {
             self.commit(payload(operation));
@@ -149,7 +146,6 @@ impl Harness {
         reply
     }
 
-    /// The keys of a range at an available revision.
     fn keys_at(&self, keys: &KeyRange, revision: i64) -> impl Iterator<Item = &KeyValue> {
         let state = self.states.range(..=revision).next_back();
         let all = state.into_iter().flat_map(|(_, kvs)| kvs);
@@ -251,7 +247,6 @@ impl Harness {
         assert!(mirror.values().eq(self.keys_at(&watch.keys, current)));
     }
 
-    /// Checks the state hashes, and that a checkpoint and a backup restore the store.
     fn check_saved_state(&mut self) {
         self.stepped.finish_backlog();
         let hash = self.store.recompute_hash();

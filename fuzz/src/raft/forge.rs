@@ -1,5 +1,4 @@
-//! Forges the messages of a faulty peer. Terms and indexes are moved close to the receiver's, so
-//! that a message is not simply rejected as outdated or out of range.
+//! Forges a faulty peer's messages, close enough to the receiver's state not to be simply rejected.
 
 use quorate_core::raft::{AppendOutcome, Entry, Message, MessageBody, Payload, Raft};
 use quorate_core::{Index, LogId, NodeId, Term};
@@ -7,7 +6,6 @@ use quorate_core::{Index, LogId, NodeId, Term};
 use super::member::Member;
 use crate::narrow::{below, narrow_command, stays_huge};
 
-/// Makes an arbitrary message plausible to `receiver`, and returns it with its sender.
 pub(super) fn forge(receiver: &Member, from: NodeId, message: Message) -> (NodeId, Message) {
     let (bootstrap, raft) = (receiver.bootstrap(), receiver.replica().raft());
     let from = receiver.narrow_node_id(from);
@@ -98,8 +96,7 @@ fn make_plausible(body: &mut MessageBody, raft: &Raft) {
     }
 }
 
-/// Entries that could validly follow `previous`. Where the receiver's log has a suitable entry,
-/// three in four copy it.
+/// Entries that could validly follow `previous`. Three in four copy the receiver's own.
 fn consecutive_entries(previous: LogId, entries: &[Entry], raft: &Raft) -> Vec<Entry> {
     let mut last = previous;
     let mut stamp = raft.entry(previous.index).map(|entry| entry.stamp);
@@ -144,8 +141,7 @@ fn narrow_payload(payload: &Payload) -> Payload {
     }
 }
 
-/// An entry ID near the end of the receiver's log. Three in four match the log, if it has that
-/// index.
+/// An entry ID near the end of the receiver's log. Three in four match that log.
 fn near_id(raw: LogId, raft: &Raft) -> LogId {
     let index = near_index(raw.index, raft);
     let existing = if index == raft.log_start().index {

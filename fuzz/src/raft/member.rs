@@ -1,5 +1,4 @@
-//! Runs one replica under a minimal driver (the code that performs its I/O), and checks that the
-//! replica's outputs follow the driver contract.
+//! Runs one replica under a minimal driver, and checks that its outputs follow the contract.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -31,17 +30,13 @@ use crate::narrow::{narrow_command, small_number};
 pub(super) struct Member {
     bootstrap: BootstrapRecord,
     driver: Driver,
-    /// The random seed of the current process.
     seed: u64,
     starts: u64,
-    /// The slices (files of watch history) that the replica wants read.
     requested_slices: Vec<SliceId>,
-    /// The peers that need a snapshot.
     snapshot_receivers: Vec<NodeId>,
     /// A received snapshot that is neither installed nor dropped yet.
     received_snapshot: Option<Checkpoint>,
     watches: BTreeMap<WatchId, Watcher>,
-    /// The last ID given to a request or a watch.
     last_id: u64,
     committed: Index,
 }
@@ -54,8 +49,7 @@ struct Watcher {
     seen: V2Index,
 }
 
-/// Starts a replica. In one start in four, it does not learn which cluster formats its peers
-/// support, which postpones the activation of a newer format.
+/// One start in four does not learn its peers' formats, which postpones their activation.
 fn start(recovered: RecoveredState, now: Instant) -> Replica {
     let bootstrap = recovered.birth.clone();
     let learns_peer_formats = recovered.seed % 4 != 1;
@@ -104,7 +98,6 @@ impl Member {
         }
     }
 
-    /// Handles an arbitrary input, if a real driver could produce it.
     pub(super) fn handle_fuzzed_input(&mut self, now: Instant, input: Input) {
         if let Some(input) = self.make_possible(input) {
             self.driver.replica.handle_input(now, input);
@@ -157,7 +150,6 @@ impl Member {
         true
     }
 
-    /// Completes the write in flight, if there is one.
     pub(super) fn persist(&mut self, now: Instant) {
         if self.driver.is_installing() {
             assert!(
@@ -174,7 +166,6 @@ impl Member {
         }
     }
 
-    /// Ends the checkpoint in flight, if there is one.
     pub(super) fn end_checkpoint(&mut self, now: Instant, succeeds: bool) {
         let Some(hash) = self.driver.checkpoint_in_flight.as_ref().map(|it| it.hash) else {
             return;
@@ -187,18 +178,15 @@ impl Member {
         }
     }
 
-    /// Passes an input to the replica unchanged.
     pub(super) fn handle_input(&mut self, now: Instant, input: Input) {
         self.driver.replica.handle_input(now, input);
     }
 
-    /// A snapshot to send, and its recipient.
     pub(super) fn take_snapshot_to_send(&mut self) -> Option<(NodeId, Checkpoint)> {
         let to = self.snapshot_receivers.pop()?;
         Some((to, self.driver.disk.checkpoint.clone()))
     }
 
-    /// Delivers a snapshot, and returns whether it was accepted.
     pub(super) fn receive_snapshot(&mut self, now: Instant, snapshot: Checkpoint) -> bool {
         if self.received_snapshot.is_some() {
             return false;
@@ -214,7 +202,6 @@ impl Member {
         true
     }
 
-    /// Ends one pending read of a history slice, if there is one.
     pub(super) fn read_history(&mut self, now: Instant, succeeds: bool) {
         if let Some(slice) = self.requested_slices.pop() {
             let events = self.driver.disk.checkpoint.slices.get(&slice).cloned();
@@ -229,8 +216,7 @@ impl Member {
     pub(super) fn restart(&mut self, now: Instant, corrupt_entries: u8) {
         let mut disk = mem::take(&mut self.driver.disk);
         if self.driver.is_installing() && corrupt_entries % 2 == 1 {
-            // An odd count also selects a crash after the snapshot has replaced the checkpoint, but
-            // before the log was reset.
+            // A crash after the snapshot has replaced the checkpoint, but before the log was reset.
             let snapshot = self.received_snapshot.take();
             disk.checkpoint = snapshot.expect("a snapshot is being installed");
         }
@@ -337,7 +323,6 @@ impl Member {
         })
     }
 
-    /// Checks and carries out an output. Returns the message to send, if it is one.
     fn handle_output(&mut self, output: Output, peers: Peers) -> Option<Packet> {
         match output {
             Output::Send {

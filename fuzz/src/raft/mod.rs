@@ -34,33 +34,23 @@ pub fn raft(data: &[u8]) {
 /// One fuzzed action. `member` and `packet` are positions, which wrap around.
 #[derive(Debug, Arbitrary)]
 enum Action {
-    /// A member handles an input.
     Input { member: u8, input: Input },
-    /// A driver polls up to `times` times.
     Poll { member: u8, times: u8 },
-    /// The write in flight completes.
     Persist { member: u8 },
-    /// A message arrives. If it is duplicated, a copy stays in flight.
     Deliver { packet: u8, is_duplicated: bool },
-    /// A message is lost.
     Drop { packet: u8 },
-    /// A forged message arrives.
     Forge {
         member: u8,
         from: NodeId,
         message: Message,
     },
-    /// Time passes.
     AdvanceTime { millis: u16 },
-    /// The checkpoint in flight ends.
     EndCheckpoint { member: u8, succeeds: bool },
-    /// A read of a history slice succeeds or fails.
     ReadHistory { member: u8, succeeds: bool },
     /// A member restarts after a power cut, possibly with a corrupt log.
     Restart { member: u8, corrupt_entries: u8 },
     /// Pending disk jobs and messages complete, for several rounds.
     Settle { rounds: u8 },
-    /// A requested snapshot transfer succeeds or fails.
     Snapshot { member: u8, outcome: u8 },
     /// An operator requests a membership change. Added members never start.
     ChangeMembership {
@@ -69,15 +59,12 @@ enum Action {
     },
 }
 
-/// Whether the members receive only what their peers have really sent.
 #[derive(Clone, Copy, PartialEq)]
 enum Peers {
     Correct,
-    /// Messages may be forged.
     Faulty,
 }
 
-/// How a snapshot transfer ends.
 #[derive(Clone, Copy, PartialEq)]
 enum Transfer {
     NeverStarts,
@@ -95,14 +82,12 @@ impl From<u8> for Transfer {
     }
 }
 
-/// A member's state after it has applied an entry.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct AppliedState {
     entry: LogId,
     hash: u128,
 }
 
-/// A message in flight.
 #[derive(Clone, Debug)]
 struct Packet {
     from: NodeId,
@@ -110,7 +95,6 @@ struct Packet {
     message: Message,
 }
 
-/// The members and the network.
 struct Cluster {
     members: Vec<Member>,
     packets: Vec<Packet>,
@@ -238,7 +222,6 @@ impl Cluster {
         }
     }
 
-    /// Polls a member until it is idle, at most `times` times.
     fn poll(&mut self, member: usize, times: usize) {
         for _ in 0..times {
             if !self.members[member].poll(self.now, self.peers, &mut self.packets) {
@@ -262,7 +245,6 @@ impl Cluster {
         }
     }
 
-    /// Runs one of the snapshot transfers that `member` has requested, if there is one.
     fn transfer_snapshot(&mut self, member: usize, transfer: Transfer) {
         let now = self.now;
         let Some((to, snapshot)) = self.members[member].take_snapshot_to_send() else {

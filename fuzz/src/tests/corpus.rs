@@ -13,7 +13,6 @@ use quorate_core::rng::Rng;
 
 use crate::{TARGETS, Target};
 
-/// The number of random inputs for each target.
 const RANDOM_INPUTS: usize = 400;
 
 /// The time after which a slow machine skips a target's remaining random inputs.

@@ -7,8 +7,7 @@ use std::path::Path;
 use quorate::v3::fuzzing::Method;
 use quorate_core::rng::Rng;
 
-/// Runs `target` on each file of corpus `name`, and on about `rounds` mutations in all. A mutation
-/// replaces up to three bytes.
+/// Runs `target` on each file of corpus `name`, and on about `rounds` mutations in all.
 fn run_mutations(name: &str, target: fn(&[u8]), rounds: usize) {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("corpus")

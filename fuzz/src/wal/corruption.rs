@@ -10,28 +10,20 @@ use super::writes::{WriteSpec, seal};
 /// One corruption of a file. `file` and `offset` wrap around.
 #[derive(Debug, Arbitrary)]
 pub(super) enum Corruption {
-    /// A byte changes.
     Flip { file: u8, offset: u16, mask: u8 },
-    /// A range becomes zeros.
     Zero { file: u8, offset: u16, bytes: u16 },
-    /// A range cannot be read.
     Unreadable { file: u8, offset: u16, bytes: u16 },
-    /// The file is truncated or extended.
     Resize { file: u8, bytes: u16 },
-    /// The file is deleted.
     Delete { file: u8 },
 }
 
 #[derive(PartialEq)]
 pub(super) enum Recovery {
-    /// The log was recovered, possibly with a report of corruption.
     Succeeded,
-    /// Recovery has failed with an error.
     Refused,
 }
 
-/// Corrupts the log and checks its recovery. If that succeeds, appends `writes`, where `None` is a
-/// seal: an empty write that records where the log ends.
+/// Corrupts the log and checks its recovery. Then appends `writes`, where `None` is a seal.
 pub(super) fn corrupt_and_recover(
     harness: &mut Harness,
     corruptions: &[Corruption],

@@ -1,7 +1,4 @@
 //! Fuzzes the WAL with crashes, full disks and corruption.
-//!
-//! A *seal* is an empty write that records where the log ends, so that recovery can tell the
-//! corruption of the last real write from a write that a crash interrupted.
 
 mod corruption;
 mod writes;
@@ -14,17 +11,13 @@ use quorate_core_testing::Log;
 use corruption::{Corruption, Recovery, corrupt_and_recover};
 use writes::{WriteSpec, seal};
 
-/// The maximum number of actions per input.
 const ACTIONS_MAX: usize = 48;
 
-/// The maximum number of corruptions in each of the two final rounds.
 const CORRUPTIONS_MAX: usize = 3;
 
-/// How many bytes at the end of the input describe a [`SecondRound`]. The actions may have used
-/// them too.
+/// The input's last bytes describe a [`SecondRound`]. The actions may have used them too.
 const SECOND_ROUND_BYTES: usize = 96;
 
-/// What follows the first round of corruption.
 #[derive(Debug, Arbitrary)]
 struct SecondRound {
     corruptions: [Corruption; CORRUPTIONS_MAX],
@@ -66,7 +59,6 @@ pub fn wal(data: &[u8]) {
     }
 }
 
-/// Checks that corrupt and arbitrary files are rejected without a panic.
 fn check_arbitrary_files(data: &[u8]) {
     let id = ChangeId {
         revision: V2Index(1),
@@ -93,7 +85,6 @@ fn check_arbitrary_files(data: &[u8]) {
         "a corrupt metadata file must be rejected"
     );
 
-    // Replace the contents of each of the log's files with `data`.
     for name in ["wal.segments", "wal.seals", "wal.0000000001"] {
         files.lose(name);
         metadata_file::store(&mut files, name, &[]).expect("the disk has space");
@@ -109,15 +100,12 @@ fn check_arbitrary_files(data: &[u8]) {
     );
 }
 
-/// One fuzzed operation on the log.
 #[derive(Debug, Arbitrary)]
 enum Action {
-    /// Appends up to four writes as one batch.
     Append {
         writes: [Option<WriteSpec>; 4],
     },
     Seal,
-    /// Trims all but the last `keep` entries.
     Trim {
         keep: u8,
     },
@@ -125,7 +113,6 @@ enum Action {
     Reset {
         skip: u8,
     },
-    /// Preallocates segments.
     Prepare,
     /// Only recovers the log, as every action does first.
     Reopen,
@@ -135,7 +122,6 @@ enum Action {
     },
 }
 
-/// A crash during an action.
 #[derive(Debug, Arbitrary)]
 struct Crash {
     /// How many file operations succeed before it.
@@ -146,7 +132,6 @@ struct Crash {
     keeps_power: bool,
 }
 
-/// A log and its expected contents.
 struct Harness {
     limits: WalLimits,
     files: MemoryFiles,
@@ -185,7 +170,6 @@ impl Harness {
         Ok(())
     }
 
-    /// Performs `action`, recovers if it fails, and updates the model.
     fn perform(&mut self, action: &Action, crash: Option<Crash>) {
         self.files
             .fail_after(crash.as_ref().map(|crash| crash.after_operations.into()));
@@ -290,7 +274,6 @@ impl Harness {
         Ok(())
     }
 
-    /// Recovers after a failure, as the next process does.
     fn recover(&mut self) -> Recovered {
         let recovered = Wal::recover(&mut self.files, self.limits);
         let (mut wal, recovered) = recovered.expect("a log recovers from any crash");
@@ -298,7 +281,6 @@ impl Harness {
         recovered
     }
 
-    /// Checks that recovery has found one of the `allowed` states, and continues from it.
     fn adopt_recovered_state(&mut self, allowed: &[Log], found: &Recovered) {
         assert_eq!(
             (&found.damage, found.held),

@@ -6,7 +6,6 @@ use quorate_core::store::{Command, Content, Operation, Path, Put, When};
 use quorate_core::{ClusterTime, Index, LogId, NodeId, Write};
 use quorate_core_testing::Log;
 
-/// The parameters of a write, relative to the current log.
 #[derive(Clone, Debug, Arbitrary)]
 pub(super) struct WriteSpec {
     /// Selects by how much the term rises first.
@@ -29,7 +28,6 @@ impl WriteSpec {
         }
     }
 
-    /// Applies this write to `log`, and returns it.
     pub(super) fn apply(&self, log: &mut Log) -> Write {
         let mut hard_state = log.hard_state;
         // Term 0 has no entries.
@@ -62,7 +60,7 @@ impl WriteSpec {
     }
 }
 
-/// Applies a seal (an empty write that marks the end of the log) to `log`, and returns it.
+/// Applies a seal to `log`, and returns it.
 pub(super) fn seal(log: &mut Log) -> Write {
     let write = log.seal_write();
     log.apply(&write);

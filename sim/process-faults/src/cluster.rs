@@ -1,5 +1,4 @@
-//! The cluster under test. Adds UDP relays (`network.rs`), disks that can lose power (`disk.rs`)
-//! and crash detection to the harness's cluster. Members are numbered from 0.
+//! The harness's cluster, with UDP relays, disks that can lose power, and crash detection.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,16 +29,13 @@ const SHORT_LOG: [&str; 3] = [
     "--wal-segment-bytes=1MiB",
 ];
 
-/// How to run the members.
 pub(crate) struct Setup {
     pub(crate) server: PathBuf,
     /// Replaces `server` for the members with odd numbers.
     pub(crate) old_server: Option<PathBuf>,
-    /// Whether each member gets its own [`Disk`].
     pub(crate) has_disks: bool,
     /// A library to preload that disables `fdatasync`.
     pub(crate) sync_skipper: Option<PathBuf>,
-    /// The delay of peer traffic in each direction.
     pub(crate) delay: Duration,
 }
 
@@ -53,8 +49,7 @@ pub(crate) struct Cluster {
     allocated: usize,
 }
 
-/// One of a member's three ports. The loopback address is derived from the process ID, so that
-/// concurrent runs do not compete for ports.
+/// The loopback address comes from the process ID, so that concurrent runs do not compete.
 fn address(member: usize, offset: usize) -> SocketAddr {
     let port = u16::try_from(10_000 + 3 * member + offset).expect("a port");
     let [_, high, middle, low] = process::id().to_be_bytes();
@@ -110,7 +105,6 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Reserves a number, a relay and a disk for a new member.
     pub(crate) fn allocate(&mut self) -> Result<usize> {
         let member = self.allocated;
         self.allocated += 1;
@@ -158,7 +152,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts `member` unless it has a process.
     pub(crate) fn start(&mut self, member: usize) -> Result<()> {
         if self.processes[member].process.is_none() {
             self.processes.start(member)?;
@@ -230,7 +223,6 @@ impl Cluster {
         self.directory.join(format!("m{member}"))
     }
 
-    /// Ends all partitions, resumes paused members and restarts stopped ones.
     pub(crate) fn heal(&mut self) -> Result<()> {
         self.network.heal();
         for member in self.members() {

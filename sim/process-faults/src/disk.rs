@@ -39,7 +39,6 @@ pub(crate) fn enter_mount_namespace() -> Result<()> {
 }
 
 impl Disk {
-    /// Creates the image `MOUNT_POINT.ext4`, and mounts it.
     pub(crate) fn create(mount_point: PathBuf) -> Result<Self> {
         let image = mount_point.with_extension("ext4");
         File::create_new(&image)?.set_len(IMAGE_BYTES)?;

@@ -19,7 +19,6 @@ use crate::http::{get, send, wait_for};
 pub(crate) enum Fault {
     Kill,
     KillAll,
-    /// Graceful shutdown.
     Terminate,
     Pause,
     /// The target reaches no peer, but clients still reach it.
@@ -97,7 +96,6 @@ fn partition(cluster: &Cluster, left: &[usize], right: &[usize]) {
     }
 }
 
-/// A membership change, with the number of the member that it affects.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Change {
     Add(usize),
@@ -113,8 +111,7 @@ impl Change {
     ) -> Result<JoinHandle<()>> {
         let endpoint = *cluster.endpoints().choose(rng).expect("a member");
         if matches!(self, Self::Add(_)) && rng.random() {
-            // Completes the addition now, so that the fault races with the new member's join and
-            // promotion instead.
+            // Let the fault race with the new member's join and promotion instead.
             self.complete(cluster)?;
             thread::sleep(Duration::from_millis(rng.random_range(0..300)));
         }
@@ -129,7 +126,6 @@ impl Change {
         Ok(request)
     }
 
-    /// Retries until the change is applied, then starts or retires the member's process.
     pub(crate) fn complete(self, cluster: &mut Cluster) -> Result<()> {
         let mut endpoints = cluster.endpoints().into_iter().cycle();
         wait_for(&format!("{self:?}"), || self.attempt(endpoints.next()?))?;
@@ -143,8 +139,7 @@ impl Change {
     fn attempt(self, endpoint: SocketAddr) -> Option<()> {
         let (Self::Add(member) | Self::Remove(member)) = self;
         let url = peer_url(member);
-        // A member that has just restarted may have an outdated list until it has served a
-        // linearizable read, which `/health` does.
+        // A restarted member's list may be outdated until `/health` has made a linearizable read.
         get(endpoint, "/health")?;
         let list = get(endpoint, "/v2/members")?;
         let listed = list["members"]

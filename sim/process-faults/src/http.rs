@@ -13,12 +13,10 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a cluster without faults may take to reach an expected state.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A response, or its absence: a request that was `NotSent` had no effect, but one that was `Cut`
-/// may still take effect.
+/// A request that was `NotSent` had no effect, but one that was `Cut` may still take effect.
 pub(crate) type Outcome<T> = Result<T, NoResponse>;
 
-/// Sends `request` ("METHOD TARGET"). The response is the status and the JSON body, which is null
-/// for status 204.
+/// Sends `request` ("METHOD TARGET"), and returns the status and the JSON body, or null.
 pub(crate) fn send(
     address: SocketAddr,
     request: &str,
@@ -34,13 +32,11 @@ pub(crate) fn send(
     Ok((response.status, body))
 }
 
-/// The body of a successful GET.
 pub(crate) fn get(address: SocketAddr, target: &str) -> Option<Value> {
     let (status, body) = send(address, &format!("GET {target}"), &[], "").ok()?;
     (status == 200).then_some(body)
 }
 
-/// Repeats `attempt` until it returns a value.
 pub(crate) fn wait_for<T>(
     description: &str,
     attempt: impl FnMut() -> Option<T>,

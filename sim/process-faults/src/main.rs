@@ -67,17 +67,14 @@ struct Options {
     stale_reads: bool,
 }
 
-/// The two groups of clients of one round.
 struct Round<'a> {
-    /// The clients that use only v2.
     v2: Workload,
-    /// The clients that use v3 and v2 on the same keys.
     mixed: Mixed<'a>,
 }
 
 impl Round<'_> {
-    /// Reads the round's keys from `endpoints` and replays its watch events on `replayers`, then
-    /// checks both histories.
+    /// Reads the keys from `endpoints`, replays the events on `replayers`, and checks both
+    /// histories.
     fn verify(&self, endpoints: &[SocketAddr], replayers: &[SocketAddr]) -> Result<Vec<Violation>> {
         let violations = [
             self.v2.verify(endpoints)?,
@@ -182,8 +179,7 @@ fn run(options: &Options, directory: &Path) -> Result<Vec<Violation>> {
     Ok(Vec::new())
 }
 
-/// Runs new clients while it injects `fault` and heals the cluster. Returns them with their
-/// histories, which are not yet checked.
+/// Runs new clients during `fault` and the recovery. Their histories are not yet checked.
 fn run_round<'a>(
     options: &Options,
     grpc: &'a grpc::Client,
@@ -194,7 +190,6 @@ fn run_round<'a>(
 ) -> Result<Round<'a>> {
     let leader = cluster.leader()?;
     let members = cluster.members();
-    // Picks the leader half of the time, and otherwise any member.
     let mut pick = || match members.choose(rng) {
         Some(&member) if rng.random() => member,
         _ => leader,
@@ -241,7 +236,6 @@ fn run_round<'a>(
     Ok(Round { v2, mixed })
 }
 
-/// Builds the server and returns the path that cargo reports for it.
 fn build_server() -> Result<PathBuf> {
     let output = Command::new(env!("CARGO"))
         .args(["build", "--release", "-p", "quorate", "--bin", "quorate"])

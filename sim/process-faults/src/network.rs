@@ -35,15 +35,12 @@ struct Delayed {
 
 #[derive(Default)]
 struct State {
-    /// Process IDs by member.
     processes: BTreeMap<usize, u32>,
     /// Datagrams from the first member to the second are dropped.
     blocked: BTreeSet<(usize, usize)>,
 }
 
-/// The traffic between one dialing socket and a relay's member.
 struct Flow {
-    /// The member that owns the dialing socket.
     dialer: usize,
     /// The relay's own socket toward its member.
     upstream: Arc<UdpSocket>,
@@ -134,7 +131,6 @@ impl Network {
                         network.send(&public, &buffer[..length], source);
                     }
                     Err(error) if error.kind() != io::ErrorKind::Interrupted => return,
-                    // The reply is blocked, or the read was interrupted.
                     Ok(_) | Err(_) => {}
                 }
             }
@@ -142,7 +138,6 @@ impl Network {
         Some(handle)
     }
 
-    /// The member whose process has a UDP socket on `port`.
     fn owner_of(&self, port: u16) -> Option<usize> {
         let suffix = format!(":{port:04X}");
         let socket = fs::read_to_string("/proc/net/udp")

@@ -21,7 +21,6 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// The HTTP method and target.
     pub(crate) fn to_http(&self, key: &str, value: &str) -> String {
         match self {
             Self::Get => format!("GET /v2/keys{key}?recursive=true"),

@@ -1,5 +1,4 @@
-//! Runs the clients that use only v2 during one round (one injected fault), and records their
-//! requests for the checker.
+//! Runs the clients that use only v2 during one round, and records their requests.
 //!
 //! Each round has its own directories, which keeps the checker's search small. Every written value
 //! is unique. Half of the writes carry an idempotency key and are retried on other members.
@@ -43,7 +42,6 @@ pub(crate) struct Workload {
     stopped: AtomicBool,
 }
 
-/// A request, with the ID that all its attempts share.
 struct Call {
     id: u64,
     request: Request,
@@ -64,7 +62,6 @@ impl Workload {
         }
     }
 
-    /// Runs the clients until `scenario` returns.
     pub(crate) fn run_during<T: Send>(
         &self,
         seed: u64,
@@ -102,7 +99,6 @@ impl Workload {
             .count()
     }
 
-    /// Reads this round's keys from each of `endpoints`, then checks the whole history.
     pub(crate) fn verify(&self, endpoints: &[SocketAddr]) -> Result<Option<Violation>> {
         for &endpoint in endpoints {
             for directory in 0..DIRECTORIES {
@@ -128,8 +124,7 @@ impl Workload {
         while !self.stopped.load(Ordering::Relaxed) {
             let directory = self.directory(rng.random_range(0..DIRECTORIES));
             let key = format!("{directory}/k{}", rng.random_range(0..KEYS_PER_DIRECTORY));
-            // Each member has a client that only reads (choices 0 to 2), so that it is never stuck
-            // in a write.
+            // Each member has a client that only reads, so that it is never stuck in a write.
             let choices = if client < self.endpoints.len() { 3 } else { 12 };
             let (request, key) = match (rng.random_range(0..choices), last_seen.get(&key)) {
                 (0, _) => (Request::Get, directory),

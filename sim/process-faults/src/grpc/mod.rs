@@ -1,5 +1,4 @@
-//! A blocking gRPC client that sends each call once, and distinguishes unsent calls from lost
-//! responses.
+//! A blocking gRPC client that sends each call once, and tells unsent calls from lost responses.
 
 mod convert;
 mod watch;
@@ -78,7 +77,6 @@ impl Client {
         Err(format!("unexpected response from {address} to {call:?}: {status:?}").into())
     }
 
-    /// Makes the gRPC call for `call`, and converts its response to the checker's type.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the other calls are not gRPC"
@@ -176,7 +174,6 @@ impl Client {
         Grpc::with_origin(self.transport.clone(), origin).max_decoding_message_size(usize::MAX)
     }
 
-    /// Blocks on `future`. `None` if it takes longer than `limit`.
     fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
         let limited = async { tokio::time::timeout(limit, future).await };
         self.runtime.block_on(limited).ok()

@@ -25,9 +25,7 @@ pub(crate) struct WatchStream<'a> {
 pub(crate) enum Update {
     /// The events, and the revision of the last one.
     Events(Vec<Event>, i64),
-    /// A progress notification, with its revision.
     Progress(i64),
-    /// Nothing of interest arrived in time.
     Idle,
     Ended,
 }

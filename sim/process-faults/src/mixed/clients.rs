@@ -19,7 +19,6 @@ use rand::seq::IndexedRandom as _;
 use super::{Mixed, TTL_MARK, unique_id, unique_value};
 use crate::Result;
 
-/// The clients share the keys `k0` to `k7`.
 const KEYS: u32 = 8;
 
 impl Mixed<'_> {
@@ -56,7 +55,6 @@ impl Mixed<'_> {
 struct Client<'a> {
     workload: &'a Mixed<'a>,
     rng: ChaCha12Rng,
-    /// The revision of its last response.
     revision: i64,
     /// The keys that it has read, as operands of comparisons.
     seen: BTreeMap<Value, KeyValue>,
@@ -210,7 +208,6 @@ impl Client<'_> {
         self.workload.key(&format!("k{number}"))
     }
 
-    /// Remembers the revision, the lease and the keys of `response` for later calls.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the other replies change no later call"

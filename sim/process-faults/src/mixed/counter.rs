@@ -40,7 +40,6 @@ impl Counter {
         self.fenced.load(Ordering::Relaxed)
     }
 
-    /// Checks the acknowledged increments and the counter's final state.
     pub(super) fn check(&self, counter: Option<&KeyValue>) -> Verdict {
         let mut increments = self.lock();
         increments.sort_unstable();
@@ -79,7 +78,6 @@ impl Mixed<'_> {
         Ok(())
     }
 
-    /// Takes the lock, reads the counter and writes the next count. Gives up if a call fails.
     fn increment(&self, home: SocketAddr, lease: i64, rng: &mut ChaCha12Rng) -> Result<()> {
         let name = self.key("lock");
         let Some(Response::Locked(_, key)) = self.send(home, Call::Lock { name, lease })? else {
@@ -125,8 +123,7 @@ impl Mixed<'_> {
                 false => _ = self.counter.fenced.fetch_add(1, Ordering::Relaxed),
             }
         }
-        // Half of the holders delete the lock's key. For the others, `run_locker` releases the lock
-        // by revoking the lease.
+        // For the other holders, `run_locker` releases the lock by revoking the lease.
         if rng.random() {
             let prev_kv = false;
             let unlock = Op::Delete(Delete { keys, prev_kv });

@@ -1,5 +1,4 @@
-//! Runs the clients that use v3 and v2 on the same keys during one round (one injected fault), and
-//! records their calls for the checker.
+//! Runs the clients that use v3 and v2 on the same keys during one round, and records their calls.
 //!
 //! Each round has its own prefix, every written value is unique, and no call is retried.
 
@@ -34,14 +33,12 @@ const LOCKERS: usize = 3;
 /// Successful writes that show the cluster to be working, before and after a fault.
 const PROGRESS_WRITES: usize = 20;
 
-/// The suffix of values that are written with a v2 TTL. A v3 read does not show that TTL, so this
-/// is how it recognizes a key that will expire.
+/// Marks the values that have a v2 TTL, which a v3 read does not show.
 const TTL_MARK: &str = "-ttl";
 
 /// Numbers the values and leases of all rounds.
 static NEXT_ID: AtomicI64 = AtomicI64::new(1);
 
-/// The state that one round's clients share.
 pub(crate) struct Mixed<'a> {
     grpc: &'a grpc::Client,
     directory: String,
@@ -57,7 +54,6 @@ pub(crate) struct Mixed<'a> {
     stopped: AtomicBool,
 }
 
-/// Counts that show what a run has exercised.
 #[derive(Default)]
 pub(crate) struct Totals {
     responses: usize,
@@ -133,8 +129,7 @@ impl<'a> Mixed<'a> {
             }
             let (number, filtered) = (self.endpoints.len(), rng());
             watchers.push(scope.spawn(move || self.run_watcher(number, goal, filtered)));
-            // Each client stays on one member, its `home`, so that both sides of a partition are
-            // under load.
+            // Each client stays on one member, so that both sides of a partition are under load.
             let mut homes = self.endpoints.iter().copied().cycle();
             for home in homes.by_ref().take(WRITERS) {
                 let rng = rng();
@@ -156,7 +151,6 @@ impl<'a> Mixed<'a> {
         })
     }
 
-    /// Waits for successful writes, and for an increment under the lock.
     pub(crate) fn wait_for_progress(&self) -> Result<()> {
         let writes = || self.writes.load(Ordering::Relaxed);
         let (goal, increments) = (writes() + PROGRESS_WRITES, self.counter.increments());
@@ -166,8 +160,7 @@ impl<'a> Mixed<'a> {
         })
     }
 
-    /// Reads this round's keys from each of `endpoints` and replays its events on each of
-    /// `replayers`, then checks the whole history.
+    /// Reads the keys from `endpoints`, replays the events on `replayers`, and checks the history.
     pub(crate) fn verify(
         &self,
         endpoints: &[SocketAddr],
@@ -275,8 +268,7 @@ impl<'a> Mixed<'a> {
         Ok(body)
     }
 
-    /// Adds a call to the history unless it was never sent. Without a response, it also pauses
-    /// the client before its next call.
+    /// Records a call unless it was never sent. Without a response, it also pauses the client.
     fn record(&self, invoked: Time, call: Call, outcome: Outcome<Response>) -> Option<Response> {
         match outcome {
             Ok(response) => {

@@ -23,7 +23,6 @@ use crate::self_test::SelfTest;
 /// How long a watcher waits for data, or before it reconnects.
 const POLL: Duration = Duration::from_millis(100);
 
-/// A v3 revision and a v2 index.
 #[derive(Clone, Copy)]
 pub(super) struct Position {
     pub(super) revision: i64,
@@ -65,8 +64,7 @@ struct Watcher {
 }
 
 impl Mixed<'_> {
-    /// Runs v3 watcher `number`. Each member has one unfiltered watcher. One more, whose number
-    /// equals the number of members, has a filter.
+    /// Each member has one unfiltered watcher. The one with the next `number` has a filter.
     pub(super) fn run_watcher(
         &self,
         number: usize,
@@ -76,9 +74,8 @@ impl Mixed<'_> {
         let mut watcher = self.watcher();
         watcher.drops_an_event = number == 0 && self.self_test == Some(SelfTest::DroppedEvent);
         let home = if let Some(&home) = self.endpoints.get(number) {
-            // Only some watchers request progress, because events must also arrive without it. One
-            // that drops an event never does: the checker must report a missing event, not a
-            // progress notification that overtook it (A4 and A5 in docs/simulation.md).
+            // Events must also arrive without progress requests. A dropped event must be reported
+            // as missing (A4), not as overtaken by progress (A5).
             watcher.requests_progress = rng.random() && !watcher.drops_an_event;
             home
         } else {
@@ -94,7 +91,6 @@ impl Mixed<'_> {
         Ok(())
     }
 
-    /// Watches this round's events again, from the first one through `revision`.
     pub(super) fn replay(&self, member: SocketAddr, revision: i64) -> Result<()> {
         let (mut watcher, goal) = (self.watcher(), Goal::default());
         goal.set(Position { revision, index: 0 });
@@ -199,7 +195,6 @@ impl Mixed<'_> {
         Ok(())
     }
 
-    /// Pauses, and picks the member to reconnect to, which is usually `home`.
     fn next_member(&self, home: SocketAddr, rng: &mut ChaCha12Rng) -> SocketAddr {
         thread::sleep(POLL);
         let other = *self.endpoints.choose(rng).expect("a member");
