@@ -83,7 +83,7 @@ fn check_backup_round_trip(header: Header, records: &[Record]) {
 }
 
 /// Compares a backup that has v3 state with the export of its store. The loader accepts more than
-/// an export writes: the revision, leases and auth rows in any position, and keys in their v2 form.
+/// an export writes: the revision, leases and auth data anywhere, and keys in their v2 form.
 fn check_same_contents(records: &[Record], exported: &[Record]) {
     assert_eq!(exported.len(), records.len());
     assert!(matches!(exported.first(), Some(Record::Revision(_))));

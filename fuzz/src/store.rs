@@ -30,21 +30,39 @@ pub fn store(data: &[u8]) {
 #[derive(Debug, Arbitrary)]
 enum Action {
     /// A log entry is applied, `millis` after the previous one.
-    Apply { millis: u16, entry: Entry },
+    Apply {
+        millis: u16,
+        entry: Entry,
+    },
     /// A checkpoint is taken. A failure is reported only when the next checkpoint starts.
-    Checkpoint { succeeds: bool, hot_bytes: u16 },
+    Checkpoint {
+        succeeds: bool,
+        hot_bytes: u16,
+    },
     Load,
-    Get { path: Path, recursive: bool },
+    Get {
+        path: Path,
+        recursive: bool,
+    },
     Watch {
         filter: Filter,
         since: Option<u64>,
         credit: u8,
     },
-    Credit { watch: u8, events: u8 },
-    Progress { watch: u8 },
-    Unwatch { watch: u8 },
+    Credit {
+        watch: u8,
+        events: u8,
+    },
+    Progress {
+        watch: u8,
+    },
+    Unwatch {
+        watch: u8,
+    },
     /// The pending reads of slices succeed or fail.
-    ReadHistory { succeeds: bool },
+    ReadHistory {
+        succeeds: bool,
+    },
 }
 
 #[derive(Debug, Arbitrary)]

@@ -25,7 +25,7 @@ const TXN_OPS_MAX: usize = 128;
 /// The input is a list of records, each a method name, a space and a message in JSON or protobuf.
 /// The methods `set` and `rm` take a path, and write through v2.
 ///
-/// Checks that a write has the same effect when it is applied in steps, and uses at most one
+/// Checks that a write has the same effect when it is applied in batches, and uses at most one
 /// revision. A refused write changes no key. Reads, watches, checkpoints and backups must agree
 /// with the keys that each revision had.
 pub fn v3(data: &[u8]) {
@@ -41,19 +41,19 @@ pub fn v3(data: &[u8]) {
 struct Harness {
     store: Store,
     /// Applies the same entries in the smallest batches.
-    stepped: Store,
+    batched: Store,
     states: BTreeMap<i64, Vec<KeyValue>>,
 }
 
 impl Harness {
     fn new() -> Self {
         let store = backup::load(0, [Record::Revision(1)]).expect("an empty v3 store");
-        let mut stepped = store.clone();
-        stepped.defer_removals(Some(NonZeroUsize::MIN));
+        let mut batched = store.clone();
+        batched.defer_removals(Some(NonZeroUsize::MIN));
         Self {
             states: BTreeMap::from([(store.v3_revision(), Vec::new())]),
             store,
-            stepped,
+            batched,
         }
     }
 
@@ -123,14 +123,14 @@ impl Harness {
         };
         let received: Entry = decode_frame(0, &encode_frame(0, &entry)).expect("a valid entry");
         assert_eq!(received, entry);
-        while !self.stepped.prepare(&entry) {
-            self.stepped.work_off_backlog(|_| {});
+        while !self.batched.prepare(&entry) {
+            self.batched.work_off_backlog(|_| {});
         }
-        let [reply, stepped_reply] = [&mut self.store, &mut self.stepped].map(|store| {
+        let [reply, batched_reply] = [&mut self.store, &mut self.batched].map(|store| {
             store.replay(&entry);
             store.take_v3().map(evaluate)
         });
-        assert_eq!(reply, stepped_reply);
+        assert_eq!(reply, batched_reply);
 
         let all = Request::Kv(Op::Range(KeyRange::all().into()));
         let Ok(Reply::Kv(OpResult::Range { kvs, .. })) = evaluate(self.store.read_v3(&all.into()))
@@ -248,9 +248,9 @@ impl Harness {
     }
 
     fn check_saved_state(&mut self) {
-        self.stepped.finish_backlog();
+        self.batched.finish_backlog();
         let hash = self.store.recompute_hash();
-        assert_eq!([self.store.hash(), self.stepped.hash()], [hash; 2]);
+        assert_eq!([self.store.hash(), self.batched.hash()], [hash; 2]);
         let loaded = Store::load(self.store.encode()).expect("a loadable checkpoint");
         assert_eq!(loaded.hash(), hash);
         let records: Vec<_> = self.store.snapshot().into_backup().collect();

@@ -70,6 +70,7 @@
 //!   is a v2 key with a TTL, or a lease, and its *holder* the client that renews it.
 //! * The *ledger* lists all committed entries. The *model* is the reference implementation of the
 //!   store, in which `at` is a log index. An *audit* compares a whole store or volume with it.
+//! * The *witness* checks that client operations are linearizable in the order of the ledger.
 //! * A *record* is an item of a client history, of a log or of a backup file.
 //! * The `revision` of a store, model, header or error is a *v2 index*, which counts v2 events. A
 //!   store's *floor* is the oldest v3 revision that it serves.

@@ -34,24 +34,53 @@ pub fn raft(data: &[u8]) {
 /// One fuzzed action. `member` and `packet` are positions, which wrap around.
 #[derive(Debug, Arbitrary)]
 enum Action {
-    Input { member: u8, input: Input },
-    Poll { member: u8, times: u8 },
-    Persist { member: u8 },
-    Deliver { packet: u8, is_duplicated: bool },
-    Drop { packet: u8 },
+    Input {
+        member: u8,
+        input: Input,
+    },
+    Poll {
+        member: u8,
+        times: u8,
+    },
+    Persist {
+        member: u8,
+    },
+    Deliver {
+        packet: u8,
+        is_duplicated: bool,
+    },
+    Drop {
+        packet: u8,
+    },
     Forge {
         member: u8,
         from: NodeId,
         message: Message,
     },
-    AdvanceTime { millis: u16 },
-    EndCheckpoint { member: u8, succeeds: bool },
-    ReadHistory { member: u8, succeeds: bool },
+    AdvanceTime {
+        millis: u16,
+    },
+    EndCheckpoint {
+        member: u8,
+        succeeds: bool,
+    },
+    ReadHistory {
+        member: u8,
+        succeeds: bool,
+    },
     /// A member restarts after a power cut, possibly with a corrupt log.
-    Restart { member: u8, corrupt_entries: u8 },
+    Restart {
+        member: u8,
+        corrupt_entries: u8,
+    },
     /// Pending disk jobs and messages complete, for several rounds.
-    Settle { rounds: u8 },
-    Snapshot { member: u8, outcome: u8 },
+    Settle {
+        rounds: u8,
+    },
+    Snapshot {
+        member: u8,
+        outcome: u8,
+    },
     /// An operator requests a membership change. Added members never start.
     ChangeMembership {
         member: u8,

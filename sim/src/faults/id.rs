@@ -119,7 +119,7 @@ impl FaultId {
         }
     }
 
-    /// Its row in [`ADDED`], unless it is a released kind.
+    /// Its entry in [`ADDED`], unless it is a released kind.
     #[must_use]
     pub fn added(self) -> Option<&'static AddedKind> {
         ADDED.get(self.index().checked_sub(KINDS)?)

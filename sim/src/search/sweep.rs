@@ -212,8 +212,8 @@ mod tests {
             passed: SEEDS - 1,
             ..Totals::default()
         };
-        for row in TABLE.iter().filter(|row| row.mark != Mark::TwoLeaders) {
-            totals.marks.add_if(row.reach == Reach::Due, row.mark);
+        for entry in TABLE.iter().filter(|entry| entry.mark != Mark::TwoLeaders) {
+            totals.marks.add_if(entry.reach == Reach::Due, entry.mark);
         }
         for id in FaultId::all().filter(|&id| id != Fault::READ_ERROR.into()) {
             totals.counters.record(id);

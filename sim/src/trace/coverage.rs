@@ -19,7 +19,7 @@ pub enum Reach {
 /// A sweep of this many seeds of the default mix must reach all required marks and all faults.
 pub const SEEDS: u64 = 1_000;
 
-/// A row of the table.
+/// An entry of the table.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     /// Its mark.
@@ -131,8 +131,9 @@ impl FromStr for Mark {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let row = TABLE.iter().find(|row| row.name == text);
-        row.map(|row| row.mark)
+        let entry = TABLE.iter().find(|entry| entry.name == text);
+        entry
+            .map(|entry| entry.mark)
             .ok_or_else(|| format!("unknown coverage mark `{text}`"))
     }
 }
@@ -191,7 +192,7 @@ impl Marks {
     fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         TABLE
             .iter()
-            .map(|row| row.name)
+            .map(|entry| entry.name)
             .chain(ADDED_NAMES.iter().copied())
             .zip(self.0)
     }
@@ -226,9 +227,9 @@ impl Marks {
     pub fn missing(&self, reach: Reach) -> Vec<&'static str> {
         TABLE
             .iter()
-            .filter(|row| !self.contains(row.mark))
-            .filter(|row| row.reach == reach)
-            .map(|row| row.name)
+            .filter(|entry| !self.contains(entry.mark))
+            .filter(|entry| entry.reach == reach)
+            .map(|entry| entry.name)
             .collect()
     }
 }
@@ -262,22 +263,22 @@ mod tests {
 
     #[test]
     fn every_mark_has_a_unique_index_and_name() {
-        let names: BTreeSet<_> = TABLE.iter().map(|row| row.name).collect();
+        let names: BTreeSet<_> = TABLE.iter().map(|entry| entry.name).collect();
         assert_eq!(names.len(), TABLE.len());
-        for (position, row) in TABLE.iter().enumerate() {
-            assert_eq!(row.mark as usize, position);
-            assert_eq!(row.name.parse(), Ok(row.mark));
+        for (position, entry) in TABLE.iter().enumerate() {
+            assert_eq!(entry.mark as usize, position);
+            assert_eq!(entry.name.parse(), Ok(entry.mark));
             let is_kebab = |c: char| c.is_ascii_lowercase() || c == '-';
-            assert!(row.name.chars().all(is_kebab), "{}", row.name);
-            assert!(!row.what.is_empty());
+            assert!(entry.name.chars().all(is_kebab), "{}", entry.name);
+            assert!(!entry.what.is_empty());
         }
     }
 
     #[test]
     fn missing_marks_are_named() {
         let mut marks = Marks::default();
-        for row in TABLE.iter().filter(|row| row.mark != Mark::VoteLost) {
-            marks.add_if(row.reach == Reach::Due, row.mark);
+        for entry in TABLE.iter().filter(|entry| entry.mark != Mark::VoteLost) {
+            marks.add_if(entry.reach == Reach::Due, entry.mark);
         }
         assert_eq!(marks.missing(Reach::Due), ["vote-lost"]);
         assert!(marks.to_string().contains("not reached: vote-lost"));

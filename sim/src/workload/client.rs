@@ -387,7 +387,7 @@ impl Client {
         number
     }
 
-    /// Handles the response to the current attempt, and returns the next step.
+    /// Handles the response to the current attempt, and returns what the client does next.
     pub fn on_response(
         &mut self,
         result: &Result<Response, RequestError>,

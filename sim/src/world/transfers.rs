@@ -63,7 +63,7 @@ struct Transfer {
     /// When the next step is due. An earlier event belongs to a previous stream.
     due: Time,
     stalled_since: Option<Time>,
-    steps: u64,
+    frames_sent: u64,
 }
 
 #[derive(Debug)]
@@ -183,7 +183,7 @@ impl SnapshotIo<'_> {
             receiver: 0,
             due: self.ctx.now,
             stalled_since: None,
-            steps: 0,
+            frames_sent: 0,
         };
         self.transfers.active.insert(number, transfer);
         self.transmit_frame(number, Duration::ZERO);
@@ -259,11 +259,11 @@ impl SnapshotIo<'_> {
 
     fn transmit_frame(&mut self, number: u64, delay: Duration) {
         let transfer = self.transfers.get_mut(number);
-        transfer.steps += 1;
-        let (from, to, steps) = (transfer.from, transfer.to, transfer.steps);
+        transfer.frames_sent += 1;
+        let (from, to, frames_sent) = (transfer.from, transfer.to, transfer.frames_sent);
         let mut draw = self
             .ctx
-            .draw(Purpose::Snapshot, number, FRAME_DRAWS + steps);
+            .draw(Purpose::Snapshot, number, FRAME_DRAWS + frames_sent);
         let queued =
             self.network
                 .transmit(self.ctx.now, (from, to), Lane::Snapshot, FRAME_WIRE_BYTES);

@@ -42,8 +42,8 @@ fn a_page_is_self_contained() {
         "writings",
         "operations",
     ] {
-        let rows = data[name].as_array().expect("the rows are an array");
-        assert!(rows.len() > 10, "{name}: {}", rows.len());
+        let items = data[name].as_array().expect("the items are an array");
+        assert!(items.len() > 10, "{name}: {}", items.len());
     }
     for external_reference in [
         "http:", "https:", "src=", "href=", "url(", "import", "fetch",

@@ -74,12 +74,12 @@ pub(super) fn delete(delete: &Delete) -> pb::DeleteRangeRequest {
 pub(super) fn txn(txn: &Txn) -> pb::TxnRequest {
     pb::TxnRequest {
         compare: txn.compare.iter().map(compare).collect(),
-        success: txn.success.iter().map(step).collect(),
-        failure: txn.failure.iter().map(step).collect(),
+        success: txn.success.iter().map(request_op).collect(),
+        failure: txn.failure.iter().map(request_op).collect(),
     }
 }
 
-fn step(op: &Op) -> pb::RequestOp {
+fn request_op(op: &Op) -> pb::RequestOp {
     let request = Some(match op {
         Op::Range(it) => Request::RequestRange(range(it)),
         Op::Put(it) => Request::RequestPut(put(it)),
@@ -145,10 +145,10 @@ pub(super) fn result(response: Response) -> OpResult {
             prev_kvs: it.prev_kvs.into_iter().map(key_value).collect(),
         },
         Response::ResponseTxn(it) => {
-            let steps = it.responses.into_iter().filter_map(|step| step.response);
+            let responses = it.responses.into_iter().filter_map(|op| op.response);
             OpResult::Txn {
                 succeeded: it.succeeded,
-                results: steps.map(result).collect(),
+                results: responses.map(result).collect(),
             }
         }
     }

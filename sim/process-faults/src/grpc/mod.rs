@@ -86,33 +86,33 @@ impl Client {
         address: SocketAddr,
         call: &Call,
     ) -> std::result::Result<Response, Status> {
-        use pb::response_op::Response as Step;
+        use pb::response_op::Response as OpResponse;
 
         macro_rules! call {
             ($path:literal, $request:expr => $response:ty) => {
                 self.unary::<_, $response>(address, $path, $request).await?
             };
         }
-        let kv = |header, step| Response::V3(revision(header), Reply::Kv(convert::result(step)));
+        let kv = |header, op| Response::V3(revision(header), Reply::Kv(convert::result(op)));
         let lease = |header, id, ttl| Response::V3(revision(header), Reply::Lease { id, ttl });
         Ok(match *call {
             Call::V3(Request::Kv(Op::Range(ref range))) => {
                 let it = call!("/etcdserverpb.KV/Range", convert::range(range)
                     => pb::RangeResponse);
-                kv(it.header, Step::ResponseRange(it))
+                kv(it.header, OpResponse::ResponseRange(it))
             }
             Call::V3(Request::Kv(Op::Put(ref put))) => {
                 let it = call!("/etcdserverpb.KV/Put", convert::put(put) => pb::PutResponse);
-                kv(it.header, Step::ResponsePut(it))
+                kv(it.header, OpResponse::ResponsePut(it))
             }
             Call::V3(Request::Kv(Op::Delete(ref delete))) => {
                 let it = call!("/etcdserverpb.KV/DeleteRange", convert::delete(delete)
                     => pb::DeleteRangeResponse);
-                kv(it.header, Step::ResponseDeleteRange(it))
+                kv(it.header, OpResponse::ResponseDeleteRange(it))
             }
             Call::V3(Request::Kv(Op::Txn(ref txn))) => {
                 let it = call!("/etcdserverpb.KV/Txn", convert::txn(txn) => pb::TxnResponse);
-                kv(it.header, Step::ResponseTxn(it))
+                kv(it.header, OpResponse::ResponseTxn(it))
             }
             Call::V3(Request::Grant { id, ttl }) => {
                 let it = call!("/etcdserverpb.Lease/LeaseGrant", pb::LeaseGrantRequest { id, ttl }

@@ -124,9 +124,9 @@ impl Client<'_> {
 
     /// A random branch with distinct keys, because a transaction may write each key only once.
     fn branch(&mut self) -> Vec<Op> {
-        let mut steps = Vec::new();
+        let mut ops = Vec::new();
         for number in 0..KEYS {
-            steps.push(match self.rng.random_range(0..16) {
+            ops.push(match self.rng.random_range(0..16) {
                 0..=2 => self.put(number),
                 3 => self.delete(number, number + 1),
                 4 => Op::Range(self.range()),
@@ -138,7 +138,7 @@ impl Client<'_> {
                 _ => continue,
             });
         }
-        steps
+        ops
     }
 
     fn put(&mut self, number: u32) -> Op {

@@ -25,7 +25,7 @@
 //! less the clock resolution for each leader in between. Late expiry is checked elsewhere (T2).
 //!
 //! **Search.** The order of the committed log is tried first, as a hint that is verified like any
-//! other order. Each partition gets 2,000,000 steps (about 200 ms), so that the result does not
+//! other order. Each partition gets 2,000,000 tries (about 200 ms), so that the result does not
 //! depend on machine speed. A partition that needs more counts as undecided, not as a pass.
 
 mod explain;
@@ -55,7 +55,7 @@ const PARTITIONS_MIN: u64 = 1_000;
 pub struct PartitionCounts {
     /// All partitions.
     pub partitions: u64,
-    /// The partitions whose search reached its step limit.
+    /// The partitions whose search reached its limit of tries.
     pub undecided: u64,
 }
 

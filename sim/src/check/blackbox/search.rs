@@ -53,7 +53,7 @@ const PASSES: [Pass; 4] = [
     Pass {
         unobserved_max: u32::MAX,
         is_exhaustive: true,
-        steps: 1_000_000,
+        tries: 1_000_000,
     },
 ];
 
@@ -64,15 +64,15 @@ struct Pass {
     /// miss a linearization, but any that it finds is valid.
     is_exhaustive: bool,
     /// The limit on tries to place an operation.
-    steps: u64,
+    tries: u64,
 }
 
 impl Pass {
-    const fn quick(unobserved_max: u32, steps: u64) -> Self {
+    const fn quick(unobserved_max: u32, tries: u64) -> Self {
         Self {
             unobserved_max,
             is_exhaustive: false,
-            steps,
+            tries,
         }
     }
 }
@@ -161,7 +161,7 @@ pub(super) struct Search<'a> {
     placed_hash: u128,
     /// The conflict of each search node that has failed, by its memoization key.
     known_failures: BTreeMap<u128, PathSet>,
-    steps: u64,
+    tries: u64,
     pass: Pass,
     was_pruned: bool,
     dead_end: DeadEnd,
@@ -192,7 +192,7 @@ impl<'a> Search<'a> {
             state: State::new(&prepared.interner),
             placed_hash: 0,
             known_failures: BTreeMap::new(),
-            steps: 0,
+            tries: 0,
             pass: PASSES[0],
             was_pruned: false,
             dead_end: DeadEnd::default(),
@@ -219,7 +219,7 @@ impl<'a> Search<'a> {
             self.pass = pass;
             self.was_pruned = false;
             self.known_failures.clear();
-            self.steps = 0;
+            self.tries = 0;
             match self.explore() {
                 Some(true) => return Outcome::Linearizable,
                 // A quick pass is conclusive if it pruned nothing, and all indexes are known.
@@ -247,7 +247,7 @@ impl<'a> Search<'a> {
                     None => return Some(false),
                 },
             }
-            if self.steps > self.pass.steps {
+            if self.tries > self.pass.tries {
                 return None;
             }
             let node = stack.last_mut().expect("the stack has an open node");
@@ -477,7 +477,7 @@ impl<'a> Search<'a> {
     }
 
     fn try_apply(&mut self, op: usize) -> bool {
-        self.steps += 1;
+        self.tries += 1;
         let Op {
             request,
             observed,
@@ -516,7 +516,7 @@ impl<'a> Search<'a> {
         let (Some(filler), Observed::Gap(index, paths)) = (filler, &self.ops[op].observed) else {
             return self.try_apply(op);
         };
-        self.steps += 1;
+        self.tries += 1;
         let mark = self.state.mark();
         let observed = Observed::Unacknowledged(Index::Known(*index));
         let fits = self.is_index_increasing(&observed)
@@ -551,7 +551,7 @@ impl<'a> Search<'a> {
         match choice {
             Choice::Op(op) => self.try_apply(op),
             Choice::Expiry(path) => {
-                self.steps += 1;
+                self.tries += 1;
                 self.state.expire(path);
                 true
             }

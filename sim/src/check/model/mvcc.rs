@@ -240,8 +240,8 @@ impl Mvcc {
     /// Validates `op` against the state after the entry `at`, before anything is changed.
     pub(super) fn check(&self, at: Index, op: &Op) -> Result<(), Error> {
         let selected = self.selected_ops(self.revision_at(at), op);
-        for step in &selected {
-            let Op::Put(put) = step else { continue };
+        for leaf in &selected {
+            let Op::Put(put) = leaf else { continue };
             let lacks_key = (put.ignore_value || put.ignore_lease) && self.get(&put.key).is_none();
             let lacks_lease = put.lease != 0 && self.lease(at, put.lease).is_none();
             match (lacks_key, lacks_lease, op) {
@@ -251,8 +251,8 @@ impl Mvcc {
                 (false, false, _) => {}
             }
         }
-        for step in selected {
-            if let Op::Range(range) = step {
+        for leaf in selected {
+            if let Op::Range(range) = leaf {
                 self.check_revision(at, range.revision)?;
             }
         }

@@ -46,7 +46,7 @@ impl Login {
         }
     }
 
-    /// As [`Login::user`], but in v2 a client that is not a user is a guest.
+    /// As [`Login::user`], but v2's guest role applies to any client that is not a user.
     fn v2_user(&self, rights: Rights<'_>) -> Result<Option<&str>, Denial> {
         match self.user(rights) {
             Err(Denial::Anonymous | Denial::Forbidden) => Ok(None),

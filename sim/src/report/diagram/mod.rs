@@ -87,15 +87,15 @@ fn data(options: &Options, report: &Report, replay: &str) -> String {
     let faults = kinds().map(|kind| (kind.fault.to_string(), json!(kind.what)));
     json.field("faults", &Value::Object(faults.collect()));
     json.field("kinds", &json!(MESSAGE_KINDS));
-    json.ring("messages", &recording.messages, message_row);
-    json.ring("standings", &recording.standings, role_row);
-    json.ring("progress", &recording.progress, log_indexes_row);
-    json.ring("writings", &recording.writings, disk_job_row);
-    json.ring("bands", &recording.bands, fault_interval_row);
-    json.ring("marks", &recording.marks, point_event_row);
-    json.ring("transfers", &recording.transfers, transfer_row);
-    json.ring("notices", &recording.notices, notification_row);
-    json.list("operations", recording.operations.values(), operation_row);
+    json.ring("messages", &recording.messages, message_json);
+    json.ring("standings", &recording.standings, role_json);
+    json.ring("progress", &recording.progress, log_indexes_json);
+    json.ring("writings", &recording.writings, disk_job_json);
+    json.ring("bands", &recording.bands, fault_interval_json);
+    json.ring("marks", &recording.marks, point_event_json);
+    json.ring("transfers", &recording.transfers, transfer_json);
+    json.ring("notices", &recording.notices, notification_json);
+    json.list("operations", recording.operations.values(), operation_json);
     json.list(
         "entries",
         &recording.entries,
@@ -166,20 +166,20 @@ impl JsonWriter {
         &mut self,
         name: &str,
         items: impl IntoIterator<Item = T>,
-        row: impl Fn(&mut StringTable, T) -> Value,
+        to_json: impl Fn(&mut StringTable, T) -> Value,
     ) {
         self.out.push_str(&format!(",\n\"{name}\":["));
         let mut comma = "";
         for item in items {
-            let row = row(&mut self.strings, item);
-            self.out.push_str(&format!("{comma}{row}"));
+            let json = to_json(&mut self.strings, item);
+            self.out.push_str(&format!("{comma}{json}"));
             comma = ",";
         }
         self.out.push(']');
     }
 
-    fn ring<T>(&mut self, name: &str, ring: &Ring<T>, row: fn(&mut StringTable, &T) -> Value) {
-        self.list(name, ring.iter(), row);
+    fn ring<T>(&mut self, name: &str, ring: &Ring<T>, to_json: fn(&mut StringTable, &T) -> Value) {
+        self.list(name, ring.iter(), to_json);
         self.field(&format!("{name}_dropped"), &json!(ring.dropped()));
     }
 
@@ -203,7 +203,7 @@ fn optional_node(node_index: Option<usize>) -> Value {
     node_index.map_or(json!(-1), |node_index| json!(node_index))
 }
 
-fn message_row(strings: &mut StringTable, message: &Message) -> Value {
+fn message_json(strings: &mut StringTable, message: &Message) -> Value {
     json!([
         message.from,
         message.to,
@@ -219,7 +219,7 @@ fn message_row(strings: &mut StringTable, message: &Message) -> Value {
     ])
 }
 
-fn role_row(strings: &mut StringTable, change: &Change<Standing>) -> Value {
+fn role_json(strings: &mut StringTable, change: &Change<Standing>) -> Value {
     let state = &change.now;
     json!([
         change.seat,
@@ -233,7 +233,7 @@ fn role_row(strings: &mut StringTable, change: &Change<Standing>) -> Value {
     ])
 }
 
-fn log_indexes_row(strings: &mut StringTable, change: &Change<Progress>) -> Value {
+fn log_indexes_json(strings: &mut StringTable, change: &Change<Progress>) -> Value {
     let state = &change.now;
     json!([
         change.seat,
@@ -248,7 +248,7 @@ fn log_indexes_row(strings: &mut StringTable, change: &Change<Progress>) -> Valu
     ])
 }
 
-fn disk_job_row(strings: &mut StringTable, disk_job: &Writing) -> Value {
+fn disk_job_json(strings: &mut StringTable, disk_job: &Writing) -> Value {
     let (after, through) = disk_job.indexes;
     json!([
         disk_job.seat,
@@ -264,7 +264,7 @@ fn disk_job_row(strings: &mut StringTable, disk_job: &Writing) -> Value {
     ])
 }
 
-fn fault_interval_row(strings: &mut StringTable, interval: &Band) -> Value {
+fn fault_interval_json(strings: &mut StringTable, interval: &Band) -> Value {
     let to = (interval.to < Time(u64::MAX)).then_some(interval.to);
     let fault = strings.intern(&interval.fault.to_string());
     let text = strings.intern(&interval.text);
@@ -277,7 +277,7 @@ fn fault_interval_row(strings: &mut StringTable, interval: &Band) -> Value {
     ])
 }
 
-fn point_event_row(strings: &mut StringTable, mark: &Mark) -> Value {
+fn point_event_json(strings: &mut StringTable, mark: &Mark) -> Value {
     json!([
         mark.sign as u8,
         optional_node(mark.seat),
@@ -287,7 +287,7 @@ fn point_event_row(strings: &mut StringTable, mark: &Mark) -> Value {
     ])
 }
 
-fn transfer_row(strings: &mut StringTable, transfer: &Transfer) -> Value {
+fn transfer_json(strings: &mut StringTable, transfer: &Transfer) -> Value {
     json!([
         transfer.from,
         transfer.to,
@@ -299,7 +299,7 @@ fn transfer_row(strings: &mut StringTable, transfer: &Transfer) -> Value {
     ])
 }
 
-fn notification_row(strings: &mut StringTable, notification: &Notice) -> Value {
+fn notification_json(strings: &mut StringTable, notification: &Notice) -> Value {
     let text = strings.intern(&notification.text);
     let (at, index) = (micros(notification.at), notification.index);
     json!([
@@ -312,11 +312,11 @@ fn notification_row(strings: &mut StringTable, notification: &Notice) -> Value {
     ])
 }
 
-fn operation_row(strings: &mut StringTable, operation: &Operation) -> Value {
+fn operation_json(strings: &mut StringTable, operation: &Operation) -> Value {
     let tries: Vec<_> = operation
         .tries
         .iter()
-        .map(|attempt| attempt_row(strings, attempt))
+        .map(|attempt| attempt_json(strings, attempt))
         .collect();
     json!([
         operation.client,
@@ -335,7 +335,7 @@ fn operation_row(strings: &mut StringTable, operation: &Operation) -> Value {
     ])
 }
 
-fn attempt_row(strings: &mut StringTable, attempt: &Try) -> Value {
+fn attempt_json(strings: &mut StringTable, attempt: &Try) -> Value {
     json!([
         attempt.seat,
         micros(attempt.asked),

@@ -31,14 +31,14 @@ const TIMEOUTS_MAX: u32 = 60;
 pub(super) struct Aftermath {
     victim: usize,
     absent: Option<usize>,
-    steps: VecDeque<Step>,
+    actions: VecDeque<Action>,
     since: Time,
     /// The number of actions done, which makes requests unique.
     serial: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum Action {
     /// Raises the history limits, so that the newest slice stays open.
     KeepHistory,
     /// Overwrites one key with the value of this number.
@@ -68,51 +68,56 @@ enum Step {
 
 impl Aftermath {
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
-        use Step::{Checkpoint, Corrupt, EndFailures, Fail, Purge, Restart, Write};
+        use Action::{Checkpoint, Corrupt, EndFailures, Fail, Purge, Restart, Write};
         let victim = *draw.pick(&cluster.roster.voters());
         let mut scenario = Self::after_fault(cluster, victim, draw)?;
         let has_spare_voter = cluster.roster.voters().len() > 2;
-        let mut steps = vec![Step::KeepHistory];
+        let mut actions = vec![Action::KeepHistory];
         let needs_snapshot = has_spare_voter && draw.percent(60);
         if needs_snapshot {
             // A purge makes the others discard their logs.
             let lagging = cluster.roster.other_voter(victim, draw);
-            steps.extend([Step::Isolate(lagging), Write(0), Purge(0), Step::AwaitTrim]);
+            actions.extend([
+                Action::Isolate(lagging),
+                Write(0),
+                Purge(0),
+                Action::AwaitTrim,
+            ]);
         }
-        steps.extend([Write(1), Write(2), Write(3), Write(4), Checkpoint]);
+        actions.extend([Write(1), Write(2), Write(3), Write(4), Checkpoint]);
         let corrupt = Corrupt(*draw.pick(&[1, 2, 3]));
         match draw.below(6) {
-            0 => steps.push(corrupt),
+            0 => actions.push(corrupt),
             1 => {
                 let kind = *draw.pick(&[FileKind::Log, FileKind::Tables, FileKind::Values]);
                 let fail = Fail(kind, file_system::Operation::Sync);
-                steps.extend([fail, Write(5), Step::Endure, EndFailures]);
+                actions.extend([fail, Write(5), Action::Endure, EndFailures]);
             }
             2..=4 if needs_snapshot => {
                 let fail = Fail(FileKind::Tables, file_system::Operation::Read);
-                steps.extend([
-                    Step::Lead,
+                actions.extend([
+                    Action::Lead,
                     fail,
-                    Step::Reconnect,
-                    Step::Read(0),
+                    Action::Reconnect,
+                    Action::Read(0),
                     EndFailures,
                 ]);
             }
             // The victim finds a purge in its log, before any entry could close its slice.
             2..=4 if has_spare_voter => {
-                steps.extend([
-                    Step::Stop,
+                actions.extend([
+                    Action::Stop,
                     corrupt,
                     Purge(draw.below(4).cast_signed()),
                     Restart,
                 ]);
             }
-            _ => steps.extend([Step::Stop, corrupt, Restart]),
+            _ => actions.extend([Action::Stop, corrupt, Restart]),
         }
-        if needs_snapshot && !steps.contains(&Step::Reconnect) {
-            steps.extend([Step::Lead, Step::Reconnect]);
+        if needs_snapshot && !actions.contains(&Action::Reconnect) {
+            actions.extend([Action::Lead, Action::Reconnect]);
         }
-        scenario.steps = steps.into_iter().chain(scenario.steps).collect();
+        scenario.actions = actions.into_iter().chain(scenario.actions).collect();
         Some(scenario)
     }
 
@@ -126,30 +131,30 @@ impl Aftermath {
             && roster.committed.format() >= ClusterFormat::V5
             && (roster.voters().iter()).all(|&it| cluster.checks.has_checkpoints(it));
         let mut recent = || draw.below(5).cast_signed();
-        let mut steps = vec![
-            Step::Purge(recent()),
-            Step::Read(recent()),
-            Step::Read(recent()),
-            Step::Defragment,
-            Step::Backup,
-            Step::Restart,
-            Step::Write(6),
+        let mut actions = vec![
+            Action::Purge(recent()),
+            Action::Read(recent()),
+            Action::Read(recent()),
+            Action::Defragment,
+            Action::Backup,
+            Action::Restart,
+            Action::Write(6),
         ];
         let is_unused = |it: usize| {
             let is_known = roster.is_member(it) || roster.has_joined(it) || roster.is_removed(it);
             cluster.ctx.options.has_churn() && cluster.nodes[it].dead && !is_known
         };
-        steps.extend(
+        actions.extend(
             (0..cluster.nodes.len())
                 .find(|&it| is_unused(it))
-                .map(Step::Join),
+                .map(Action::Join),
         );
-        draw.shuffle(&mut steps);
-        steps.extend([Step::Restart, Step::Read(2), Step::AwaitRecovery]);
+        draw.shuffle(&mut actions);
+        actions.extend([Action::Restart, Action::Read(2), Action::AwaitRecovery]);
         is_possible.then(|| Self {
             victim,
             absent: None,
-            steps: steps.into(),
+            actions: actions.into(),
             since: cluster.ctx.now,
             serial: 0,
         })
@@ -158,7 +163,7 @@ impl Aftermath {
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let mut voters = cluster.roster.voters();
         voters.retain(|&it| Some(it) != self.absent);
-        let Some(&step) = self.steps.front() else {
+        let Some(&action) = self.actions.front() else {
             cluster.mark_if(true, CoverageMark::OperatedAfterFault);
             cluster.finish();
             return Ok(());
@@ -170,37 +175,37 @@ impl Aftermath {
         let is_in_time = cluster.ctx.now.since(self.since) <= timeout;
         ensure(is_in_time, "V15", &voters, || {
             let (victim, states) = (self.victim, cluster.nodes.describe(&voters));
-            format!("after a fault at n{victim}, the cluster does not get to {step:?}: {states}")
+            format!("after a fault at n{victim}, the cluster does not get to {action:?}: {states}")
         })?;
-        if matches!(step, Step::Join(_)) {
+        if matches!(action, Action::Join(_)) {
             cluster.run_operator()?;
         }
         let is_settled = cluster.nodes.have_converged(&voters) && !cluster.is_probe_pending();
         let leader = cluster.nodes.leader_of(&voters).filter(|_| is_settled);
-        let is_done = match (step, leader) {
-            (Step::Corrupt(number), _) => {
+        let is_done = match (action, leader) {
+            (Action::Corrupt(number), _) => {
                 cluster.corrupt_value(self.victim, &value(number))?;
                 true
             }
-            (Step::Endure, _) => self.endure(cluster)?,
-            (Step::EndFailures, _) => {
+            (Action::Endure, _) => self.endure(cluster)?,
+            (Action::EndFailures, _) => {
                 cluster.storages[self.victim].files.set_failure(None);
                 cluster.abandon(cluster.ctx.probe_client())?;
                 cluster.start(self.victim);
                 true
             }
-            (Step::Restart, _)
+            (Action::Restart, _)
                 if self.absent == Some(self.victim) && !cluster.is_probe_pending() =>
             {
                 self.absent = None;
                 cluster.start(self.victim);
                 true
             }
-            (_, Some((_, leader))) => self.run_settled(cluster, step, leader)?,
+            (_, Some((_, leader))) => self.run_settled(cluster, action, leader)?,
             (_, None) => false,
         };
         if is_done {
-            self.steps.pop_front();
+            self.actions.pop_front();
             (self.since, self.serial) = (cluster.ctx.now, self.serial + 1);
         }
         Ok(())
@@ -217,14 +222,14 @@ impl Aftermath {
     fn run_settled(
         &mut self,
         cluster: &mut Cluster<'_>,
-        step: Step,
+        action: Action,
         leader: usize,
     ) -> Result<bool, Violation> {
         let (victim, store) = (self.victim, cluster.nodes.replica(leader).store());
         let revision = |back: i64| (store.v3_revision() - back).max(1);
         let mut draw = cluster.draw(Choice::Aftermath);
-        match step {
-            Step::KeepHistory => {
+        match action {
+            Action::KeepHistory => {
                 let defaults = Settings::default();
                 let settings = Settings {
                     history_age: defaults.history_age,
@@ -235,7 +240,7 @@ impl Aftermath {
                 };
                 cluster.send_probe(write(Operation::Configure(settings)), leader);
             }
-            Step::Write(number) => {
+            Action::Write(number) => {
                 let put = Put {
                     path: Path::root().child(b"_aftermath"),
                     content: Content::Value(value(number)),
@@ -244,25 +249,25 @@ impl Aftermath {
                 };
                 cluster.send_probe(write(Operation::Put(put)), leader);
             }
-            Step::Purge(back) => {
+            Action::Purge(back) => {
                 let purge = call(Some(self.serial), Request::Purge(revision(back)));
                 cluster.send_probe(purge, leader);
             }
-            Step::Read(back) => {
+            Action::Read(back) => {
                 let range = Range {
                     revision: revision(back),
                     ..KeyRange::of_prefix(b"/").into()
                 };
                 cluster.send_probe(call(None, Request::Kv(Op::Range(range))), victim);
             }
-            Step::Checkpoint => {
+            Action::Checkpoint => {
                 let saved = cluster.nodes.replica(victim).checkpointed().index;
                 if saved < store.applied().index {
                     cluster.checkpoint_now(victim)?;
                     return Ok(false);
                 }
             }
-            Step::Fail(kind, operation) => {
+            Action::Fail(kind, operation) => {
                 let failure = Failure {
                     kind,
                     operation,
@@ -270,44 +275,44 @@ impl Aftermath {
                 };
                 cluster.storages[victim].files.set_failure(Some(failure));
             }
-            Step::Stop => {
+            Action::Stop => {
                 self.absent = self.absent.or(Some(victim));
                 // Beside an isolated member, the victim is needed again at once.
                 let downtime = (self.absent != Some(victim)).then(|| cluster.ctx.timeout_max());
                 cluster.crash(victim, downtime);
             }
-            Step::Restart => cluster.restart(victim),
-            Step::Isolate(node_index) => {
+            Action::Restart => cluster.restart(victim),
+            Action::Isolate(node_index) => {
                 self.absent = Some(node_index);
                 cluster.network_mut().block(node_index, Direction::Both);
             }
-            Step::AwaitTrim => {
+            Action::AwaitTrim => {
                 let raft = |it: usize| cluster.nodes.replica(it).raft();
                 let needed = self.absent.map(|it| raft(it).last().index);
                 let mut others = cluster.roster.voters().into_iter();
                 let is_trimmed = |it| Some(raft(it).log_start().index) > needed;
                 return Ok(others.all(|it| Some(it) == self.absent || is_trimmed(it)));
             }
-            Step::Reconnect => {
+            Action::Reconnect => {
                 self.absent = None;
                 cluster.network_mut().heal();
             }
-            Step::Lead if leader != victim => {
+            Action::Lead if leader != victim => {
                 if !cluster.nodes.replica(leader).raft().is_handing_over() {
                     cluster.transfer_leadership(leader, victim)?;
                 }
                 return Ok(false);
             }
-            Step::Defragment => cluster.defragment(victim)?,
-            Step::Backup => cluster.back_up(victim, &mut draw)?,
-            Step::Join(node_index) => {
+            Action::Defragment => cluster.defragment(victim)?,
+            Action::Backup => cluster.back_up(victim, &mut draw)?,
+            Action::Join(node_index) => {
                 if !cluster.roster.is_member(node_index) {
                     cluster.add_member(node_index, false, &mut draw)?;
                 }
                 return Ok(cluster.roster.voters().contains(&node_index));
             }
-            Step::AwaitRecovery => return Ok(!cluster.storages.would_lose_open_slice(victim)),
-            Step::Lead | Step::Corrupt(_) | Step::Endure | Step::EndFailures => {}
+            Action::AwaitRecovery => return Ok(!cluster.storages.would_lose_open_slice(victim)),
+            Action::Lead | Action::Corrupt(_) | Action::Endure | Action::EndFailures => {}
         }
         Ok(true)
     }

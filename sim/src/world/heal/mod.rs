@@ -87,7 +87,10 @@ enum Stage {
     BridgedPartition,
     HealRest,
     /// This former leader is partitioned, and the others have been sent `writes` large writes.
-    ForceSnapshot { node_index: usize, writes: u64 },
+    ForceSnapshot {
+        node_index: usize,
+        writes: u64,
+    },
     /// This leader grants a short TTL, and is about to be partitioned.
     GrantBeforeIsolation(usize),
     /// This leader is partitioned, and appends more entries than the others do meanwhile.

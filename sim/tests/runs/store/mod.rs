@@ -27,7 +27,7 @@ const COLD_SLICES_MAX: usize = 2;
 const WATCHES_MAX: usize = 6;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum Action {
     Apply(Command),
     /// Applies a command authorized under either the current or the initial users and roles.
     ApplyAuthorized {
@@ -87,29 +87,29 @@ fn filter() -> impl Strategy<Value = Filter> {
     (path(), any::<bool>()).prop_map(|(path, recursive)| Filter { path, recursive })
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn action() -> impl Strategy<Value = Action> {
     let checkpoint_outcome = prop_oneof![
         2 => Just(CheckpointOutcome::Succeeded),
         1 => Just(CheckpointOutcome::Failed),
         1 => Just(CheckpointOutcome::FailedAfterWriting),
     ];
     prop_oneof![
-        20 => command().prop_map(Step::Apply),
+        20 => command().prop_map(Action::Apply),
         10 => (prop::bool::weighted(0.8), command())
-            .prop_map(|(is_current, command)| Step::ApplyAuthorized { is_current, command }),
+            .prop_map(|(is_current, command)| Action::ApplyAuthorized { is_current, command }),
         3 => (0..4_u32, 0..3_000_000_000_u64)
-            .prop_map(|(limit, lag_nanos)| Step::Expire { limit, lag_nanos }),
-        1 => Just(Step::EmptyEntry),
-        5 => (path(), any::<bool>()).prop_map(|(path, recursive)| Step::Get { path, recursive }),
+            .prop_map(|(limit, lag_nanos)| Action::Expire { limit, lag_nanos }),
+        1 => Just(Action::EmptyEntry),
+        5 => (path(), any::<bool>()).prop_map(|(path, recursive)| Action::Get { path, recursive }),
         3 => (filter(), proptest::option::of(-3..30_i64), 0..4_u32)
-            .prop_map(|(filter, back, credit)| Step::Watch { filter, back, credit }),
-        4 => (0..WATCHES_MAX, 1..5_u32).prop_map(|(nth, events)| Step::Credit { nth, events }),
-        2 => (0..WATCHES_MAX).prop_map(|nth| Step::Progress { nth }),
-        1 => (0..WATCHES_MAX).prop_map(|nth| Step::Unwatch { nth }),
-        3 => Just(Step::BeginCheckpoint),
-        3 => checkpoint_outcome.prop_map(Step::EndCheckpoint),
-        1 => Just(Step::Reload),
-        1 => Just(Step::FailSliceReads),
+            .prop_map(|(filter, back, credit)| Action::Watch { filter, back, credit }),
+        4 => (0..WATCHES_MAX, 1..5_u32).prop_map(|(nth, events)| Action::Credit { nth, events }),
+        2 => (0..WATCHES_MAX).prop_map(|nth| Action::Progress { nth }),
+        1 => (0..WATCHES_MAX).prop_map(|nth| Action::Unwatch { nth }),
+        3 => Just(Action::BeginCheckpoint),
+        3 => checkpoint_outcome.prop_map(Action::EndCheckpoint),
+        1 => Just(Action::Reload),
+        1 => Just(Action::FailSliceReads),
     ]
 }
 
@@ -153,12 +153,12 @@ impl Harness {
         harness
     }
 
-    fn step(&mut self, seconds: u64, step: Step) {
+    fn step(&mut self, seconds: u64, action: Action) {
         let stamp = self.store.clock() + Duration::from_secs(seconds);
         let id = entry_id(self.store.applied().index.0 + 1);
-        match step {
-            Step::Apply(command) => self.apply(id, stamp, &command),
-            Step::ApplyAuthorized {
+        match action {
+            Action::Apply(command) => self.apply(id, stamp, &command),
+            Action::ApplyAuthorized {
                 is_current,
                 mut command,
             } => {
@@ -166,46 +166,46 @@ impl Harness {
                 command.admitted = Some(if is_current { current } else { Index(0) });
                 self.apply(id, stamp, &command);
             }
-            Step::Expire { limit, lag_nanos } => {
+            Action::Expire { limit, lag_nanos } => {
                 let until = ClusterTime(stamp.0.saturating_sub(lag_nanos));
                 let expired = self.store.expire(id, stamp, limit, until);
                 let payload = Payload::Expire { limit, until };
                 assert_eq!(expired as usize, self.expected.apply(stamp, &payload));
             }
-            Step::EmptyEntry => {
+            Action::EmptyEntry => {
                 self.store.skip(id, stamp);
                 self.expected.apply(stamp, &Payload::Empty);
             }
-            Step::Get { path, recursive } => {
+            Action::Get { path, recursive } => {
                 let expected = self.expected.get(&path, recursive);
                 assert_eq!(self.store.get(&path, recursive), expected);
             }
-            Step::Watch {
+            Action::Watch {
                 filter,
                 back,
                 credit,
             } => self.open_watch(filter, back, credit),
-            Step::Credit { nth, events } => {
+            Action::Credit { nth, events } => {
                 if let Some((&watch, watcher)) = self.watchers.iter_mut().nth(nth) {
                     watcher.credit += events;
                     self.watches.credit(&self.store, watch, events);
                 }
             }
-            Step::Progress { nth } => {
+            Action::Progress { nth } => {
                 if let Some((&watch, _)) = self.watchers.iter().nth(nth) {
                     self.watches.progress(&self.store, watch);
                 }
             }
-            Step::Unwatch { nth } => {
+            Action::Unwatch { nth } => {
                 if let Some((&watch, _)) = self.watchers.iter().nth(nth) {
                     self.watchers.remove(&watch);
                     self.watches.unwatch(watch);
                 }
             }
-            Step::BeginCheckpoint => self.begin_checkpoint(),
-            Step::EndCheckpoint(outcome) => self.end_checkpoint(outcome),
-            Step::Reload => self.reload(),
-            Step::FailSliceReads => self.slice_reads_fail = true,
+            Action::BeginCheckpoint => self.begin_checkpoint(),
+            Action::EndCheckpoint(outcome) => self.end_checkpoint(outcome),
+            Action::Reload => self.reload(),
+            Action::FailSliceReads => self.slice_reads_fail = true,
         }
         self.check_against_model();
         self.poll_watches();
@@ -413,10 +413,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn the_store_matches_the_model(steps in vec((0..3_u64, step()), 1..80)) {
+    fn the_store_matches_the_model(actions in vec((0..3_u64, action()), 1..80)) {
         let mut harness = Harness::new();
-        for (seconds, step) in steps {
-            harness.step(seconds, step);
+        for (seconds, action) in actions {
+            harness.step(seconds, action);
         }
     }
 }
@@ -454,10 +454,10 @@ fn removal_entry() -> impl Strategy<Value = RemovalEntry> {
 /// everything that clients or the disk could observe.
 fn observe(
     entries: &[(u64, RemovalEntry)],
-    removal_step: Option<NonZeroUsize>,
+    removal_batch: Option<NonZeroUsize>,
 ) -> impl PartialEq + std::fmt::Debug {
     let mut store = Store::new();
-    store.defer_removals(removal_step);
+    store.defer_removals(removal_batch);
     let mut watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_SLICES_MAX, &store);
     let mut after_each_entry = Vec::new();
     for (index, (seconds, entry)) in (1..).zip(entries) {

@@ -5,14 +5,14 @@
 
 use quorate_core::{Config, Duration, Index, Instant, Replica, Term, V2Index};
 
-use super::workload::ROW_BYTES;
+use super::workload::CHANGE_BYTES;
 use crate::check::{Verdict, ensure, queues};
 use crate::world::drills::cluster::MEMBERS;
 
 /// The members' limits for the log that is uncommitted, unapplied, or in no checkpoint.
-pub(super) const UNCOMMITTED_MAX: usize = 60 * ROW_BYTES;
-pub(super) const UNAPPLIED_MAX: usize = 60 * ROW_BYTES;
-pub(super) const UNSAVED_MAX: usize = 160 * ROW_BYTES;
+pub(super) const UNCOMMITTED_MAX: usize = 60 * CHANGE_BYTES;
+pub(super) const UNAPPLIED_MAX: usize = 60 * CHANGE_BYTES;
+pub(super) const UNSAVED_MAX: usize = 160 * CHANGE_BYTES;
 
 /// The most bytes that may be committed but unapplied. A throttled leader still accepts deletes,
 /// until the backlog exceeds its limit by another `UNAPPLIED_MAX`. The entries that it had accepted

@@ -23,16 +23,16 @@ use crate::check::{Verdict, Violation, ensure};
 use crate::rng::Draw;
 use crate::world::drills::requests::{USER, call};
 use backlogs::{Backlogs, LOG_BOUND, UNAPPLIED_MAX, UNCOMMITTED_MAX, UNSAVED_MAX};
-use workload::{Large, PRIVATE_LEASE, ROW_BYTES, Write};
+use workload::{CHANGE_BYTES, Large, PRIVATE_LEASE, Write};
 
 const LOAD_BYTES: usize = 3 * LOG_BOUND;
 const LARGE_OPERATIONS: usize = 2;
 /// So long that the load lasts until leases expire and members lag.
 const WORK_UNIT: Duration = Duration::from_micros(40);
 /// Applying one change takes about this many units.
-const UNITS_PER_ROW: u32 = 16;
+const UNITS_PER_CHANGE: u32 = 16;
 /// The changes in flight from all clients that wait for responses. It is below every limit.
-const WAITING_CLIENTS_ROWS: usize = 42;
+const WAITING_CLIENTS_CHANGES: usize = 42;
 /// The pause after a refusal, and between the requests of the light clients.
 const PAUSE: Duration = Duration::from_millis(30);
 const PHASE_MAX: Duration = Duration::from_secs(120);
@@ -46,7 +46,7 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
 #[derive(Debug)]
 struct Load {
     write: Write,
-    rows: usize,
+    changes: usize,
     /// After this long, a client cancels its write and sends another.
     timeout: Option<Duration>,
     large: [Large; LARGE_OPERATIONS],
@@ -106,7 +106,7 @@ struct Drill<'a> {
 impl<'a> Drill<'a> {
     fn new(draw: &'a mut Draw) -> Result<Self, Violation> {
         let config = Config {
-            batch_bytes_max: 20 * ROW_BYTES,
+            batch_bytes_max: 20 * CHANGE_BYTES,
             uncommitted_bytes_max: UNCOMMITTED_MAX,
             checkpoint_bytes: UNSAVED_MAX / 4,
             expiry_interval: Duration::from_millis(20),
@@ -126,13 +126,14 @@ impl<'a> Drill<'a> {
         cluster.start()?;
         let leader = cluster.leader().expect("the cluster has started");
         let write = *draw.pick(&Write::ALL);
-        let rows = match write {
+        let changes = match write {
             Write::Puts | Write::Directories | Write::Deletes => *draw.pick(&[3, 7, 7, 14]),
             Write::DeepKeys | Write::ShortTtl => 1,
         };
-        let timeout = WORK_UNIT * UNITS_PER_ROW * 2 * u32::try_from(rows).expect("few rows");
+        let timeout =
+            WORK_UNIT * UNITS_PER_CHANGE * 2 * u32::try_from(changes).expect("few changes");
         let timeout = draw.percent(60).then_some(timeout);
-        let count = timeout.map_or(WAITING_CLIENTS_ROWS / rows, |_| 6);
+        let count = timeout.map_or(WAITING_CLIENTS_CHANGES / changes, |_| 6);
         let is_spread = draw.percent(50);
         let writers = (0..count).map(|n| Writer {
             member: if is_spread { n % MEMBERS } else { leader },
@@ -143,7 +144,7 @@ impl<'a> Drill<'a> {
         let offsets = *draw.pick::<&[usize]>(&[&[0], &[0], &[1], &[1], &[1, 2], &[0, 1, 2]]);
         let load = Load {
             write,
-            rows,
+            changes,
             timeout,
             large: [(); LARGE_OPERATIONS].map(|()| *draw.pick(&Large::ALL)),
             slow: draw.percent(60).then_some((part, offsets)),
@@ -442,7 +443,7 @@ impl<'a> Drill<'a> {
         if let Some(request) = self.writers[writer].request.replace(request) {
             self.cluster.send(member, Input::Cancel { request });
         }
-        let command = (self.load.write).command(request.0, self.load.rows, self.draw);
+        let command = (self.load.write).command(request.0, self.load.changes, self.draw);
         self.cluster
             .send(member, Input::Propose { request, command });
     }

@@ -9,7 +9,7 @@ use crate::world::command;
 use crate::world::drills::requests::{compare, delete, path, put, restrict_user};
 
 /// The approximate size in the log of one change in a write. Limits and bounds are multiples of it.
-pub(super) const ROW_BYTES: usize = 300;
+pub(super) const CHANGE_BYTES: usize = 300;
 const PADDING: [u8; 190] = [b'x'; 190];
 
 /// The last of the leases of `setup`. The restricted user may renew all but this one.
@@ -42,17 +42,17 @@ impl Write {
     ];
 
     /// Write number `id`, with up to `changes` changes.
-    pub(super) fn command(self, id: u64, rows: usize, draw: &mut Draw) -> Command {
+    pub(super) fn command(self, id: u64, changes: usize, draw: &mut Draw) -> Command {
         let directory = format!("/w/{}", draw.below(2));
         match self {
             Self::Directories | Self::DeepKeys if draw.one_in(3) => remove(&directory),
-            Self::Puts | Self::Directories => puts(&directory, 0..rows, 0),
+            Self::Puts | Self::Directories => puts(&directory, 0..changes, 0),
             Self::DeepKeys => puts(&format!("{directory}/{id}/a/b/c/d/e/f"), 0..1, 0),
             Self::ShortTtl => {
                 let value = Content::Value(Value::new(&PADDING));
                 with_ttl(&format!("/t/{id}"), value, When::Always)
             }
-            Self::Deletes => txn(vec![delete(KeyRange::new(&PADDING, b"")); rows]),
+            Self::Deletes => txn(vec![delete(KeyRange::new(&PADDING, b"")); changes]),
         }
     }
 }
