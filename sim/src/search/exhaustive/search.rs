@@ -1,13 +1,5 @@
 //! Explores every order of events in a small cluster, as a model checker does. The search is
 //! breadth-first, so that the first failure found is a shortest one.
-//!
-//! A state consists of the members, the messages in flight to each (its inbox), the state of the
-//! property checkers, and what remains of the budget, which limits how often each kind of event may
-//! occur. An event is `slow` if the disk write that it causes stays in flight. `budget.late` keeps
-//! obsolete and useless messages deliverable; without it they are discarded, to save states.
-//!
-//! Member states, checker states, messages and inboxes are interned. A `u32` named `member`,
-//! `checker_state`, `message` or `inbox` is the ID of such a value.
 
 use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,7 +12,7 @@ use quorate_core::{HardState, LogId};
 
 use super::cluster::Cluster;
 use super::fingerprint::fingerprint;
-use super::interned::Interned;
+use super::interned::{CheckerStateId, Id, InboxId, Interned, MemberStateId, MessageId, StateId};
 use super::member::{Member, MemberEvent, NOW, Outcome};
 use super::state::{Event, EventKind, State};
 use super::{Bounds, Budget, Failure, MEMBERS, Report, setup};
@@ -37,27 +29,48 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(1 << 32);
 pub(super) struct Search {
     cluster: Cluster,
     budget: Budget,
-    members: Interned<u128, Member>,
-    checker_states: Interned<u128, Checks>,
-    messages: Interned<(usize, usize, Vec<u8>), Envelope>,
-    /// Sorted IDs of the messages in flight to one member.
-    inboxes: Interned<Rc<[u32]>, [u32]>,
+    members: Interned<MemberStateId, u128, Member>,
+    checker_states: Interned<CheckerStateId, u128, Checks>,
+    messages: Interned<MessageId, (usize, usize, Vec<u8>), Envelope>,
+    /// Each inbox is sorted.
+    inboxes: Interned<InboxId, Rc<[MessageId]>, [MessageId]>,
     /// The result of an event at a member, or `None` if it has no effect.
-    steps: HashMap<(u32, Event), Option<Rc<Step>>>,
-    /// By member and inbox: the messages that have an effect.
-    effective_messages: HashMap<(u32, u32), Rc<[u32]>>,
-    /// By member and inbox: the messages that may be discarded.
-    discardable: HashMap<(u32, u32), Rc<Discardable>>,
-    /// By checker state, member and event: the resulting checker state.
-    checked_steps: HashMap<(u32, u32, Event), u32>,
+    steps: HashMap<(MemberStateId, Event), Option<Rc<Step>>>,
+    effective_messages: HashMap<(MemberStateId, InboxId), Rc<[MessageId]>>,
+    discardable: HashMap<(MemberStateId, InboxId), Rc<Discardable>>,
+    checked_steps: HashMap<(CheckerStateId, MemberStateId, Event), CheckerStateId>,
     states: Vec<State>,
-    /// For each state: its first predecessor, and the member and event that led from there.
-    predecessors: Vec<(u32, u8, Event)>,
+    /// The transition that first reached each state but the initial one.
+    reached_by: Vec<Transition>,
     seen: HashSet<State>,
     transitions: u64,
     /// Bit set of the operations that got a response in some state.
     answered: u64,
     committed: LogId,
+}
+
+#[derive(Clone, Copy)]
+struct Transition {
+    from: StateId,
+    node_index: u8,
+    event: Event,
+}
+
+/// An event that violates a property.
+struct FailedEvent {
+    node_index: usize,
+    event: Event,
+    violation: Violation,
+}
+
+impl FailedEvent {
+    fn of(node_index: usize, event: Event) -> impl FnOnce(Violation) -> Self {
+        move |violation| Self {
+            node_index,
+            event,
+            violation,
+        }
+    }
 }
 
 struct Envelope {
@@ -66,9 +79,9 @@ struct Envelope {
 }
 
 struct Step {
-    member: u32,
-    /// The receivers and IDs of the messages that it sent.
-    sent: Vec<(usize, u32)>,
+    member: MemberStateId,
+    /// The messages that it sent, each with its receiver's index.
+    sent: Vec<(usize, MessageId)>,
     wrote: bool,
 }
 
@@ -76,9 +89,9 @@ struct Step {
 #[derive(Default)]
 struct Discardable {
     /// Responses that have no effect.
-    useless: Vec<u32>,
+    useless: Vec<MessageId>,
     /// Requests whose only effect is a response, with the step that sends it.
-    answered: Vec<(u32, Rc<Step>)>,
+    answered: Vec<(MessageId, Rc<Step>)>,
 }
 
 impl Search {
@@ -95,7 +108,7 @@ impl Search {
             discardable: HashMap::new(),
             checked_steps: HashMap::new(),
             states: Vec::new(),
-            predecessors: Vec::new(),
+            reached_by: Vec::new(),
             seen: HashSet::new(),
             transitions: 0,
             answered: 0,
@@ -115,9 +128,8 @@ impl Search {
         let checker_state = search.intern_checks(checks);
         let inbox = search.intern_inbox(Vec::new());
         let first = State::new(members, inbox, checker_state, &search.cluster.bounds);
-        // The first state has no predecessor, so this event is a placeholder that is never read.
-        let (kind, slow) = (EventKind::WriteDone, false);
-        search.add_state(first, (0, 0, Event { kind, slow }));
+        search.seen.insert(first);
+        search.states.push(first);
         search
     }
 
@@ -130,8 +142,9 @@ impl Search {
             if next == level_end {
                 (depth, level_end) = (depth + 1, self.states.len());
             }
-            if let Err((node_index, event, violation)) = self.expand(next) {
-                failure = Some(self.explain(next, node_index, event, violation));
+            let at = StateId::at(next);
+            if let Err(failed) = self.expand(at) {
+                failure = Some(self.explain(at, failed));
                 break;
             }
             next += 1;
@@ -150,8 +163,8 @@ impl Search {
         }
     }
 
-    fn expand(&mut self, at: usize) -> Result<(), (usize, Event, Violation)> {
-        let state = self.states[at];
+    fn expand(&mut self, at: StateId) -> Result<(), FailedEvent> {
+        let state = self.states[at.position()];
         for node_index in (0..MEMBERS).filter(|&node_index| state.may_touch(node_index)) {
             for kind in self.member_events(&state, node_index).into_iter().flatten() {
                 self.explore_event(at, node_index, kind)?;
@@ -178,15 +191,14 @@ impl Search {
     /// Explores an event, with any resulting write both completed and left in flight.
     fn explore_event(
         &mut self,
-        at: usize,
+        at: StateId,
         node_index: usize,
         kind: EventKind,
-    ) -> Result<(), (usize, Event, Violation)> {
+    ) -> Result<(), FailedEvent> {
         for slow in [false, true] {
             let event = Event { kind, slow };
-            let wrote = self.add_successor(at, node_index, event);
-            let wrote = wrote.map_err(|violation| (node_index, event, violation))?;
-            if !wrote || self.states[at].remaining.slow == 0 {
+            let wrote = self.add_successor(at, node_index, event)?;
+            if !wrote || self.states[at.position()].remaining.slow == 0 {
                 break;
             }
         }
@@ -228,38 +240,32 @@ impl Search {
         &mut self,
         state: &State,
         node_index: usize,
-    ) -> Result<Rc<[u32]>, (usize, Event, Violation)> {
-        let key = (state.members[node_index], state.inboxes[node_index]);
-        if let Some(effective_messages) = self.effective_messages.get(&key) {
-            return Ok(effective_messages.clone());
+    ) -> Result<Rc<[MessageId]>, FailedEvent> {
+        let (member, inbox) = (state.members[node_index], state.inboxes[node_index]);
+        if let Some(effective) = self.effective_messages.get(&(member, inbox)) {
+            return Ok(effective.clone());
         }
-        let inbox = self.inboxes.get(state.inboxes[node_index]).clone();
-        let mut effective_messages = Vec::new();
-        for &message in inbox.iter() {
-            let (kind, slow) = (EventKind::Deliver(message), false);
-            let event = Event { kind, slow };
-            let step = self.step(node_index, state.members[node_index], event);
-            if step
-                .map_err(|violation| (node_index, event, violation))?
-                .is_some()
-            {
-                effective_messages.push(message);
+        let mut effective = Vec::new();
+        for &message in self.inboxes.get(inbox).clone().iter() {
+            let step = self.step(node_index, member, Event::deliver(message))?;
+            if step.is_some() {
+                effective.push(message);
             }
         }
-        let effective_messages: Rc<[u32]> = effective_messages.into();
+        let effective: Rc<[MessageId]> = effective.into();
         self.effective_messages
-            .insert(key, effective_messages.clone());
-        Ok(effective_messages)
+            .insert((member, inbox), effective.clone());
+        Ok(effective)
     }
 
     /// Adds the successor of state `at` under `event`. Returns whether the member wrote anything.
     fn add_successor(
         &mut self,
-        at: usize,
+        at: StateId,
         node_index: usize,
         event: Event,
-    ) -> Result<bool, Violation> {
-        let state = self.states[at];
+    ) -> Result<bool, FailedEvent> {
+        let state = self.states[at.position()];
         let Some(step) = self.step(node_index, state.members[node_index], event)? else {
             return Ok(false);
         };
@@ -284,9 +290,15 @@ impl Search {
                 self.discard_useless_messages(&mut next, node_index);
             }
         }
-        let from = u32::try_from(at).expect("the state index fits u32");
-        let node_index = u8::try_from(node_index).expect("the node index fits a byte");
-        self.add_state(next, (from, node_index, event));
+        if self.seen.insert(next) {
+            let node_index = u8::try_from(node_index).expect("the node index fits a byte");
+            self.states.push(next);
+            self.reached_by.push(Transition {
+                from: at,
+                node_index,
+                event,
+            });
+        }
         Ok(step.wrote)
     }
 
@@ -294,7 +306,13 @@ impl Search {
     /// message normally stays, so that it can arrive again. A proposal is consumed, because each
     /// copy would create new states. So is a request that starts a read round, if the search begins
     /// with a leader.
-    fn inbox_after(&mut self, state: &State, node_index: usize, event: Event, member: u32) -> u32 {
+    fn inbox_after(
+        &mut self,
+        state: &State,
+        node_index: usize,
+        event: Event,
+        member: MemberStateId,
+    ) -> InboxId {
         let consumed = match event.kind {
             EventKind::Deliver(message) => Some(message).filter(|&message| {
                 let body = &self.messages.get(message).message.body;
@@ -320,7 +338,7 @@ impl Search {
 
     /// Whether a message is from a term that the member has durably left behind. Always false under
     /// `budget.late`.
-    fn is_obsolete(&self, message: u32, member: u32) -> bool {
+    fn is_obsolete(&self, message: MessageId, member: MemberStateId) -> bool {
         let message = &self.messages.get(message).message;
         let durable = self.members.get(member).hard_state();
         // A pre-vote and its grant carry the term that the candidate would start, not its current
@@ -340,19 +358,14 @@ impl Search {
     /// Discards the messages to a member that would have no effect, either there or through its
     /// response.
     fn discard_useless_messages(&mut self, state: &mut State, node_index: usize) {
-        let discardable = self.discardable(
-            state.members[node_index],
-            state.inboxes[node_index],
-            node_index,
-        );
+        let (member, inbox) = (state.members[node_index], state.inboxes[node_index]);
+        let discardable = self.discardable(member, inbox, node_index);
         let mut useless = discardable.useless.clone();
         for (message, step) in &discardable.answered {
             // The request is useless if each response is already in flight, or has no effect.
             let is_known = step.sent.iter().all(|&(to, response)| {
-                self.inboxes
-                    .get(state.inboxes[to])
-                    .binary_search(&response)
-                    .is_ok()
+                let in_flight = self.inboxes.get(state.inboxes[to]);
+                in_flight.binary_search(&response).is_ok()
                     || self.is_obsolete(response, state.members[to])
                     || self.changes_nothing(to, state.members[to], response)
             });
@@ -369,14 +382,18 @@ impl Search {
 
     /// Finds candidates for discarding. A message that causes a violation stays, so that delivering
     /// it reports the violation.
-    fn discardable(&mut self, member: u32, inbox: u32, node_index: usize) -> Rc<Discardable> {
+    fn discardable(
+        &mut self,
+        member: MemberStateId,
+        inbox: InboxId,
+        node_index: usize,
+    ) -> Rc<Discardable> {
         if let Some(discardable) = self.discardable.get(&(member, inbox)) {
             return discardable.clone();
         }
         let mut discardable = Discardable::default();
         for &message in self.inboxes.get(inbox).clone().iter() {
-            let (kind, slow) = (EventKind::Deliver(message), false);
-            let Ok(step) = self.step(node_index, member, Event { kind, slow }) else {
+            let Ok(step) = self.step(node_index, member, Event::deliver(message)) else {
                 continue;
             };
             match (&self.messages.get(message).message.body, step) {
@@ -408,21 +425,23 @@ impl Search {
         discardable
     }
 
-    fn changes_nothing(&mut self, node_index: usize, member: u32, message: u32) -> bool {
-        let (kind, slow) = (EventKind::Deliver(message), false);
-        matches!(
-            self.step(node_index, member, Event { kind, slow }),
-            Ok(None)
-        )
+    fn changes_nothing(
+        &mut self,
+        node_index: usize,
+        member: MemberStateId,
+        message: MessageId,
+    ) -> bool {
+        let step = self.step(node_index, member, Event::deliver(message));
+        matches!(step, Ok(None))
     }
 
     /// Computes the result of an event at a member, without the checkers.
     fn step(
         &mut self,
         node_index: usize,
-        member: u32,
+        member: MemberStateId,
         event: Event,
-    ) -> Result<Option<Rc<Step>>, Violation> {
+    ) -> Result<Option<Rc<Step>>, FailedEvent> {
         if let Some(step) = self.steps.get(&(member, event)) {
             return Ok(step.clone());
         }
@@ -456,7 +475,7 @@ impl Search {
         state: &State,
         node_index: usize,
         event: Event,
-    ) -> Result<u32, Violation> {
+    ) -> Result<CheckerStateId, FailedEvent> {
         let key = (state.checker_state, state.members[node_index], event);
         if let Some(&checker_state) = self.checked_steps.get(&key) {
             return Ok(checker_state);
@@ -476,7 +495,7 @@ impl Search {
                 if other == node_index { &after } else { member }.durable()
             })
             .collect();
-        checks.check_power_loss(&images)?;
+        (checks.check_power_loss(&images)).map_err(FailedEvent::of(node_index, event))?;
         self.answered |= outcome.answered;
         let committed = checks.ledger.iter().next_back().map(|entry| entry.id);
         self.committed = self.committed.max(committed.unwrap_or_default());
@@ -492,7 +511,7 @@ impl Search {
         event: Event,
         checks: &mut Checks,
         outcome: &mut Outcome,
-    ) -> Result<(), Violation> {
+    ) -> Result<(), FailedEvent> {
         let (packet, store);
         let member_event = match event.kind {
             EventKind::Deliver(message) => {
@@ -520,20 +539,11 @@ impl Search {
         }
         let handle_event =
             || member.handle(&self.cluster, node_index, member_event, checks, outcome);
-        catch_unwind(AssertUnwindSafe(handle_event)).unwrap_or_else(|panic| {
-            Err(Violation::new(
-                "panic",
-                &[node_index],
-                panic_message(&*panic),
-            ))
-        })
-    }
-
-    fn add_state(&mut self, state: State, path: (u32, u8, Event)) {
-        if self.seen.insert(state) {
-            self.states.push(state);
-            self.predecessors.push(path);
-        }
+        let verdict = catch_unwind(AssertUnwindSafe(handle_event)).unwrap_or_else(|panic| {
+            let message = panic_message(&*panic);
+            Err(Violation::new("panic", &[node_index], message))
+        });
+        verdict.map_err(FailedEvent::of(node_index, event))
     }
 
     fn checks(&self, is_enabled: bool) -> Checks {
@@ -545,29 +555,28 @@ impl Search {
         checks
     }
 
-    fn intern_checks(&mut self, checks: Checks) -> u32 {
+    fn intern_checks(&mut self, checks: Checks) -> CheckerStateId {
         self.checker_states
             .intern(fingerprint(&checks), || Rc::new(checks))
     }
 
-    fn intern_inbox(&mut self, inbox: Vec<u32>) -> u32 {
-        let inbox: Rc<[u32]> = inbox.into();
+    fn intern_inbox(&mut self, inbox: Vec<MessageId>) -> InboxId {
+        let inbox: Rc<[MessageId]> = inbox.into();
         self.inboxes.intern(inbox.clone(), || inbox)
     }
 
-    fn intern_message(&mut self, from: usize, to: usize, message: Message) -> u32 {
+    fn intern_message(&mut self, from: usize, to: usize, message: Message) -> MessageId {
         let key = (from, to, encode_message(&message));
         self.messages
             .intern(key, || Rc::new(Envelope { from, message }))
     }
 
-    fn explain(&self, at: usize, node_index: usize, event: Event, violation: Violation) -> Failure {
-        let mut path = vec![(node_index, event)];
-        let mut at = at;
-        while at > 0 {
-            let (before, node_index, event) = self.predecessors[at];
-            path.push((usize::from(node_index), event));
-            at = before as usize;
+    fn explain(&self, mut at: StateId, failed: FailedEvent) -> Failure {
+        let mut path = vec![(failed.node_index, failed.event)];
+        while at.position() > 0 {
+            let transition = self.reached_by[at.position() - 1];
+            path.push((usize::from(transition.node_index), transition.event));
+            at = transition.from;
         }
         path.reverse();
         let first = self.states[0];
@@ -592,7 +601,7 @@ impl Search {
             lines.extend(descriptions.map(|line| format!("       {line}")));
         }
         Failure {
-            violation,
+            violation: failed.violation,
             steps: path.len(),
             lines,
         }

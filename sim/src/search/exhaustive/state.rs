@@ -1,12 +1,13 @@
 //! A search state, made of interned IDs, and the transitions between states.
 
+use super::interned::{CheckerStateId, InboxId, MemberStateId, MessageId};
 use super::{Bounds, MEMBERS};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
-    pub(super) members: [u32; MEMBERS],
-    pub(super) inboxes: [u32; MEMBERS],
-    pub(super) checker_state: u32,
+    pub(super) members: [MemberStateId; MEMBERS],
+    pub(super) inboxes: [InboxId; MEMBERS],
+    pub(super) checker_state: CheckerStateId,
     pub(super) remaining: Remaining,
     /// Bit set of the members that have handled an event.
     pub(super) touched: u8,
@@ -34,25 +35,31 @@ pub(super) struct Event {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum EventKind {
-    Deliver(u32),
+    Deliver(MessageId),
     ElectionTimeout,
     /// The minimum election timeout passes.
     LeaderContactLost,
     Heartbeat,
     WriteDone,
     Invocation(u8),
-    /// A snapshot of the member state with this ID arrives.
-    Snapshot(u32),
+    Snapshot(MemberStateId),
     Crash {
         keeps_write: bool,
     },
 }
 
+impl Event {
+    pub(super) const fn deliver(message: MessageId) -> Self {
+        let (kind, slow) = (EventKind::Deliver(message), false);
+        Self { kind, slow }
+    }
+}
+
 impl State {
     pub(super) fn new(
-        members: [u32; MEMBERS],
-        inbox: u32,
-        checker_state: u32,
+        members: [MemberStateId; MEMBERS],
+        inbox: InboxId,
+        checker_state: CheckerStateId,
         bounds: &Bounds,
     ) -> Self {
         let budget = &bounds.budget;

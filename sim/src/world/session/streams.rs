@@ -29,6 +29,14 @@ pub(super) struct Stream {
     check: StreamCheck,
 }
 
+/// What a stream's task can wait for.
+#[derive(Clone, Copy)]
+enum Source {
+    Updates,
+    Request,
+    AuthChange,
+}
+
 impl Stream {
     pub(super) fn new(limits: StreamLimits) -> Self {
         Self {
@@ -45,18 +53,9 @@ impl Stream {
             return self.send(cx, &response);
         }
         cx.check(|true_state| self.check.check_cancel_handled(true_state))?;
-        // Like `select!`, take any of the sources that are ready.
-        let has_request = self.machine.accepts_requests() && !self.requests.is_empty();
-        let has_auth_change = self.signaled != cx.link.auth_version();
-        let has_update = !cx.link.inbox.is_empty();
-        let ready = [has_update, has_request, has_auth_change];
-        if ready == [false; 3] {
-            return Ok(Flow::Wait);
-        }
-        // The arms are positions in `ready`: the member's updates, a client's request, and changed
-        // users or roles.
-        match cx.draw.weighted(&ready.map(u64::from)) {
-            0 => {
+        match self.select(cx) {
+            None => return Ok(Flow::Wait),
+            Some(Source::Updates) => {
                 while let Some(notification) = cx.link.read() {
                     self.check.on_update(&notification.update);
                     self.machine
@@ -66,8 +65,8 @@ impl Stream {
                     }
                 }
             }
-            1 => return Ok(self.on_request(cx)),
-            _ => {
+            Some(Source::Request) => return Ok(self.on_request(cx)),
+            Some(Source::AuthChange) => {
                 self.signaled = cx.link.auth_version();
                 self.machine.on_auth_change(cx.link, cx.login);
             }
@@ -94,6 +93,18 @@ impl Stream {
             &[true_state.node_index],
             || format!("{self:?} no longer reads requests"),
         )
+    }
+
+    /// Like `select!`, takes any of the sources that are ready.
+    fn select(&self, cx: &mut Context<'_>) -> Option<Source> {
+        let has_request = self.machine.accepts_requests() && !self.requests.is_empty();
+        let sources = [
+            (Source::Updates, !cx.link.inbox.is_empty()),
+            (Source::Request, has_request),
+            (Source::AuthChange, self.signaled != cx.link.auth_version()),
+        ];
+        let weights = sources.map(|(_, is_ready)| u64::from(is_ready));
+        (weights.contains(&1)).then(|| sources[cx.draw.weighted(&weights)].0)
     }
 
     fn on_request(&mut self, cx: &mut Context<'_>) -> Flow {
@@ -166,6 +177,13 @@ pub(super) struct V2Watch {
     pub check: V2WatchCheck,
 }
 
+enum Received {
+    Nothing,
+    ForReplacedWatch,
+    Hidden(Arc<Event>),
+    Visible(Arc<Event>),
+}
+
 impl V2Watch {
     pub(super) fn new(watch: WatchId, intent: &Intent, permit: &Permit) -> Self {
         let Intent::Watch(raw_path, filter) = intent.clone() else {
@@ -187,50 +205,51 @@ impl V2Watch {
     }
 
     pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
-        // 1. Finish the permission check that an earlier step has begun. A denial ends the watch.
         if let Some(auth) = self.verifying.take()
             && self.guard.check(&auth, cx.login.identify(&auth)).is_err()
         {
             cx.mark_if(true, CoverageMark::V2WatchRevoked);
-            cx.check(|true_state| self.check.check_denial(true_state, cx.login, None))?;
-            return Ok(Flow::Done);
+            return self.deny(cx, None);
         }
-        // 2. Take the next event, ignoring those of a watch that this one has replaced.
-        if self.held.is_none()
-            && let Some((watch, event)) = cx.link.v2_inbox.pop_front()
-        {
-            cx.link.check.on_read(watch, 1);
-            if watch != self.watch {
-                return Ok(Flow::Continue);
+        if self.held.is_none() {
+            match self.receive(cx) {
+                Received::Nothing => {}
+                Received::ForReplacedWatch => return Ok(Flow::Continue),
+                Received::Hidden(event) => return self.deny(cx, Some(&event)),
+                Received::Visible(event) => self.held = Some(event),
             }
-            if let Some(events) = self.credit.consume(1) {
-                cx.link.send(WatchControl::Credit(watch, events));
-            }
-            if self
-                .hidden_key
-                .iter()
-                .any(|key| NodeKinds::reveals_key(&event, key))
-            {
-                cx.check(|true_state| self.check.check_denial(true_state, cx.login, Some(&event)))?;
-                return Ok(Flow::Done);
-            }
-            self.held = Some(event);
         }
-        // 3. If users or roles have changed since the last check, begin another before sending
-        // anything.
         if !self.guard.is_current(cx.link.auth_version()) {
             self.verifying = Some(cx.link.auth());
-            return Ok(if cx.draw.percent(50) {
-                Flow::Yield
-            } else {
-                Flow::Continue
-            });
+            let is_slow = cx.draw.percent(50);
+            return Ok(if is_slow { Flow::Yield } else { Flow::Continue });
         }
-        // 4. Send the event, which here means to check it.
         let Some(event) = self.held.take() else {
             return Ok(Flow::Wait);
         };
         cx.check(|true_state| self.check.check_event(true_state, cx.login, &event))?;
         Ok(Flow::Continue)
+    }
+
+    fn receive(&mut self, cx: &mut Context<'_>) -> Received {
+        let Some((watch, event)) = cx.link.v2_inbox.pop_front() else {
+            return Received::Nothing;
+        };
+        cx.link.check.on_read(watch, 1);
+        if watch != self.watch {
+            return Received::ForReplacedWatch;
+        }
+        if let Some(events) = self.credit.consume(1) {
+            cx.link.send(WatchControl::Credit(watch, events));
+        }
+        match &self.hidden_key {
+            Some(key) if NodeKinds::reveals_key(&event, key) => Received::Hidden(event),
+            Some(_) | None => Received::Visible(event),
+        }
+    }
+
+    fn deny(&self, cx: &Context<'_>, hidden: Option<&Event>) -> Result<Flow, Violation> {
+        cx.check(|true_state| self.check.check_denial(true_state, cx.login, hidden))?;
+        Ok(Flow::Done)
     }
 }
