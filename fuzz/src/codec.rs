@@ -7,8 +7,7 @@ use quorate_core::codec::{
 use quorate_core::raft::{Entries, Entry, Message, MessageBody};
 use quorate_core::{Index, LogId};
 
-/// Checks that arbitrary bytes decode or are rejected without a panic, and that encoding
-/// round-trips.
+/// Checks that decoding arbitrary bytes does not panic, and that encoding round-trips.
 pub fn codec(data: &[u8]) {
     check_decoding(data);
     // Wrap the bytes in a valid frame, so that they get past the checksum to the decoder.

@@ -29,7 +29,6 @@ pub fn store(data: &[u8]) {
 
 #[derive(Debug, Arbitrary)]
 enum Action {
-    /// A log entry is applied, `millis` after the previous one.
     Apply {
         millis: u16,
         entry: Entry,
@@ -59,7 +58,6 @@ enum Action {
     Unwatch {
         watch: u8,
     },
-    /// The pending reads of slices succeed or fail.
     ReadHistory {
         succeeds: bool,
     },
@@ -68,7 +66,6 @@ enum Action {
 #[derive(Debug, Arbitrary)]
 enum Entry {
     Command(Command),
-    /// The previous command once more, as a client's retry.
     Retry,
     /// Expires keys that were due `lag_nanos` before the entry's stamp.
     Expire {
@@ -76,7 +73,6 @@ enum Entry {
         lag_nanos: u32,
     },
     Reconfigure(Configuration),
-    /// An empty entry, possibly of a later term.
     Skip {
         terms: u8,
     },

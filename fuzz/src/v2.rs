@@ -31,8 +31,7 @@ pub fn v2(data: &[u8]) {
     check_json(&text);
 }
 
-/// Checks that path encoding round-trips, that cleaning is idempotent, and that a clean path is a
-/// valid key unless it is too long.
+/// Path encoding round-trips, cleaning is idempotent, and a clean path is a key unless too long.
 fn check_path(raw: &[u8]) {
     let mut encoded = Vec::new();
     path::encode(raw, &mut encoded);

@@ -9,8 +9,7 @@ use quorate_core::store::Value;
 
 macro_rules! marks {
     ($($mark:ident $name:literal $what:literal,)*) => {
-        /// A situation that a sweep must reach, besides those of the released
-        /// [`Mark`](crate::trace::coverage::Mark), which cannot gain variants.
+        /// Situations that a sweep must reach, added to [`Mark`](crate::trace::coverage::Mark).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[non_exhaustive]
         pub enum CoverageMark {

@@ -66,8 +66,7 @@ impl End {
     }
 }
 
-/// The parameters of a run, without those that only the generator needs. The field names are part
-/// of the plan format, and [`Options`] documents them.
+/// What a plan keeps of [`Options`]. The field names are part of the plan format.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "named as in `Options`")]
 pub struct Parameters {
@@ -121,14 +120,6 @@ impl PlannedOperation {
             wanted: details,
         }
     }
-
-    pub(crate) const fn details(&self) -> &GeneratedOperation {
-        &self.wanted
-    }
-
-    pub(crate) const fn details_mut(&mut self) -> &mut GeneratedOperation {
-        &mut self.wanted
-    }
 }
 
 impl Parameters {
@@ -153,15 +144,6 @@ impl Parameters {
 
     pub(crate) const fn intensities(&self) -> &Intensities {
         &self.dials
-    }
-
-    pub(crate) const fn intensities_mut(&mut self) -> &mut Intensities {
-        &mut self.dials
-    }
-
-    /// Checks power cuts and whole stores as often as possible, instead of at intervals.
-    pub(crate) const fn check_power_cuts_constantly(&mut self) {
-        self.fork_every = 0;
     }
 
     fn options(&self, run: Run) -> Options {
@@ -213,14 +195,6 @@ impl Plan {
         self.added_faults.iter().map(|&(_, occasion)| occasion)
     }
 
-    pub(crate) const fn parameters(&self) -> &Parameters {
-        &self.knobs
-    }
-
-    pub(crate) const fn parameters_mut(&mut self) -> &mut Parameters {
-        &mut self.knobs
-    }
-
     /// The options of its run.
     #[must_use]
     pub fn options(&self) -> Options {
@@ -242,7 +216,7 @@ impl Plan {
         plan.knobs.validate()?;
         let members = plan.options().nodes();
         for operation in &plan.operations {
-            let (client, node_index) = (operation.client, operation.details().node_index());
+            let (client, node_index) = (operation.client, operation.wanted.node_index());
             if client >= plan.knobs.clients || node_index >= members {
                 return Err(format!(
                     "client {client} or node n{node_index} does not exist"
@@ -382,12 +356,7 @@ impl Script {
         script
     }
 
-    pub(crate) fn injections(&self) -> &[(Time, Fault, u64)] {
-        &self.strikes
-    }
-
-    /// The node that the scheduled fault with the sequence number `count` targets, or node 0 if the
-    /// plan names none.
+    /// The node that the scheduled fault number `count` targets, or node 0 if the plan names none.
     #[must_use]
     pub fn target(&self, fault: Fault, count: u64) -> usize {
         self.targets.get(&(fault, count)).copied().unwrap_or(0)

@@ -34,7 +34,6 @@ pub(super) struct Member {
     starts: u64,
     requested_slices: Vec<SliceId>,
     snapshot_receivers: Vec<NodeId>,
-    /// A received snapshot that is neither installed nor dropped yet.
     received_snapshot: Option<Checkpoint>,
     watches: BTreeMap<WatchId, Watcher>,
     last_id: u64,

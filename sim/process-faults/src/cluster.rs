@@ -169,7 +169,6 @@ impl Cluster {
         };
         match process.try_wait()? {
             None => Ok(process.signal(signal)?),
-            // A removed member exits with status 0.
             Some(status) if status.success() => Ok(()),
             Some(status) => Err(format!("member {member} failed: {status}").into()),
         }
@@ -192,7 +191,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits for a removed member to exit on its own, and deletes its data.
     pub(crate) fn retire(&mut self, member: usize) -> Result<()> {
         self.reap(member)?;
         self.processes.members.remove(&member);
@@ -202,7 +200,6 @@ impl Cluster {
         }
     }
 
-    /// Kills `members`, and makes their disks lose everything that was not synced.
     pub(crate) fn cut_power(&mut self, members: &[usize]) -> Result<()> {
         // Killing comes first, so that no member acts on a sync that the shutdown interrupts.
         for &member in members {

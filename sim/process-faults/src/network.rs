@@ -64,7 +64,6 @@ impl Network {
         }
     }
 
-    /// Records `member`'s process ID, by which the relays recognize its sockets.
     pub(crate) fn register(&self, member: usize, process: u32) {
         self.state().processes.insert(member, process);
     }

@@ -15,7 +15,6 @@ pub(crate) enum SelfTest {
 }
 
 impl SelfTest {
-    /// The fault of every round.
     pub(crate) const fn fault(self) -> Fault {
         match self {
             Self::StaleV2Read | Self::StaleV3Read => Fault::Isolate,

@@ -14,7 +14,6 @@ pub(crate) enum Request {
     Get,
     Set,
     Create,
-    /// Compare-and-swap with this previous value.
     Swap(String),
     Append,
     Delete,

@@ -1,5 +1,4 @@
-//! Checks that restoring a backup (O1, O2) and a forced recovery (O3) keep exactly what clients
-//! stored.
+//! Checks that a restore (O1, O2) and a forced recovery (O3) keep exactly what clients stored.
 
 use std::time::Duration;
 

@@ -20,15 +20,13 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The longest interval between two entries of a healthy cluster that has TTLs. An idle leader
-/// appends an entry this often, only to record cluster time.
+/// An idle leader with TTLs appends an entry this often, only to record cluster time.
 pub(crate) fn tick(config: &Config) -> Duration {
     // Ticks are several times rarer than seals, so that the log does become idle between them.
     let seal_delay = config.seal_after.saturating_mul(4);
     config.election_timeout.max(seal_delay)
 }
 
-/// How long after the last committed entry cluster time stops.
 pub(super) fn outage_threshold(config: &Config) -> Duration {
     tick(config).saturating_add(tick(config) / 2)
 }

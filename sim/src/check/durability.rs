@@ -239,8 +239,7 @@ impl Durability {
         })
     }
 
-    /// R10: `node_index` sends a message that [`counts_towards_quorum`] only if its log needs no
-    /// repair.
+    /// R10: `node_index` sends no message that [`counts_towards_quorum`] during a repair.
     pub fn check_not_repairing(&self, node_index: usize) -> Verdict {
         let repair_through = self.images[node_index].repair_through;
         ensure(repair_through.is_none(), "R10", &[node_index], || {

@@ -135,8 +135,7 @@ impl Election {
         })
     }
 
-    /// Records that `node_index` sends a vote or an acknowledgement of entries in `term`, which
-    /// must be durable (R3).
+    /// Records that `node_index` votes or acknowledges in `term`, which must be durable (R3).
     pub fn on_term_sent(&mut self, node_index: usize, term: Term, durable: Term) -> Verdict {
         self.persisted_terms[node_index] = self.persisted_terms[node_index].max(term);
         ensure(durable >= term, "R3", &[node_index], || {
@@ -167,8 +166,7 @@ impl Election {
         })
     }
 
-    /// M8: `node_index` starts no campaign in a `term` after `shutdown_term`, in which its shutdown
-    /// began.
+    /// M8: `node_index` campaigns in no `term` after `shutdown_term`, when its shutdown began.
     pub fn check_campaign(node_index: usize, term: Term, shutdown_term: Option<Term>) -> Verdict {
         let may_campaign = shutdown_term.is_none_or(|last| term <= last);
         ensure(may_campaign, "M8", &[node_index], || {
@@ -215,8 +213,7 @@ impl Election {
         })
     }
 
-    /// R3: the `term` of `node_index` is at least that of a message that it has handled (Raft
-    /// §5.1).
+    /// R3: the `term` of `node_index` is at least that of any message it has handled (Raft §5.1).
     pub fn check_term_adopted(node_index: usize, message_term: Term, term: Term) -> Verdict {
         ensure(message_term <= term, "R3", &[node_index], || {
             format!("n{node_index} received term {message_term} but stays in {term}")

@@ -86,14 +86,10 @@ impl Events {
             })?;
         }
         if !change.is_some_and(|change| change.matches(event)) {
-            let id = match event.action {
-                Action::Expire => classify_wrong_expiry(event, ledger, model),
-                Action::Set
-                | Action::Create
-                | Action::Update
-                | Action::CompareAndSwap
-                | Action::Delete
-                | Action::CompareAndDelete => "E5",
+            let id = if event.action == Action::Expire {
+                classify_wrong_expiry(event, ledger, model)
+            } else {
+                "E5"
             };
             let description = format!(
                 "at v2 index {index}, n{node_index} has {event:?}; the model has {change:?}"

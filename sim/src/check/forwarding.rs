@@ -59,7 +59,6 @@ pub struct Forwarding {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Session {
-    /// The highest sequence number forwarded.
     sequence: u64,
     /// How many consecutive writes failed to release responses that had already arrived.
     late_releases: u32,
@@ -79,7 +78,6 @@ const LATE_RELEASES_MAX: u32 = 200;
 /// How many received responses a member may leave unreleased.
 const UNRELEASED_MAX: u64 = 32;
 
-/// Limit on consecutive early resends of one write.
 const EARLY_RESENDS_MAX: u32 = 3;
 
 impl Forwarding {
@@ -174,8 +172,7 @@ impl Forwarding {
         })
     }
 
-    /// L4: a committed entry, whichever member proposed it, releases no cached response that a
-    /// member still awaits.
+    /// L4: no committed entry, whoever proposed it, releases a cached response that is awaited.
     pub fn check_commit(&self, payload: &Payload) -> Verdict {
         match payload {
             Payload::Command(command) => self.check_release(command),

@@ -1,7 +1,5 @@
 //! Checks that a leader without a quorum or a working disk steps down (V8), and that members report
-//! their staleness correctly (L6, V3).
-//!
-//! `timeout` is always the longest election timeout.
+//! their staleness correctly (L6, V3). `timeout` is always `timeout_max`.
 
 use std::time::Duration;
 

@@ -55,7 +55,6 @@ pub struct ClientHistory {
 #[derive(Clone, Debug)]
 struct PendingOperation {
     invocation: Invocation,
-    /// The highest index visible to any client when the operation began.
     visible_at_start: Index,
 }
 
@@ -86,8 +85,7 @@ impl ClientHistory {
         self.submissions.len() as u64 - 1
     }
 
-    /// Records that a node definitively refused `submission`, which must not have been applied
-    /// (L5).
+    /// Records a definitive refusal of `submission`, which must not have been applied (L5).
     pub fn on_refusal(&mut self, submission: u64) -> Verdict {
         let key = &self.submissions[to_usize(submission)];
         let command: Command = postcard::from_bytes(key).expect("an encoded command");

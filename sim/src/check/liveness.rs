@@ -18,8 +18,7 @@ pub(super) const RULES: Rules = Rules {
 /// A leader's term and node index.
 pub type Leader = (Term, usize);
 
-/// A member outside the healthy majority: node index, incarnation (which identifies its current
-/// process) and term.
+/// A member outside the healthy majority: node index, incarnation and term.
 pub type Outsider = (usize, u64, Term);
 
 /// Time for crash recovery, added to the election deadline (V1).
@@ -213,8 +212,7 @@ pub fn check_full_disk_failover(
     })
 }
 
-/// V5: `node_index` shuts down within 4 E in a cluster with no fault except, possibly, its own
-/// disk.
+/// V5: `node_index` shuts down within 4 E if nothing is faulty except, possibly, its own disk.
 pub fn check_shutdown_time(
     node_index: usize,
     has_exited: bool,

@@ -39,7 +39,6 @@ pub struct Logs {
 #[derive(Clone, Copy, Debug)]
 struct KnownEntry {
     chain: u128,
-    /// When the entry was first observed, which is when its leader appended it.
     appended_at: Time,
 }
 

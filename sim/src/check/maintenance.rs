@@ -206,8 +206,7 @@ impl Maintenance {
     }
 }
 
-/// W6: a slice that `node_index` has closed has correct metadata. Otherwise it would be evicted at
-/// the wrong time.
+/// W6: a slice that `node_index` has closed has correct metadata, on which eviction relies.
 pub fn check_closed_slice(node_index: usize, closed: &ClosedSlice) -> Verdict {
     ensure(has_correct_metadata(closed), "W6", &[node_index], || {
         format!("n{node_index} closed a slice whose metadata is wrong: {closed:?}")

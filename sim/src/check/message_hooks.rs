@@ -126,8 +126,7 @@ impl Checks {
         }
     }
 
-    /// Captures the state that an ignored message must not change. Returns `None` if a timer is
-    /// due.
+    /// Captures the state that an ignored message must not change, or `None` if a timer is due.
     #[must_use]
     pub fn capture_state(&self, now: Instant, replica: &Replica) -> Option<ObservedState> {
         let is_due = replica.deadline().is_some_and(|due| due <= now);

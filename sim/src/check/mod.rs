@@ -182,7 +182,6 @@ struct NodeRecord {
     stats_offset: Option<OperationCounts>,
     stats: OperationCounts,
     queues: Queues,
-    /// The uncommitted bytes that it inherited when it became leader.
     inherited_bytes: usize,
     /// The index of a durable checkpoint through which the log has not been trimmed yet.
     trimmable_through: Option<Index>,
@@ -197,7 +196,6 @@ struct NodeRecord {
     /// Whether its open history slice had lost values at its start or its last checkpoint.
     had_lost_slice: bool,
     maintenance: Maintenance,
-    /// The size of its forward queue before the write that it just received.
     forwarded_bytes_before: Option<usize>,
     /// Pending writes that arrived while it had capacity, and so must not be refused as busy.
     within_capacity: BTreeSet<RequestId>,
@@ -234,14 +232,12 @@ struct Machine {
     /// The highest index that it has submitted to its disk, even if a crash lost the write.
     highest_written: Index,
     largest_write: u64,
-    /// Whether it has ever started with corrupt values in its open history slice.
     has_lost_open_slice: bool,
     messages_sent: u64,
 }
 
 impl Checks {
-    /// Creates checkers for the nodes in `initial_members`. `clock_resolution` is the coarsest
-    /// clock resolution.
+    /// Creates checkers for `initial_members`. `clock_resolution` is that of the coarsest clock.
     #[must_use]
     pub fn new(
         enabled: bool,

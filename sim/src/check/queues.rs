@@ -71,8 +71,7 @@ pub fn check_limits(
     Ok(())
 }
 
-/// Checks the limits on the `writes` (B1) and `reads` (B4) pending at `node_index`, as the clients
-/// count them.
+/// Checks the `writes` (B1) and `reads` (B4) pending at `node_index`, as clients count them.
 pub fn check_pending_requests(
     node_index: usize,
     (writes, reads): (usize, usize),

@@ -59,11 +59,8 @@ pub(super) struct Step<'a> {
     pub now: Time,
     pub node_index: usize,
     pub replica: &'a Replica,
-    /// The term in which it led before, if it did.
     pub previous_leader_term: Option<Term>,
-    /// The term in which it leads now, if it does.
     pub leader_term: Option<Term>,
-    /// Whether a snapshot has replaced its log.
     pub installed_snapshot: bool,
 }
 
@@ -81,9 +78,7 @@ impl Step<'_> {
 /// An entry was added to the ledger, and the model has applied it.
 pub(super) struct Commit {
     pub index: Index,
-    /// How many changes the model had made before.
     pub change_count_before: usize,
-    /// The TTLs before the entry, if it renews them.
     pub ttls_before_renewal: Option<BTreeMap<Path, Lease>>,
 }
 
@@ -122,8 +117,6 @@ pub(super) struct Idle<'a> {
     pub now: Time,
     pub node_index: usize,
     pub replica: &'a Replica,
-    /// The number of received snapshots that it holds.
     pub received_snapshots: usize,
-    /// The number of history slices being read.
     pub slices_being_read: usize,
 }

@@ -70,8 +70,7 @@ pub fn check_no_snapshot_transfers(node_index: usize, sending: usize) -> Verdict
     })
 }
 
-/// B2: the `reported` size of a member's log is exact. Otherwise it would trim too much or too
-/// little.
+/// B2: the `reported` size of a member's log, on which trimming relies, is exact.
 pub fn check_log_size(node_index: usize, reported: usize, actual: usize) -> Verdict {
     ensure(reported == actual, "B2", &[node_index], || {
         format!("n{node_index} accounts {reported} bytes for a log of {actual}")

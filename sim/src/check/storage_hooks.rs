@@ -126,8 +126,7 @@ impl Checks {
             .on_snapshot_installed(last);
     }
 
-    /// A snapshot that was received, verified and loaded matches the ledger (R15) and its rows
-    /// (E2).
+    /// A received snapshot, once verified and loaded, matches the ledger (R15) and its rows (E2).
     pub fn on_snapshot_received(
         &mut self,
         node_index: usize,

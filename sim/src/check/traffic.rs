@@ -24,8 +24,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// Between a leader and a peer: the append, the commit notification, and a response to each.
 const MESSAGES_PER_ENTRY: u64 = 4;
 
-/// B5: an encoded message does not exceed its entries' weight, on which batch and queue limits
-/// rely.
+/// B5: an encoded message is within its entries' weight, on which batch and queue limits rely.
 pub fn check_encoded_size(node_index: usize, body: &MessageBody, bytes: usize) -> Verdict {
     let MessageBody::Append { entries, .. } = body else {
         return Ok(());

@@ -26,8 +26,7 @@ pub(super) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// All watches of a run. A *stream* is one client's subscription, which may be resumed as a new
-/// watch at another node (W5).
+/// A *stream* is a client's subscription, which may be resumed at another node (W5).
 #[derive(Clone, Debug, Default)]
 pub struct Streams {
     open: BTreeMap<u64, Stream>,
@@ -42,7 +41,6 @@ pub struct Streams {
 #[derive(Clone, Debug)]
 struct Stream {
     filter: Filter,
-    /// The first v2 index requested, or `None` for a watch from now on.
     requested: Option<u64>,
     /// The first v2 index that may still be delivered, once that is known.
     next: Option<u64>,

@@ -15,7 +15,6 @@ pub(crate) enum Lane {
 #[derive(Clone, Debug)]
 pub(crate) struct Bandwidth {
     bytes_per_second: u64,
-    /// When each lane will have sent all its queued data.
     idle_at: [Time; 3],
 }
 

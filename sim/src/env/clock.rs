@@ -31,8 +31,7 @@ pub const fn coarsest_resolution(intensities: &Intensities) -> Duration {
     })
 }
 
-/// The monotonic clock of one node. It has a new origin after each restart, since core must not
-/// depend on the origin. Core never sees a wall clock.
+/// A node's only clock. Each restart gives it a new origin, on which core must not depend.
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// The true time at which the current rate takes effect. The clock is frozen until then.

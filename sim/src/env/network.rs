@@ -290,8 +290,7 @@ impl Network {
         }
     }
 
-    /// The arrival time of a stream chunk sent now. Streams are reliable, so chunks are only
-    /// delayed.
+    /// The arrival time of a stream chunk sent now. Streams delay chunks, but never lose them.
     pub fn stream_arrival(&self, now: Time, from: usize, to: usize, draw: &mut Draw) -> Time {
         let link = &self.links[from * self.node_count + to];
         let latency = link.base_latency + draw.duration_around(link.mean_jitter);
@@ -554,8 +553,7 @@ impl Cut {
     }
 }
 
-/// The arrival times of a packet. There are at most three: the original, a duplicate, and a much
-/// later replay.
+/// The arrival times of a packet: at most the original, a duplicate, and a much later replay.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Arrivals {
     times: [Time; 3],
@@ -567,11 +565,6 @@ pub struct Arrivals {
 }
 
 impl Arrivals {
-    /// If the frame is corrupt (N13), a number that selects the bit to flip.
-    pub(crate) const fn corruption(&self) -> Option<u64> {
-        self.spoiled
-    }
-
     /// Applies the result of [`Network::transmit`]. `None` is a loss that the transport notices.
     pub(crate) fn delay(&mut self, by: Option<Duration>) {
         match by {

@@ -6,8 +6,7 @@ use crate::env::clock::nanos;
 use crate::faults::kind::Kind;
 use crate::rng::Draw;
 
-/// How long a crashed node stays down. This is mostly shorter than an election, and sometimes much
-/// longer.
+/// How long a crashed node stays down: mostly less than an election, sometimes much longer.
 pub fn downtime(timeout_max: Duration, draw: &mut Draw) -> Duration {
     let mean = match draw.below(4) {
         0 => nanos(timeout_max) / 20,

@@ -38,7 +38,6 @@
 
 use super::kind::{Fault, Kind, Shown};
 
-/// Defines the table of one family of faults, and a named constant for each entry.
 macro_rules! family {
     (#[$doc:meta] $table:ident: $(
         $id:ident $name:ident gap: $gap:literal disturbs: $disturbs:literal shown: $shown:ident

@@ -128,7 +128,6 @@ impl FromStr for Occasion {
     }
 }
 
-/// An [`Occasion`] for a fault of any kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub(crate) struct AnyOccasion {

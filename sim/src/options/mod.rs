@@ -61,8 +61,7 @@ pub enum Profile {
     Rot,
     /// Syncs that fail.
     SyncError,
-    /// More corruption than there are intact copies. The cluster may stop, but must not return
-    /// wrong data.
+    /// More corruption than intact copies. The cluster may stop, but must not return wrong data.
     Beyond,
 }
 
@@ -387,43 +386,18 @@ impl Options {
         self.patience
     }
 
-    /// The factor by which that timeout is longer in the fault phase.
-    pub(crate) const fn timeout_factor(&self) -> u32 {
-        self.waits
-    }
-
-    /// The time between an input to a replica and the poll for its outputs.
-    pub(crate) const fn poll_delay(&self) -> Duration {
-        self.turn
-    }
-
     pub(crate) fn power_cut_interval(&self) -> Option<u64> {
         (self.fork_every > 0).then_some(self.fork_every)
-    }
-
-    pub(crate) const fn simulates_bootstrap(&self) -> bool {
-        self.births
-    }
-
-    /// The percentage of corruptions that hit where log entries were last overwritten.
-    pub(crate) const fn overwrite_percent(&self) -> u64 {
-        self.seams
-    }
-
-    const fn target_overwritten_entries(&mut self, percent: u64) {
-        self.seams = percent;
     }
 
     const fn set_intensity(&mut self, fault: Fault, percent: u64) {
         self.dials.set(fault, percent);
     }
 
-    /// Sets these intensities, and keeps those of the other faults.
     fn add_faults(&mut self, faults: &[(Fault, u64)]) {
         self.dials = self.dials.clone().with(faults);
     }
 
-    /// Sets these intensities, and disables the other faults.
     fn use_only_faults(&mut self, faults: &[(Fault, u64)]) {
         self.dials = Intensities::off().with(faults);
     }

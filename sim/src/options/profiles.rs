@@ -116,7 +116,7 @@ impl Options {
             }
             Profile::Rot => {
                 self.members = *draw.pick(&[3, 3, 5]);
-                self.target_overwritten_entries(draw.between(40, 95));
+                self.seams = draw.between(40, 95);
                 // Seal early, so that the last record can be corrupted too.
                 self.config.seal_after = Duration::from_millis(draw.between(5, 40));
                 self.clients = self.clients.min(4);

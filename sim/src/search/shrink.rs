@@ -1,8 +1,5 @@
-//! Minimizes a failing plan while the same property keeps failing.
-//!
-//! The shrinker first looks for a shorter run with the same failure. It then removes fault kinds,
-//! nodes, clients, time spans, single faults and operations, and resets parameters. It repeats
-//! until nothing more can be removed or the time limit is reached.
+//! Minimizes a failing plan while the same property keeps failing, until nothing more can be
+//! removed or the time limit is reached.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
@@ -82,7 +79,7 @@ impl Shrink {
     fn sample_constantly(&mut self) {
         if SAMPLED_PROPERTIES.contains(&self.failure.violation.id) {
             let mut plan = self.plan.clone();
-            plan.parameters_mut().check_power_cuts_constantly();
+            plan.knobs.fork_every = 0;
             self.adopt_first_failing(vec![plan]);
         }
     }
@@ -120,8 +117,8 @@ impl Shrink {
     /// Tries frequent checkpoints, which expose sooner any failure that needs one.
     fn try_early_checkpoints(&mut self) {
         let mut plan = self.plan.clone();
-        plan.parameters_mut().config.checkpoint_interval = Duration::from_millis(100);
-        plan.parameters_mut().config.checkpoint_bytes = 1;
+        plan.knobs.config.checkpoint_interval = Duration::from_millis(100);
+        plan.knobs.config.checkpoint_bytes = 1;
         if plan != self.plan {
             self.adopt_first_failing(vec![plan]);
         }
@@ -208,7 +205,6 @@ impl Shrink {
         Some((plan, failure))
     }
 
-    /// Runs `attempt` on the candidates in parallel, and returns the first that fails.
     fn first_failing<T: Sync>(
         &self,
         candidates: &[T],
@@ -244,7 +240,6 @@ impl Shrink {
         found.into_inner().expect("the lock is not poisoned")
     }
 
-    /// Removes whole fault kinds: first all at once, then smaller groups.
     fn remove_fault_kinds(&mut self) {
         self.remove_ranges(
             DOWN_TO_SINGLE_ITEMS,
@@ -254,7 +249,7 @@ impl Shrink {
                     plan.faults
                         .retain(|planned| kind != planned.fault.fault.into());
                     plan.added_faults.retain(|(_, it)| it.fault != kind);
-                    plan.parameters_mut().intensities_mut().set_level(kind, 0);
+                    plan.knobs.dials.set_level(kind, 0);
                 }
             },
         );
@@ -319,8 +314,8 @@ impl Shrink {
     }
 
     fn remove_nodes(&mut self) {
-        while self.plan.parameters().members > 1 {
-            let node_indexes = 0..self.plan.parameters().members;
+        while self.plan.knobs.members > 1 {
+            let node_indexes = 0..self.plan.knobs.members;
             let candidates: Candidates = node_indexes
                 .rev()
                 .map(|node_index| without_node(&self.plan, node_index))
@@ -429,7 +424,7 @@ impl Shrink {
     fn reset_parameters(&mut self) {
         for reset in PARAMETER_RESETS {
             let mut plan = self.plan.clone();
-            reset(plan.parameters_mut());
+            reset(&mut plan.knobs);
             if plan != self.plan {
                 self.adopt_first_failing(vec![plan]);
             }
@@ -536,7 +531,7 @@ fn cut_out(plan: &mut Plan, from: Time, to: Time) {
 
 fn without_node(plan: &Plan, removed: usize) -> Plan {
     let mut plan = plan.clone();
-    plan.parameters_mut().members -= 1;
+    plan.knobs.members -= 1;
     plan.faults = plan
         .faults
         .into_iter()
@@ -551,18 +546,18 @@ fn without_node(plan: &Plan, removed: usize) -> Plan {
         place.is_some()
     });
     for operation in &mut plan.operations {
-        let details = operation.details_mut();
-        details.redirect(index_after_removal(details.node_index(), removed).unwrap_or_default());
+        let node_index = &mut operation.wanted.seat;
+        *node_index = index_after_removal(*node_index, removed).unwrap_or_default();
     }
     plan
 }
 
 fn is_write(operation: &PlannedOperation) -> bool {
-    matches!(operation.details().request(), PlannedRequest::Write(_))
+    matches!(operation.wanted.request(), PlannedRequest::Write(_))
 }
 
 fn watch_start(operation: &mut PlannedOperation) -> Option<&mut V2Index> {
-    match operation.details_mut().request_mut() {
+    match &mut operation.wanted.wish {
         PlannedRequest::Watch { since, .. } => since.as_mut(),
         PlannedRequest::Write(_) | PlannedRequest::Read(_) => None,
     }
@@ -571,7 +566,7 @@ fn watch_start(operation: &mut PlannedOperation) -> Option<&mut V2Index> {
 fn kinds_in(plan: &Plan) -> Vec<FaultId> {
     let released = plan.faults.iter().map(|it| it.fault.fault.into());
     let added = plan.added_faults.iter().map(|(_, it)| it.fault);
-    let enabled = FaultId::all().filter(|&id| plan.parameters().intensities().level(id) > 0);
+    let enabled = FaultId::all().filter(|&id| plan.knobs.intensities().level(id) > 0);
     let kinds: BTreeSet<FaultId> = released.chain(added).chain(enabled).collect();
     kinds.into_iter().collect()
 }

@@ -23,8 +23,7 @@ pub const BOOTSTRAP: u8 = 105;
 pub(crate) const SESSION: u8 = 140;
 pub(crate) const STORAGE: u8 = 141;
 
-/// The hash of a run so far. Equal runs have equal hashes, and neither checking nor logging changes
-/// it (X5).
+/// The hash of a run so far. Equal runs have equal hashes, however checked or logged (X5).
 pub struct Trace {
     hasher: Xxh3,
     steps: u64,

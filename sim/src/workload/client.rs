@@ -83,10 +83,6 @@ impl Pending {
         self.seat
     }
 
-    pub(crate) const fn redirect(&mut self, node_index: usize) {
-        self.seat = node_index;
-    }
-
     pub(crate) const fn attempt_id(&self, client: usize) -> AttemptId {
         AttemptId {
             client,
@@ -95,8 +91,7 @@ impl Pending {
         }
     }
 
-    /// The current attempt of this operation by `client`. The client does not await the response
-    /// to a duplicate.
+    /// The current attempt of this operation by `client`, who awaits no response to a duplicate.
     #[must_use]
     pub fn current_attempt(&self, client: usize, is_duplicate: bool) -> Attempt {
         Attempt {
@@ -116,8 +111,7 @@ impl Pending {
     }
 }
 
-/// One attempt of an operation, in transit to a node or back. It travels on even if its client has
-/// given up.
+/// An attempt in transit to a node or back. It travels on even if its client has given up.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     /// The client that sent it.
@@ -519,7 +513,7 @@ impl Client {
             return Step::Over;
         }
         pending.attempt += 1;
-        pending.redirect(self.favourite);
+        pending.seat = self.favourite;
         Step::Ask {
             after: after * u32::try_from(draw.between(1, 3)).expect("the factor fits u32"),
         }
@@ -590,16 +584,8 @@ impl GeneratedOperation {
         &self.wish
     }
 
-    pub(crate) const fn request_mut(&mut self) -> &mut PlannedRequest {
-        &mut self.wish
-    }
-
     pub(crate) const fn node_index(&self) -> usize {
         self.seat
-    }
-
-    pub(crate) const fn redirect(&mut self, node_index: usize) {
-        self.seat = node_index;
     }
 
     /// Whether this is a slow watcher (K5).

@@ -83,7 +83,6 @@ impl Memory {
 pub(super) struct Generator<'a> {
     pub paths: &'a [Path],
     pub memory: &'a mut Memory,
-    /// Unique to this operation.
     pub tag: String,
     /// The extra bytes of the first value, for a large request (K8).
     pub padding: usize,

@@ -23,7 +23,6 @@ use crate::trace::coverage::{Mark, Marks};
 
 const CLUSTERS: u64 = 12;
 
-/// The most random events for one cluster.
 const EVENTS_MAX: u64 = 150;
 /// The same limit for a cluster whose disks are wiped only after a member has bootstrapped.
 const LATE_EVENTS_MAX: u64 = 600;
@@ -105,7 +104,6 @@ struct Bootstrapping {
     replaced_disks: Vec<(usize, MemberIdentity, BootstrapState)>,
     may_restore_disk: bool,
     has_restored_disk: bool,
-    /// Every record that was ever on a disk, as the disk's ID and the record's hash.
     stored_records: BTreeSet<(DiskId, u128)>,
     now: Instant,
     events: u64,

@@ -113,7 +113,6 @@ impl Transport<'_> {
         }
     }
 
-    /// Returns whether `from` is connected to `to` afterwards.
     pub(super) fn handshake(
         &mut self,
         from: usize,
@@ -152,7 +151,6 @@ impl Transport<'_> {
         Ok(true)
     }
 
-    /// Returns whether the peer roster of `to` admits `from`.
     fn admit(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
         self.update_roster(from);
         let id = PeerId::new(self.nodes[from].id, &identity(from));
@@ -171,8 +169,7 @@ impl Transport<'_> {
         let secret = self.hosts[from].connections.directory.secret;
         let incarnation = self.nodes[from].incarnation;
         let connections = &mut self.hosts[to].connections;
-        // A real hello has a MAC of the sender's identity under the secret. Here the pair stands
-        // in.
+        // Stands in for a real hello's MAC of the sender's identity under the secret.
         let voucher = secret.map(|secret| (secret, id));
         let is_vouched = |secret, id: &PeerId| voucher == Some((secret, *id));
         match connections.roster.admit(&hello, is_vouched).peer {

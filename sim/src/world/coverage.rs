@@ -25,7 +25,6 @@ const FIRST_ENTRIES: u64 = 2;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CoverageTracker {
-    /// The marks reached so far.
     pub marks: Marks,
     /// A mark that the user wants reported as a violation, in order to find a run that reaches it.
     pub failing_mark: Option<Mark>,
@@ -227,7 +226,6 @@ impl CoverageTracker {
         self.marks.add_if(resumes, Mark::SnapshotResumed);
     }
 
-    /// Records that a snapshot replaced a member's tables, before the WAL records it.
     pub(super) fn on_install(&mut self, node_index: usize, process: &Process) {
         let record = &mut self.records[node_index];
         let has_watches = !process.watches.is_empty();
@@ -550,7 +548,6 @@ const fn is_expiry(entry: &Entry) -> bool {
 }
 
 impl Checks {
-    /// Records a coverage mark that the published [`Mark`] does not have.
     pub(super) fn cover_if(&mut self, is_reached: bool, mark: CoverageMark) {
         self.model.marks.add_if(is_reached, mark);
     }

@@ -16,7 +16,6 @@ use crate::check::{Checks, Verdict};
 use crate::env::clock::nanos;
 use crate::rng::{Draw, Purpose};
 
-/// A reply whose result is still to be computed from its snapshot.
 #[derive(Debug)]
 pub(crate) struct DeferredReply {
     pub(super) node_index: usize,

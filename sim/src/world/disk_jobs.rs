@@ -17,7 +17,6 @@ use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
 use crate::world::node::Retry;
 
-/// Keeps the fault sites of history reads apart from those of WAL recovery.
 const SLICE_READ_BIT: u64 = 1 << 42;
 
 impl Simulation {

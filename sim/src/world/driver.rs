@@ -30,7 +30,6 @@ use crate::trace::event::Event;
 use crate::world::heal::Heal;
 use crate::world::node::{LogTask, PendingRequest, Process};
 
-/// The most polls that a replica gets to find the history that a watch needs.
 const SCANS_MAX: usize = 10;
 const WORK_UNIT_NANOS: u64 = 200;
 
@@ -144,7 +143,6 @@ impl Simulation {
         Ok(!(is_notice && self.roster.ignores_removal(&self.ctx, to)))
     }
 
-    /// Feeds `input` to a replica, and polls it now or soon.
     pub(crate) fn step_replica(&mut self, node_index: usize, input: Input) -> Verdict {
         self.feed_input(node_index, input);
         self.request_poll(node_index)
@@ -159,9 +157,8 @@ impl Simulation {
         self.nodes.is_unpaused(self.ctx.now, node_index)
     }
 
-    /// Polls a replica now, or schedules that if it has a poll delay or is paused.
     pub(super) fn request_poll(&mut self, node_index: usize) -> Verdict {
-        let mut delay = self.ctx.options.poll_delay();
+        let mut delay = self.ctx.options.turn;
         if self.cpus.slow_node == Some(node_index) {
             delay += Duration::from_micros(self.ctx.faults.scale(Fault::SLOW_CPU, 20_000));
         }
@@ -187,7 +184,7 @@ impl Simulation {
 
     pub(super) fn on_poll(&mut self, node_index: usize) -> Verdict {
         let process = self.nodes[node_index].running_mut();
-        process.clear_scheduled_poll();
+        process.turn_pending = false;
         self.poll_replica(node_index)
     }
 
@@ -472,7 +469,7 @@ impl Simulation {
                 },
             );
         }
-        if let Some(bit_choice) = arrivals.corruption() {
+        if let Some(bit_choice) = arrivals.spoiled {
             let is_refused = decode_message(&with_a_bit_flipped(&packet, bit_choice)).is_err();
             integrity::check_corrupt_message(from, to, is_refused)?;
         }

@@ -282,7 +282,7 @@ impl Simulation {
                     .faults
                     .should_inject(fault, place, incarnation, chance)
             {
-                let overwrite_percent = self.ctx.options.overwrite_percent();
+                let overwrite_percent = self.ctx.options.seams;
                 if self.storages[node_index]
                     .files
                     .corrupt_log(fault, overwrite_percent, &mut draw)
@@ -324,7 +324,7 @@ impl Simulation {
         self.nodes[node_index].paused_until = Time(0);
         self.nodes[node_index].clock.wake(self.ctx.now);
         self.nodes.resume(&mut self.ctx, node_index);
-        self.nodes[node_index].restore_disk_speed();
+        self.nodes[node_index].pace.heal();
         let process = self.nodes[node_index].process();
         if process.is_some_and(|process| process.stopping) {
             self.restart(node_index);

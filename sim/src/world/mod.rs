@@ -88,7 +88,6 @@ use transfers::Transfers;
 use upgrade::Versions;
 use watchdog::Watchdog;
 
-/// A run with more steps than this is reported as a livelock.
 const STEPS_MAX: u64 = 20_000_000;
 
 /// The source of faults and operations.
@@ -275,7 +274,7 @@ impl Simulation {
     }
 
     fn run_preludes(&mut self) -> Verdict {
-        let (stats, verdict) = if self.ctx.options.simulates_bootstrap() {
+        let (stats, verdict) = if self.ctx.options.births {
             bootstrap::simulate(
                 self.ctx.seed,
                 self.ctx.options.intensities(),
@@ -401,7 +400,7 @@ impl Simulation {
                 self.ctx.queue.push(first.at, Event::next_operation(client));
             }
         }
-        for &(at, fault, count) in script.injections() {
+        for &(at, fault, count) in &script.strikes {
             self.ctx.queue.push(at, Event::inject(fault, count));
         }
         for &(at, occasion) in &script.added {

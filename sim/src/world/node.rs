@@ -1,7 +1,5 @@
 //! A node's persistent state and its running process. Its files and their workers are in `storage`.
-//!
-//! The public fields keep their released names, so other modules use the methods instead of the
-//! less obvious ones. The hidden fields remain for released programs, and stay empty.
+//! The hidden fields remain for released programs, and stay empty.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -102,8 +100,7 @@ pub struct Process {
     pub received: Vec<Rc<SnapshotData>>,
     #[doc(hidden)]
     pub switching: Option<(Rc<SnapshotData>, Write)>,
-    /// When its timer is due, and the timer's number. Timer events with an older number are
-    /// ignored.
+    /// When its timer is due, and the timer's number. Events with an older number are ignored.
     pub alarm: (Option<Time>, u64),
     /// Whether a poll is scheduled.
     pub turn_pending: bool,
@@ -149,11 +146,6 @@ impl PendingRequest {
 
     pub(super) const fn attempt(&self) -> &Rc<Attempt> {
         &self.letter
-    }
-
-    /// For a write, the number under which the checkers know it.
-    pub(super) const fn submission(&self) -> Option<u64> {
-        self.handed
     }
 
     pub(super) const fn is_write(&self) -> bool {
@@ -264,7 +256,6 @@ impl Node {
         matches!(self.state(), ProcessState::Starting { .. })
     }
 
-    /// Notes that recovery has read the disk, and is now writing its repairs.
     pub(super) fn begin_recovery(&mut self, recovered: RecoveredState) {
         let limits = WalLimits {
             segment_bytes: WalLimits::SEGMENT_BYTES_MIN,
@@ -290,15 +281,6 @@ impl Node {
 
     pub(super) fn start(&mut self, process: Process) {
         self.life = ProcessState::Up(Box::new(process));
-    }
-
-    pub(super) const fn latency_model(&self) -> &LatencyModel {
-        &self.pace
-    }
-
-    /// Ends the slow-disk fault (D15).
-    pub(super) const fn restore_disk_speed(&mut self) {
-        self.pace.heal();
     }
 
     #[track_caller]
@@ -407,10 +389,6 @@ impl Process {
 
     pub(super) const fn schedule_poll(&mut self) -> bool {
         !std::mem::replace(&mut self.turn_pending, true)
-    }
-
-    pub(super) const fn clear_scheduled_poll(&mut self) {
-        self.turn_pending = false;
     }
 
     /// Returns the timer's new number, or `None` if a pending timer is due no later than `at`.

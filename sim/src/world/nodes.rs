@@ -77,7 +77,6 @@ impl Nodes {
             .collect()
     }
 
-    /// The nodes that are running or will be restarted.
     pub(super) fn in_service(&self) -> Vec<usize> {
         self.indexes_where(|node_index| !self[node_index].dead)
     }
@@ -177,7 +176,7 @@ impl Nodes {
         node.jobs += 1;
         let mut draw = ctx.draw_at(Purpose::DiskLatency, node_index, node.jobs);
         let mut site = ctx.faults.site(Place::Node(node_index), node.jobs);
-        latency(node.latency_model(), &mut site, &mut draw)
+        latency(&node.pace, &mut site, &mut draw)
     }
 
     /// May schedule a crash (P2) during the disk job that has just begun, and takes `latency`.

@@ -44,7 +44,6 @@ pub(super) struct Operator {
     pub interrupt_after: Option<u64>,
     /// Leadership transfers without a response, by node index and incarnation.
     pub transfers: BTreeSet<(usize, u64, RequestId)>,
-    /// The number of new peer URLs made up so far.
     pub urls_issued: u64,
 }
 

@@ -6,8 +6,7 @@ use std::collections::BinaryHeap;
 use crate::env::clock::Time;
 use crate::trace::event::Event;
 
-/// Pending events, totally ordered by time, kind, node and insertion number, so that simultaneous
-/// events replay in the same order.
+/// Ordered by time, kind, node and insertion, so that simultaneous events replay alike.
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Reverse<HeapEntry>>,

@@ -91,7 +91,7 @@ impl Simulation {
     fn next_operation(&mut self, client: usize) -> Option<GeneratedOperation> {
         if let Some(script) = &mut self.script {
             let next = script.operations.get_mut(&client)?.pop_front()?;
-            return Some(next.details().clone());
+            return Some(next.wanted.clone());
         }
         if self.clients.operations_started >= self.ctx.options.operations {
             return None;
@@ -149,7 +149,7 @@ impl Simulation {
             if !node_indexes.contains(&pending.node_index())
                 || self.ctx.is_fault_phase() && draw.percent(30)
             {
-                pending.redirect(*draw.pick(&node_indexes));
+                pending.seat = *draw.pick(&node_indexes);
             }
         }
     }
@@ -187,7 +187,7 @@ impl Simulation {
         let factor = if is_probe {
             PROBE_TIMEOUT_FACTOR
         } else if self.ctx.is_fault_phase() {
-            self.ctx.options.timeout_factor()
+            self.ctx.options.waits
         } else {
             1
         };
@@ -212,7 +212,7 @@ impl Simulation {
     }
 
     pub(crate) fn restore_timeouts(&mut self) {
-        if self.ctx.options.timeout_factor() == 1 {
+        if self.ctx.options.waits == 1 {
             return;
         }
         let at = self.ctx.now + self.ctx.options.client_timeout();
@@ -384,7 +384,7 @@ impl Simulation {
         caller: PendingRequest,
         result: Result<Reply, RequestError>,
     ) -> Verdict {
-        let (attempt, submission) = (caller.attempt().clone(), caller.submission());
+        let (attempt, submission) = (caller.attempt().clone(), caller.handed);
         if let Some(verdict) = self
             .tasks()
             .refused_before_proposal(request, &attempt, &result)

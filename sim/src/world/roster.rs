@@ -23,7 +23,6 @@ use crate::trace::event::Event;
 
 #[derive(Debug)]
 pub(super) struct Roster {
-    /// The member ID of each node.
     pub ids: Vec<NodeId>,
     initial_members: usize,
     /// The latest entry that any node has applied.
@@ -32,7 +31,6 @@ pub(super) struct Roster {
     pub committed: Arc<Membership>,
     /// Configurations that may still commit, each with its leader's last entry at the time.
     proposed: Vec<(LogId, Configuration)>,
-    /// When a configuration was last appended or committed.
     pub changed_at: Time,
     pub machines: Vec<Machine>,
 }
@@ -41,11 +39,9 @@ pub(super) struct Roster {
 pub(super) struct Machine {
     /// Set once a spare machine has joined.
     pub ticket: Option<JoinTicket>,
-    /// Whether it stays off during the fault phase, even if added.
     pub is_held_back: bool,
     /// Whether it is kept from learning of its removal during the fault phase (fault M7).
     pub ignores_removal: bool,
-    /// Whether its current process has been a leader.
     pub has_led: bool,
     /// The applied index at the last membership change before which it was the only voter, or zero.
     sole_voter_until: Index,

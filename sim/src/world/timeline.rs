@@ -30,7 +30,6 @@ use crate::world::node::{Node, ProcessState};
 
 const NO_ENTRIES: (u64, u64) = (0, 0);
 
-/// Writes to the timeline, and only reads the rest of the run.
 pub(super) struct Recorder<'a> {
     pub(super) ctx: &'a Context,
     pub(super) timeline: &'a mut Timeline,

@@ -1,6 +1,5 @@
-//! Software versions and rolling upgrades (P9).
-//!
-//! An old version is simulated by the current replica, limited to cluster format 1, 2 or 4.
+//! Software versions and rolling upgrades (P9). An old version is the current replica, limited to
+//! cluster format 1, 2 or 4.
 
 use std::ops;
 

@@ -26,13 +26,11 @@ pub(crate) struct Watchdog {
     records: Vec<NodeRecord>,
     /// The number of faults that can delay an election, at the last check.
     disturbances: u64,
-    /// The last check that found a fault other than a single bad disk.
     last_disturbed: Time,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct NodeRecord {
-    /// The term in which it leads, and when that was first observed.
     leading: Option<(Term, Time)>,
     last_contact: Vec<Time>,
     /// Until when it was paused or its timer was late.
@@ -49,13 +47,8 @@ struct NodeRecord {
 impl Watchdog {
     pub(super) fn new(node_count: usize) -> Self {
         let record = NodeRecord {
-            leading: None,
             last_contact: vec![Time(0); node_count],
-            suspended_until: Time(0),
-            wal_job: None,
-            full_since: None,
-            last_without_successor: Time(0),
-            reported_contact: None,
+            ..NodeRecord::default()
         };
         Self {
             records: vec![record; node_count],

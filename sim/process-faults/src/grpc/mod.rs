@@ -31,7 +31,6 @@ use crate::http::{Outcome, REQUEST_TIMEOUT};
 
 type Transport = HttpClient<HttpConnector, tonic::body::Body>;
 
-/// Keeps one connection to each member.
 pub(crate) struct Client {
     transport: Transport,
     runtime: Runtime,

@@ -36,7 +36,6 @@ const PROGRESS_WRITES: usize = 20;
 /// Marks the values that have a v2 TTL, which a v3 read does not show.
 const TTL_MARK: &str = "-ttl";
 
-/// Numbers the values and leases of all rounds.
 static NEXT_ID: AtomicI64 = AtomicI64::new(1);
 
 pub(crate) struct Mixed<'a> {
@@ -216,7 +215,6 @@ impl<'a> Mixed<'a> {
         wait_for("a read of all keys", attempt)?
     }
 
-    /// The revision and the keys, if the member responds.
     fn read(&self, endpoint: SocketAddr, keys: KeyRange) -> Result<Option<(i64, Vec<KeyValue>)>> {
         Ok(match self.send(endpoint, read(keys))? {
             Some(Response::V3(revision, Reply::Kv(OpResult::Range { kvs, .. }))) => {

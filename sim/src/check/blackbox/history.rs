@@ -176,8 +176,7 @@ impl History {
         prefix
     }
 
-    /// How many times `command` may have taken effect, apart from the time that its response
-    /// reports.
+    /// How often `command` may have taken effect, apart from the time that its response reports.
     #[must_use]
     pub fn unacknowledged_effects(&self, record: &Record, command: &Command) -> usize {
         let accepted = record.handed_in - record.refused;

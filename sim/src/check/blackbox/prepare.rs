@@ -33,8 +33,7 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// Takes the leaders from the ledger of committed entries. A leader that committed nothing
-    /// cannot affect expiry.
+    /// Takes the leaders from the ledger. One that committed nothing cannot affect expiry.
     #[must_use]
     pub fn new(grain: Duration, ledger: &Ledger) -> Self {
         let mut leaders = Vec::new();
@@ -67,7 +66,6 @@ pub(super) struct Op {
     pub(super) returned: u64,
     /// Its [`order_key`], if its own or another response shows its index.
     pub(super) order_key: Option<u64>,
-    /// The paths on which its response depends.
     pub(super) reads: PathSet,
     /// Whether it must be linearized, because it got a response or its effect was observed.
     pub(super) is_required: bool,

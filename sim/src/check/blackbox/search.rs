@@ -63,7 +63,6 @@ struct Pass {
     /// Whether memoized failures include the set of unobserved writes used. Without it the pass may
     /// miss a linearization, but any that it finds is valid.
     is_exhaustive: bool,
-    /// The limit on tries to place an operation.
     tries: u64,
 }
 
@@ -120,7 +119,6 @@ struct SearchNode {
     /// The earliest return time of a required operation. The next one must be invoked by then.
     deadline: u64,
     tried: Vec<Choice>,
-    /// The paths on which the failures so far depend.
     conflict: PathSet,
     consecutive_unobserved: u32,
     /// The paths that the current choice overwrites regardless of their previous state.
@@ -151,7 +149,6 @@ pub(super) struct Search<'a> {
     next: Vec<usize>,
     previous: Vec<usize>,
     optional: Vec<usize>,
-    /// The unacknowledged writes whose index is unknown.
     unindexed: Vec<usize>,
     positions: BTreeMap<usize, usize>,
     placed: Vec<bool>,
@@ -421,7 +418,6 @@ impl<'a> Search<'a> {
         next_write.filter(|&next_write| self.ops[next_write].order_key == Some(order_key))
     }
 
-    /// Places every read and failed write that fits, and returns `next_required`.
     fn place_reads(&mut self) -> (Vec<usize>, u64) {
         loop {
             let (next_required, deadline) = self.next_required();
@@ -530,7 +526,6 @@ impl<'a> Search<'a> {
         fits
     }
 
-    /// How much closer the `mismatches` are to fitting in the current state.
     fn benefit(&mut self, mismatches: &[(Candidate, PathSet)]) -> Benefit {
         let mut benefit = Benefit::Relevant;
         for &(candidate, conflict) in mismatches {
@@ -683,8 +678,7 @@ impl<'a> Search<'a> {
 }
 
 impl Op {
-    /// The order in which to try operations: reads and errors, then writes with a known index, then
-    /// writes that were only observed.
+    /// Reads and errors are tried first, then writes with a known index, then observed ones.
     const fn priority(&self) -> u8 {
         match (&self.observed, self.order_key) {
             (Observed::Found(_) | Observed::Refused(_), _) => 0,

@@ -552,7 +552,6 @@ fn too_many_undecided_partitions_fail_a_sweep() {
     );
 }
 
-/// A brute-force search over all orders, without pruning or inferred indexes.
 struct BruteForce<'a> {
     ops: Vec<&'a Op>,
     /// All observed indexes. An unacknowledged write has one of these or an unobserved one.

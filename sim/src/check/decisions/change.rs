@@ -17,7 +17,6 @@ const TEXT_BYTES_MAX: usize = 1024;
 struct Member {
     urls: BTreeSet<String>,
     identity: Option<Identity>,
-    /// Whether the leader promotes it to a voter once it has caught up.
     auto_promote: bool,
 }
 
@@ -77,7 +76,6 @@ impl Members {
         next
     }
 
-    /// The state after `change`, or every reason to refuse it.
     pub(super) fn after(&self, change: &MembershipChange) -> Result<Self, Vec<MembershipError>> {
         let (mut next, mut errors) = (self.clone(), Vec::new());
         errors.extend(is_invalid(change).then_some(MembershipError::InvalidMember));

@@ -62,7 +62,6 @@ impl Changes {
 }
 
 impl Checks {
-    /// Checks the membership that a leader has appended in this step, if any.
     pub(super) fn check_new_membership(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica, raft) = (step.node_index, step.replica, step.replica.raft());
         let new = raft.membership();

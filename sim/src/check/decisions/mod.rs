@@ -35,7 +35,6 @@ pub(super) const RULES: Rules = Rules {
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     leaders: BTreeSet<NodeId>,
-    /// All decisions on membership changes, in order.
     membership: Vec<changes::Decision>,
 }
 

@@ -19,7 +19,6 @@ pub(super) struct Peer {
     disk_reported_at: Option<Instant>,
     /// Whether its disk is full.
     pub is_full: bool,
-    /// Whether it is fetching log entries that it lost to corruption.
     pub is_repairing: bool,
     /// The highest entry that it has acknowledged. The leader's own match index can be lower, after
     /// a rejection that arrived out of order.
@@ -27,7 +26,6 @@ pub(super) struct Peer {
     caught_up: Option<CaughtUp>,
 }
 
-/// When a message arrived, by the receiver's clock and in true time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
     local: Instant,

@@ -202,8 +202,7 @@ impl Checks {
             }
             Kind::NewData | Kind::OtherWrite | Kind::CheckedWrite | Kind::Read => false,
         };
-        // A leader with a full disk is exempt: it may be transferring leadership, and then forwards
-        // the write.
+        // A leader with a full disk is exempt: during a leadership transfer it forwards writes.
         let has_no_space =
             replica.is_quorum_full() || record.is_disk_full && !replica.raft().is_leader();
         let must_refuse =

@@ -1,5 +1,4 @@
-//! Mirrors each change to the other API. Unlike the real store, the model keeps the v2 tree and the
-//! v3 keys apart.
+//! Mirrors each change to the other API. Unlike the store, the model keeps v2 and v3 apart.
 
 use quorate_core::store::{Action, Path, Value};
 

@@ -43,7 +43,6 @@ pub(crate) struct KeyEvent {
 /// The combined effect of all purges so far. Both fields are zero before the first.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Purge {
-    /// The entry of the latest purge.
     pub index: Index,
     /// The revision through which history is gone.
     pub revision: i64,

@@ -25,8 +25,7 @@ pub struct Lease {
     pub granted: Duration,
     /// When it expires.
     pub deadline: ClusterTime,
-    /// The entry that granted it. Zero in a node that has no v2 TTL and only mirrors the v3 lease
-    /// of its key.
+    /// The entry that granted it. Zero in a node that only mirrors the v3 lease of its key.
     pub by: Index,
 }
 
@@ -89,7 +88,6 @@ impl Node {
         }
     }
 
-    /// Its own v2 TTL, as opposed to a v3 lease.
     pub(crate) fn ttl(&self) -> Option<Lease> {
         self.lease.filter(|lease| !lease.is_mirrored())
     }

@@ -8,7 +8,6 @@ use quorate_core::store::{Auth, AuthEdit, Grant, GuardedWrite, Path, Refusal, Va
 
 use super::{Model, Users};
 
-/// The v3 grants and the setting for guest access, which complement [`Users`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Grants {
     by_role: BTreeMap<String, Vec<Grant>>,
@@ -251,8 +250,7 @@ impl Model {
         }
     }
 
-    /// Refuses a write that is permitted only on a directory or only on a key, if it finds the
-    /// other.
+    /// Refuses a write that is permitted only on a directory or only on a key, at the other kind.
     pub(super) fn check_guard(&self, directory: bool, write: &GuardedWrite) -> Result<(), Refusal> {
         let path = match write {
             GuardedWrite::Put(put) => &put.path,

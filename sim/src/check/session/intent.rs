@@ -130,8 +130,7 @@ impl Intent {
     }
 }
 
-/// Returns the call if it is a restricted user's transaction that names leases. Before proposing
-/// such a call, a member makes a read to check the user's permissions on those leases.
+/// Returns a restricted user's transaction that names leases, which needs a read first.
 pub(crate) fn lease_checked(invocation: &Invocation) -> Option<&Call> {
     let has_leases = |op: &Op| matches!(op, Op::Txn(_)) && !leases_in(op).is_empty();
     let call = invocation.v3().filter(|call| call.user.is_some());

@@ -321,7 +321,6 @@ impl RequestCheck {
 
 #[derive(Clone, Debug)]
 pub(crate) struct V2WatchCheck {
-    /// The path as the client sent it.
     pub raw_path: Value,
     pub filter: Filter,
     /// The version of the users and roles that allowed it.

@@ -51,7 +51,6 @@ pub(crate) struct ContenderCheck {
     has_failed: bool,
     last_failed: bool,
     pub is_canceled: bool,
-    /// Whether the member has refused or ended a watch.
     pub lost_watch: bool,
 }
 

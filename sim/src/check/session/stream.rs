@@ -336,7 +336,6 @@ impl CreateRequest {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DeliveryCheck {
     queued: VecDeque<(Time, u64)>,
-    /// The credit that the unread items of each watch use.
     unread: BTreeMap<WatchId, u64>,
 }
 

@@ -23,7 +23,6 @@ pub(in crate::check) struct Watches {
 struct Cursor {
     stream: u64,
     filter: Watch,
-    /// The member's revision when the watch was opened.
     opened_at: i64,
     other_watches: usize,
     starts_compacted: bool,

@@ -16,7 +16,6 @@ use crate::rng::Draw;
 
 const SEALS: &str = "wal.seals";
 
-/// Corruption favors this many of the latest records.
 const RECENT_RECORDS: usize = 6;
 
 #[derive(Clone, Debug)]

@@ -93,8 +93,9 @@ pub(crate) struct Failure {
 }
 
 /// How much of the volume another program has taken, to simulate a full disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Fullness {
+    #[default]
     None,
     /// All that was free. The member can reuse what it frees.
     Full,
@@ -111,7 +112,7 @@ enum SyncError {
     Past(u64),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct State {
     tree: Tree,
     capacity: u64,
@@ -120,7 +121,6 @@ struct State {
     /// Whether overwriting data needs free space too, as on ZFS.
     copies_on_write: bool,
     free: u64,
-    /// The log's separate free bytes under `Fullness::AllBut`.
     free_for_log: u64,
     /// Whether the table stores find no space, although the volume reports some.
     are_tables_full: bool,
@@ -137,7 +137,6 @@ struct State {
     operations: u64,
     failures: u64,
     failed_reads: BTreeMap<PathBuf, Arc<Vec<u8>>>,
-    /// Background compaction runs once this many checkpoints are unmerged.
     compacts_at: usize,
 }
 
@@ -151,26 +150,9 @@ pub(crate) struct SimFileSystem {
 impl SimFileSystem {
     pub(crate) fn new(compacts_at: usize) -> Self {
         Self::with(State {
-            tree: Tree::default(),
             capacity: AMPLE_BYTES,
-            used: 0,
-            fullness: Fullness::None,
-            copies_on_write: false,
-            free: 0,
-            free_for_log: 0,
-            are_tables_full: false,
-            log_refusals: 0,
-            sync_error: None,
-            now: Time(0),
-            process: 0,
-            changes_left: None,
-            changes_until_copy: None,
-            copied: None,
-            failure: None,
-            operations: 0,
-            failures: 0,
-            failed_reads: BTreeMap::new(),
             compacts_at,
+            ..State::default()
         })
     }
 
@@ -256,7 +238,6 @@ impl SimFileSystem {
         self.lock().changes_left = Some(changes);
     }
 
-    /// Keeps a copy of the volume as it is after `changes` more changes.
     pub(crate) fn copy_after(&self, changes: u64) {
         self.lock().changes_until_copy = Some(changes);
     }
@@ -372,8 +353,7 @@ impl SimFileSystem {
         self.lock().operations
     }
 
-    /// The earliest `change_number` at which a row that is still on disk was overwritten or
-    /// deleted.
+    /// The earliest `change_number` that overwrote or deleted a row that is still on disk.
     pub(crate) fn oldest_dead_row(&self) -> Option<u64> {
         let state = self.lock();
         let files = state.tree.files.values().filter(|file| file.references > 0);
@@ -444,7 +424,6 @@ impl State {
         Ok(())
     }
 
-    /// The free bytes that files of `kind` draw on, if the volume is full.
     fn pool(&mut self, kind: FileKind) -> Option<&mut u64> {
         match self.fullness {
             Fullness::None => None,

@@ -34,7 +34,6 @@ pub(super) struct Search {
     messages: Interned<MessageId, (usize, usize, Vec<u8>), Envelope>,
     /// Each inbox is sorted.
     inboxes: Interned<InboxId, Rc<[MessageId]>, [MessageId]>,
-    /// The result of an event at a member, or `None` if it has no effect.
     steps: HashMap<(MemberStateId, Event), Option<Rc<Step>>>,
     effective_messages: HashMap<(MemberStateId, InboxId), Rc<[MessageId]>>,
     discardable: HashMap<(MemberStateId, InboxId), Rc<Discardable>>,
@@ -56,7 +55,6 @@ struct Transition {
     event: Event,
 }
 
-/// An event that violates a property.
 struct FailedEvent {
     node_index: usize,
     event: Event,
@@ -134,8 +132,7 @@ impl Search {
     }
 
     pub(super) fn run(mut self) -> Report {
-        // `states` is also the queue: `next` is its head, and the current depth ends at
-        // `level_end`.
+        // `states` is also the queue. The current depth ends at `level_end`.
         let (mut next, mut depth, mut level_end) = (0, 0, 1);
         let mut failure = None;
         while next < self.states.len() && self.states.len() < self.budget.states {
@@ -302,10 +299,9 @@ impl Search {
         Ok(step.wrote)
     }
 
-    /// The inbox that remains after `event`. `member` is the member's new state. A delivered
-    /// message normally stays, so that it can arrive again. A proposal is consumed, because each
-    /// copy would create new states. So is a request that starts a read round, if the search begins
-    /// with a leader.
+    /// The inbox after `event`, which left the member in the state `member`. A delivered message
+    /// stays, so that it can arrive again, unless each copy would create new states: a proposal or,
+    /// if the search begins with a leader, a request that starts a read round.
     fn inbox_after(
         &mut self,
         state: &State,
@@ -313,36 +309,26 @@ impl Search {
         event: Event,
         member: MemberStateId,
     ) -> InboxId {
-        let consumed = match event.kind {
-            EventKind::Deliver(message) => Some(message).filter(|&message| {
-                let body = &self.messages.get(message).message.body;
-                let has_effect = member != state.members[node_index];
-                let starts_round = matches!(body, MessageBody::ReadIndex { .. }) && has_effect;
-                matches!(body, MessageBody::Propose { .. })
-                    || starts_round && self.cluster.bounds.starts_with_leader()
-            }),
-            EventKind::ElectionTimeout
-            | EventKind::LeaderContactLost
-            | EventKind::Heartbeat
-            | EventKind::WriteDone
-            | EventKind::Invocation(_)
-            | EventKind::Snapshot(_)
-            | EventKind::Crash { .. } => None,
+        let is_consumable = |message| {
+            let body = &self.messages.get(message).message.body;
+            let has_effect = member != state.members[node_index];
+            let starts_round = matches!(body, MessageBody::ReadIndex { .. }) && has_effect;
+            matches!(body, MessageBody::Propose { .. })
+                || starts_round && self.cluster.bounds.starts_with_leader()
         };
+        let is_consumed = |it| event.kind == EventKind::Deliver(it) && is_consumable(it);
         let inbox = self.inboxes.get(state.inboxes[node_index]).iter().copied();
-        let remaining = inbox
-            .filter(|&message| Some(message) != consumed && !self.is_obsolete(message, member));
+        let remaining =
+            inbox.filter(|&message| !is_consumed(message) && !self.is_obsolete(message, member));
         let remaining = remaining.collect();
         self.intern_inbox(remaining)
     }
 
-    /// Whether a message is from a term that the member has durably left behind. Always false under
-    /// `budget.late`.
+    /// Whether the member has durably left the message's term. Never under `budget.late`.
     fn is_obsolete(&self, message: MessageId, member: MemberStateId) -> bool {
         let message = &self.messages.get(message).message;
         let durable = self.members.get(member).hard_state();
-        // A pre-vote and its grant carry the term that the candidate would start, not its current
-        // one.
+        // A pre-vote and its grant carry the term that the candidate would start.
         let is_prospective = matches!(
             message.body,
             MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true }
@@ -355,8 +341,7 @@ impl Search {
         is_stale && !self.budget.late
     }
 
-    /// Discards the messages to a member that would have no effect, either there or through its
-    /// response.
+    /// Discards the messages to a member that have no effect, there or through its response.
     fn discard_useless_messages(&mut self, state: &mut State, node_index: usize) {
         let (member, inbox) = (state.members[node_index], state.inboxes[node_index]);
         let discardable = self.discardable(member, inbox, node_index);
@@ -380,8 +365,7 @@ impl Search {
         }
     }
 
-    /// Finds candidates for discarding. A message that causes a violation stays, so that delivering
-    /// it reports the violation.
+    /// A message that causes a violation stays, so that delivering it reports the violation.
     fn discardable(
         &mut self,
         member: MemberStateId,
@@ -435,7 +419,6 @@ impl Search {
         matches!(step, Ok(None))
     }
 
-    /// Computes the result of an event at a member, without the checkers.
     fn step(
         &mut self,
         node_index: usize,
@@ -487,8 +470,7 @@ impl Search {
             ..Outcome::default()
         };
         self.handle(&mut after, node_index, event, &mut checks, &mut outcome)?;
-        // Check that committed data would survive a power loss (property R11). The checker state
-        // includes what is on the disks, so this result can be cached with the rest.
+        // R11. The checker state includes the disks, so this result can be cached with the rest.
         let images: Vec<Image> = (0..MEMBERS)
             .map(|other| {
                 let member: &Member = self.members.get(state.members[other]);

@@ -12,8 +12,7 @@ use super::operations::Request;
 use crate::check::Checks;
 use crate::world::node::identity;
 
-/// Starts the members. If the bounds need a running cluster, this also elects the first member and
-/// adds the learners, with every message delivered once and in order.
+/// If the bounds need it, also elects the first member and adds the learners, without faults.
 pub(super) fn start(cluster: &mut Cluster, checks: &mut Checks) -> Vec<Member> {
     let voters = cluster.bootstrap.nodes().count();
     let mut members: Vec<_> = (0..voters).map(|it| Member::new(cluster, it)).collect();

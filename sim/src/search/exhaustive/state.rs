@@ -29,7 +29,6 @@ pub(super) struct Remaining {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Event {
     pub(super) kind: EventKind,
-    /// Whether a resulting write stays in flight instead of completing immediately.
     pub(super) slow: bool,
 }
 

@@ -1,7 +1,5 @@
 //! Records the messages, roles, disk jobs, requests and faults of a run, for the HTML diagram.
-//!
-//! A [`Ring`] keeps only the latest items. Items with a duration stay in an `open_` map until they
-//! end.
+//! Items with a duration stay in an `open_` map until they end.
 
 mod items;
 mod ring;
@@ -101,7 +99,6 @@ pub(crate) struct ActiveTransfer {
     pub number: u64,
     pub from: usize,
     pub to: usize,
-    /// Whether all frames have arrived.
     pub arrived: bool,
     pub text: String,
 }
@@ -442,7 +439,6 @@ impl Recording {
         self.operation(number)?.tries.get_mut(position)
     }
 
-    /// Ends the recording, keeping unfinished items as open-ended.
     pub(crate) fn finish(&mut self) {
         for (_, disk_job) in std::mem::take(&mut self.open_jobs) {
             self.writings.push(disk_job);

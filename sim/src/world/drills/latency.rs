@@ -1,6 +1,5 @@
-//! V12: on a healthy network, a request does not wait for the round trips of earlier requests.
-//!
-//! A write or a linearizable read at any of three members takes one round trip.
+//! V12: on a healthy network, a write or a linearizable read at any of three members takes one
+//! round trip. It does not wait for those of earlier requests.
 
 use std::collections::BTreeMap;
 

@@ -33,7 +33,6 @@ pub(super) struct Aftermath {
     absent: Option<usize>,
     actions: VecDeque<Action>,
     since: Time,
-    /// The number of actions done, which makes requests unique.
     serial: u64,
 }
 

@@ -58,7 +58,6 @@ impl<'a> Cluster<'a> {
         self.0.checks.cover_if(is_reached, mark);
     }
 
-    /// Starts a node, unless it runs or is dead.
     pub(super) fn start(&mut self, node_index: usize) {
         self.0.ctx.schedule_now(Event::start(node_index));
     }

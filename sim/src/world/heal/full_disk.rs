@@ -38,7 +38,6 @@ impl Served {
 }
 
 impl Heal {
-    /// Sometimes fills the disk of the leader, of its successor, or of all followers.
     pub(super) fn begin_full_disk(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let mut draw = cluster.draw(Choice::FullDisk);
         let (is_chosen, node_index) = (draw.percent(40), *draw.pick(&cluster.roster.voters()));

@@ -80,7 +80,6 @@ pub(super) struct Holder {
     pub(super) timer: Timer,
     pause_max: Duration,
     pub(super) is_granted: bool,
-    /// Whether its last attempt has not succeeded yet.
     pub(super) is_failing: bool,
     attempts: usize,
     attempted: Time,

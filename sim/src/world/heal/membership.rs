@@ -1,6 +1,5 @@
-//! Checks that after churn, the cluster finishes the change in progress and accepts new ones (V7).
-//!
-//! These stages leave only voters, with which the rest of the heal phase runs.
+//! V7: after churn, the cluster finishes the change in progress and accepts new ones. These stages
+//! leave only voters, with which the rest of the heal phase runs.
 
 use quorate_core::membership::MembershipChange;
 

@@ -1,6 +1,5 @@
-//! Scenario: a leader is partitioned with writes in flight, all of which must get a response.
-//!
-//! The leader alone is isolated until it needs a snapshot or while its log diverges, or all are.
+//! Scenario: a leader is partitioned with writes in flight, all of which must get a response. It
+//! alone is isolated until it needs a snapshot or while its log diverges, or all members are.
 
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::{Verdict, liveness};

@@ -82,7 +82,6 @@ impl Cluster<'_> {
         probe_write(None, "long-lived", Some(self.ctx.timeout_max() * 100))
     }
 
-    /// A write that expires before a partitioned leader steps down.
     pub(super) fn short_ttl_write(&self) -> Invocation {
         probe_write(None, "short-lived", Some(self.ctx.timeout_max() * 3 / 8))
     }

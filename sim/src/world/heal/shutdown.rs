@@ -19,8 +19,7 @@ use crate::faults::kind::Fault;
 const LATENCY_MAX: Duration = Duration::from_millis(25);
 
 impl Heal {
-    /// Repeats the probes, unless heartbeats are so frequent that a wait for one would go
-    /// unnoticed.
+    /// Repeats the probes, unless heartbeats are too frequent to notice a wait for one.
     pub(super) fn begin_latency_check(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let all = cluster.roster.voters();
         let is_too_short = cluster.ctx.options.config.heartbeat_interval < LATENCY_MAX * 2;

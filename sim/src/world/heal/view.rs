@@ -135,7 +135,6 @@ impl Nodes {
         all.then_some((term, leader))
     }
 
-    /// Whether the `healthy` members have the same store and the same last entry.
     pub(super) fn have_converged(&self, healthy: &[usize]) -> bool {
         let mut processes = healthy.iter().filter_map(|&it| self[it].process());
         let has_hashes = processes.all(|it| it.replica.store().is_hash_comparable());

@@ -26,7 +26,6 @@ const FIRST_LOCK_LEASE: i64 = 8_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
     Edit,
-    /// A v3 request.
     Call,
     Put,
     Grant,
@@ -70,12 +69,10 @@ const WEIGHTS: [(Action, [u64; 3]); 17] = [
     (Action::Observe, [0, 0, 7]),
 ];
 
-/// What restricted clients remember of earlier actions.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     lock_leases: Vec<i64>,
     tickets: Vec<Ticket>,
-    /// The v2 writes with a request ID, which `Action::Retry` repeats.
     writes: Vec<(Login, Intent)>,
 }
 

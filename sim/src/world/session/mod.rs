@@ -103,7 +103,6 @@ impl Sessions {
     }
 }
 
-/// Runs the tasks, up to the messages that they send to their members.
 pub(super) struct Tasks<'a> {
     pub(super) ctx: &'a mut Context,
     pub(super) sessions: &'a mut Sessions,
@@ -263,7 +262,6 @@ impl Nodes {
         Arc::clone(process.replica.store().auth())
     }
 
-    /// Whether a member has given its watches everything that it has applied.
     fn has_idle_watches(&self, node_index: usize) -> bool {
         self[node_index].process().is_some_and(|process| {
             let (store, watches) = (process.replica.store(), process.replica.watches());

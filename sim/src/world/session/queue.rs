@@ -20,7 +20,6 @@ pub(super) struct Contend {
     /// Whether that request is in flight. Its response is not for `machine`.
     is_granting: bool,
     has_waited: bool,
-    /// Whether the client has gone away.
     pub is_abandoned: bool,
     /// The key with which the call has acquired the lock, until the caller takes it.
     pub acquired: Option<Ticket>,

@@ -24,9 +24,7 @@ pub(super) struct Request {
     authorization: Authorization,
     phase: Phase,
     check: RequestCheck,
-    /// The result of the last submission.
     pub answer: Option<Submission>,
-    /// The v2 watch that the last submission opened.
     pub watch: Option<(WatchId, Permit)>,
     /// Whether the request was allowed or denied, once it is finished.
     pub verdict: Option<Result<(), Denial>>,
@@ -40,7 +38,6 @@ enum Phase {
     /// A linearizable read brings the member's users and roles up to date.
     CatchingUp,
     Submitted,
-    /// A v2 watch is being opened.
     Opening,
 }
 

@@ -29,7 +29,6 @@ pub(super) struct Stream {
     check: StreamCheck,
 }
 
-/// What a stream's task can wait for.
 #[derive(Clone, Copy)]
 enum Source {
     Updates,
@@ -125,8 +124,7 @@ impl Stream {
             }
             StreamRequest::Timer => {
                 let has_sent = !cx.link.outgoing.borrow().is_empty();
-                // The checker needs to know whether anything is in flight between the member and
-                // the stream.
+                // Whether nothing is in flight between the member and the stream.
                 let is_quiet = cx.is_member_idle && cx.link.is_drained() && !has_sent;
                 cx.true_state
                     .inspect(|&true_state| self.check.on_timer(true_state, is_quiet));
@@ -166,8 +164,7 @@ impl Stream {
 pub(super) struct V2Watch {
     pub watch: WatchId,
     guard: WatchGuard,
-    /// The watched key, if the client may read only below it. An event with its value ends the
-    /// watch.
+    /// The watched key, if the client may read only below it. Its value would end the watch.
     hidden_key: Option<Path>,
     credit: Credit,
     /// An event that is not sent until the permissions have been checked again.

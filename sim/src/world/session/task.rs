@@ -1,6 +1,4 @@
-//! Simulates the server task that handles one call or stream of a restricted client.
-//!
-//! A task has a `Job`, which runs one `Request` at a time and then continues with its result.
+//! Simulates the server task that handles one call or stream, a `Request` at a time.
 
 use quorate_core::WatchId;
 
@@ -23,7 +21,6 @@ pub(super) struct Task {
     pub login: Login,
     pub link: Link,
     pub job: Job,
-    /// The request for which the job waits.
     pub request: Option<Request>,
     /// The member's result for that request, until the task is woken.
     pub answer: Option<Submission>,
@@ -60,7 +57,6 @@ pub(super) struct Context<'a> {
     pub true_state: Option<TrueState<'a>>,
     pub is_member_idle: bool,
     pub marks: &'a mut Vec<CoverageMark>,
-    /// The next request of the job.
     pub next: Option<Intent>,
 }
 
@@ -78,7 +74,6 @@ impl<'a> Context<'a> {
         self.marks.extend(is_reached.then_some(mark));
     }
 
-    /// Runs a request before the job's next step.
     pub(super) fn start_request(&mut self, intent: Intent) -> Flow {
         self.next = Some(intent);
         Flow::Continue

@@ -517,7 +517,6 @@ fn survives_purge(path: &str, index: u64, copy: &Recovered) -> bool {
     id.is_some_and(|id| id.revision.0 > index || is_listed(id.revision))
 }
 
-/// A file on `volume` that recovery has removed from its `copy`.
 fn find_stray(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
     let kinds = [
         FileKind::Tables,

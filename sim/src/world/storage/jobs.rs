@@ -77,8 +77,7 @@ impl Simulation {
             return false;
         }
         if !is_fault_phase {
-            // The retry of a failed checkpoint can take 32 s, which exceeds the heal phase's
-            // deadlines.
+            // The retry of a failed checkpoint can take 32 s, beyond the heal phase's deadlines.
             batch.push(LogMail::CheckpointSucceeded);
         }
         if process.retry == Retry::Now {
@@ -250,7 +249,6 @@ impl Simulation {
         }
     }
 
-    /// Now and then, does what the runtime does for an operator's `defrag`.
     fn maybe_defragment(&mut self, node_index: usize, incarnation: u64) -> Verdict {
         let stream = DEFRAGMENT_STREAM | node_index as u64;
         let is_due = (self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0)).one_in(60);

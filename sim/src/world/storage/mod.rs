@@ -76,7 +76,6 @@ pub(super) struct Storage {
     limits: Limits,
     /// The injected corruption that the member may not have noticed yet.
     damage: Vec<Damage>,
-    /// What all injected corruption so far has hit.
     hits: hits::Hits,
     fault: Option<FileFault>,
     /// A copy of the volume, for a later rollback (P8).
@@ -319,8 +318,7 @@ impl Storages {
             links,
         ));
         if draw.percent(50) {
-            // As if a backup had asked. A failure on a full disk is harmless: a later start may
-            // ask.
+            // As if a backup had asked. Failing on a full disk is harmless: a later start may ask.
             let _ = shared.backup_log.request();
         }
         let replica = nodes.replica(node_index);

@@ -22,7 +22,6 @@ impl Storage {
         self.running().metrics.files.repairs.get()
     }
 
-    /// Whether the member reports corruption that it has not repaired.
     pub(in crate::world) fn is_repairing(&self) -> bool {
         self.running().shared.corruption().is_some()
     }

@@ -14,9 +14,7 @@ use quorate_sim::check::model::{CommandResult, Found, Model, Node};
 #[derive(Debug, PartialEq)]
 pub(super) struct Success {
     pub(super) event: Option<Event>,
-    /// The v2 index after the command.
     pub(super) index: V2Index,
-    /// Whether this is the cached response to an earlier request with the same ID.
     pub(super) is_retry: bool,
 }
 

@@ -450,8 +450,7 @@ fn removal_entry() -> impl Strategy<Value = RemovalEntry> {
     ]
 }
 
-/// Applies `entries`, each of which has its delay in seconds after the previous one. Returns
-/// everything that clients or the disk could observe.
+/// What clients or the disk can observe of `entries`, each with its delay in seconds.
 fn observe(
     entries: &[(u64, RemovalEntry)],
     removal_batch: Option<NonZeroUsize>,

@@ -9,7 +9,6 @@ use super::history::{History, Update, V2Event, WatchRecord};
 use crate::check::model::{KeyEvent, Mvcc};
 use crate::check::{Verdict, Violation, ensure};
 
-/// The store's history, as the unfiltered watches report it.
 pub(super) struct Log {
     all_keys: Watch,
     /// The last revision up to which the history is complete.
@@ -156,7 +155,6 @@ impl Log {
         self.model.attached(revision, lease)
     }
 
-    /// The result and the events that `op` has if it runs on the state at `revision`.
     pub(super) fn evaluate(&self, revision: i64, op: &Op) -> (OpResult, Vec<KeyEvent>) {
         let mut state = Mvcc::default();
         state.revision = revision;

@@ -18,8 +18,7 @@ pub(super) const UNSAVED_MAX: usize = 160 * CHANGE_BYTES;
 /// until the backlog exceeds its limit by another `UNAPPLIED_MAX`. The entries that it had accepted
 /// by then are still committed, for which the second term allows.
 const UNAPPLIED_BOUND: usize = 2 * UNAPPLIED_MAX + 2 * UNCOMMITTED_MAX;
-/// The most bytes of log after the last checkpoint: the unsaved entries with the same excess for
-/// deletes, the unapplied entries, and the uncommitted ones.
+/// The most bytes of unsaved (with the excess for deletes), unapplied and uncommitted entries.
 pub(super) const LOG_BOUND: usize = UNSAVED_MAX + UNAPPLIED_MAX + UNAPPLIED_BOUND + UNCOMMITTED_MAX;
 
 #[derive(Default)]

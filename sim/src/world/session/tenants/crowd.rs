@@ -69,7 +69,6 @@ pub(super) struct Connection {
     pub is_trusted: bool,
     pub has_had_stream: bool,
     pub has_kept_alive: bool,
-    /// Whether it was evicted or refused, and closes at the next tick.
     pub is_leaving: bool,
     /// The bytes that the budget expects it to keep after its eviction.
     pub rest: Option<usize>,

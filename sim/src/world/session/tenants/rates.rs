@@ -44,7 +44,6 @@ struct Bucket {
 #[derive(Debug)]
 struct Claim {
     demand: Demand,
-    /// The rules that limit it, and their version.
     rules: Vec<Rule>,
     version: Index,
     deadline: Instant,
