@@ -240,8 +240,7 @@ fn checksum(frame: &[u8]) -> u32 {
     )
 }
 
-/// Estimates the encoded size of a body with entries or requests of these weights (approximate
-/// sizes in bytes). It slightly overestimates, so that the buffer rarely has to grow.
+/// Slightly overestimates the size of a body with these weights, so that the buffer rarely grows.
 fn size_hint(weights: impl Iterator<Item = usize>) -> usize {
     /// A varint takes up to ten bytes, whereas a weight counts the eight it takes in memory.
     const SLACK: usize = 32;
@@ -259,7 +258,6 @@ mod tests {
     use crate::store::{Command, Content, Operation, Path, Put, When};
     use crate::time::{ClusterTime, Duration};
 
-    /// Encoding a message must allocate only once.
     #[test]
     fn the_buffer_is_allocated_once() {
         let command = Command {

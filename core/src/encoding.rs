@@ -47,7 +47,6 @@ impl fmt::Display for DecodeError {
 
 impl core::error::Error for DecodeError {}
 
-/// Appends the postcard encoding of `value` to `buffer`.
 pub(crate) fn put<T: Serialize + ?Sized>(buffer: &mut Vec<u8>, value: &T) {
     postcard::serialize_with_flavor(value, Appending(buffer))
         .expect("numbers, bytes and sequences of known length encode");

@@ -21,22 +21,49 @@
 //! | [`hash_check`] | Compares state hashes between members, and raises the `CORRUPT` alarm |
 //! | [`Bootstrap`] | Makes the initial members agree on a [`BootstrapRecord`] |
 //!
-//! # Terms
+//! # Glossary
 //!
 //! | Term | Meaning |
 //! |---|---|
 //! | Driver | The code that does a replica's I/O: the runtime or the simulator |
-//! | Tables | The store's rows on disk, as of the last checkpoint |
-//! | Checkpoint | Saves the store's changes to the tables, so that the log can be trimmed |
-//! | Slice | A run of consecutive history events. A closed slice is an immutable file |
+//! | Step | The handling of one input by a state machine. Its work has a budget; see `work` |
+//! | Bootstrap record | The initial members, which identify a cluster; `birth` in fields |
+//! | Initialized | A member has finished its bootstrap or has joined; `born` in fields |
+//! | Disk ID | A random number that identifies a data directory |
+//! | Claim | Binds an added member's ID to a disk ID and key. Until then it is *unstarted* |
+//! | Configuration | The IDs of the voters and learners. A *membership* also describes each |
 //! | Cluster format | The replicated version that selects which entries and messages may be used |
+//! | Hello | The signed handshake message with a peer's identity, its `founder` field |
+//! | Roster | A member's table of known peers. Those in the membership are *listed* |
 //! | Cluster time | The replicated clock for TTLs. An entry's *stamp* is its cluster time |
 //! | Weight | The approximate size of an entry or command, in bytes |
-//! | Seal | An empty write to an idle log, which proves that the previous write was synced |
-//! | Repair | Refetching synced entries that a member lost. It does not vote meanwhile |
-//! | Reserve | A preallocated file that is released when the disk becomes full |
 //! | Step aside | To refuse requests and end watches, so that clients use another member |
+//! | Node | A v2 key or directory |
+//! | v2 index | v2's counter of changes. A `revision` of the type [`V2Index`] is one |
+//! | Stored response | The result of a write with a request ID, which a retry gets again |
+//! | Auth version | The log index of the last change to users and roles; `admitted` in fields |
+//! | Guest | A client without credentials, to which v2's guest role applies |
+//! | Row | A key and value in the *tables*, an LSM tree that holds the last checkpoint |
+//! | Head row | The store's header: the last applied entry, the v2 index and the state hash |
+//! | State hash | The wrapping sum of the hashes of all rows and history records |
+//! | Checkpoint | Saves the store's changes to the tables, so that the log can be trimmed |
+//! | History | The retained changes, one *record* each. Its *floor* is the oldest position |
+//! | Descendant record | That of a node which was removed with its directory. It is no v2 event |
+//! | Slice | A run of records. The newest is *open*; a *closed* one is an immutable file |
+//! | Hot, cold | Of a slice: in memory, or only on disk |
+//! | Evict | To delete a slice from one member's disk early, for lack of space |
+//! | Backlog | The changes of applied entries that have yet to be recorded in history |
+//! | Value file | Stores large values once. A *collection* frees those that nothing refers to |
+//! | Locator | Stands in for a large value that a read has left on disk |
+//! | View | A copy-on-write snapshot of the keys at one revision |
+//! | Credit | What may still be sent to a watch: events in v2, and bytes in v3 |
 //! | Purge | Erases old values from history, and then from every member's disk |
+//! | Seal | An empty write to an idle log, which proves that the previous write was synced |
+//! | Repair | Refetching synced entries that a member lost. Its *target* is `held` in fields |
+//! | Reserve | A preallocated file that is released when the disk becomes full |
+//! | New data | The writes that a full disk refuses, unlike deletes and keepalives |
+//!
+//! [`raft`] and [`wal`] explain the terms that only they use.
 //!
 //! # Invariants
 //!

@@ -43,7 +43,6 @@ impl<K: Copy + Ord, V> QueueMap<K, V> {
         self.slots[self.search(key).ok()?].1.as_ref()
     }
 
-    /// The value of `key`, which `make` creates if there is none.
     pub(crate) fn get_or_insert_with(&mut self, key: K, make: impl FnOnce() -> V) -> &mut V {
         let at = self.search(key).unwrap_or_else(|at| {
             if at == self.slots.len() {

@@ -3,13 +3,6 @@
 //! A driver passes every event to [`Replica::handle_input`] as an [`Input`], and then carries out
 //! each [`Output`] from [`Replica::poll_output`]. Nothing else changes a replica. The
 //! [crate's documentation](crate) has an example.
-//!
-//! A *step* is the work done for one reading of the clock. Each kind of work has a budget per step,
-//! and the rest waits for the next one. The store's *backlog* is such deferred work of a large
-//! operation, like recording a recursive delete in history.
-//!
-//! A *checkpoint* writes the applied changes to the *tables* on disk. An entry's *stamp* is its
-//! time on the replicated TTL clock. `Store::revision` is the v2 index, not the v3 revision.
 
 mod budget;
 mod checkpoint;
@@ -96,8 +89,7 @@ pub struct RecoveredState {
     pub entries: Vec<Entry>,
     /// The last durable write.
     pub persisted: WriteSeq,
-    /// After corruption, the highest index that the log once held. The member neither votes nor
-    /// counts toward a quorum until the leader has repaired its log through that index.
+    /// The target of a repair: the highest index that the log held before corruption.
     pub held: Option<Index>,
     /// The seed for election timeouts and random IDs. It must differ at each start.
     pub seed: u64,
@@ -115,7 +107,6 @@ pub struct Replica {
     config: Config,
     cluster: ClusterView,
     member_requests: MemberRequests,
-    /// The membership requests queued at this member as leader.
     coordinator: Coordinator,
     pub(crate) raft: Raft,
     pub(crate) store: Store,
@@ -128,22 +119,16 @@ pub struct Replica {
     v3: V3State,
     /// Results that the compatibility interface returns separately from their replies.
     pub(crate) unclaimed: BTreeMap<RequestId, ReplyBody>,
-    /// Writes that are being forwarded to the leader.
     forwards: Forwards,
-    /// Linearizable reads that wait for a read index.
     rounds: Rounds,
     expiry: Expiry,
-    /// Decides whether this member sends its clients to other members.
     fitness: Fitness,
-    /// This follower's last announcement of its priority to lead.
     announced: priority::Announced,
-    /// Decides when to checkpoint.
     schedule: Schedule,
     purger: Purger,
     closer: lost_slice::SliceCloser,
     /// A received snapshot, until it is installed or dropped.
     received_snapshot: Option<Box<Store>>,
-    /// The last entry in a durable checkpoint.
     checkpointed: LogId,
     /// The index below which the driver was last told to trim the WAL.
     trimmed: Index,
@@ -560,12 +545,10 @@ impl Replica {
         &self.watches
     }
 
-    /// The number of pending writes.
     fn writes(&self) -> usize {
         self.requests.proposals() + self.forwards.len()
     }
 
-    /// The number of pending reads.
     fn reads(&self) -> usize {
         self.requests.reads() + self.rounds.len()
     }
@@ -627,7 +610,6 @@ impl Replica {
         self.raft.trim(applied.index.next());
     }
 
-    /// Handles an output of Raft, or converts it into one for the driver.
     fn on_raft(&mut self, now: Instant, output: RaftOutput) -> Option<Output> {
         match output {
             RaftOutput::Persist(_) | RaftOutput::Send { .. } if self.has_lost_directory() => {}
@@ -695,10 +677,10 @@ impl Replica {
         }
     }
 
-    /// If the store has just finished the deferred work of a large operation, pauses the apply loop
-    /// for the rest of this step. Returns whether it paused, which it does only if entries are
-    /// waiting. Checkpoints, backups, hash checks and reads of past revisions need a complete
-    /// store, and would never see one if the next large operation began at once.
+    /// If the store has just finished its backlog, pauses the apply loop for the rest of this step.
+    /// Returns whether it paused, which it does only if entries are waiting. Checkpoints, backups,
+    /// hash checks and reads of past revisions need a complete store, and would never see one if
+    /// the next large operation began at once.
     fn pause_after_backlog(&mut self, had_backlog: bool) -> bool {
         let pauses = had_backlog && !self.store.has_backlog() && self.has_unapplied_entries();
         if pauses {
@@ -764,7 +746,7 @@ impl Replica {
         if self.policy.scales_checkpoints {
             self.schedule.scale_to(self.store.row_bytes());
         }
-        // The open history slice (the latest run of events) shrinks when a new one begins.
+        // The open slice shrinks when a new one begins.
         if self.store.open_slice_bytes() < open_bytes {
             self.schedule.on_slice_closed();
         }
@@ -826,7 +808,6 @@ impl Replica {
         }
     }
 
-    /// Runs timers and periodic work.
     fn tick(&mut self, now: Instant) {
         self.raft.set_store_bytes(self.retention_base_bytes());
         self.raft.tick(now);
@@ -962,7 +943,7 @@ impl Replica {
     }
 
     fn header(&mut self, now: Instant) -> Header {
-        // The estimate can step back when an entry was delayed longer than its predecessor.
+        // The estimate can go back when an entry was delayed longer than its predecessor.
         let estimate = self.raft.cluster_time(now).max(self.store.clock());
         self.reported_time = self.reported_time.max(estimate);
         Header {

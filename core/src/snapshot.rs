@@ -6,12 +6,11 @@
 //! ```
 //!
 //! The receiver answers the header with a cursor: the start, or the point where an earlier transfer
-//! of the same snapshot stopped. Closed history slices, which are immutable files of events, follow
-//! in chunks, oldest first, then table rows in key order. Each frame has a checksum, and the
-//! receiver verifies the state hash on loading.
+//! of the same snapshot stopped. Closed slices follow in chunks, oldest first, then table rows in
+//! key order. Each frame has a checksum, and the receiver verifies the state hash on loading.
 //!
-//! [`Sender`] and [`Receiver`] make the decisions at the two ends; their drivers (the I/O code)
-//! move the bytes. A slice's *place* is its position in the header's list.
+//! [`Sender`] and [`Receiver`] make the decisions at the two ends; their drivers move the bytes. A
+//! slice's *place* is its position in the header's list.
 
 mod framer;
 mod limits;

@@ -1,7 +1,4 @@
 //! The sizes at which core switches to another code path.
-//!
-//! A *step* is the work that a member does for one reading of the clock. A history *slice* is a run
-//! of past events. A *read round* is one ReadIndex exchange with a quorum.
 
 use serde::{Deserialize, Serialize};
 
@@ -71,11 +68,10 @@ pub struct Thresholds {
     /// Maximum uncommitted bytes that a follower with a full disk is asked to write to its reserved
     /// space.
     pub drain_bytes_max: usize,
-    /// The least number of log entries dropped from memory in one step. Dropping all that a
+    /// The least number of log entries dropped from memory in one pass. Dropping all that a
     /// checkpoint covers would block the member for most of a second.
     pub trim_step: u64,
-    /// Empty entries appended at once when the log must grow for a member under repair, which lost
-    /// synced entries and must regain its former log length.
+    /// Empty entries appended at once when the log must grow for a member under repair.
     pub repair_padding: usize,
     /// The most unanswered membership requests of one member. Each is limited to about 16 KiB.
     pub member_requests_max: usize,

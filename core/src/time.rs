@@ -24,7 +24,6 @@ impl Instant {
 impl Add<Duration> for Instant {
     type Output = Self;
 
-    /// Saturates on overflow.
     fn add(self, by: Duration) -> Self {
         Self(self.0.saturating_add(nanos(by)))
     }
@@ -65,7 +64,6 @@ impl ClusterTime {
 impl Add<Duration> for ClusterTime {
     type Output = Self;
 
-    /// Saturates on overflow.
     fn add(self, by: Duration) -> Self {
         Self(self.0.saturating_add(nanos(by)))
     }
@@ -74,7 +72,6 @@ impl Add<Duration> for ClusterTime {
 impl Sub<Duration> for ClusterTime {
     type Output = Self;
 
-    /// Saturates at zero.
     fn sub(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(nanos(by)))
     }

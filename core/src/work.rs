@@ -1,9 +1,9 @@
 //! Counts a replica's work, so that no step takes long, whatever clients request.
 //!
-//! A *step* is everything that a driver does with one reading of the clock, up to the next
-//! [`Input::Deadline`](crate::replica::Input::Deadline). Applying entries, serving reads, offering
-//! events to the watches of each API and scanning history each have their own budget per step, so
-//! that none can starve another. Work beyond a budget waits for the next step, which
+//! Applying entries, serving reads, offering events to the watches of each API and scanning history
+//! each have their own budget per step, so that none can starve another. The replica begins new
+//! budgets when the driver's clock has moved. Work beyond a budget waits for the next
+//! [`Input::Deadline`](crate::replica::Input::Deadline), which
 //! [`Replica::deadline`](crate::Replica::deadline) requests at once. Heartbeats, votes and
 //! replication run in between.
 //!
@@ -46,7 +46,6 @@ pub(crate) struct Meter {
 }
 
 impl Default for Meter {
-    /// A meter without a limit.
     fn default() -> Self {
         Self {
             done: 0,
@@ -69,7 +68,6 @@ impl Meter {
         self.limit = self.done.saturating_add(budget);
     }
 
-    /// All work counted so far.
     pub(crate) const fn done(&self) -> u64 {
         self.done
     }

@@ -32,7 +32,6 @@ async fn start(data_dir: &Path) -> Result<(Node, Running)> {
     Ok(quorate_runtime::start_with(options, extended).await?)
 }
 
-/// Increments the key, and follows that write with a watch and a v2 read.
 async fn count_run(node: &Node) -> Result<u64> {
     let (count, revision) = increment(node).await?;
     let event = first_change(node, revision).await?;
@@ -41,7 +40,6 @@ async fn count_run(node: &Node) -> Result<u64> {
     Ok(count)
 }
 
-/// Runs a v3 operation, and returns the store's revision and the result.
 async fn run(node: &Node, op: Op) -> Result<(i64, OpResult)> {
     let request = Request::Kv(op);
     request.validate(128)?;

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 /// A member's identity, generated when its data directory is formatted.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// Identifies the data directory.
     pub(crate) disk: DiskId,
     /// The Ed25519 key pair that authenticates the member to its peers, as PKCS#8.
     pkcs8: Vec<u8>,
@@ -49,7 +48,6 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// A random number, for seeds and IDs.
 pub(crate) fn seed() -> u64 {
     u64::from_le_bytes(random())
 }

@@ -12,10 +12,15 @@
 //!
 //! [`start`] starts a member, [`Node`] sends it requests, and [`Running`] stops it.
 //!
-//! "Core" is `quorate-core`, and its `Replica` holds one member's Raft state and store. The driver
-//! works in *rounds*: it passes a batch of *mail* (messages from other threads) to the replica,
-//! then carries out the outputs. A *checkpoint* saves the store's changes in the *tables* on disk.
-//! Past events are kept in immutable files, called history *slices*.
+//! The glossaries of [`quorate_core`] ("core") and [`quorate_storage`] apply. This crate adds:
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Driver | The event loop that owns the replica |
+//! | Round | One iteration of it: passes a batch of mail to the replica, and handles the outputs |
+//! | Reader | The task that writes a watch's events to its client |
+//! | Charge | To count memory against a client's limit |
+//! | Timeline | The offsets from cluster time to the leaders' wall clocks, one *span* each |
 //!
 //! Invariants:
 //! - Only the driver touches the replica. Every event reaches it through its inbox. Client
@@ -32,7 +37,7 @@
 //! - A data directory is verified before anything in it changes. A [`StartError`] names the file
 //!   and the fix. A member never starts empty by accident.
 //!
-//! Modules import only from rows below their own:
+//! Modules import only from those listed below them:
 //!
 //! | Module | Job |
 //! |---|---|

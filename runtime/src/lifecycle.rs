@@ -1,11 +1,7 @@
 //! Starts a member's threads and shuts them down in order.
 //!
 //! The member's main thread opens the data directory, bootstraps or joins a cluster if necessary,
-//! and recovers the state. It then starts the *workers*, the threads that do disk I/O, and runs the
-//! *driver*, the event loop that owns the replica.
-//!
-//! In the recovered state, `opening` holds the store and the log, and its `birth` is the cluster's
-//! bootstrap record.
+//! and recovers the state. It then starts the workers, and runs the driver.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -58,7 +54,6 @@ use crate::workers::{self, Workers};
 /// How long to wait for the workers after the driver stops. A failing disk can block them forever.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to wait for peer connections to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts the member in `options.data_dir`, formatting the directory if it is new.
@@ -87,7 +82,6 @@ pub async fn start_with(
     start_in(options, extended, Os::disk()).await
 }
 
-/// Like [`start`], on the file system `disk`.
 pub(crate) async fn start_in(
     options: Options,
     extended: ExtendedOptions,
@@ -183,7 +177,6 @@ impl Drop for Running {
     }
 }
 
-/// The member's main thread, from opening the directory to shutdown.
 fn member_main(
     options: &Options,
     extended: &ExtendedOptions,
@@ -296,7 +289,6 @@ fn prepare(
     Ok(initialized.map(|(recovered, peers)| (data_dir, misplaced, recovered, peers)))
 }
 
-/// Spawns the workers, and runs the driver until it stops.
 fn run(
     data_dir: DataDir,
     recovered: RecoveredState,
@@ -446,7 +438,6 @@ fn run_as_task(driver: Driver, runtime: &Handle) -> Result<Option<Stopped>, Fata
     }
 }
 
-/// Closes the peer connections, and waits briefly for that to finish.
 fn close_transport(transport: Transport, runtime: &Handle) {
     let (done, ended) = mpsc::channel();
     // If the runtime has shut down, this drops the transport and `done`, so the wait ends at once.
@@ -457,7 +448,6 @@ fn close_transport(transport: Transport, runtime: &Handle) {
     let _ = ended.recv_timeout(CLOSE_TIMEOUT);
 }
 
-/// Waits up to `timeout` for all `threads` to finish, and returns whether they did.
 fn wait_for_threads<T>(threads: &[JoinHandle<T>], timeout: Duration) -> bool {
     const PAUSE: Duration = Duration::from_millis(2);
     let end = Instant::now() + timeout;

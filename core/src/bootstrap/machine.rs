@@ -1,10 +1,9 @@
-//! The bootstrap state machine of one member. Like [`Raft`](crate::raft::Raft), it does no I/O.
+//! The bootstrap state machine of one member.
 //!
-//! The initial members (*founders*) prove their identities to each other, including the *disk ID*
-//! of each data directory. Each builds the *bootstrap record*, which lists all of them, stores it,
-//! and sends its hash as a *confirmation*. A member is *born*, that is, initialized, once all
-//! others have confirmed the same record. A confirmation without a record from a member that is not
-//! born yet also serves as a request for the receiver's.
+//! The initial members prove their identities to each other. Each builds the bootstrap record,
+//! stores it, and sends its hash as a *confirmation*. A member is initialized once all others have
+//! confirmed the same record. A confirmation without a record from a member that is not initialized
+//! yet also serves as a request for the receiver's.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
@@ -117,7 +116,6 @@ pub enum InitialClusterError {
 #[derive(Clone, Debug, Hash)]
 pub struct Bootstrap {
     token: String,
-    /// This member's identity.
     own: MemberIdentity,
     /// The names of all initial members, including this one.
     member_names: BTreeSet<String>,
@@ -126,15 +124,12 @@ pub struct Bootstrap {
     identities: BTreeMap<String, (u64, MemberIdentity)>,
     /// The state in memory, which may not be durable yet.
     current: BootstrapState,
-    /// The state on disk.
     durable: BootstrapState,
-    /// The state that is being written to disk.
     writing: Option<BootstrapState>,
     confirmed: BTreeSet<DiskId>,
     resend_interval: Duration,
     resend_at: Instant,
     reported: BTreeSet<(DiskId, InitialClusterError)>,
-    /// Whether `Born` was emitted.
     announced: bool,
     outputs: VecDeque<BootstrapOutput>,
 }
@@ -268,7 +263,6 @@ impl Bootstrap {
             .collect()
     }
 
-    /// Handles a peer's proof of identity.
     fn on_handshake(&mut self, challenge: u64, initial_member: MemberIdentity) {
         if self.current.born
             && let Some(record) = &self.current.record
@@ -319,7 +313,6 @@ impl Bootstrap {
         }
     }
 
-    /// Handles a peer's confirmation of the record on its disk.
     fn on_confirm(&mut self, from: &str, disk: DiskId, confirmation: Confirmation) {
         let Some(own) = &self.current.record else {
             return;
@@ -442,7 +435,6 @@ impl Bootstrap {
             born: self.current.born,
         };
         let output = BootstrapOutput::Send { to, confirmation };
-        // Do not queue duplicates.
         if !self.outputs.contains(&output) {
             self.outputs.push_back(output);
         }
@@ -461,7 +453,6 @@ impl Bootstrap {
         self.current == self.durable
     }
 
-    /// Whether this member is requesting confirmations of its record.
     fn is_requesting_confirmations(&self) -> bool {
         self.is_durable() && self.current.record.is_some() && !self.current.born
     }

@@ -59,7 +59,6 @@ pub enum Output {
 }
 
 impl Output {
-    /// Converts an output, or returns `None` if the old type has no variant for it.
     pub(super) fn of(
         output: replica::Output,
         respond: impl FnOnce(RequestId, Reply) -> Response,

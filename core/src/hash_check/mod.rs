@@ -32,7 +32,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a mismatch waits for the other members' results before it counts as unattributed.
 const ATTRIBUTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most samples in a message.
 const SAMPLES_MAX: usize = 256;
 
 /// The approximate size of the largest message in memory.
@@ -59,7 +58,6 @@ enum Body {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Samples {
-    /// Oldest first.
     list: Vec<Sample>,
     /// A reply is not answered with further samples.
     is_reply: bool,
@@ -143,7 +141,6 @@ struct Peer {
     is_due: bool,
     /// The peer's samples from indexes that this member has yet to apply.
     pending_samples: Option<Samples>,
-    /// The index of the latest comparison.
     compared: Option<Index>,
     /// The index and time at which the hashes first differed, unless they have agreed since.
     mismatch: Option<(Index, Instant)>,

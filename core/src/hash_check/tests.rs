@@ -15,7 +15,6 @@ struct Member {
     corrupt_since: Option<u64>,
     is_down: bool,
     compared: BTreeSet<NodeId>,
-    /// Every alarm that the member has published.
     alarms: Vec<Alarm>,
     successor: Option<NodeId>,
 }
@@ -38,7 +37,6 @@ struct Cluster {
     rng_state: u64,
 }
 
-/// The alarm that names `members` as corrupt.
 fn alarm_for(members: &[u64]) -> Alarm {
     Alarm {
         corrupt: members.iter().copied().map(NodeId).collect(),

@@ -1,8 +1,5 @@
-//! Decides whether to accept a peer connection, and which member it belongs to.
-//!
-//! The decision is based on the *hello*, the signed handshake message with the sender's identity.
-//! The driver (the I/O layer) has already verified its signature. The *roster* is this member's
-//! table of known peers. A *disk ID* identifies a data directory.
+//! Decides whether to accept a peer connection, and which member it belongs to. The driver has
+//! already verified the signature of the hello.
 //!
 //! A member is normally recognized by the disk ID and key in the membership. But a member that was
 //! down may never have heard of the current leader. So each hello carries a voucher, a MAC of the
@@ -222,7 +219,6 @@ impl Roster {
     }
 }
 
-/// Whether both values are known and different.
 fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
     one.zip(other).is_some_and(|(one, other)| one != other)
 }

@@ -1,8 +1,6 @@
 //! Validates membership changes and computes the membership that results from each.
 //!
-//! An added member is *unstarted* until a process claims its ID. A request's *token* is a random
-//! number that identifies it across retries. The *cluster format* is the version of what members
-//! store and send.
+//! A request's *token* is a random number that identifies it across retries.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -17,9 +15,7 @@ use crate::ids::NodeId;
 
 pub(super) const MEMBERS_MAX: usize = 64;
 pub(super) const URLS_MAX: usize = 16;
-/// The longest peer URL or member name.
 pub(super) const TEXT_BYTES_MAX: usize = 1024;
-/// How many request tokens a membership retains.
 const REQUESTS_MAX: usize = 64;
 
 /// A request to change the membership. New variants must go last, because members of different
@@ -70,7 +66,6 @@ pub enum MembershipChange {
 }
 
 impl MembershipChange {
-    /// Whether the request is within the size limits, whatever the current membership is.
     pub(crate) fn is_valid(&self) -> bool {
         let is_short = |text: &String| text.len() <= TEXT_BYTES_MAX;
         let are_valid =
@@ -111,7 +106,6 @@ impl Membership {
         Ok(next)
     }
 
-    /// The final membership that follows this joint one.
     pub(crate) fn finalized(&self) -> Self {
         let mut next = self.clone();
         next.reconfigure(Configuration {
@@ -130,7 +124,6 @@ impl Membership {
         }
     }
 
-    /// Records that this membership results from the request with `token`.
     pub(crate) fn record_request(&mut self, token: u64) {
         self.requests.push(token);
         self.requests

@@ -1,12 +1,8 @@
 //! Replicated cluster membership and the cluster format.
 //!
-//! A [`Membership`] is a single value. Each membership entry of the log carries a complete new
-//! one, which takes effect for Raft when it is appended (Raft §6) and is saved with the store when
-//! it is applied. Until the first such entry, it is derived from the bootstrap record, the list of
-//! initial members that all of them agreed on.
-//!
-//! A member is added by its peer URLs, and is *unstarted* until a process *claims* its ID, which
-//! binds the ID to that process's data directory and key.
+//! A [`Membership`] is a single value. Each membership entry of the log carries a complete new one,
+//! which takes effect for Raft when it is appended (Raft §6) and is saved with the store when it is
+//! applied. Until the first such entry, it is derived from the bootstrap record.
 
 mod admission;
 mod bootstrap_record;
@@ -236,7 +232,6 @@ impl Membership {
         }
     }
 
-    /// The same members in another cluster format.
     pub(crate) fn in_format(self, format: ClusterFormat) -> Self {
         Self { format, ..self }
     }
@@ -256,12 +251,10 @@ impl Membership {
         members.filter_map(|(&id, info)| Some((id, info.identity.as_ref()?)))
     }
 
-    /// Whether `id` was added but has not been claimed.
     pub(crate) fn is_unstarted(&self, id: NodeId) -> bool {
         self.members.contains_key(&id) && self.identity(id).is_none()
     }
 
-    /// The approximate size in bytes.
     pub(crate) fn weight(&self) -> usize {
         /// A member's ID, disk ID, key and lengths.
         const MEMBER_BYTES: usize = 96;

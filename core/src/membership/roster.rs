@@ -2,9 +2,6 @@
 //!
 //! Before bootstrap, peers are the names in `--initial-cluster`. Afterwards each has a [`PeerId`].
 //! A peer that the membership does not list is never dialed, and is dropped once it disconnects.
-//!
-//! Such a peer, for example a new member that this one has not heard of yet, proves its membership
-//! with the *cluster secret*, which all members share. The *driver* is the code that does the I/O.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -68,7 +65,6 @@ impl RosterEntry {
     }
 }
 
-/// The cluster of an initialized member.
 #[derive(Clone, Debug)]
 pub(super) struct Cluster {
     pub(super) bootstrap: BootstrapRecord,
@@ -91,7 +87,6 @@ pub struct Roster {
     pub(super) secret: Option<ClusterSecret>,
     /// The peers as of the last update.
     listed: BTreeMap<NodeId, MemberIdentity>,
-    /// The number of the last handle issued.
     last_handle: u64,
 }
 
@@ -200,7 +195,6 @@ impl Roster {
             .retain(|entry| entry.handle != handle || entry.is_listed);
     }
 
-    /// Ensures that each of `members` has an entry with its identity and URLs.
     fn add_or_update_entries(&mut self, members: &BTreeMap<NodeId, MemberIdentity>) {
         for (&node, member) in members {
             let id = PeerId::new(node, member);

@@ -1,8 +1,7 @@
 //! Users, roles and grants, and the edits to them that log entries carry.
 //!
 //! A role has two kinds of permission: *patterns*, such as `/app/*`, which are set through the v2
-//! API, and *grants*, key ranges that are set through v3. The *cluster format* is the version of
-//! what members store and send.
+//! API, and *grants*, key ranges that are set through v3.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -31,7 +30,6 @@ pub enum AuthEdit {
 }
 
 impl AuthEdit {
-    /// The approximate size in bytes.
     pub(super) fn weight(&self) -> usize {
         let names = |names: &Option<Vec<String>>| {
             let names = names.iter().flatten();

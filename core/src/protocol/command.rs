@@ -1,12 +1,6 @@
 //! The commands that log entries apply to the store.
 //!
 //! Options are explicit here. The server's v2 layer maps HTTP parameters to them by etcd's rules.
-//!
-//! Terms: a *node* is a v2 key or directory. The *v2 index* is v2's counter of changes. *Cluster
-//! time* is the replicated clock for TTLs. *History* is the record of past changes, kept in files
-//! called *slices*. The *cluster format* is the version of what members store and send. The store
-//! keeps the response to each write that has a request ID, and answers a retry with that *stored
-//! response* instead of executing it again.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -36,7 +30,6 @@ pub struct Command {
 }
 
 impl Command {
-    /// Whether this is a batch of lease keepalives.
     pub(crate) fn is_renewal(&self) -> bool {
         matches!(&self.operation, Operation::V3(call) if matches!(call.request, Request::Renew(_)))
     }
@@ -367,8 +360,8 @@ impl Settings {
     /// Maximum responses of each kind that one entry evicts, so that a large eviction does not
     /// stall it. A limit can therefore be exceeded until enough entries have followed.
     pub const FORGOTTEN_PER_ENTRY_MAX: usize = 256;
-    /// Maximum tombstones (records of deleted keys) that one entry deletes. They become obsolete
-    /// when a history slice is dropped, and this spreads their removal over many entries.
+    /// Maximum tombstones that one entry deletes. They become obsolete when a history slice is
+    /// dropped, and this spreads their removal over many entries.
     pub const TOMBSTONES_RETIRED_MAX: usize = 256;
     /// Maximum sessions of numbered requests. The least recently used one is evicted, after which
     /// its sequence numbers would count as new.

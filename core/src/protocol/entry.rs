@@ -1,8 +1,4 @@
 //! Log entries and their payloads.
-//!
-//! *Cluster time* is the replicated clock for TTLs, and an entry's *stamp* is its cluster time. The
-//! *cluster format* is the version of what members store and send. A *configuration* lists only the
-//! IDs of voters and learners, while a *membership* also describes each member.
 
 use alloc::sync::Arc;
 

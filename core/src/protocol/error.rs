@@ -1,7 +1,6 @@
 //! Why a request fails, a watch ends or a peer message is rejected.
 //!
-//! The *v2 index* is the v2 API's counter of changes; fields named `revision` hold it here, not the
-//! v3 revision. A *node* is a v2 key or directory.
+//! Fields named `revision` hold the v2 index here, not the v3 revision.
 
 use core::fmt;
 

@@ -30,12 +30,10 @@ const TAG: &[u8] = b"revision";
 pub(crate) struct KeptRevision<'a> {
     random: &'a [u8],
     pub(crate) revision: u64,
-    /// The entry that created the secret.
     pub(crate) entry: Index,
 }
 
 impl<'a> KeptRevision<'a> {
-    /// `None` if the secret has no suffix.
     pub(crate) fn parse(secret: &'a [u8]) -> Option<Self> {
         let (rest, entry) = secret.split_last_chunk()?;
         let (rest, revision) = rest.split_last_chunk()?;

@@ -1,9 +1,4 @@
 //! Peer messages: one variant for each request and response.
-//!
-//! "Raft §" cites the Raft paper, and "thesis §" Ongaro's dissertation. The *bootstrap record* is
-//! the list of initial members, and identifies the cluster. A *disk ID* is a random number that
-//! identifies a data directory. A *round* numbers the leader's requests to confirm that it still
-//! leads, on which linearizable reads wait.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

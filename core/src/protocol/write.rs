@@ -1,7 +1,4 @@
 //! One write to a member's log: entries, term and vote.
-//!
-//! The *driver* is the code that performs I/O for this crate. The *tables* are the applied state on
-//! disk, as opposed to the write-ahead log (WAL).
 
 use core::fmt;
 
@@ -18,8 +15,7 @@ pub struct Write {
     /// The term and vote after this write. Every WAL record repeats them.
     pub hard_state: HardState,
     /// The entries to append. They overwrite any stored entries from the first one's index on.
-    /// Empty in a *seal*: a write whose presence tells recovery that the previous write was synced,
-    /// so that damage in that one is corruption and not an interrupted write.
+    /// Empty in a seal.
     pub entries: Entries,
     /// If set, replace the tables with the received snapshot that ends at this entry, and restart
     /// the log after it. The tables must be replaced first, so that a crash in between leaves a log

@@ -38,7 +38,6 @@ impl Raft {
         Some(self.take_write_slot(now, spacing)).filter(|&due| due > now)
     }
 
-    /// Whether a forwarded write may be proposed now.
     pub(super) fn admit_forwarded(
         &mut self,
         now: Instant,
@@ -84,7 +83,7 @@ impl Raft {
         let percent_left = (limit.saturating_sub(used) / (limit / 200)) as u64;
         let rate_max = self.thresholds.catch_up_rate_max;
         let rate = (rate_max * percent_left.pow(2) / 10_000).max(rate_max / RATE_RANGE);
-        // `rate` is in bytes per second, and a command's weight is its size in bytes.
+        // `rate` is in bytes per second.
         let nanos = (command.weight() as u64).saturating_mul(1_000_000_000) / rate;
         Some(Duration::from_nanos(nanos))
     }

@@ -1,7 +1,4 @@
 //! Estimates cluster time from the last log entry and a lower bound on the time elapsed since.
-//!
-//! Cluster time is the replicated clock for TTLs. An entry's *stamp* is the cluster time at which
-//! the leader appended it.
 
 use crate::raft::{Entry, Payload, Raft};
 use crate::time::{ClusterTime, Duration, Instant, certain, until_certain};
@@ -26,7 +23,6 @@ impl Anchor {
         self.stamp + certain(now.since(self.at))
     }
 
-    /// When the estimate reaches `time`.
     pub(super) fn reaches(&self, time: ClusterTime) -> Instant {
         self.at + until_certain(time.since(self.stamp))
     }
@@ -61,7 +57,6 @@ impl Raft {
         self.clock_limit = limit;
     }
 
-    /// Whether an entry that has not been applied may start a TTL.
     pub(crate) fn has_unapplied_ttls(&self) -> bool {
         self.last_ttl > self.applied.index
     }

@@ -3,9 +3,6 @@
 //! A write is identified by its sequence number (`WriteSeq`), not by its contents. If entries 4 to
 //! 9 are being written when a new leader replaces those from 7 on, the completion of that write
 //! marks only the entries through 6 as durable.
-//!
-//! A *seal* is an empty write to an idle log. It proves that the previous write was synced, so
-//! recovery can tell corruption of that write from a torn write.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -22,15 +19,12 @@ use crate::time::Instant;
 /// - The entries on disk equal those in the log through `persisted`.
 #[derive(Clone, Debug)]
 pub(super) struct Durability {
-    /// The last write issued.
     issued: WriteSeq,
     in_flight: Option<InFlight>,
-    /// The term and vote on disk.
     hard_state: HardState,
     persisted: Index,
     /// A snapshot that replaced the log in memory, and whose write has not been issued yet.
     install: Option<LogId>,
-    /// Whether the last write was a seal, which makes corruption of the last batch detectable.
     sealed: bool,
     /// Messages of this term that wait for the hard state to become durable.
     messages: VecDeque<HeldMessage>,
@@ -51,7 +45,6 @@ struct InFlight {
 }
 
 impl Durability {
-    /// Starts from a disk that holds `hard_state` and the log through `persisted`.
     pub(super) fn new(issued: WriteSeq, hard_state: HardState, persisted: Index) -> Self {
         Self {
             issued,
@@ -126,8 +119,6 @@ impl Durability {
         true
     }
 
-    /// Records that the entries from `from` on were truncated, so they no longer count as
-    /// persisted.
     pub(super) fn truncate(&mut self, from: Index) {
         let kept = Index(from.0 - 1);
         self.persisted = self.persisted.min(kept);
@@ -161,7 +152,6 @@ impl Durability {
         }
     }
 
-    /// The queue position of the pre-vote reply to `to`, if any.
     fn pre_vote_reply(&self, to: NodeId) -> Option<usize> {
         self.messages.iter().position(|(peer, _, body)| {
             *peer == to && matches!(body, MessageBody::PreVoteReply { .. })
@@ -179,7 +169,6 @@ impl Durability {
         })
     }
 
-    /// Discards the queued messages when the term changes.
     pub(super) fn drop_messages(&mut self) {
         self.messages.clear();
     }
@@ -193,42 +182,34 @@ impl Durability {
         }
     }
 
-    /// The number of queued messages.
     pub(super) fn queued_count(&self) -> usize {
         self.messages.len()
     }
 
-    /// Whether `hard_state` is on disk.
     pub(super) fn has_synced(&self, hard_state: HardState) -> bool {
         self.hard_state == hard_state
     }
 
-    /// The term on disk.
     pub(super) const fn term(&self) -> Term {
         self.hard_state.term
     }
 
-    /// Whether a write is in flight.
     pub(super) fn is_writing(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    /// When the write in flight was issued.
     pub(super) fn writing_since(&self) -> Option<Instant> {
         self.in_flight.as_ref().map(|write| write.since)
     }
 
-    /// Whether a snapshot's write has yet to be issued.
     pub(super) fn must_install(&self) -> bool {
         self.install.is_some()
     }
 
-    /// Whether the last batch is followed by a seal.
     pub(super) fn is_sealed(&self) -> bool {
         self.sealed
     }
 
-    /// The last index that is durable.
     pub(super) fn persisted(&self) -> Index {
         self.persisted
     }

@@ -1,8 +1,4 @@
 //! Leader election: pre-vote, vote, check-quorum (Raft §5.2, §5.4.1; thesis §4.2.3, §6.2, §9.6).
-//!
-//! A member *under repair* (`Raft::held` is `Some`) has lost synced entries, and neither votes nor
-//! campaigns until it has them again. `transfer` marks an election that the leader has requested.
-//! An entry's *stamp* is the time on the replicated TTL clock at which it was appended.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -19,7 +15,6 @@ use crate::raft::{MessageBody, Payload, Raft, RaftOutput};
 use crate::time::{Duration, Instant};
 
 impl Raft {
-    /// Handles an election timeout: no leader was heard from, or a campaign was inconclusive.
     pub(super) fn on_election_timeout(&mut self, now: Instant) {
         assert!(!self.is_leader(), "a leader has no election timeout");
         self.arm_election(now);
@@ -54,7 +49,6 @@ impl Raft {
         self.send_when_durable(from, term, MessageBody::PreVoteReply { granted });
     }
 
-    /// Handles a granted pre-vote for `term`.
     pub(super) fn on_pre_vote_granted(&mut self, now: Instant, from: NodeId, term: Term) {
         let is_requested = term == self.hard_state.term.next();
         if let (RoleState::PreCandidate(tally), true) = (&mut self.role, is_requested) {
@@ -63,7 +57,6 @@ impl Raft {
         }
     }
 
-    /// Handles a refused pre-vote.
     pub(super) fn on_pre_vote_refused(&mut self, now: Instant, from: NodeId) {
         if let RoleState::PreCandidate(tally) = &mut self.role {
             tally.record(from, false);
@@ -86,7 +79,6 @@ impl Raft {
         self.arm_election(now);
     }
 
-    /// Handles a vote request for `term`.
     pub(super) fn on_vote(
         &mut self,
         now: Instant,
@@ -114,7 +106,6 @@ impl Raft {
         );
     }
 
-    /// Counts the vote of `from`.
     pub(super) fn on_vote_reply(&mut self, now: Instant, from: NodeId, granted: bool) {
         if !matches!(self.role, RoleState::Candidate(_)) {
             return;
@@ -134,7 +125,6 @@ impl Raft {
         }
     }
 
-    /// Counts the candidate's own vote, now that it is durable.
     pub(super) fn on_own_vote_persisted(&mut self, now: Instant) {
         assert_eq!(
             self.hard_state.vote,
@@ -247,7 +237,6 @@ impl Raft {
         is_needed && self.held.is_none() && !self.stopping
     }
 
-    /// Whether this member alone is a quorum.
     pub(super) fn is_quorum_alone(&self) -> bool {
         let mut own = Tally::default();
         own.record(self.id, true);
@@ -389,7 +378,6 @@ impl Raft {
         })
     }
 
-    /// Enters a later term, and drops the queued messages of the old one.
     fn enter_term(&mut self, hard_state: HardState) {
         assert!(hard_state.term > self.hard_state.term, "terms only rise");
         self.hard_state = hard_state;

@@ -1,9 +1,5 @@
 //! Lets a follower commit entries, so that a write there takes one round trip instead of two.
 //!
-//! Of three voters, the leader and any follower are a majority. The leader *announces* how far it
-//! has synced its log, and a follower that has synced the same entries commits them, without
-//! waiting for its acknowledgement to reach the leader and for the commit index to come back.
-//!
 //! # Committed entries survive
 //!
 //! The follower applies the leader's own rule (Raft §5.4.2) to the same evidence: an entry of the
@@ -56,7 +52,6 @@ impl Raft {
         }
     }
 
-    /// Announces the entries that this leader has both synced and sent.
     pub(super) fn maybe_announce_synced(&mut self) {
         let RoleState::Leader(leadership) = &self.role else {
             return;
@@ -97,7 +92,6 @@ impl Raft {
         }
     }
 
-    /// Commits the entries that both this follower and its leader have synced.
     pub(super) fn maybe_commit_as_follower(&mut self) {
         let RoleState::Follower(Some(following)) = &self.role else {
             return;

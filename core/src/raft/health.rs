@@ -107,7 +107,6 @@ impl Raft {
         self.disk_full
     }
 
-    /// Whether the voters for which `counts` holds are a quorum.
     pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         quorum::reached(self.configurations.in_force(), counts)
     }

@@ -3,10 +3,6 @@
 //! An empty append refers to the last entry in flight. It therefore detects a lost batch, but must
 //! queue behind that batch on a slow link. From cluster format 2 on, the leader also sends a
 //! `Heartbeat`, which does not refer to the log and may safely overtake appends.
-//!
-//! Heartbeats also carry the `quorum_full` alarm: so many voters have full disks that the others
-//! are no quorum. The leader may then ask followers to *drain*: to write their remaining entries to
-//! the disk space that they keep in reserve. `round` numbers the leader's ReadIndex checks.
 
 use crate::ids::{Index, NodeId};
 use crate::membership::ClusterFormat;
@@ -87,9 +83,9 @@ impl Raft {
         }
     }
 
-    /// Whether the entries that a peer lacks are few enough for it to *drain* them: to write them
-    /// to its reserved space although its disk is full. Expiry, deletes and membership changes
-    /// would otherwise wait behind writes that the leader has already accepted.
+    /// Whether the entries that a peer lacks are few enough for it to drain them. Expiry, deletes
+    /// and membership changes would otherwise wait behind writes that the leader has already
+    /// accepted.
     pub(super) fn can_drain(&self, progress: &Progress) -> bool {
         let matched = progress.matched();
         self.uncommitted_bytes() <= self.thresholds.drain_bytes_max
@@ -164,7 +160,6 @@ impl Raft {
         }
     }
 
-    /// Makes a follower tell its leader whether its disk is full.
     pub(super) fn report_disk_space(&mut self) {
         if self.uses_heartbeats()
             && let RoleState::Follower(Some(following)) = &mut self.role

@@ -1,6 +1,4 @@
 //! The retained part of the Raft log, held in memory.
-//!
-//! An entry's *weight* is its approximate size in bytes, and its *stamp* is its cluster time.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -37,7 +35,6 @@ impl fmt::Debug for Offsets {
     }
 }
 
-/// The size limits of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchLimits {
     /// A larger entry forms its own batch.
@@ -46,7 +43,6 @@ pub(super) struct BatchLimits {
 }
 
 impl Log {
-    /// A log of `entries` after `start`.
     pub(super) fn new(start: LogId, start_stamp: ClusterTime, entries: Vec<Entry>) -> Self {
         let mut log = Self {
             start,
@@ -61,7 +57,6 @@ impl Log {
         log
     }
 
-    /// Adds an entry at the end.
     pub(super) fn append(&mut self, entry: Entry) {
         let last = self.last();
         assert_eq!(entry.id.index, last.index.next(), "a gap in the log");
@@ -106,7 +101,6 @@ impl Log {
         }
     }
 
-    /// Replaces all entries with a snapshot through `start`.
     pub(super) fn restart(&mut self, start: LogId, stamp: ClusterTime) {
         *self = Self::new(start, stamp, Vec::new());
     }
@@ -162,12 +156,10 @@ impl Log {
             .map_or(self.start_stamp, |entry| entry.stamp)
     }
 
-    /// The weight of all entries, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.weight(self.start.index, self.last().index)
     }
 
-    /// The entry at `index`, if it is in memory.
     pub(super) fn get(&self, index: Index) -> Option<&Entry> {
         (index > self.start.index && index <= self.last().index)
             .then(|| &self.entries[self.start.offset(index)])
@@ -182,12 +174,10 @@ impl Log {
         }
     }
 
-    /// The term at `index`, where that is known.
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         self.id_at(index).map(|id| id.term)
     }
 
-    /// The stamp at `index`, where that is known.
     pub(super) fn stamp_at(&self, index: Index) -> Option<ClusterTime> {
         if index == self.start.index {
             Some(self.start_stamp)
@@ -200,7 +190,7 @@ impl Log {
     /// it precedes `start`.
     ///
     /// Another log that contains `limit` cannot match this one between the result and `limit`.
-    /// Backtracking therefore takes one step per term instead of one per entry (Raft §5.3, end).
+    /// Backtracking therefore takes one probe per term instead of one per entry (Raft §5.3, end).
     pub(super) fn last_possible_match(&self, limit: LogId) -> Option<LogId> {
         if limit.index < self.start.index || limit.term < self.start.term {
             return None;
@@ -271,7 +261,6 @@ mod tests {
         }
     }
 
-    /// Compares the log with an untrimmed vector under random appends, truncations and trims.
     #[test]
     fn behaves_like_a_vector() {
         let mut rng = Rng::new(3);

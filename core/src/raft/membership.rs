@@ -29,7 +29,6 @@ impl Configurations {
         }
     }
 
-    /// Puts the membership of the entry at `index` into effect.
     fn append(&mut self, index: Index, membership: Arc<Membership>) {
         assert!(
             !membership.configuration().voters.is_empty(),
@@ -71,7 +70,6 @@ impl Configurations {
         self.in_log.last().map_or(&self.base, |(_, latest)| latest)
     }
 
-    /// The configuration before the one in force.
     pub(super) fn previous(&self) -> &Configuration {
         let previous = self.in_log.iter().nth_back(1);
         previous
@@ -96,7 +94,6 @@ mod tests {
     use super::*;
     use crate::ids::NodeId;
 
-    /// A membership whose only voter is `id`.
     fn membership(id: u64) -> Arc<Membership> {
         Arc::new(Membership::anonymous(Configuration::of([NodeId(id)])))
     }

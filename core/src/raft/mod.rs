@@ -1,19 +1,106 @@
-//! Raft. Comments cite Ongaro and Ousterhout 2014 as "Raft §" and Ongaro's thesis as "thesis §".
+//! Raft, and a guide to what quorate adds to it. Comments cite Ongaro and Ousterhout 2014 as
+//! "Raft §", and Ongaro's thesis as "thesis §".
 //!
-//! [`Raft`] is a state machine without I/O: it takes inputs and computes outputs when polled.
-//! `election` elects the leader, `replication` appends and commits entries, `read` confirms
-//! linearizable reads, and `durability` delays messages until their writes are synced.
-//! `follower_commit` saves a round trip in a cluster of three.
+//! Raft keeps the same log on every member. One leader appends entries and copies them to the
+//! followers. An entry is *committed* once no later leader can lack it, and each member then
+//! applies it to its store. The cluster makes progress while a majority of the voters can talk.
 //!
-//! These terms go beyond the paper:
+//! [`Raft`] does no I/O. The replica passes it messages ([`Raft::receive`]), the time
+//! ([`Raft::tick`]), proposals ([`Raft::propose`]) and finished writes ([`Raft::persisted`]), and
+//! takes writes, messages and committed entries from [`Raft::poll`].
 //!
-//! - A member is *under repair* after it lost synced entries, through corruption or a start on an
-//!   old copy of its data. It neither votes nor counts toward a quorum until it has them again.
-//! - A *seal* is an empty write to an idle log, which proves that the previous write was synced.
-//! - *Cluster time* is the replicated clock for TTLs; see `clock`.
-//! - A *rollback* is a start on an old copy of the data. Peers reveal it with a *reminder* of what
-//!   the member once had on disk; see `rollback`.
-//! - A *disk ID* identifies a member's data directory. A message's `birth` identifies its cluster.
+//! # Elections
+//!
+//! Time is divided into numbered terms, each with at most one leader. A member that sees a higher
+//! term adopts it and becomes a follower.
+//!
+//! ```text
+//!            timeout               a quorum would vote           a quorum has voted
+//! Follower ──────────▶ PreCandidate ─────────────────▶ Candidate ─────────────────▶ Leader
+//! ```
+//!
+//! A voter that hears from no leader for a random time first holds a *pre-vote*, which changes no
+//! term, so that a member that cannot win disrupts no other. It then raises the term and requests
+//! votes. A member votes once per term, and only for a log that is at least as up to date as its
+//! own. Any two majorities overlap, so the winner has every committed entry.
+//!
+//! A member ignores campaigns while it hears from a leader. In return, a leader steps down if no
+//! quorum has responded for an election timeout. See `election`.
+//!
+//! # Replication
+//!
+//! An *append* carries a batch of entries and the ID of the entry before them. A follower that has
+//! that entry stores the batch, in place of any conflicting entries. Otherwise it rejects the
+//! append with a hint, and the leader *probes* further back until the logs match. A follower that
+//! needs a trimmed entry gets a snapshot. See `replication`, `progress` and `retention`.
+//!
+//! The leader commits an entry of its own term once a quorum has it on disk, and all earlier
+//! entries with it. Counting the copies of an older entry would be unsafe (Raft §5.4.2), so each
+//! new leader begins by appending an entry. It sends entries while it is still writing them, and
+//! counts its own copy only once that is durable. Votes and acknowledgements likewise wait for the
+//! disk; see `durability`.
+//!
+//! A peer's *window* limits the number, size and rate of the appends in flight to it. They overlap
+//! only if the peer is distant or its disk has stalled; see `pipeline`.
+//!
+//! # Reads
+//!
+//! A linearizable read writes no entry. The leader notes its commit index, the *read index*, and
+//! confirms that it still leads with a *read round*: appends and heartbeats carry the round's
+//! number, and a quorum must echo it. The member serves the read once it has applied that index.
+//! No clock is involved. See `read`.
+//!
+//! # Membership
+//!
+//! A configuration takes effect when it is appended, and only one change is uncommitted at a time.
+//! Voters change through a joint configuration, in which a decision needs a majority of both the
+//! old and the new ones. Learners get the log but do not vote. See `reconfigure` and `quorum`.
+//!
+//! # Additions
+//!
+//! ## Disks that forget
+//!
+//! Raft assumes that a member keeps what it has synced. One that has forgotten a vote or an
+//! acknowledgement could help to elect a leader that lacks committed entries. quorate detects three
+//! ways in which that happens:
+//!
+//! - **A wiped disk.** Every message names the cluster and both disk IDs. A new data directory has
+//!   another ID, so it cannot act as the old member.
+//! - **Corruption.** The WAL's recovery reports how far the log once reached. An idle log is
+//!   sealed, so that the loss of its last batch shows too.
+//! - **A rollback**, which is a start on an old copy of the data. Peers send a *reminder* of what
+//!   the member once had; see `rollback`.
+//!
+//! After corruption or a rollback, the member is *under repair* until it has those entries again.
+//! Meanwhile it does not vote, campaign, count toward a commit or confirm a read round.
+//!
+//! ## Disks that are full or slow
+//!
+//! A leader with a full disk refuses new data and transfers leadership. A follower spends part of
+//! its reserve, and then stops acknowledging; see `reserve`. If so many voters are full that the
+//! others are no quorum, heartbeats raise the alarm `quorum_full`. The leader may then have the
+//! followers *drain*: write their remaining entries to the reserve, so that deletes and expiry do
+//! not wait behind them. See `heartbeat`.
+//!
+//! A member that cannot apply or checkpoint fast enough stops its log from growing (`throttle`).
+//! Writes also slow down while they outrun a peer that catches up from a snapshot (`catch_up`).
+//!
+//! ## Leadership transfer
+//!
+//! To *hand over*, the leader refuses proposals until the target has the whole log, and then tells
+//! it to campaign at once. It does so on request, when it stops, when its disk is full or stalled,
+//! when it stays throttled, and in favor of a higher priority. See `transfer` and `priority`.
+//!
+//! ## Commits by followers
+//!
+//! Of three voters, the leader and any follower are a majority. If they are distant, the leader
+//! *announces* how far it has synced, and a follower commits what both have. The read index then
+//! covers the announced entries too. `follower_commit` has the safety argument.
+//!
+//! ## Cluster time
+//!
+//! The leader stamps each entry, so TTLs expire at the same index on every member. A stamp is the
+//! previous one plus a lower bound on the time since, so no wall clock affects it; see `clock`.
 
 mod catch_up;
 mod clock;
@@ -106,7 +193,6 @@ pub struct Raft {
     durability: Durability,
     timers: Timers,
     round_trips: RoundTrips,
-    /// The base from which cluster time is estimated.
     anchor: Anchor,
     /// Cluster time stops here until more entries are applied.
     clock_limit: Option<ClusterTime>,
@@ -126,27 +212,23 @@ pub struct Raft {
     priority_backoff: priority::Backoff,
     unreadable: snapshot::Unreadable,
     applied: LogId,
-    /// The repair target: the highest index that the log held before entries were lost. The member
-    /// is under repair while this is set. Cleared when the log is durable through it again.
+    /// The repair target: the highest index that the log held before entries were lost.
     held: Option<Index>,
     /// After a start on an old copy of the data: a committed entry that the log must contain again.
     missing: LogId,
     rollback: Option<Rollback>,
     /// The last committed entry in any reminder. A candidate whose log ends before it gets no vote.
     committed_by_peers: LogId,
-    /// What each peer is known to have had on disk, for detecting its rollback.
     witnessed: BTreeMap<NodeId, PeerDurability>,
     trimming: Trimming,
     /// The last contact with a leader or, while this member was leader, with a quorum.
     last_contact: Option<Instant>,
     disk_full: bool,
-    /// How much client data may still be written to a full disk.
     allowance: Allowance,
     /// The member is shutting down and must not lead.
     stopping: bool,
     /// The member accepts no more entries, even as a follower.
     closed: bool,
-    /// The log is idle and must be sealed now.
     seal_due: bool,
     /// The commit index at which leadership was lost, until `LostLeadership` is emitted.
     leadership_lost_at: Option<Index>,
@@ -364,7 +446,6 @@ impl Raft {
         self.message(to, self.hard_state.term, body)
     }
 
-    /// Builds a message to the member `to` in the last term that is on disk, if there is one.
     pub(crate) fn message_in_durable_term(&self, to: NodeId, body: MessageBody) -> Option<Message> {
         let term = self.durability.term();
         (term > Term::ZERO).then(|| self.message(to, term, body))
@@ -387,7 +468,6 @@ impl Raft {
             return;
         }
         if self.held.is_some_and(|held| self.is_repaired(held)) {
-            // Repair is complete: the log again covers all that this member acknowledged.
             self.held = None;
         }
         if !self.disk_full {
@@ -475,7 +555,6 @@ impl Raft {
         self.delivery_paused
     }
 
-    /// Delivers the next batch of committed entries, through `through` at most.
     fn poll_commit(&mut self, through: Index) -> Option<RaftOutput> {
         if self.delivery_paused || self.delivered >= through {
             return None;
@@ -485,7 +564,6 @@ impl Raft {
         Some(RaftOutput::Commit(entries))
     }
 
-    /// Issues the next write, if none is in flight and there is something to write.
     fn poll_write(&mut self, now: Instant) -> Option<Write> {
         if self.durability.is_writing() {
             return None;
@@ -568,7 +646,6 @@ impl Raft {
         through
     }
 
-    /// The next message that is ready to send.
     fn poll_message(&mut self, now: Instant) -> Option<(NodeId, Message)> {
         self.maybe_begin_round();
         self.maybe_announce_synced();
@@ -584,7 +661,6 @@ impl Raft {
         Some((to, self.message(to, self.hard_state.term, body)))
     }
 
-    /// Validates a message's identity, term and consistency before it is handled.
     pub(crate) fn admit(&self, from: NodeId, message: &Message) -> Result<(), PeerFault> {
         let Some(&disk) = self.disks.get(&from) else {
             return Err(PeerFault::NotAMember);
@@ -622,7 +698,6 @@ impl Raft {
         term == self.hard_state.term
     }
 
-    /// Queues a message until the current term and vote are durable.
     fn send_when_durable(&mut self, to: NodeId, term: Term, body: MessageBody) {
         if self.disks.contains_key(&to) {
             self.durability.queue_message(to, term, body);

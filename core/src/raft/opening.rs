@@ -1,6 +1,4 @@
-//! Initializes Raft from the state that was recovered from disk, which is called its *opening*.
-//!
-//! The *tables* hold the applied state on disk. *Cluster time* is the replicated clock for TTLs.
+//! Initializes Raft from the state that was recovered from disk.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -46,8 +44,7 @@ pub struct RaftOpening {
     pub applied: LogId,
     /// The last durable write.
     pub persisted: WriteSeq,
-    /// After corruption, the highest index that the log once held. The member neither votes nor
-    /// counts toward a quorum until its log is that long again.
+    /// The target of a repair: the highest index that the log held before corruption.
     pub held: Option<Index>,
     /// The seed for election timeouts.
     pub seed: u64,
@@ -65,7 +62,6 @@ impl Raft {
         Self::open(config, opening, base, base_index, now)
     }
 
-    /// As [`new`](Self::new), given the membership in force at `base_index`.
     pub(crate) fn open(
         config: &Config,
         opening: RaftOpening,

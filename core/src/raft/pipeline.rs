@@ -29,7 +29,6 @@ const STALLED_DEPTH_FACTOR: usize = 8;
 /// The limits on overlapping messages to one peer. They affect speed, never safety.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Window {
-    /// The most messages in flight.
     pub(crate) depth: usize,
     /// No further batch is sent while this many bytes are in flight.
     pub(crate) bytes: usize,
@@ -38,7 +37,6 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// One message at a time.
     pub(crate) const SINGLE: Self = Self {
         depth: 1,
         bytes: 0,

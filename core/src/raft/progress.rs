@@ -1,12 +1,6 @@
 //! The leader's replication progress for one peer, which determines what to send next.
 //!
-//! - A *batch* is the entries of one append. A *probe* is an append that tests where the logs
-//!   match.
-//! - The peer's *window* limits the number and bytes of unacknowledged batches, and their rate.
-//! - A *send slot* is a time at which the window allows the next append.
-//! - A *read round* is a numbered check that a quorum still follows this leader, for ReadIndex.
-//! - A peer *under repair* has lost entries that it had synced, and is receiving them again.
-//! - The *driver* is the code around the core that does the I/O.
+//! A *send slot* is a time at which the peer's window allows the next append.
 
 use alloc::collections::VecDeque;
 
@@ -37,14 +31,11 @@ const INSTALL_HEARTBEATS: u8 = 10;
 pub(super) struct Progress {
     /// The last index known to be durable on the peer and to match the leader's log.
     matched: Index,
-    /// The first index of the next append.
     next: Index,
     state: State,
     /// The unacknowledged batches, oldest first.
     in_flight: VecDeque<InFlight>,
-    /// Spaces out overlapping appends.
     pace: Pace,
-    /// When a send slot was last used.
     slot_used: Instant,
     /// The last index of a delivered snapshot, until the peer has caught up after it.
     catching_up: Option<Index>,
@@ -55,9 +46,7 @@ pub(super) struct Progress {
     install_heartbeats: u8,
     /// The bytes of log that the peer has acknowledged since its last snapshot began.
     replayed_bytes: usize,
-    /// The peer lost synced entries, and does not count toward a quorum until it is repaired.
     repairing: bool,
-    /// When it last responded in this term.
     last_contact: Instant,
     /// The latest read round that it has acknowledged (thesis §6.4).
     round: u64,
@@ -92,12 +81,10 @@ enum State {
     Snapshot(Sending),
 }
 
-/// The state of a snapshot transfer to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sending {
     /// Not yet requested, or the last attempt failed. The peer's next rejection triggers a request.
     Due,
-    /// Requested from the driver.
     Requested,
     /// In transit, with this last index.
     Through(Index),
@@ -111,17 +98,14 @@ struct InFlight {
     bytes: usize,
 }
 
-/// The kind of append to send next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
-    /// Entries from `next` on, as many as fit; possibly none.
     Entries,
     /// No entries: it serves as a heartbeat, or announces a read round or commit index.
     Empty,
 }
 
 impl Progress {
-    /// Starts probing a peer, assuming that its log matches the leader's up to `next`.
     pub(super) fn new(last_contact: Instant, next: Index) -> Self {
         Self {
             matched: Index::ZERO,
@@ -149,14 +133,12 @@ impl Progress {
         }
     }
 
-    /// Records a response from the peer.
     pub(super) fn on_contact(&mut self, now: Instant, round: u64) {
         self.last_contact = now;
         self.health.on_response(now);
         self.round = self.round.max(round);
     }
 
-    /// Records that the peer has not responded in this term.
     pub(super) fn on_silent(&mut self) {
         self.last_contact = DISTANT_PAST;
     }
@@ -231,7 +213,6 @@ impl Progress {
         is_due.then_some(through)
     }
 
-    /// Records that a heartbeat is due.
     pub(super) fn on_heartbeat(&mut self) {
         self.install_heartbeats = self.install_heartbeats.saturating_sub(1);
         self.append_due = true;
@@ -240,9 +221,6 @@ impl Progress {
 
     /// Whether to send a `Heartbeat` message. An empty append usually serves as the heartbeat, but
     /// it queues behind the batches in flight, and carries no disk state or log start.
-    ///
-    /// The arguments are the leader's current read round, whether full disks leave no quorum for
-    /// writes, and the start of its log.
     pub(super) fn is_heartbeat_due(&self, round: u64, quorum_full: bool, trimmed: Index) -> bool {
         let is_busy = match self.state {
             State::Probe { sent } => sent,
@@ -265,7 +243,6 @@ impl Progress {
         self.sent_quorum_full = quorum_full;
     }
 
-    /// Switches to snapshot mode, because the entry at `next` was trimmed.
     pub(super) fn on_trimmed(&mut self) {
         match self.state {
             State::Snapshot(_) => {}
@@ -277,7 +254,6 @@ impl Progress {
         }
     }
 
-    /// Records that the entire log has been sent.
     pub(super) fn on_sent_all(&mut self) {
         self.catch_up_end.get_or_insert(Index(self.next.0 - 1));
         self.maybe_end_catch_up();
@@ -289,7 +265,6 @@ impl Progress {
         }
     }
 
-    /// Records that a snapshot through `last` is in transit.
     pub(super) fn on_snapshot_started(&mut self, last: Index) {
         if matches!(self.state, State::Snapshot(_)) {
             self.state = State::Snapshot(Sending::Through(last));
@@ -297,7 +272,7 @@ impl Progress {
         }
     }
 
-    /// Handles the end of the transfer of a snapshot through `last`. `start` is the log's start.
+    /// `start` is the log's start.
     pub(super) fn on_snapshot_sent(&mut self, last: Index, delivered: bool, start: Index) {
         if !matches!(self.state, State::Snapshot(_)) {
             return;
@@ -374,7 +349,6 @@ impl Progress {
         Index(self.next.0 - 1)
     }
 
-    /// Records that a [`slot`](Self::slot) was used.
     pub(super) fn on_slot_used(&mut self, now: Instant, window: Window) {
         self.pace.on_sent(now, window);
         self.slot_used = now;
@@ -409,7 +383,6 @@ impl Progress {
         }
     }
 
-    /// The index that this peer contributes to the commit quorum.
     pub(super) fn quorum_index(&self) -> Index {
         if self.repairing {
             Index::ZERO
@@ -457,7 +430,6 @@ impl Progress {
         self.round
     }
 
-    /// Continues replication after `through`, where the logs are known to match.
     fn continue_after(&mut self, through: Index) {
         if matches!(self.state, State::Snapshot(_)) && through.next() < self.next {
             // A stale reply from before the log was trimmed. The peer still needs a snapshot.

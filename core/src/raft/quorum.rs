@@ -6,14 +6,10 @@ use alloc::vec::Vec;
 use crate::ids::NodeId;
 use crate::raft::Configuration;
 
-/// The state of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VoteResult {
-    /// The result depends on voters that have not replied.
     Pending,
-    /// A quorum granted it.
     Won,
-    /// A quorum can no longer grant it.
     Lost,
 }
 

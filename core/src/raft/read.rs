@@ -1,6 +1,5 @@
 //! ReadIndex (thesis §6.4): a read is served at the commit index from when it arrived, once the
-//! leader has confirmed its leadership. In a cluster of three, followers can commit entries before
-//! the leader does, so the index also covers those; see `follower_commit`.
+//! leader has confirmed its leadership. `follower_commit` can raise that index.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -11,17 +10,14 @@ use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 use crate::raft::{MessageBody, Raft, RaftOutput, quorum};
 
-/// The origin of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadOrigin {
-    /// This member.
     Own(RequestId),
     /// A peer, with the nonce of its request.
     Peer(NodeId, u64),
 }
 
-/// The leader's pending reads. A read round confirms with a quorum that this member still leads.
-/// Each round serves all reads that were waiting when it began. Rounds overlap on a slow network.
+/// The leader's pending reads. A read round serves all that were waiting when it began.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reads {
     /// Reads that arrived after the latest round began, so they need another one. Each peer has at
@@ -33,10 +29,8 @@ pub(super) struct Reads {
     round: u64,
 }
 
-/// A read round and the reads that it serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Round {
-    /// The read index, which the store must have applied before it serves them.
     pub(super) index: Index,
     pub(super) origins: Vec<ReadOrigin>,
 }
@@ -91,22 +85,18 @@ impl Reads {
             })
     }
 
-    /// Whether a round is in flight.
     pub(super) fn has_round_in_flight(&self) -> bool {
         !self.in_flight.is_empty()
     }
 
-    /// The number of the latest round.
     pub(super) fn round(&self) -> u64 {
         self.round
     }
 
-    /// The number of pending reads.
     pub(super) fn len(&self) -> usize {
         self.origins().count()
     }
 
-    /// The number of pending reads from this member itself.
     pub(super) fn own(&self) -> usize {
         let own = |origin: &&ReadOrigin| matches!(origin, ReadOrigin::Own(_));
         self.origins().filter(own).count()
@@ -135,7 +125,6 @@ impl Raft {
         }
     }
 
-    /// Responds to the reads of the rounds that a quorum has acknowledged.
     pub(super) fn maybe_finish_round(&mut self) {
         let RoleState::Leader(leadership) = &mut self.role else {
             return;
@@ -199,7 +188,6 @@ impl Raft {
         }
     }
 
-    /// Handles the leader's reply to this member's ReadIndex request.
     pub(super) fn on_read_index_reply(&mut self, from: NodeId, nonce: u64, index: Index) {
         if self.leader() == Some(from) {
             let request = RequestId(nonce);

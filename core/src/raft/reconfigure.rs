@@ -1,7 +1,4 @@
-//! The rules for changing the configuration (Raft §6), and for learning the identity of new peers.
-//!
-//! A peer's identity is its *disk ID*, which names its data directory. `configurations.changed()`
-//! is the log index of the latest configuration.
+//! The rules for changing the configuration (Raft §6), and for learning the disk IDs of new peers.
 
 use alloc::sync::Arc;
 
@@ -19,7 +16,6 @@ impl Raft {
         self.configurations.latest()
     }
 
-    /// The memberships in the log that have not been applied, oldest first.
     pub(crate) fn unapplied_memberships(&self) -> impl Iterator<Item = &Membership> {
         self.configurations.after(self.applied.index)
     }
@@ -80,12 +76,10 @@ impl Raft {
         self.become_follower(now, self.hard_state.term);
     }
 
-    /// The disk ID that messages from `node` must carry.
     pub(crate) fn disk_of(&self, node: NodeId) -> Option<DiskId> {
         self.disks.get(&node).copied()
     }
 
-    /// Sets the disk ID that messages from `peer` must carry.
     pub(crate) fn learn_disk(&mut self, peer: NodeId, disk: DiskId) {
         if peer != self.id {
             self.disks.insert(peer, disk);

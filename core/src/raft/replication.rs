@@ -1,12 +1,4 @@
 //! Log replication and commitment (Raft §5.3, §5.4.2).
-//!
-//! A member *under repair* has lost synced entries. It does not count toward a quorum until the
-//! leader has sent them again. `Raft::held` is `Some` during a repair.
-//!
-//! A *read round* is a numbered check that a quorum still follows the leader, for ReadIndex.
-//! Appends carry the number and replies echo it. A peer's *window* limits the appends in flight to
-//! it, and a *slot* is a time at which the window allows the next one. An entry's *stamp* is the
-//! cluster time (the replicated clock for TTLs) at which the leader appended it.
 
 use alloc::vec::Vec;
 
@@ -21,16 +13,14 @@ use crate::raft::timers::Timer;
 use crate::raft::{AppendOutcome, Entry, Forwarded, MessageBody, Payload, Raft, RaftOutput};
 use crate::time::Instant;
 
-/// The result of matching an append against a follower's log.
 enum Reconciled {
-    /// The log now holds all its entries. `has_appended` is whether any were appended.
+    /// The log now holds all its entries.
     Agrees { has_appended: bool },
     /// The log lacks the previous entry, and matches the leader's at `hint` at most.
     Conflicts { hint: LogId },
 }
 
 impl Raft {
-    /// Handles an append from the leader of this term.
     pub(super) fn on_append(
         &mut self,
         now: Instant,
@@ -44,8 +34,7 @@ impl Raft {
             return self.fault(from, fault);
         }
         if self.closed {
-            // Accept no more entries during shutdown, or under load the log would never become idle
-            // and get its seal, the final empty write that proves that all before it was synced.
+            // Accept no more entries during shutdown, or under load the log would never be sealed.
             return;
         }
         self.track_lag(now, committed);
@@ -143,7 +132,6 @@ impl Raft {
         ))
     }
 
-    /// Handles a peer's reply to an append of this term.
     pub(super) fn on_append_reply(
         &mut self,
         now: Instant,
@@ -227,7 +215,6 @@ impl Raft {
         }
     }
 
-    /// The next append that is due to any peer.
     pub(super) fn poll_append(&mut self, now: Instant) -> Option<(NodeId, MessageBody)> {
         let (last, start) = (self.log.last().index, self.log.start().index);
         let limits = self.batch_limits();
@@ -291,7 +278,6 @@ impl Raft {
         None
     }
 
-    /// Schedules a heartbeat to every peer and runs the leader's periodic checks.
     pub(super) fn on_heartbeat_timer(&mut self, now: Instant) {
         let RoleState::Leader(leadership) = &mut self.role else {
             unreachable!("only a leader sends heartbeats");
@@ -308,8 +294,7 @@ impl Raft {
         self.maybe_trim();
     }
 
-    /// Builds the leader's next entry. Stamps (cluster times) never decrease, because each is
-    /// estimated from that of the last entry (TTLs in docs/guarantees.md).
+    /// Stamps never decrease, because each is estimated from that of the last entry.
     pub(super) fn next_entry(&self, now: Instant, payload: Payload) -> Entry {
         let id = LogId {
             term: self.hard_state.term,
@@ -322,7 +307,6 @@ impl Raft {
         }
     }
 
-    /// Appends an entry that this leader created.
     pub(super) fn append_as_leader(&mut self, now: Instant, entry: Entry) {
         // A leader that transfers leadership or removes itself needs a successor with the whole
         // log. That peer could never catch up if the log kept growing.

@@ -1,9 +1,7 @@
 //! Limits how much new data a follower writes to a full disk, and detects when it has stalled.
 //!
-//! Each member keeps a reserve of disk space, which it releases when the disk is full. The deletes
-//! that would free the disk come after other writes in the log, so the follower spends part of the
-//! reserve on those writes. That part is the *allowance*. *New data* means the writes that a full
-//! disk refuses, unlike deletes and keepalives.
+//! The deletes that would free the disk come after other writes in the log, so the follower spends
+//! part of its reserve on those writes. That part is the *allowance*.
 
 use crate::ids::Index;
 use crate::raft::role::RoleState;
@@ -47,7 +45,7 @@ impl Raft {
     }
 
     /// Records since when a follower with a full disk has lagged behind the leader without any
-    /// progress. `lag` holds its commit index and the time at which it was first seen stuck there.
+    /// progress.
     pub(super) fn track_lag(&mut self, now: Instant, leader_committed: Index) {
         if let RoleState::Follower(Some(following)) = &mut self.role {
             let lags = self.disk_full && leader_committed > self.committed;

@@ -1,8 +1,8 @@
 //! Decides how much of the log to keep in memory.
 //!
-//! An entry can be trimmed once it is applied, written and covered by a checkpoint (a save of the
-//! applied state). It is kept longer for peers that lack it, up to a size limit, to spare them a
-//! snapshot. A *purge*, which erases old values on an operator's request, overrides that.
+//! An entry can be trimmed once it is applied, written and covered by a checkpoint. It is kept
+//! longer for peers that lack it, up to a size limit, to spare them a snapshot. A purge overrides
+//! that.
 
 use crate::ids::{Index, NodeId};
 use crate::raft::Raft;
@@ -13,7 +13,6 @@ use crate::raft::role::RoleState;
 /// snapshot is cheap enough.
 const LARGE_STORE_BYTES: usize = 16 << 20;
 
-/// The state of incremental log trimming.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trimming {
     /// A durable checkpoint covers the entries below this index.
@@ -22,9 +21,8 @@ pub(super) struct Trimming {
     purged_below: Index,
     /// The size of the state in the latest snapshot that was sent.
     snapshot_bytes: usize,
-    /// The current size of the state.
     store_bytes: usize,
-    /// The last log index at the previous trimming step.
+    /// The last log index at the previous pass.
     last: Index,
     /// Whether more entries remain to be trimmed.
     is_under_way: bool,

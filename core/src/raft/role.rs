@@ -1,8 +1,4 @@
 //! Raft roles and their state, which is dropped when the role changes.
-//!
-//! A *read round* is a numbered exchange with a quorum that confirms the leader for ReadIndex; see
-//! `read`. A leader *announces* how far it has synced, so that followers can commit without waiting
-//! for it; see `follower_commit`.
 
 use alloc::collections::BTreeMap;
 
@@ -20,9 +16,7 @@ use crate::time::Instant;
 pub(super) enum RoleState {
     /// `None` while no leader is known.
     Follower(Option<Following>),
-    /// Runs a pre-vote.
     PreCandidate(Tally),
-    /// Runs an election. Its own vote counts once it is durable.
     Candidate(Tally),
     Leader(Leadership),
 }
@@ -31,11 +25,9 @@ pub(super) enum RoleState {
 #[derive(Clone, Debug)]
 pub(super) struct Following {
     pub(super) leader: NodeId,
-    /// The last contact with the leader.
     pub(super) last_contact: Instant,
     /// The highest commit index that the leader has reported.
     pub(super) committed: Index,
-    /// The leader has announced that it has synced its log through this index.
     pub(super) announced: Index,
     /// The log is known to match the leader's through this index, so it is never truncated below
     /// that in this term.
@@ -43,12 +35,9 @@ pub(super) struct Following {
     /// The entries through this index need no new acknowledgement: they were acknowledged, or were
     /// durable before this leader was known. Syncing beyond it triggers a reply.
     pub(super) acknowledged: Index,
-    /// The latest read round received.
     pub(super) round: u64,
-    /// The latest read round confirmed to the leader. Zero while this member is under repair, which
-    /// means that it lost synced entries and has not yet received them again.
+    /// The latest read round confirmed to the leader. Zero while this member is under repair.
     pub(super) confirmed_round: u64,
-    /// The pending reply to the last append.
     pub(super) answer: Option<PendingReply>,
     /// Whether to send a `HeartbeatReply`, to answer a heartbeat or to report disk space.
     pub(super) heartbeat_reply_due: bool,
@@ -56,19 +45,16 @@ pub(super) struct Following {
     pub(super) quorum_full_until: Option<Instant>,
     /// The leader has asked for the log to be written through this index even if the disk is full.
     pub(super) drain: Index,
-    /// The leader has trimmed its log through here.
     pub(super) trimmed: Index,
     /// Set while this member's disk is full and it is behind the leader: its own commit index, and
     /// since when that has not moved.
     pub(super) lag: Option<(Index, Instant)>,
 }
 
-/// A pending reply to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PendingReply {
     /// The logs match. The acknowledged index is determined when the reply is sent.
     Matched,
-    /// The logs conflict.
     Conflict {
         /// The previous index of the rejected append.
         refused: Index,
@@ -81,27 +67,21 @@ pub(super) enum PendingReply {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally(BTreeMap<NodeId, bool>);
 
-/// The leader's state.
 #[derive(Clone, Debug)]
 pub(super) struct Leadership {
-    /// The replication progress of each peer.
     pub(super) progress: BTreeMap<NodeId, Progress>,
-    /// The reads that wait for a read round.
     pub(super) reads: Reads,
     /// The last announced index. A follower that has synced it too may commit it by itself.
     pub(super) announced: Index,
-    /// The transfer under way (thesis §3.10).
     pub(super) transfer: Option<Transfer>,
     /// The target of the last transfer; initially this member.
     pub(super) last_transfer_target: NodeId,
-    /// While this leader is throttled, its test of whether the peers could do better; see
-    /// `throttle`.
+    /// While this leader is throttled, its test of whether the peers could do better.
     pub(super) throttle_test: Option<ThrottleTest>,
     /// Whether full disks leave no quorum that could store a client's write.
     pub(super) quorum_full: bool,
 }
 
-/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
     pub(super) to: NodeId,
@@ -150,7 +130,6 @@ impl Tally {
         *self.0.entry(node).or_default() |= granted;
     }
 
-    /// Whether `node` granted its vote.
     pub(super) fn has(&self, node: NodeId) -> bool {
         self.0.get(&node) == Some(&true)
     }

@@ -3,8 +3,7 @@
 //! Such a member has forgotten votes and acknowledgements, so it could help to elect a leader that
 //! lacks committed entries. The copy is intact, so only its peers can know that data is missing.
 //! Each peer sends a `Reminder` of the term and entries that the member once had, and the member
-//! compares it with its own state. If it lacks any, it begins a *repair*: it neither votes nor
-//! counts toward a quorum until it has those entries again.
+//! compares it with its own state. If it lacks any, it begins a repair.
 //!
 //! Terms never decrease and committed entries are never removed, so even a delayed reminder cannot
 //! cause a false alarm.
@@ -103,7 +102,6 @@ impl Raft {
         }
     }
 
-    /// The reminder to send to `peer`, if this process has heard from it.
     pub(crate) fn reminder(&mut self, peer: NodeId) -> Option<Reminder> {
         self.record_peer_log(peer);
         let witnessed = self.witnessed.get(&peer)?;
@@ -160,7 +158,6 @@ impl Raft {
         self.durability.persisted() >= held && self.holds(self.missing)
     }
 
-    /// Whether this member has the committed entry `id`.
     fn holds(&self, id: LogId) -> bool {
         id.index <= self.committed || self.log.term_at(id.index) == Some(id.term)
     }

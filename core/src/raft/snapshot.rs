@@ -50,7 +50,6 @@ impl Raft {
         self.install_with(now, head.last, head.stamp, membership)
     }
 
-    /// As [`install`](Self::install), given the snapshot's complete membership.
     pub(crate) fn install_with(
         &mut self,
         now: Instant,

@@ -47,8 +47,7 @@ pub struct Status {
     pub state_hash: u128,
     /// The numbers of pending writes, pending reads and open watches.
     pub pending: (usize, usize, usize),
-    /// After corruption, the index that the log must durably reach before the member votes or
-    /// counts toward a quorum again.
+    /// The target of a repair: the index that the log must durably reach.
     pub repairing: Option<Index>,
 }
 
@@ -187,8 +186,7 @@ impl Raft {
         }
     }
 
-    /// After corruption, the index that the log must durably reach before the member votes or
-    /// counts toward a quorum again.
+    /// The target of a repair: the index that the log must durably reach.
     #[must_use]
     pub fn repairing(&self) -> Option<Index> {
         self.held
@@ -236,7 +234,6 @@ impl fmt::Display for Raft {
     }
 }
 
-/// Formats the role as a single letter.
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -8,13 +8,10 @@ pub(super) enum Timer {
     /// The leader must have heard from a quorum by now (thesis §6.2). It is handled first, so that
     /// a leader that was paused steps down before it sends anything.
     CheckQuorum,
-    /// No leader was heard from, so start a pre-vote (Raft §5.2).
     Election,
-    /// The leader sends heartbeats.
     Heartbeat,
     /// A leadership transfer timed out, or the next attempt is due (thesis §3.10).
     Transfer,
-    /// The log is idle: append a seal, an empty write that proves that the last batch was synced.
     Seal,
     /// The next pipelined append may be sent.
     Pipeline,
@@ -31,7 +28,6 @@ impl Timer {
     ];
 }
 
-/// The deadline of each timer that is set.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Timers {
     due: [Option<Instant>; Timer::ALL.len()],
@@ -64,7 +60,6 @@ impl Timers {
         due
     }
 
-    /// The earliest deadline.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.due.iter().flatten().min().copied()
     }

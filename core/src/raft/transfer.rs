@@ -1,5 +1,4 @@
-//! Leadership transfer (thesis §3.10), on request or when the leader shuts down or its disk fails
-//! to keep up. To *hand over* is to transfer leadership.
+//! Leadership transfer (thesis §3.10), and shutdown.
 
 use core::cmp::Reverse;
 
@@ -52,8 +51,7 @@ impl Raft {
         self.transfer_to_best_voter(now);
     }
 
-    /// Continues shutdown: also stops accepting entries, and seals the log with an empty write,
-    /// which proves that the last batch was synced.
+    /// Continues shutdown: also stops accepting entries, and seals the log.
     pub fn shutdown(&mut self, now: Instant) {
         self.closed = true;
         self.retire(now);
@@ -104,7 +102,6 @@ impl Raft {
         }
     }
 
-    /// Handles the leader's request to campaign immediately.
     pub(super) fn on_timeout_now(&mut self, now: Instant, from: NodeId) {
         let is_from_leader = match &self.role {
             RoleState::Follower(Some(following)) => following.leader == from,

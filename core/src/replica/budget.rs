@@ -1,7 +1,5 @@
 //! Sets the work budgets of each step, and refuses writes that are costly enough to delay all
-//! others. A *step* is the work that a replica does for one reading of the clock. Its *budget*
-//! limits that work, so that large requests cannot delay heartbeats. Work and *cost* are counted in
-//! units of roughly 200 ns.
+//! others. A write's *cost* is the estimated work of applying it.
 //!
 //! Entries are applied in order, so a costly one delays every later write even though it is divided
 //! into steps. It must be refused before it reaches the log: once there, it must be applied
@@ -28,7 +26,6 @@ const CHEAP_WRITE_DIVISOR: u64 = 256;
 pub(super) struct Budget {
     /// The clock reading of the current step.
     step: Instant,
-    /// The work of serving queued reads.
     pub(super) reads: Meter,
     /// The work of serving local reads on arrival. Those beyond the budget are queued.
     pub(super) local_reads: Meter,
@@ -72,7 +69,6 @@ impl Replica {
         !self.budget.reads.has_budget() && self.requests.reads() > 0
     }
 
-    /// Begins a step if the clock has moved.
     pub(super) fn begin_step_if_clock_moved(&mut self, now: Instant) {
         if now != self.budget.step && self.policy.removal_step.is_some() {
             self.budget.step = now;

@@ -1,6 +1,5 @@
 //! Schedules checkpoints and tracks the one in flight.
 //!
-//! A checkpoint saves the store's changes to the tables on disk, so that the log can be trimmed.
 //! *Disk pressure* means that free space is short even after all history has been deleted.
 
 use crate::config::Config;
@@ -74,7 +73,6 @@ impl Schedule {
         self.bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
     }
 
-    /// Makes the next checkpoint due at once.
     pub(super) const fn expedite(&mut self) {
         self.is_expedited = true;
     }
@@ -85,21 +83,18 @@ impl Schedule {
         self.expedite();
     }
 
-    /// Brings a nearly due checkpoint forward, because a history slice (a run of events) has just
-    /// closed. A checkpoint writes the open slice's events into the tables, and they are written
-    /// again, to a file, when it closes. Right now the open slice is empty, so nothing is written
-    /// twice.
+    /// Brings a nearly due checkpoint forward, because a slice has just closed. A checkpoint writes
+    /// the open slice's events into the tables, and they are written again, to a file, when it
+    /// closes. Right now the open slice is empty, so nothing is written twice.
     pub(super) const fn on_slice_closed(&mut self) {
         // "Nearly" is three quarters of the threshold.
         self.is_expedited |= self.bytes >= self.bytes_max - self.bytes_max / 4;
     }
 
-    /// Records that an entry shrank the live data by `bytes`.
     pub(super) const fn freed(&mut self, bytes: u64) {
         self.freed = self.freed.saturating_add(bytes);
     }
 
-    /// Records that an entry of `bytes` was applied.
     pub(super) fn applied(&mut self, now: Instant, bytes: usize) {
         self.bytes = self.bytes.saturating_add(bytes);
         self.changed_at.get_or_insert(now);
@@ -126,7 +121,6 @@ impl Schedule {
         Some(due.max(self.not_before))
     }
 
-    /// Records that a checkpoint through `applied` was handed to the driver.
     pub(super) fn begin(&mut self, applied: LogId) {
         assert!(self.in_flight.is_none(), "two checkpoints in flight");
         self.freed = 0;
@@ -140,7 +134,6 @@ impl Schedule {
         });
     }
 
-    /// Records that the checkpoint in flight waits for disk space.
     pub(super) const fn on_awaiting_space(&mut self) {
         if let Some(taken) = &mut self.in_flight {
             taken.awaits_space = true;
@@ -151,7 +144,6 @@ impl Schedule {
         self.in_flight.as_ref().is_some_and(|it| it.awaits_space)
     }
 
-    /// Records that the checkpoint in flight is durable.
     pub(super) fn succeeded(&mut self, applied: LogId) {
         let done = self.in_flight.take().map(|taken| taken.applied);
         assert_eq!(done, Some(applied), "this checkpoint was not requested");
@@ -197,7 +189,6 @@ impl Schedule {
         self.is_under_pressure
     }
 
-    /// Whether the last checkpoint failed.
     pub(super) const fn is_failing(&self) -> bool {
         self.failures > 0
     }

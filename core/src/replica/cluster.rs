@@ -1,10 +1,4 @@
 //! This member's view of the cluster: its peers, their formats, and whether it has been removed.
-//!
-//! - The *cluster format* is the version of what members store and send.
-//! - A *disk ID* identifies a data directory. A new member *claims* its member ID, which binds that
-//!   ID to its disk ID, and receives a *join ticket*: the cluster's bootstrap record (`birth`) and
-//!   the membership to start from.
-//! - The *directory* lists the peers that the transport connects to.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -178,7 +172,6 @@ impl Replica {
         Err(error.into_request_error(self.header(now)))
     }
 
-    /// Handles membership messages and those of removed members, and gives the rest to Raft.
     pub(super) fn on_message(&mut self, now: Instant, from: NodeId, message: Message) {
         self.observe_peer(now, from, &message.body);
         let is_from_removed = self.membership().is_removed(from);
@@ -269,7 +262,6 @@ impl Replica {
         must_query.then_some(self.cluster.next_query)
     }
 
-    /// Asks all peers whether this member was removed, if that is due. Returns whether it asked.
     pub(super) fn query_removal(&mut self, now: Instant) -> bool {
         if self.removal_query_deadline().is_none_or(|due| due > now) {
             return false;

@@ -1,10 +1,9 @@
 //! The leader's membership duties: it activates cluster formats, decides requests one at a time,
 //! promotes learners and leaves joint configurations.
 //!
-//! The *cluster format* is the version of what members store and send. A request's *token*
-//! identifies it across retries. A membership's *version* is 0 until the first membership entry,
-//! which needs format 2. Before each decision, a *health check* pings all peers, so that a change
-//! is refused if the members that respond could not commit it.
+//! A membership's version is 0 until the first membership entry, which needs format 2. Before each
+//! decision, a *health check* pings all peers, so that a change is refused if the members that
+//! respond could not commit it.
 //!
 //! Nothing here needs a timer of its own, because a leader is polled at every heartbeat.
 
@@ -40,7 +39,6 @@ struct Queued {
     origin: Option<(NodeId, u64)>,
     change: MembershipChange,
     received: Instant,
-    /// When the health check for this request began.
     checking_since: Option<Instant>,
 }
 
@@ -134,7 +132,7 @@ impl Replica {
         }
     }
 
-    /// Takes the next step of a membership change, and returns whether there was one.
+    /// Advances a membership change, and returns whether there was anything to do.
     pub(super) fn coordinate(&mut self, now: Instant) -> bool {
         if !self.raft.is_leader() || self.stopping || !self.raft.may_reconfigure() {
             return false;

@@ -1,9 +1,6 @@
 //! Schedules the leader's entries that expire keys and advance cluster time.
 //!
-//! Cluster time is the replicated clock for TTLs, and an entry's *stamp* is the cluster time at
-//! which the leader appended it. A *node* is a v2 key or directory. A `LeaseId` numbers a v2 TTL,
-//! in the order of granting. v3 leases expire by the same entries. An *outage* is a time in which
-//! the cluster applies no entries; see `outage`.
+//! A `LeaseId` numbers a v2 TTL, in the order of granting. v3 leases expire by the same entries.
 
 use alloc::collections::BTreeMap;
 
@@ -20,8 +17,7 @@ use crate::time::{ClusterTime, Duration, Instant};
 const DELAY_TIMEOUTS_MAX: u32 = 2;
 
 /// The minimum interval between entries that only advance time, as a multiple of `seal_after`. The
-/// log must be idle for long enough to be sealed, which is an empty write that makes corruption of
-/// its last batch detectable.
+/// log must be idle for long enough to be sealed.
 const SEAL_DELAYS_PER_TICK: u32 = 4;
 
 /// How often an idle leader appends an entry while anything has a TTL.
@@ -56,16 +52,13 @@ pub(super) fn tick_interval(config: &Config) -> Duration {
 #[derive(Clone, Debug)]
 pub(super) struct Expiry {
     interval: Duration,
-    /// How long after the last stamp an empty entry is appended to advance cluster time.
     tick_interval: Duration,
     /// The most nodes that one entry expires. An entry that expires this many is a *full batch*.
     limit_max: u32,
     /// The last proposed entry. It is in flight while it is in the log and not yet applied.
     proposed: Option<LogId>,
     not_before: Instant,
-    /// Whether the last entry reached its limit.
     was_full: bool,
-    /// The longest normal commit delay seen, which is added to every deadline.
     slack: Duration,
     /// Maps a deadline, rounded down to the interval, to the time before which neither it nor any
     /// later deadline may expire.
@@ -339,7 +332,6 @@ impl Expiry {
         })
     }
 
-    /// Records a proposed entry.
     pub(super) fn proposed(&mut self, now: Instant, id: LogId) {
         self.proposed = Some(id);
         self.not_before = now + self.interval;
@@ -370,7 +362,6 @@ pub(super) fn has_ttls(store: &Store) -> bool {
     store.v3_lease_count() > 0 || store.lease_count() > 0
 }
 
-/// The last cluster time before `moment`.
 fn before(moment: ClusterTime) -> ClusterTime {
     moment - Duration::from_nanos(1)
 }

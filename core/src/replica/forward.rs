@@ -8,7 +8,7 @@
 //! Two kinds of ID appear here. A `RequestId` is local, and names a call that waits for its reply.
 //! A *request ID* in the comments is a `ClientRequest`, which is replicated with the write so that
 //! the store can recognize duplicates. It is either a client's opaque string, or a sequence number
-//! in a *session*. A write's *weight* is its size in bytes.
+//! in a *session*.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -25,10 +25,8 @@ use crate::time::{Duration, Instant};
 /// election timeouts, and a lost write must be resent within that time.
 const DOUBLINGS_MAX: u32 = 1;
 
-/// The due time of a write that is to be sent at once.
 const AT_ONCE: Instant = Instant(0);
 
-/// The due time of a write that needs no retry.
 const NEVER: Instant = Instant(u64::MAX);
 
 /// The writes of this member's clients that are being forwarded to the leader.
@@ -39,10 +37,8 @@ const NEVER: Instant = Instant(u64::MAX);
 pub(super) struct Forwards {
     /// This process's unique session ID in the store.
     client: u64,
-    /// The last sequence number assigned in that session.
     sequence: u64,
     own: BTreeSet<u64>,
-    /// The pending writes.
     open: BTreeMap<RequestId, Open>,
     /// When each write is to be sent or resent.
     due: BTreeSet<(Instant, RequestId)>,
@@ -58,7 +54,6 @@ pub(super) struct Forwards {
     pub(super) bytes_per_timeout: usize,
 }
 
-/// A pending write.
 #[derive(Clone, Debug)]
 struct Open {
     command: Arc<Command>,
@@ -70,7 +65,6 @@ struct Open {
     is_throttled: bool,
 }
 
-/// What is known about the outcome of a pending write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
     /// It is in no log, or only at positions that can never commit.
@@ -176,14 +170,12 @@ impl Forwards {
         batch
     }
 
-    /// Records that the write waits for this leader to stop throttling.
     pub(super) fn mark_throttled(&mut self, request: RequestId) {
         if let Some(open) = self.open.get_mut(&request) {
             open.is_throttled = true;
         }
     }
 
-    /// See [`mark_throttled`](Self::mark_throttled).
     pub(super) fn is_throttled(&self, request: RequestId) -> bool {
         self.open.get(&request).is_some_and(|it| it.is_throttled)
     }
@@ -197,7 +189,6 @@ impl Forwards {
         }
     }
 
-    /// Records that the write was sent, so it may be in a log.
     pub(super) fn mark_sent(&mut self, request: RequestId) {
         if let Some(open) = self.open.get_mut(&request) {
             open.outcome = WriteOutcome::Unknown;
@@ -211,7 +202,6 @@ impl Forwards {
         self.schedule(request, NEVER);
     }
 
-    /// Schedules a retry at `due`, because the leader refused the write.
     pub(super) fn refused(&mut self, request: RequestId, due: Instant) {
         if self.open.contains_key(&request) {
             self.schedule(request, due);
@@ -284,12 +274,10 @@ impl Forwards {
             && self.cancel(request).is_some()
     }
 
-    /// All pending writes, oldest first.
     pub(super) fn requests(&self) -> Vec<RequestId> {
         self.open.keys().copied().collect()
     }
 
-    /// When the next write is due to be sent.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let next = self.due.first().map(|&(due, _)| due);
         next.filter(|&due| due < NEVER)
@@ -299,12 +287,10 @@ impl Forwards {
         self.open.len()
     }
 
-    /// The total weight of the pending writes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The commands of the queued writes.
     pub(super) fn commands(&self) -> impl Iterator<Item = &Command> {
         self.open.values().map(|open| &*open.command)
     }
@@ -339,7 +325,6 @@ impl Forwards {
         })
     }
 
-    /// Allocates the next request ID of this process's session.
     fn next_request_id(&mut self) -> ClientRequest {
         self.sequence += 1;
         self.own.insert(self.sequence);

@@ -1,5 +1,4 @@
-//! Decides when a member *steps aside*: it refuses requests and ends its watches, so that its
-//! clients fail over to the healthy majority. This is unrelated to a Raft leader stepping down.
+//! Decides when a member steps aside, so that its clients fail over to the healthy majority.
 //!
 //! Otherwise a member that cannot keep up would let requests time out and leave watches silent.
 //! Without a healthy majority, no other member could do better, so requests wait as usual. None of
@@ -35,7 +34,6 @@ const STARTUP_UNITS: u32 = 5;
 /// a peer sends one at least every two timeouts.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// How many units an impairment lasts before the clients of the class `failover` are sent away.
 const fn wait_units(failover: Failover) -> u32 {
     match failover {
         Failover::Immediate => 0,
@@ -102,8 +100,7 @@ pub(super) struct Fitness {
     current: Option<Impairment>,
     /// Since when this member has not kept up, whatever the causes were.
     impaired_since: Option<Instant>,
-    /// The last [`Failover`] class whose clients are *sent away*: their requests are refused, and
-    /// their watches ended. So are those of the earlier classes.
+    /// The last [`Failover`] class whose clients are sent away. So are those of the earlier ones.
     sent_away: Option<Failover>,
     /// When the next class is sent away.
     escalation: Option<Instant>,
@@ -112,13 +109,11 @@ pub(super) struct Fitness {
     is_behind: bool,
     is_corrupt: bool,
     is_directory_lost: bool,
-    /// When the wait for a leader ends.
     leader_expected: Option<Instant>,
     /// Whether `leader_expected` is still in the future.
     awaits_leader: bool,
     /// When each peer last showed that it has no leader either.
     leaderless: BTreeMap<NodeId, Instant>,
-    /// The peers that are known not to be running.
     down: BTreeSet<NodeId>,
 }
 
@@ -185,7 +180,6 @@ impl Replica {
         self.sends_away(failover).then_some(error)
     }
 
-    /// Records the peers that are known not to be running, while there is no leader.
     pub(super) fn on_peers_down(&mut self, now: Instant, peers: BTreeSet<NodeId>) {
         if self.raft.leader().is_some() {
             return;
@@ -216,12 +210,10 @@ impl Replica {
         self.fitness.is_directory_lost
     }
 
-    /// The length of one unit; see [`TIMEOUT_MIN`].
     fn timeout(&self) -> Duration {
         self.config.election_timeout.max(TIMEOUT_MIN)
     }
 
-    /// Notes whether a message shows that its sender has no leader.
     pub(super) fn observe_peer(&mut self, now: Instant, from: NodeId, body: &MessageBody) {
         let is_leaderless = matches!(
             body,
@@ -236,7 +228,6 @@ impl Replica {
         }
     }
 
-    /// Steps aside or resumes service, if either is due.
     pub(super) fn assess_fitness(&mut self, now: Instant) {
         (self.fitness.awaits_leader, self.fitness.escalation) = (false, None);
         if !(self.policy.steps_aside || self.has_lost_directory()) || self.stopping {

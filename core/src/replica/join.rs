@@ -1,7 +1,4 @@
 //! Serves the request with which a new member claims its ID.
-//!
-//! A member is first added by its peer URLs. The process that then starts with those URLs *claims*
-//! the ID, which binds it to that process's data directory, and receives a `JoinTicket`.
 
 use super::Replica;
 use crate::ids::NodeId;

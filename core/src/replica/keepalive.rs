@@ -3,8 +3,7 @@
 //! A follower responds when it applies that entry, which a stalled disk can delay for long. The
 //! client may send its next keepalive only after the response, so the follower keeps renewing the
 //! lease through the leader until then. It looks for such *overdue* keepalives only if its policy
-//! has `steps_aside`, under which a member that cannot keep up sends clients to other members.
-//! `refusal` gives the error for that, or `None` while a client may still wait.
+//! has `steps_aside`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -19,8 +18,7 @@ use crate::protocol::{MessageBody, RequestError};
 use crate::store::v3::{Call, Request};
 use crate::time::{Duration, Instant};
 
-/// A user, and the version of the permissions under which its request was authorized. That version
-/// is a log index, and is called `admitted` below.
+/// A user, and the auth version under which its request was admitted.
 type Caller = (Option<String>, Option<Index>);
 
 /// The leases of a [`Request::KeepAlive`] or a [`Request::Renew`], whose replies differ.
@@ -55,7 +53,6 @@ struct Batch {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Keepalives {
-    /// The requests that are not in a batch yet.
     waiting: BTreeMap<RequestId, (Caller, Leases)>,
     /// A batch is proposed under the ID of its first request.
     batches: BTreeMap<RequestId, Batch>,
@@ -70,7 +67,6 @@ pub(super) struct Keepalives {
 }
 
 impl Keepalives {
-    /// The unanswered keepalives.
     pub(super) const fn len(&self) -> usize {
         self.count
     }
@@ -89,7 +85,6 @@ impl Keepalives {
         self.check_at.filter(|_| !self.batches.is_empty())
     }
 
-    /// Whether a batch is proposed under the ID `request`.
     pub(super) fn is_batch(&self, request: RequestId) -> bool {
         self.batches.contains_key(&request)
     }
@@ -202,8 +197,8 @@ impl Replica {
     }
 
     /// Renews the leases of overdue keepalives again, if this member is the cause of the delay. If
-    /// it is stepping aside (see `impairment`), it then refuses them, so that their clients get a
-    /// response from another member.
+    /// it is stepping aside, it then refuses them, so that their clients get a response from
+    /// another member.
     pub(super) fn check_keepalives(&mut self, now: Instant) {
         if self.v3.keepalives.next_check().is_none_or(|at| at > now) {
             return;

@@ -1,8 +1,7 @@
 //! Routes writes and linearizable reads to the leader, which may be this member.
 //!
 //! A write that cannot be proposed here and now waits in the `forwards` queue, even on the leader.
-//! *New data* means the writes that a full disk refuses, unlike deletes and keepalives. A `leader`
-//! value is a pair of the term and the leader's ID.
+//! A `leader` value is a pair of the term and the leader's ID.
 
 use alloc::sync::Arc;
 
@@ -72,7 +71,6 @@ impl Replica {
         }
     }
 
-    /// Queues a write for forwarding, or refuses it if the queue is full.
     fn forward(&mut self, request: RequestId, command: Arc<Command>) {
         let bytes = self.forwards.bytes();
         if bytes > 0 && bytes + command.weight() > self.config.uncommitted_bytes_max {
@@ -132,7 +130,6 @@ impl Replica {
         true
     }
 
-    /// Requests a read index for the waiting reads, and returns whether a request was due.
     pub(super) fn request_read_index(&mut self, now: Instant) -> bool {
         let Some(leader) = self.leader_for_requests() else {
             return false;

@@ -47,7 +47,6 @@ impl MemberRequests {
         self.open.values().map(|open| open.retry_at).min()
     }
 
-    /// Abandons a request, and returns whether a leader may have received it.
     pub(super) fn cancel(&mut self, request: RequestId) -> Option<bool> {
         Some(self.open.remove(&request)?.sent_to.is_some())
     }
@@ -143,7 +142,6 @@ impl Replica {
         }
     }
 
-    /// Fails all open requests at shutdown.
     pub(super) fn drop_changes(&mut self) {
         while let Some((request, open)) = self.member_requests.open.pop_first() {
             let error = match open.sent_to {

@@ -4,9 +4,9 @@
 //! usually one election timeout. A longer gap is an outage, whatever caused it: a lost quorum,
 //! stalled disks or paused processes.
 //!
-//! * Cluster time, the replicated clock for TTLs, stops one and a half ticks after the last applied
-//!   entry, so the rest of the outage counts against no TTL. Each entry records cluster time, so
-//!   later leaders inherit the stop.
+//! * Cluster time stops one and a half ticks after the last applied entry, so the rest of the
+//!   outage counts against no TTL. Each entry records cluster time, so later leaders inherit the
+//!   stop.
 //! * Afterwards, clients get a grace period to reconnect. It grows with the outage, as their
 //!   back-off does. Every member tracks it, because any may become leader before it ends.
 //!
@@ -25,7 +25,6 @@ const GRACE_TIMEOUTS_MAX: u32 = 30;
 /// missed when an outage began.
 const RESTART_TIMEOUTS: u32 = 5;
 
-/// Detects outages, and tracks the grace period after the last one.
 #[derive(Clone, Debug)]
 pub(super) struct Outages {
     election_timeout: Duration,
@@ -69,14 +68,12 @@ impl Outages {
         self.tick.saturating_add(self.tick / 2)
     }
 
-    /// Records that this member applied an entry of an earlier term.
     pub(super) const fn on_replayed(&mut self, now: Instant, has_ttls: bool) {
         if has_ttls && matches!(self.last_applied, LastApplied::Irrelevant) {
             self.last_applied = LastApplied::Before(now);
         }
     }
 
-    /// Records that this member applied an entry of the current term when cluster time was `clock`.
     pub(super) fn on_applied(&mut self, now: Instant, clock: ClusterTime, has_ttls: bool) {
         if !has_ttls {
             (self.last_applied, self.grace) = (LastApplied::Irrelevant, None);
@@ -106,7 +103,6 @@ impl Outages {
         matches!(self.last_applied, LastApplied::At(at) if now.since(at) > overdue)
     }
 
-    /// Whether any key may be in a grace period at `clock`.
     pub(super) fn is_in_grace(&self, clock: ClusterTime) -> bool {
         self.grace
             .is_some_and(|it| clock < it.start + it.length + self.election_timeout)

@@ -1,12 +1,6 @@
 //! Member-local resource policies.
 //!
 //! None of them changes what an entry does, so members with different policies stay consistent.
-//!
-//! - A *step* is the work done for one reading of the clock; see [`Replica::work_done`] for its
-//!   unit.
-//! - *Watch credit* is the number of events that a watch may send before its client has read more.
-//! - *New data* means the writes that a full disk refuses, unlike deletes and keepalives.
-//! - A *checkpoint* writes the applied changes to the *tables* on disk.
 
 use core::num::NonZeroUsize;
 
@@ -161,8 +155,7 @@ impl Replica {
         &self.policy
     }
 
-    /// Adds the next part of a large removal to history, as every [`Input::Deadline`](super::Input)
-    /// does.
+    /// Adds the next part of a large removal to history.
     pub(crate) fn record_backlog(&mut self) {
         self.store
             .work_off_backlog(|store| self.watches.applied(store));

@@ -6,7 +6,6 @@ use crate::membership::MembershipMessage;
 use crate::raft::{MessageBody, Throttle};
 use crate::time::Instant;
 
-/// The last announcement.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Announced {
     next_at: Instant,

@@ -1,10 +1,9 @@
-//! Erases this member's remaining copies of old values, once it has applied a purge: a log entry
-//! that removes history through a revision.
+//! Erases this member's remaining copies of old values, once it has applied a purge.
 //!
-//! The log holds every value that was written, and the tables (the applied state on disk, an LSM
-//! tree) keep overwritten rows until they are merged. Each member removes both by itself, in the
-//! order of [`PurgeStage`]. The work follows from the replicated record of the purge, so it also
-//! starts after a restart or a snapshot, and every stage can be repeated.
+//! The log holds every value that was written, and the tables keep overwritten rows until they are
+//! merged. Each member removes both by itself, in the order of [`PurgeStage`]. The work follows
+//! from the replicated record of the purge, so it also starts after a restart or a snapshot, and
+//! every stage can be repeated.
 //!
 //! The first stage also repairs a corrupt WAL: it continues the log in new files, and deletes the
 //! old ones once a checkpoint from memory covers them.
@@ -41,7 +40,7 @@ pub enum PurgeStage {
 pub(super) struct Purger {
     /// The log index of the last purge that this member has finished.
     finished: Index,
-    /// The log index of the purge in progress, and its current step.
+    /// The log index of the purge in progress, and its current stage.
     task: Option<(Index, Step)>,
     is_disk_full: bool,
     pub(super) is_log_corrupt: bool,
@@ -57,12 +56,10 @@ enum Step {
         awaits: Option<Index>,
         retry_at: Instant,
     },
-    /// Waits for the result of `PurgeLog`.
     LogRequested,
     /// Trims the log in memory. At the time `grace`, the entries are dropped even if peers need
     /// them.
     Memory { grace: Option<Instant> },
-    /// Waits for the result of `PurgeTables`.
     TablesRequested,
 }
 
@@ -186,8 +183,7 @@ impl Replica {
         let (index, step) = self.purger.task.filter(|_| self.may_purge())?;
         match step {
             Step::Log { retry_at, .. } => self.is_logged(index).then_some(retry_at),
-            // The log is trimmed, so the next step is due at once: the default is the earliest
-            // time.
+            // The log is trimmed, so the next stage is due at once.
             Step::Memory { .. } if self.raft.log_start().index >= index => Some(Instant::default()),
             Step::Memory { grace } => grace,
             Step::LogRequested | Step::TablesRequested => None,

@@ -1,5 +1,5 @@
 //! Reports the sizes of a replica's queues and reservations, so that tests can check for unbounded
-//! growth and leaks. IDs such as B1 name the properties that the simulator checks.
+//! growth and leaks.
 
 use super::Replica;
 use crate::ids::LogId;
@@ -24,8 +24,7 @@ pub struct Queues {
     pub unanswered: usize,
     /// Paths with a watch that waits for live events. At most the number of watches.
     pub watched_paths: usize,
-    /// The history files (*slices*) that lagging watches need to catch up. While this is not zero,
-    /// a read of at least one of them is under way.
+    /// The slices that lagging watches need. While this is not zero, at least one is being read.
     pub slices: usize,
     /// On a leader, the bytes of the uncommitted entries. It exceeds `uncommitted_bytes_max` only
     /// by entries inherited from earlier terms, by a single entry, or by a membership change.

@@ -1,8 +1,6 @@
 //! Batches linearizable reads into ReadIndex rounds on the requesting member (Raft thesis §6.4).
 //!
-//! A *round* is one request to the leader for a read index, identified by a nonce. A [`Window`]
-//! limits the rounds in flight, and a [`Pace`] spaces them out. As a deadline,
-//! `Instant::default()`, the earliest time, means "at once".
+//! Here a round is one request to the leader for a read index, identified by a nonce.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -30,11 +28,9 @@ pub(super) struct Rounds {
     nonce: u64,
     /// The term and leader that the latest request was last sent to.
     sent_to: Option<(Term, NodeId)>,
-    /// The term of the latest known leader.
     term: Term,
     /// The term in which the latest read index arrived.
     pub(super) confirmed_in: Term,
-    /// When to resend the latest request.
     due: Instant,
     pace: Pace,
     timeout: Duration,
@@ -66,7 +62,6 @@ impl Rounds {
         self.waiting.insert(request, read);
     }
 
-    /// Records the leader's term, and returns whether it has changed.
     pub(super) fn enter_term(&mut self, term: Term) -> bool {
         mem::replace(&mut self.term, term) != term
     }
@@ -95,7 +90,6 @@ impl Rounds {
         Some(self.nonce)
     }
 
-    /// Postpones the retry until `due`, because the leader refused the request.
     pub(super) const fn refused(&mut self, due: Instant) {
         self.due = due;
     }
@@ -112,7 +106,6 @@ impl Rounds {
         confirmed.flat_map(|round| round.reads.into_entries())
     }
 
-    /// Removes a read, and returns whether it was pending.
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
         let in_flight = self.in_flight.iter_mut().map(|round| &mut round.reads);
         in_flight
@@ -120,7 +113,6 @@ impl Rounds {
             .any(|reads| reads.remove(request).is_some())
     }
 
-    /// When to send next.
     pub(super) fn deadline(&self, window: impl Fn() -> Window) -> Option<Instant> {
         let retry = self.sent_to.map_or(Instant::default(), |_| self.due);
         let retry = (!self.in_flight.is_empty()).then_some(retry);
@@ -142,13 +134,11 @@ impl Rounds {
         }
     }
 
-    /// All pending reads.
     pub(super) fn requests(&self) -> impl Iterator<Item = RequestId> {
         let in_flight = self.in_flight.iter().flat_map(|round| round.reads.keys());
         in_flight.chain(self.waiting.keys())
     }
 
-    /// Removes all pending reads.
     pub(super) fn take(&mut self) -> Vec<RequestId> {
         let requests = self.requests().collect();
         (self.in_flight, self.waiting) = Default::default();

@@ -15,13 +15,11 @@ use crate::store::{Consistency, Query, Store};
 use crate::time::Instant;
 use crate::work;
 
-/// A read that has not been served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Read {
     V2(Query),
     V3 {
         call: Box<Call>,
-        /// The version of the users and roles under which it was authorized.
         admitted: Option<Index>,
     },
     /// A transaction that is proposed once its leases have been checked.

@@ -54,7 +54,6 @@ enum Place {
 }
 
 impl Requests {
-    /// Makes the record of a request that has just arrived.
     pub(super) fn open(&mut self, request: RequestId, failover: Failover) {
         self.record(request).failover = failover;
     }
@@ -95,7 +94,6 @@ impl Requests {
         self.take_proposals(|position| position.index == at.index || position.term < at.term)
     }
 
-    /// The lowest entry, by term and then index, that has a pending proposal.
     pub(super) fn first(&self) -> Option<LogId> {
         self.proposals.keys().next()
     }
@@ -116,13 +114,11 @@ impl Requests {
         proposals.map(|(_, proposal)| proposal.request).collect()
     }
 
-    /// Holds a read until the log index `at` is applied.
     pub(super) fn wait_for_index(&mut self, at: Index, request: RequestId, read: Read) {
         self.indexes.insert((at, request), read);
         self.record(request).place = Some(Place::Index(at));
     }
 
-    /// The highest log index that a read waits for.
     pub(super) fn last_read_index(&self) -> Option<Index> {
         self.indexes.keys().next_back().map(|(index, _)| index)
     }
@@ -134,7 +130,6 @@ impl Requests {
         taken.map(|((_, request), read)| (request, read)).collect()
     }
 
-    /// Holds a read until [`unpark`](Self::unpark) returns it.
     pub(super) fn park(&mut self, request: RequestId, read: Read) {
         self.parked.insert(request, read);
     }
@@ -145,19 +140,16 @@ impl Requests {
         Some((request, self.parked.remove(request)?))
     }
 
-    /// Holds a read until the store has reached the v2 index `at`.
     pub(super) fn wait_for_revision(&mut self, at: V2Index, request: RequestId, read: Read) {
         self.v2_indexes.insert((at, request), read);
         self.record(request).place = Some(Place::V2Index(at));
     }
 
-    /// Removes a proposal, and returns whether it was pending.
     pub(super) fn cancel_proposal(&mut self, request: RequestId) -> bool {
         matches!(self.place(request),
             Some(Place::Proposal(at)) if self.proposals.remove(at).is_some())
     }
 
-    /// Removes a read, and returns whether it was pending.
     pub(super) fn cancel_read(&mut self, request: RequestId) -> bool {
         let read = match self.place(request) {
             Some(Place::Index(at)) => self.indexes.remove((at, request)),
@@ -167,7 +159,6 @@ impl Requests {
         read.or_else(|| self.parked.remove(request)).is_some()
     }
 
-    /// Removes and returns a read that can be served now, if any.
     pub(super) fn pop_ready_read(
         &mut self,
         applied: Index,
@@ -182,7 +173,6 @@ impl Requests {
         Some((request, read))
     }
 
-    /// All pending reads, queue by queue.
     pub(super) fn read_requests(&self) -> Vec<RequestId> {
         let indexes = self.indexes.keys().map(|(_, request)| request);
         let v2_indexes = self.v2_indexes.keys().map(|&(_, request)| request);
@@ -190,7 +180,6 @@ impl Requests {
         reads.collect()
     }
 
-    /// Removes all pending reads.
     pub(super) fn drop_reads(&mut self) -> Vec<RequestId> {
         let requests = self.read_requests();
         (self.indexes, self.parked, self.v2_indexes) = Default::default();
@@ -205,7 +194,6 @@ impl Requests {
         self.indexes.len() + self.parked.len() + self.v2_indexes.len()
     }
 
-    /// Counts `bytes` against the quota until the write is answered.
     pub(super) fn reserve(&mut self, request: RequestId, bytes: u64) {
         if bytes > 0 {
             self.record(request).reserved_bytes += bytes;

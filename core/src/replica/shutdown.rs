@@ -1,8 +1,7 @@
 //! Graceful shutdown: finishes the requests in progress, up to a deadline.
 //!
-//! The member first *drains*: it refuses new requests and waits for its pending writes. It then
-//! *closes*, and accepts no more entries. A write whose outcome is still unknown fails with
-//! `Dropped`.
+//! The member first refuses new requests and waits for its pending writes. It then *closes*, and
+//! accepts no more entries. A write whose outcome is still unknown fails with `Dropped`.
 
 use super::Replica;
 use super::forward::WriteOutcome;

@@ -32,7 +32,6 @@ impl Replica {
         }
     }
 
-    /// Discards the waiting snapshot, if any.
     pub(super) fn drop_received_snapshot(&mut self) {
         if let Some(store) = self.received_snapshot.take() {
             let last = store.applied();

@@ -1,7 +1,4 @@
 //! Admits v3 requests, which share the queues, forwarding and read rounds of v2.
-//!
-//! `admitted` is the version of the users and roles under which a request was authorized. The
-//! *cluster format* is the version of what all members can store and send.
 
 use alloc::boxed::Box;
 

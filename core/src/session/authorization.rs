@@ -6,9 +6,6 @@
 //! * They may allow too much. Writes and v3 reads therefore carry the version of the users and
 //!   roles, and the store refuses them if it is not the current one. v2 reads and stored responses
 //!   have no such guard, so they are authorized again before the client sees them.
-//!
-//! That *version* is the log index of their last change. A *stored response* is the cached result
-//! of a retried write. A v2 permission can cover keys, directories or both: the *kinds* of node.
 
 use alloc::sync::Arc;
 use core::mem;
@@ -64,7 +61,6 @@ pub enum Completion<'a> {
 
 #[derive(Clone, Debug, Default)]
 enum State {
-    /// The credentials have yet to be verified.
     #[default]
     Unidentified,
     /// Denied under this version of the users and roles, which may be outdated.

@@ -58,7 +58,6 @@ struct Holdings {
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     total: usize,
-    /// The bytes held, indexed by [`Class`].
     by_class: [usize; 3],
     /// No entry is empty.
     by_user: BTreeMap<User, Holdings>,
@@ -276,7 +275,6 @@ mod tests {
         holder(Class::Ordinary, Some(user), connection)
     }
 
-    /// Takes as much as the budget allows.
     fn fill(budget: &mut MemoryBudget, holder: &Holder) -> usize {
         core::iter::from_fn(|| budget.take(holder, 1).then_some(())).count()
     }

@@ -1,9 +1,6 @@
 //! The state machine of one Lock or Campaign call: it joins a [`Queue`], and waits until its key is
 //! the oldest.
 //!
-//! The queue is the set of keys below the lock's name, in order of creation. A *ticket* is one
-//! contender's place in it: its key, its lease and the key's create revision.
-//!
 //! A waiter watches only its predecessor and itself, so a release wakes one waiter. Events never
 //! grant the lock. Only a linearizable read does, which finds the contender's key and no older one.
 //!
@@ -58,15 +55,11 @@ pub enum ContenderStep {
 
 #[derive(Clone, Debug)]
 enum State {
-    /// Creating a lease, because the call has none.
     Granting,
-    /// Writing this contender's key.
     Joining,
     /// The key existed with another value.
     Updating,
-    /// Reading the queue to find the predecessor.
     Checking,
-    /// Watching for the deletion of the predecessor's key or its own.
     Waiting,
     /// Deleting the key, before the call fails with this error.
     Leaving(QueueError),
@@ -218,7 +211,6 @@ impl Contender {
         self.leave_if_canceled();
     }
 
-    /// Handles the reply to joining, which holds this contender's key and the queue's oldest.
     fn on_joined(&mut self, reply: &QueueReply) -> State {
         let [own, first] = &reply.kvs[..] else {
             return State::Failed(QueueError::Expired);
@@ -235,7 +227,6 @@ impl Contender {
         }
     }
 
-    /// Handles the reply to joining, which holds this contender's key and, if it exists, `earlier`.
     fn on_joined_behind(&mut self, link: &mut impl WatchLink, reply: &QueueReply) -> State {
         let Some(own) = reply.kvs.first() else {
             return State::Failed(QueueError::Expired);

@@ -1,7 +1,5 @@
 //! Flow control and pacing of watch events, for both APIs.
 //!
-//! *Credit* is the amount that a watch may be sent before its reader has consumed any of it.
-//!
 //! A message to a receiver costs about the same, however many events it holds. After a delivery of
 //! many messages, the next delivery therefore pauses for a few times the duration of that one.
 //! Requests run meanwhile, and the events that they cause share one message per watch.
@@ -104,7 +102,6 @@ impl<T> Outbox<T> {
 #[derive(Clone, Debug)]
 pub struct Pacer<K> {
     pause_per_message: Duration,
-    /// The receivers with queued items.
     listed: Vec<K>,
     gathered: Gathered,
     paused_until: Instant,
@@ -112,7 +109,6 @@ pub struct Pacer<K> {
     busy_until: Instant,
     /// The current pause ends early when no event has arrived for this long.
     quiet: Duration,
-    /// The number of pauses that are still to be skipped.
     skips: u32,
     /// The value to which `skips` was last set.
     backoff: u32,
@@ -121,7 +117,6 @@ pub struct Pacer<K> {
 /// Statistics of the events queued since the last delivery.
 #[derive(Clone, Copy, Debug, Default)]
 struct Gathered {
-    /// The number of different changes.
     changes: u32,
     /// The index or revision of the latest change, when it arrived, and its items so far.
     latest_change: u64,
@@ -250,7 +245,6 @@ impl Pacer<u64> {
 mod tests {
     use super::*;
 
-    /// Queues `change` for a hundred receivers.
     fn publish(pacer: &mut Pacer<usize>, outboxes: &mut [Outbox<u64>], now: Instant, change: u64) {
         pacer.on_change(now, change, outboxes.len());
         for (receiver, outbox) in outboxes.iter_mut().enumerate() {

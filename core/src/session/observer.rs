@@ -1,10 +1,8 @@
 //! The state machine of one Observe call: it reports an election's leader, then each proclamation
 //! and each new leader.
 //!
-//! An election is a `Queue`: each candidate has a key under one prefix, and the oldest key leads.
-//! The observer reads that key, watches the prefix from there on, and reads again when the leader's
-//! key is deleted or events were missed. It does no I/O: `Observer::poll` tells the caller what to
-//! do, and `link` is the connection through which it opens watches.
+//! The observer reads the oldest key of the election's `Queue`, watches the prefix from there on,
+//! and reads again when the leader's key is deleted or events were missed.
 
 use alloc::collections::VecDeque;
 
@@ -20,7 +18,6 @@ use crate::store::v3::{Batch, KeyValue, Notification, Reply, Request};
 pub struct Observer {
     queue: Queue,
     changes: Changes,
-    /// The leader's key, or `None` while the election has no candidate.
     leader: Option<Value>,
     /// Whether the current leader must be read from the store before further events can be
     /// interpreted.

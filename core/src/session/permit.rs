@@ -1,9 +1,9 @@
 //! Checks a request's required permission against one version of the users and roles.
 //!
-//! That *version* is the log index of their last change. A v2 path holds one of two *kinds of
-//! node*, a key or a directory, and a user may be allowed only one: a v3 grant can cover the key
-//! `/a` without the keys below `/a/`, or the reverse. The check does not see the store, so a permit
-//! records the allowed kinds, and they are enforced when the request runs.
+//! A v2 path holds one of two *kinds of node*, a key or a directory, and a user may be allowed only
+//! one: a v3 grant can cover the key `/a` without the keys below `/a/`, or the reverse. The check
+//! does not see the store, so a permit records the allowed kinds, and they are enforced when the
+//! request runs.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -179,7 +179,7 @@ impl Need<'_> {
                 _ => Err(Denial::Forbidden),
             }
         };
-        // In v2, a client that is not a user is a guest.
+        // In v2, a client that is not a user counts as a guest.
         let allowed = |access| auth.allowed_kinds(user.ok(), access);
         // v2 passes if the allowed `kinds` are enough for the request, which each arm decides.
         let v2 =

@@ -1,9 +1,7 @@
 //! The queue of keys behind locks and elections, compatible with clientv3's concurrency package.
 //!
-//! Each contender writes the key `NAME/LEASE`, and the oldest key wins.
-//!
-//! A *contender* is a client that wants the lock or the leadership. An *observer* only follows who
-//! leads.
+//! Each *contender* for the lock or the leadership writes the key `NAME/LEASE`, and the oldest key
+//! wins.
 
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -80,7 +78,6 @@ impl Queue {
         }))
     }
 
-    /// A read of the key with the lowest creation revision.
     pub(super) fn oldest(&self) -> Range {
         Range {
             sort_by: SortBy::Create,

@@ -1,5 +1,4 @@
-//! The responses of a v3 watch stream, and the queue that combines their events. A batch's *credit*
-//! is its approximate size in bytes, as flow control counts it.
+//! The responses of a v3 watch stream, and the queue that combines their events.
 
 use alloc::collections::{BTreeMap, VecDeque};
 
@@ -8,8 +7,7 @@ use super::watch_set::StreamLimits;
 use crate::ids::V3Revision;
 use crate::store::v3::Batch;
 
-/// Batches are combined up to this much credit (about their size in bytes), which is far below any
-/// client's message limit.
+/// Batches are combined up to this much credit, which is far below any client's message limit.
 const COMBINED_BYTES_MAX: u32 = 64 << 10;
 
 /// The fields of a create request besides the filter.
@@ -100,7 +98,6 @@ pub(super) struct Responses {
     /// Cleared by any other response, which events must not overtake, and by `pop`, which shifts
     /// positions.
     joinable: BTreeMap<i64, usize>,
-    /// The total credit of the queued events.
     credit: usize,
     credit_max: usize,
     /// Whether only small batches were queued since the queue was last empty. After any other
@@ -130,12 +127,10 @@ impl Responses {
         }
     }
 
-    /// Whether to add more events before the queue is sent.
     pub(super) const fn has_capacity(&self) -> bool {
         self.may_combine && self.credit < self.credit_max
     }
 
-    /// Queues a response without events.
     pub(super) fn push(&mut self, response: WatchResponse) {
         self.may_combine = false;
         self.joinable.clear();

@@ -16,7 +16,6 @@ pub struct WatchGuard {
     key: Box<[u8]>,
     recursive: bool,
     kinds: NodeKinds,
-    /// The version of the users and roles that last allowed the watch.
     allowed_at: Index,
 }
 

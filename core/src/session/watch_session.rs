@@ -1,8 +1,5 @@
 //! The state machine of one v3 Watch stream. It assigns watch IDs, orders the responses, and
 //! cancels watches whose permission is revoked.
-//!
-//! The stream reaches its member's store through a `link`, and gets *notifications* back. *Credit*
-//! is flow control: the bytes that may still be sent to a watch. Busy watches gain *extra* credit.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -31,12 +28,11 @@ pub struct WatchSession {
     /// The sum of their [`WatchSession::watch_bytes`].
     watches_bytes: usize,
     next_id: i64,
-    /// The number of watches whose `Created` response is still to come.
     creating: usize,
     /// A response that must wait for those `Created` responses, because clients match responses to
     /// requests by order.
     deferred: Option<Deferred>,
-    /// The version of the users and roles against which the created watches were checked.
+    /// The auth version against which the created watches were checked.
     checked: Option<Index>,
     responses: Responses,
 }
@@ -245,7 +241,6 @@ impl WatchSession {
         self.responses.pop()
     }
 
-    /// Makes etcd's checks in etcd's order, and returns the ID of the new watch.
     fn admit(
         &mut self,
         filter: &Watch,

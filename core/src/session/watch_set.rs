@@ -1,5 +1,5 @@
 //! Manages flow control and progress requests for the v3 watches that share one ordered queue of
-//! updates. A watch's *credit* is the number of bytes that the member may still send to it.
+//! updates.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -75,7 +75,6 @@ pub struct WatchSet {
     /// From the caller's ID of a watch to the member's. `open` is the reverse.
     ids: BTreeMap<i64, WatchId>,
     open: BTreeMap<WatchId, i64>,
-    /// How much credit each watch should have.
     windows: Windows,
     /// Unanswered progress requests: one at the member, and at most one to follow it.
     progress_requests: u8,

@@ -1,13 +1,10 @@
 //! Divides the flow-control credit of a v3 stream, in bytes, between its watches.
 //!
-//! *Credit* is the number of bytes that the member may still send to a watch. A *full* window is
-//! the largest size that one window can have.
-//!
-//! A watch's *window* is its credit plus its unread events. It starts small, so that a watch that
-//! is not read costs little more than its cursor, and grows by what the watch reads.
-//! After each period, a window shrinks to what its watch has read in that period. A period ends
-//! when the stream has read one full window, so all windows together exceed their minimum sizes by
-//! about two full windows, however many watches the stream has.
+//! A watch's *window* is its credit plus its unread events, and a *full* one has the largest size.
+//! It starts small, so that a watch that is not read costs little more than its cursor, and grows
+//! by what the watch reads. After each period, a window shrinks to what its watch has read in that
+//! period. A period ends when the stream has read one full window, so all windows together exceed
+//! their minimum sizes by about two full windows, however many watches the stream has.
 //!
 //! For example, with a full window of 1 MiB, a watch starts with 2 KiB. A busy one grows to 1 MiB.
 //! If the stream then reads other watches for a whole period, that window is back at 2 KiB.
@@ -17,7 +14,6 @@ use core::mem;
 
 use crate::ids::WatchId;
 
-/// The largest window is this many times the smallest.
 const GROWTH_MAX: u32 = 512;
 
 #[derive(Clone, Debug)]
@@ -58,7 +54,6 @@ impl Windows {
         }
     }
 
-    /// The credit with which a watch is opened.
     pub(super) const fn initial(&self) -> u32 {
         self.smallest
     }

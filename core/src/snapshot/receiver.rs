@@ -1,10 +1,7 @@
 //! The receiving end of a transfer: which snapshot is accepted, and which parts of it are needed.
 //!
-//! A snapshot consists of table rows and *slices*, which are immutable files of history events. The
-//! receiver reuses the slices that it already has, and declines the oldest if its disk is short of
-//! space or they would take too long. A declined slice counts as *evicted*: this member lacks that
-//! part of history. A *purge* is a log entry that erases old values. The *driver* is the code that
-//! does the I/O.
+//! The receiver reuses the slices that it already has, and declines the oldest if its disk is short
+//! of space or they would take too long. A declined slice counts as evicted.
 
 use alloc::format;
 use alloc::string::String;
@@ -51,7 +48,6 @@ pub struct Receiver {
 #[derive(Clone, Debug)]
 enum Stage {
     Idle,
-    /// A stream is delivering the snapshot, or it is being verified.
     Receiving(Assembly),
     Interrupted {
         assembly: Assembly,
@@ -112,7 +108,6 @@ impl Receiver {
         Offer { reply, build }
     }
 
-    /// Returns the snapshot to build, and the positions of the slices that need not be sent.
     fn select_slices(
         &self,
         header: &SnapshotHeader,

@@ -1,8 +1,4 @@
 //! The sending end of a transfer: pacing, resuming and giving up.
-//!
-//! A snapshot is a checkpoint's table rows and history files (*slices*). The sender opens a stream
-//! and sends a header, and the receiver answers with the position from which it needs data. The
-//! *driver* does the I/O.
 
 use core::mem;
 
@@ -37,7 +33,6 @@ pub enum SendStep {
 #[derive(Clone, Debug)]
 pub struct Sender {
     limits: TransferLimits,
-    /// The position that the receiver last asked for.
     reached: Option<Cursor>,
     /// Whether the receiver has answered the header on the current stream.
     is_streaming: bool,

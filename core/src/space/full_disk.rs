@@ -1,6 +1,4 @@
-//! Decides when a disk counts as full, and when the *reserve* is released and allocated again. The
-//! reserve is a preallocated file whose space lets a member on a full disk keep voting and
-//! deleting.
+//! Decides when a disk counts as full, and when the reserve is released and allocated again.
 
 use core::mem;
 

@@ -1,5 +1,5 @@
-//! Trades disk space for fewer writes, by merging the tables rarely and all at once. The tables are
-//! an LSM tree, to which each checkpoint adds files. A *dead* row is an overwritten or deleted one.
+//! Trades disk space for fewer writes, by merging the tables rarely and all at once. Each
+//! checkpoint adds files to them.
 //!
 //! The tables are only ever scanned, so dead rows and unmerged checkpoints cost space but slow down
 //! no request. Continuous compaction rewrites each changed row about three times. Waiting until
@@ -130,7 +130,6 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Reports the store's size and the free space in MiB. Returns whether merges are deferred.
     fn defers(policy: &mut MergePolicy, live: u64, available: u64) -> bool {
         let usage = Usage {
             table_bytes: live * MIB,

@@ -1,10 +1,9 @@
 //! The disk-space policy of one member. None of it changes replicated state.
 //!
 //! As a disk fills up, the [`Reclaimer`] first evicts history, then reports pressure and has the
-//! tables rewritten. If an allocation fails all the same, [`FullDisk`] releases the reserve, a
-//! preallocated file, and the member refuses new data. [`QuotaAlarm`] reports on the limit for live
-//! data. While space is plentiful, [`MergePolicy`] and [`CollectionPolicy`] use some of it to write
-//! less.
+//! tables rewritten. If an allocation fails all the same, [`FullDisk`] releases the reserve, and
+//! the member refuses new data. [`QuotaAlarm`] reports on the limit for live data. While space is
+//! plentiful, [`MergePolicy`] and [`CollectionPolicy`] use some of it to write less.
 
 mod alarm;
 mod full_disk;

@@ -1,13 +1,6 @@
 //! Keeps space free for the WAL and the tables: evicts history, and schedules table compaction.
 //!
-//! History is stored in *slices*, immutable files of events. Evicting one deletes this member's
-//! file. *Headroom* is the space kept free for the WAL, and *dead rows* are overwritten or deleted
-//! rows that the tables still hold.
-//!
-//! The *tables* are the LSM tree that holds the applied state, and a *checkpoint* writes changes to
-//! them. The *reserve* is a preallocated file that is released when the disk is full. Large values
-//! are stored in shared files, from which a *collection* removes the unused ones (*garbage*). The
-//! *driver* is the code that does the I/O.
+//! *Headroom* is the space kept free for the WAL.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -67,7 +60,6 @@ impl Eviction {
 #[derive(Clone, Debug)]
 pub struct Reclaimer {
     limits: SpaceLimits,
-    /// The slices through this v2 index are evicted.
     evicted: V2Index,
     is_under_pressure: bool,
     /// A background compaction fits besides the headroom.

@@ -1,12 +1,7 @@
 //! Decides when to collect the garbage in a member's value files, and which files to rewrite.
 //!
-//! A large value is stored once, in a *value file*, and table rows and history refer to it. It is
-//! garbage once neither does. A *collection* finds the live values and copies them out of the files
-//! that have the fewest. Waiting longer costs disk space but saves copying, because fewer values in
-//! the old files are still live.
-//!
-//! To *evict* history is to delete it early for lack of space. A *purge* erases old values on an
-//! operator's request.
+//! A collection copies the live values out of the files that have the fewest. Waiting longer costs
+//! disk space but saves copying, because fewer values in the old files are still live.
 
 use alloc::vec::Vec;
 
@@ -46,7 +41,6 @@ pub struct ValueUsage {
 }
 
 impl ValueUsage {
-    /// A lower bound on the garbage, since each live value counts in the rows or in history.
     const fn garbage_bytes_min(&self) -> u64 {
         let live_max = self.row_bytes.saturating_add(self.history_bytes);
         (self.stored_bytes).saturating_sub(live_max.saturating_add(self.pinned_bytes))

@@ -5,10 +5,7 @@
 //! when it is applied, so a lagging member cannot use outdated permissions. Changes to users and
 //! roles have the same guard, and are logged as their resulting state.
 //!
-//! A role has *patterns*, such as `/app/*`, which are set through v2, and *grants*, key ranges that
-//! are set through v3. A *guest* is a v2 client without credentials. On disk, each user and role is
-//! one *row* of a table, and `AuthHead` is one more. The `ChangeTracker` is told of each changed
-//! row, to update the state hash and to save the row at the next checkpoint.
+//! On disk, each user and role is one row, and `AuthHead` is one more.
 
 mod permissions;
 mod ranges;
@@ -68,8 +65,7 @@ pub struct Auth {
     v3: V3State,
     /// The key ranges that each role may access, derived from its patterns and grants.
     coverage: BTreeMap<String, Arc<Coverage>>,
-    /// The operator's quotas and rate limits. They are stored as the grants of a hidden role (see
-    /// the module `rules`), and decoded here.
+    /// The operator's quotas and rate limits, decoded from their grants; see `rules`.
     rules: Arc<[Rule]>,
 }
 
@@ -156,7 +152,6 @@ impl Auth {
         self.is_root(name) || roles.any(|role| role.allows(access))
     }
 
-    /// Applies the edits of the log entry at `at`.
     pub(super) fn change(
         self: &mut Arc<Self>,
         tracker: &mut ChangeTracker,
@@ -192,7 +187,6 @@ impl Auth {
         record(tracker, RowKey::Auth, old, Some(Row::Auth(auth.head)));
     }
 
-    /// Rebuilds what is derived from a role and its grants, after either has changed.
     fn index_role(&mut self, name: &str) {
         if name == rules::HOLDER {
             self.index_rules();
@@ -226,7 +220,6 @@ impl Auth {
         }
     }
 
-    /// All rows. There are none before the first change.
     pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> + '_ {
         let head = (self.head != AuthHead::default()).then_some(self.head);
         let head = head.map(|head| (RowKey::Auth, Row::Auth(head)));
@@ -245,7 +238,6 @@ fn replace<T>(rows: &mut BTreeMap<String, T>, name: &str, new: Option<T>) -> Opt
     }
 }
 
-/// Records a change of a row, if there is or was one.
 fn record(tracker: &mut ChangeTracker, key: RowKey, old: Option<Row>, new: Option<Row>) {
     if old.is_some() || new.is_some() {
         tracker.change(key, old, new);

@@ -9,9 +9,6 @@
 //!
 //! Entries can queue work faster than it is done, so the backlog paces them: see
 //! [`Store::is_outpacing_history`].
-//!
-//! A *node* is a key or directory, and a *step* is one bounded turn of the member's event loop. The
-//! `revision` field of a `ChangeId` is a v2 index. So is the result of `recorded_revision`.
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -29,7 +26,7 @@ use crate::protocol::Settings;
 use crate::time::ClusterTime;
 use crate::work;
 
-/// The backlog's budget per step counts units: one per row, plus one per this many bytes hashed.
+/// The backlog's budget per step counts units: one per record, plus one per this many bytes hashed.
 pub(super) const BYTES_PER_UNIT: usize = 2048;
 
 /// For each unit of work that an entry adds to a backlog, this many units must be done. A factor of
@@ -55,7 +52,6 @@ pub(super) struct Backlog {
 
 #[derive(Clone, Debug)]
 pub(super) enum Task {
-    /// Add an event to history.
     Event(Arc<Event>),
     /// Add a record to history for every node below a removed directory.
     Records {
@@ -141,12 +137,10 @@ impl Store {
         }
     }
 
-    /// Locates the event of `index`.
     pub(super) fn locate(&self, index: V2Index) -> Option<EventLocation<'_>> {
         Some(self.recorded_part(self.history.locate(index)?))
     }
 
-    /// Locates the first row of a v3 revision.
     pub(super) fn locate_v3(&self, revision: V3Revision) -> EventLocation<'_> {
         self.recorded_part(self.history.locate_v3(revision))
     }
@@ -285,7 +279,6 @@ impl Store {
     }
 }
 
-/// What recording `event` takes from the backlog's budget.
 fn units(event: &Event) -> usize {
     1 + event.payload_bytes() / BYTES_PER_UNIT
 }

@@ -2,10 +2,6 @@
 //!
 //! A backup holds what clients stored. It omits what belongs to one cluster: members, settings,
 //! watch history and the results kept for retried requests.
-//!
-//! A *row* is a key-value pair in the store's tables on disk. The *head* row is the store's header,
-//! with the *state hash*: the wrapping sum of all rows' hashes. *System* (or *reserved*) rows hold
-//! v3 state under special names in the key table. *Cluster format* 3 is the first with v3 state.
 
 mod export;
 mod image;
@@ -180,7 +176,6 @@ pub struct RowBuilder {
     previous: RowKey,
     /// Every row but the keys. Directories wait here for their child counts.
     deferred: BTreeMap<RowKey, Row>,
-    /// The number of direct children of each directory.
     children: BTreeMap<Path, u64>,
     /// The number of v2 TTLs so far, which also gives the next one its ID.
     leases: u64,
@@ -367,7 +362,6 @@ impl RowBuilder {
         ))
     }
 
-    /// Counts a node in its parent and grants its lease.
     fn add_node(&mut self, node: Node) -> Result<(Changed, Option<NonZeroU64>), &'static str> {
         if node.created > node.modified || node.modified > self.index {
             return Err("its indexes are out of range");
@@ -398,7 +392,6 @@ impl RowBuilder {
         ))
     }
 
-    /// Encodes a row and adds it to the state hash.
     fn encode(&mut self, key: &RowKey, row: &Row) -> EncodedRow {
         self.hash_row(key, row.encode())
     }

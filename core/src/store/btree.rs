@@ -24,7 +24,6 @@ pub(super) use hints::SortKey;
 /// The most entries in a leaf, or children in a branch. Tests use a small one to get deep trees.
 const FANOUT: usize = if cfg!(test) { 8 } else { 32 };
 
-/// The size that a key or value contributes to the byte totals.
 pub(super) trait ByteSize {
     fn byte_size(&self) -> u64 {
         0
@@ -106,7 +105,6 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         self.root.len
     }
 
-    /// The total size of all keys and values.
     pub(super) const fn bytes(&self) -> u64 {
         self.root.bytes
     }
@@ -141,7 +139,6 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         self.get(key).is_some()
     }
 
-    /// The number of keys less than `key`.
     pub(super) fn rank<Q: SortKey + ?Sized>(&self, key: &Q) -> usize
     where
         K: Borrow<Q>,
@@ -183,12 +180,10 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         }
     }
 
-    /// The entry with this rank.
     pub(super) fn nth(&self, rank: usize) -> Option<&(K, V)> {
         self.root.leaf_from(rank).first()
     }
 
-    /// The entries from `rank` on, in order.
     pub(super) fn iter_from(&self, mut rank: usize) -> impl Iterator<Item = &(K, V)> {
         let leaves = core::iter::from_fn(move || {
             let entries = self.root.leaf_from(rank);
@@ -202,7 +197,6 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         self.iter_from(0)
     }
 
-    /// Inserts an entry and returns the value that it replaces.
     pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let mut entry = Some((key, value));
         if let Some(right) = self.root.insert(&mut entry, &mut self.displaced) {
@@ -245,7 +239,6 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         detached
     }
 
-    /// Removes root branches that have at most one child.
     fn shrink_root(&mut self) {
         while let Node::Branch(children, _) = &*self.root.node {
             self.root = match &children[..] {
@@ -450,7 +443,6 @@ impl<K: ByteSize, V: ByteSize> Node<K, V> {
         }
     }
 
-    /// The entry count and byte size of the subtree.
     fn totals(&self) -> (usize, u64) {
         match self {
             Self::Leaf(entries, _) => {
@@ -479,7 +471,6 @@ fn search<K: Borrow<Q>, Q: SortKey + ?Sized, T>(
     found.map(|at| start + at).map_err(|at| start + at)
 }
 
-/// The position of the child whose range contains `key`.
 #[inline(always)]
 fn route<K: Borrow<Q>, Q: SortKey + ?Sized, T>(
     children: &[(K, T)],
@@ -499,7 +490,7 @@ fn insert_at<K: SortKey, T>(
     item: (K, T),
 ) -> Option<Vec<(K, T)>> {
     if items.len() == items.capacity() {
-        // Grow in small steps. `Vec`'s doubling would waste up to half of the store's memory.
+        // Grow a little at a time. `Vec`'s doubling would waste up to half of the store's memory.
         items.reserve_exact(FANOUT / 4);
     }
     items.insert(at, item);
@@ -525,7 +516,6 @@ fn insert_at<K: SortKey, T>(
 pub(super) struct Detached<K, V> {
     len: usize,
     entries: VecDeque<(K, V)>,
-    /// The nodes that follow `entries`.
     subtrees: VecDeque<Arc<Node<K, V>>>,
 }
 
@@ -534,7 +524,6 @@ impl<K: Clone, V: Clone> Detached<K, V> {
         self.len
     }
 
-    /// The key of the next entry.
     pub(super) fn peek(&mut self) -> Option<&K> {
         while self.entries.is_empty() {
             match Arc::unwrap_or_clone(self.subtrees.pop_front()?) {
@@ -601,7 +590,6 @@ mod tests {
         nodes: usize,
     }
 
-    /// Checks the structural invariants, and measures the tree.
     fn check_shape<K: ByteSize>(tree: &Subtree<K, u16>) -> Shape {
         assert_eq!((tree.len, tree.bytes), tree.node.totals());
         assert!(tree.node.width() <= FANOUT);

@@ -1,11 +1,6 @@
 //! The contents of a checkpoint: rows changed and history slices closed since the previous one.
 //!
-//! A *slice* is a run of consecutive history events. The open slice is saved as table rows, and a
-//! closed one as a file.
-//!
-//! A *checkpoint* writes the applied state to disk, and the *driver* is the caller that does this
-//! I/O. The *state hash* is the wrapping sum of all rows' hashes. It is saved in the *head* row,
-//! the store's header, which is itself hashed with that field set to 0.
+//! The state hash is saved in the head row, which is itself hashed with that field set to 0.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -252,7 +247,6 @@ impl Store {
         self.other_rows(hash).chain(self.key_rows())
     }
 
-    /// The rows of clients' keys, in order.
     fn key_rows(&self) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
         (self.keyspace.key_rows()).map(|(name, key)| (name, key.encode()))
     }

@@ -1,10 +1,7 @@
 //! The store's record of the cluster format and the membership.
 //!
-//! The *cluster format* is the version of what members store and send. Format 1 records only the
-//! *configuration*, which lists voters and learners. Later formats also record the *membership*,
-//! which describes every member. The format and the membership occupy one *system row*: an entry of
-//! the key table under a reserved name. It is absent in format 1. The `tracker` is told of each
-//! changed row, for the state hash and the next checkpoint.
+//! Format 1 records only the configuration. Later formats also record the format and the
+//! membership, in one system row.
 
 use alloc::sync::Arc;
 use core::mem;
@@ -34,7 +31,6 @@ impl ClusterRow {
         (has_voters && decoded.format <= ClusterFormat::MAX).then_some(decoded)
     }
 
-    /// The row of restored data, which has no members yet.
     pub(super) const fn detached(format: ClusterFormat) -> Self {
         Self {
             format,

@@ -3,11 +3,9 @@
 //! Watches share one read per slice. A slice stays cached while a watch reads it, so watches at
 //! different positions cannot evict each other's slices. Other watches wait for a free slot.
 //!
-//! The *driver*, which does the disk I/O, can choose to read only the values that the waiting
-//! watches need. If another watch needs others, the slice is read again for all its readers.
-//! The earlier ones continue meanwhile, so that a stream of new watches cannot hold them up.
-//!
-//! A *slice* is a run of consecutive history events. It is *cold* when it is only on disk.
+//! The driver can choose to read only the values that the waiting watches need. If another watch
+//! needs others, the slice is read again for all its readers. The earlier ones continue meanwhile,
+//! so that a stream of new watches cannot hold them up.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -39,12 +37,10 @@ struct Slot {
     keys: Option<Arc<[KeyRange]>>,
     /// Whether a read is in flight, or about to be requested.
     is_loading: bool,
-    /// The value of `ColdSlices::uses` when it was last used.
     used: u64,
 }
 
 impl ColdSlices {
-    /// Creates an empty cache for up to `slots_max` slices.
     pub(super) fn new(slots_max: usize) -> Self {
         assert!(slots_max > 0, "nothing could be read");
         Self {
@@ -95,12 +91,10 @@ impl ColdSlices {
         slot.is_some_and(|slot| slot.events.as_ref().is_some_and(|it| it.is_empty()))
     }
 
-    /// The watches that read `slice`, or wait for it.
     pub(super) fn readers(&self, slice: SliceId) -> impl Iterator<Item = &WatchId> {
         self.readers.get(&slice).into_iter().flatten()
     }
 
-    /// Unregisters `watch` as a reader of `slice`.
     pub(super) fn leave(&mut self, slice: SliceId, watch: WatchId) {
         if let Some(readers) = self.readers.get_mut(&slice) {
             readers.remove(&watch);
@@ -156,7 +150,6 @@ impl ColdSlices {
         self.readers.get(&slice).cloned().unwrap_or_default()
     }
 
-    /// The number of slices that watches are reading or waiting for.
     pub(super) fn needed(&self) -> usize {
         self.readers.len()
     }

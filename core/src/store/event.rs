@@ -1,8 +1,7 @@
 //! Change events, shared between history, watches and write responses.
 //!
-//! A *node* is a v2 key or directory. *History* stores each event on disk as a *row*. Both APIs
-//! share these rows, so some are invisible to v2, as their `Audience` says. "Index" means the v2
-//! index, v2's counter of changes. *Cluster time* is the replicated clock for TTLs.
+//! Both APIs share them, so some are invisible to v2, as their `Audience` says. "Index" means the
+//! v2 index.
 
 use alloc::sync::Arc;
 use core::fmt;
@@ -75,7 +74,6 @@ impl TryFrom<RawEvent> for Event {
 }
 
 impl Event {
-    /// The event or record of removing the node `previous`.
     pub(super) fn removal(
         id: ChangeId,
         at: ClusterTime,
@@ -116,7 +114,6 @@ impl Event {
         u32::try_from(extra + 1).unwrap_or(u32::MAX)
     }
 
-    /// Decodes only the ID of an encoded event.
     pub(super) fn id_in(bytes: &[u8]) -> Option<ChangeId> {
         postcard::take_from_bytes(bytes).ok().map(|(id, _)| id)
     }

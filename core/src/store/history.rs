@@ -1,16 +1,13 @@
-//! Table `hist`: the event history, divided into *slices* of consecutive events. The newest slice
-//! is open; the others are closed, and each is saved as an immutable file. The *floor* is the
-//! oldest retained v2 index, and there is a second one for v3 revisions. A *row* is an event, or
-//! the record of a node that was removed with its directory; a *command* is the group of rows
-//! whose IDs have the same `revision` field.
+//! Table `hist`: the history. A *command* is the group of records whose IDs have the same
+//! `revision` field, which is the v2 index of its first event.
 //!
-//! That field is a v2 index, not a v3 revision: the index of the command's first event. The `sub`
-//! field numbers the command's rows, events first. For example, if the removal of a directory with
-//! two keys has the v2 index 7, its event is row (7, 0), and the two records are (7, 1) and (7, 2).
+//! The `sub` field numbers a command's records, events first. For example, if the removal of a
+//! directory with two keys has the v2 index 7, its event is (7, 0), and its descendant records are
+//! (7, 1) and (7, 2).
 //!
 //! A slice is closed between two log entries, once its encoding reaches [`Settings::slice_bytes`]
 //! or an eighth of the retention limit. The age and size limits advance the floor by whole slices,
-//! and the count limit by single events; rows are deleted with their slice. This happens while
+//! and the count limit by single events; records are deleted with their slice. This happens while
 //! applying entries, so replicas agree at each index. Caching is local: a closed slice may be
 //! dropped from memory once it is on disk, and is read back for watches that need it.
 
@@ -106,7 +103,6 @@ impl SliceInfo {
 /// A digest of a slice's rows, for verifying them against a `SliceInfo`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SliceSum {
-    /// The first change and the last.
     ends: Option<(ChangeId, ChangeId)>,
     rows: u64,
     hash: u128,
@@ -146,8 +142,8 @@ pub struct Change<'a> {
     pub gone: &'a [Arc<Event>],
 }
 
-/// Iterates over the v2 events in `rows`, which must start at a command boundary. Records are
-/// skipped by binary search rather than visited.
+/// Iterates over the v2 events in `rows`, which must start at a command boundary. Descendant
+/// records are skipped by binary search rather than visited.
 pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
     let (mut rows, mut events, mut records) = (rows, &[][..], &[][..]);
     core::iter::from_fn(move || {
@@ -162,8 +158,8 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
         let (event, others) = events
             .split_first()
             .expect("a command's rows begin with its event");
-        // Records are grouped in event order. No two events of a command remove the same node, so a
-        // directory's records end at the first path outside it.
+        // Descendant records are grouped in event order. No two events of a command remove the same
+        // node, so a directory's records end at the first path outside it.
         let outside = |row: &Event| row.path.below(&event.path).is_none();
         let gone;
         (gone, records) = records.split_at(first_position(records, outside));
@@ -179,7 +175,6 @@ pub(super) fn first_position(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> 
     near.unwrap_or_else(|| rows.partition_point(|row| !predicate(row)))
 }
 
-/// A retained closed slice.
 #[derive(Clone, Debug)]
 struct Closed {
     info: Arc<SliceInfo>,
@@ -194,11 +189,9 @@ struct Closed {
     closed_at: Index,
     /// Whether the slice has yet to be included in a checkpoint.
     is_unsaved: bool,
-    /// Whether it is on disk.
     durable: bool,
 }
 
-/// The slice that receives new events.
 #[derive(Clone, Debug, Default)]
 struct Open {
     /// The rows before `events`, which this member cannot serve.
@@ -225,7 +218,6 @@ pub(super) enum EventLocation<'a> {
     Cold(&'a SliceInfo),
 }
 
-/// A slice in memory.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Slice<'a> {
     pub(super) rows: &'a [Arc<Event>],
@@ -353,8 +345,7 @@ impl History {
             }
             let command =
                 &rows[..first_position(rows, |other| other.id.revision != row.id.revision)];
-            // A command's rows are numbered from 0, and its events (at least one) precede its
-            // records.
+            // A command's rows are numbered from 0, and its events (at least one) come first.
             let dense = command.iter().zip(0..).all(|(row, sub)| row.id.sub == sub);
             let events = command
                 .iter()
@@ -379,7 +370,6 @@ impl History {
         Ok(())
     }
 
-    /// Appends one change.
     pub(super) fn push(&mut self, tracker: &mut ChangeTracker, event: Arc<Event>) {
         let row = Row::Event(event.clone());
         let (hash, bytes) = tracker.hash_and_size(&RowKey::Event(event.id), &row);
@@ -445,7 +435,6 @@ impl History {
         self.oldest = gap.end.next();
     }
 
-    /// The floor: the oldest retained v2 index.
     pub(super) fn oldest(&self) -> V2Index {
         self.oldest
     }
@@ -564,12 +553,10 @@ impl History {
         self.closed.iter().map(|slice| &slice.info)
     }
 
-    /// The rows of the open slice.
     pub(super) fn open_rows(&self) -> &[Arc<Event>] {
         &self.open.events
     }
 
-    /// The encoded size of the open slice.
     pub(super) const fn open_bytes(&self) -> u64 {
         self.open.bytes
     }

@@ -1,8 +1,6 @@
 //! The state of a key under both APIs, its row encoding, and the ordered table of all keys.
 //!
-//! A *row* is the saved form of a key. It has v3 fields from *cluster format* 3 on, the version of
-//! the stored data that introduced v3. A `ChangeId` is a v2 index (in its field `revision`) and a
-//! number `sub` within that change, which is always 0 for a key.
+//! A row has v3 fields from cluster format 3 on. The `sub` of a key's `ChangeId`s is always 0.
 
 use alloc::vec::Vec;
 use core::num::NonZeroU64;
@@ -17,7 +15,6 @@ use super::{Path, Value};
 use crate::encoding;
 use crate::ids::{ChangeId, LeaseId, V2Index, V3Revision};
 
-/// How a key was last written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     /// Before cluster format 3. Its row has no v3 fields, and its v3 revisions are its v2 indexes
@@ -27,7 +24,6 @@ pub(super) enum Origin {
     V3,
 }
 
-/// A live key.
 #[derive(Clone, Debug)]
 pub(super) struct Key {
     pub(super) value: Value,
@@ -40,8 +36,7 @@ pub(super) struct Key {
     /// The ID of its v2 TTL if `has_ttl`, otherwise of its v3 lease.
     lease: i64,
     has_ttl: bool,
-    /// Whether `value` is a [locator](super::Outline): a reference to a large value on disk. Only a
-    /// key that was restored from history can have one.
+    /// Whether `value` is a locator. Only a key that was restored from history can have one.
     pub(super) has_locator: bool,
 }
 
@@ -94,7 +89,6 @@ impl Key {
         Self::new(row, meta, by_v2)
     }
 
-    /// Decodes what `encode_into` has written. `None` if it is malformed.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (row, rest): (KeyRow, _) = postcard::take_from_bytes(bytes).ok()?;
         // A `Key` does not keep `sub`, and loading verifies the state hash by encoding the `Key`
@@ -149,7 +143,6 @@ impl Key {
         bytes
     }
 
-    /// The row without the v3 fields.
     pub(super) fn to_row(&self) -> KeyRow {
         KeyRow {
             changed: self.changed(),
@@ -176,7 +169,6 @@ impl Key {
         )
     }
 
-    /// Its v2 TTL.
     pub(super) fn ttl(&self) -> Option<LeaseId> {
         self.has_ttl.then_some(LeaseId(self.lease.cast_unsigned()))
     }
@@ -225,7 +217,6 @@ impl Keys {
         }
     }
 
-    /// Replaces or removes a key.
     pub(super) fn set(&mut self, name: &Value, key: Option<Key>) {
         let tree = self.tree(Path::can_name_key(name));
         match key {
@@ -239,7 +230,6 @@ impl Keys {
         ranks(&self.paths, range).len() + ranks(&self.others, range).len()
     }
 
-    /// The keys in `range`, in order.
     pub(super) fn range<'a>(
         &'a self,
         range: &KeyRange,
@@ -268,7 +258,6 @@ impl Keys {
         self.paths.bytes() + self.others.bytes()
     }
 
-    /// The cumulative bytes that writes have overwritten, removed or copied.
     pub(super) const fn displaced_bytes(&self) -> u64 {
         self.paths.displaced_bytes() + self.others.displaced_bytes()
     }

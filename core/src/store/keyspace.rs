@@ -1,12 +1,8 @@
-//! Tables `cur` and `dir`: keys and directories, which together are called *nodes*.
+//! Tables `cur` and `dir`: keys and directories.
 //!
 //! A v3 key whose name is a valid v2 path (`is_path`) is also a v2 key, and gets parent
 //! directories. Those that v3 creates are *transient*: they are removed with their last child. A
 //! key is *shadowed*, which hides it from v2, while a directory has the same path.
-//!
-//! Changes are reported to a `ChangeTracker`, which keeps the state hash and queues the changed
-//! *rows* (the saved form of nodes) for the next checkpoint. A `ChangeId`'s `revision` is a v2
-//! index. A v3 lease ID of 0 means no lease.
 
 mod restore;
 
@@ -110,14 +106,12 @@ impl DirectoryRow {
     }
 }
 
-/// A reference to a node in the tables.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NodeRef<'a> {
     Key(&'a Key),
     Directory(&'a DirectoryRow),
 }
 
-/// A node that was removed from the tables.
 #[derive(Clone, Debug)]
 pub(super) enum RemovedNode {
     Key(Key),
@@ -141,7 +135,6 @@ impl NodeRef<'_> {
         }
     }
 
-    /// Its v2 TTL.
     pub(super) fn lease(self) -> Option<LeaseId> {
         match self {
             Self::Key(key) => key.ttl(),
@@ -225,7 +218,6 @@ pub(super) struct Keyspace {
 }
 
 impl Keyspace {
-    /// Creates a keyspace with only the root directory.
     pub(super) fn new(tracker: &mut ChangeTracker) -> Self {
         let mut keyspace = Self {
             keys: Keys::default(),
@@ -307,7 +299,6 @@ impl Keyspace {
         key
     }
 
-    /// Writes a directory, like [`put_key`](Self::put_key).
     pub(super) fn put_directory(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -401,7 +392,6 @@ impl Keyspace {
         unreachable!("all directories above {path} are there, but not its parent")
     }
 
-    /// Whether the node at `path` exists and has this lease.
     pub(super) fn has_lease(&self, path: &Path, lease: LeaseId) -> bool {
         self.lease_holder(path, lease).is_some()
     }
@@ -433,7 +423,6 @@ impl Keyspace {
         self.directories.contains_key(path)
     }
 
-    /// The keys as v3 sees them.
     pub(super) const fn all(&self) -> &Keys {
         &self.keys
     }
@@ -447,7 +436,6 @@ impl Keyspace {
         &self.directories
     }
 
-    /// The size of all nodes, including [`NODE_OVERHEAD`].
     pub(super) const fn bytes(&self) -> u64 {
         self.keys.bytes() + self.directories.bytes() + self.leases.bytes()
     }
@@ -456,7 +444,6 @@ impl Keyspace {
         self.keys.paths.len() + self.keys.others.len()
     }
 
-    /// Every key, under the name of its row.
     pub(super) fn key_rows(&self) -> impl Iterator<Item = (RowKey, &Key)> {
         self.keys
             .range(&KeyRange::all())
@@ -557,10 +544,7 @@ pub(super) fn ranks_below<R: Clone + ByteSize>(
 }
 
 /// Sorts rows by key, so that a table can be bulk-loaded: that takes less time and memory than
-/// inserting them one by one.
-///
-/// # Errors
-/// A key that occurs twice.
+/// inserting them one by one. Fails with a key that occurs twice.
 pub(super) fn sorted<R>(mut rows: Vec<(Value, R)>) -> Result<Vec<(Value, R)>, Value> {
     if !rows.is_sorted_by(|a, b| a.0 < b.0) {
         rows.sort_by(|a, b| a.0.cmp(&b.0));
@@ -571,7 +555,6 @@ pub(super) fn sorted<R>(mut rows: Vec<(Value, R)>) -> Result<Vec<(Value, R)>, Va
     Ok(rows)
 }
 
-/// Returns the parent of the normalized path `key`, or `None` for the root.
 fn parent(key: &[u8]) -> Option<&[u8]> {
     if key == b"/" {
         return None;

@@ -42,11 +42,9 @@ impl ByteSize for LeaseRow {
     }
 }
 
-/// Leases by ID.
 pub(super) type LeaseTable = BTree<LeaseId, LeaseRow>;
 
 impl LeaseTable {
-    /// A lease as events and responses show it.
     pub(super) fn lease(&self, id: LeaseId) -> Lease {
         let row = self.get(&id).expect("a node's lease is in the table");
         Lease {
@@ -56,7 +54,6 @@ impl LeaseTable {
         }
     }
 
-    /// A node with its v2 TTL, but without a v3 lease.
     pub(super) fn state(&self, found: NodeRef<'_>) -> NodeState {
         NodeState {
             value: match found {
@@ -222,7 +219,6 @@ impl Leases {
         self.due.iter().map(|(due, ())| due)
     }
 
-    /// The TTL that a lease was granted; zero if there is no such lease.
     pub(super) fn granted(&self, id: LeaseId) -> Duration {
         self.rows.get(&id).map_or(Duration::ZERO, |row| row.granted)
     }
@@ -231,7 +227,6 @@ impl Leases {
         self.rows.len()
     }
 
-    /// Every row of this table.
     pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         self.rows
             .iter()

@@ -1,9 +1,9 @@
 //! Walks a directory of a snapshot, one node at a time and in memory proportional to its depth.
 //!
-//! A *node* is a key or a directory. The two kinds are in separate tables, ordered by the bytes of
-//! their paths, and a *rank* is a position in one table. `0` is the byte after `/`, so everything
-//! below `/a/b` lies in the range from `/a/b/` to `/a/b0`. The sibling `/a/b!` sorts between `/a/b`
-//! and that range, which is why a plain range scan is not a pre-order walk.
+//! Keys and directories are in separate tables, ordered by the bytes of their paths, and a *rank*
+//! is a position in one table. `0` is the byte after `/`, so everything below `/a/b` lies in the
+//! range from `/a/b/` to `/a/b0`. The sibling `/a/b!` sorts between `/a/b` and that range, which is
+//! why a plain range scan is not a pre-order walk.
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -38,7 +38,6 @@ pub struct Listed {
 /// The unvisited part of one directory, as ranks in the two tables.
 #[derive(Clone, Debug)]
 struct Level {
-    /// The offset in a path at which the names of the children start.
     name_offset: usize,
     keys: Range<usize>,
     directories: Range<usize>,

@@ -1,16 +1,4 @@
 //! Rebuilds a store from saved rows, verifying the state hash and that the tables are consistent.
-//!
-//! The store is saved as key-value *rows*, which `row` defines. These kinds need an introduction:
-//!
-//! - The *head* row is the store's header: the row format, the last applied entry, the v2 index
-//!   (in the field `revision`) and the *state hash*, which is the wrapping sum of all rows' hashes.
-//! - *System rows* hold state such as the v3 revision and v3 leases. They share the key table with
-//!   clients' keys, under reserved names (see `reserved`).
-//! - History is divided into *slices* of consecutive events. Each event of the newest (*open*)
-//!   slice is a row. An older (*closed*) slice is a file, and its row only describes that file.
-//! - `Row::Answer` is a response that is cached for retries. Its key is the request's ID: either
-//!   `Opaque`, any bytes that the client chose, or `Numbered`, a session and a sequence number.
-//!   `Row::Forgotten` is the highest log index of a response to an opaque ID that was evicted.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -43,7 +31,6 @@ use crate::thresholds::Thresholds;
 /// A larger counter indicates corruption: no store reaches it, and it could overflow.
 const COUNTER_MAX: u64 = 1 << 62;
 
-/// The error text for a repeated or misplaced row.
 const DUPLICATE_ROW: &str = "duplicate row, or row does not match its key";
 
 /// Why saved rows do not form a valid store. None of these errors is recoverable.
@@ -140,7 +127,6 @@ enum Decoded {
         hash: u128,
         bytes: u64,
     },
-    /// Any other row, including the system rows.
     Other(RowKey, Row),
 }
 
@@ -238,7 +224,6 @@ impl fmt::Debug for Loader {
     }
 }
 
-/// The rows read so far.
 #[derive(Default)]
 struct LoadedRows {
     tracker: ChangeTracker,
@@ -327,7 +312,6 @@ impl LoadedRows {
                 self.events.push(event);
                 matches_key
             }
-            // What remains belongs to authentication: users, roles and its system rows.
             (key, row) => self.auth.restore(key, row),
         };
         if !is_valid {

@@ -17,9 +17,6 @@
 //! depends only on the entries, so two stores that applied the same ones have the same
 //! [`Store::hash`]. Every row change goes through `tracker`, which maintains that hash and the
 //! changes for the next checkpoint.
-//!
-//! An entry's `stamp` is its time on the replicated clock for TTLs (*cluster time*). A *node* is a
-//! key or a v2 directory. A *checkpoint* writes the changed rows to disk.
 
 mod advance;
 mod auth;
@@ -157,7 +154,6 @@ pub struct Store {
     applied: LogId,
     clock: ClusterTime,
     v2_index: V2Index,
-    /// The v2 index before the last entry.
     v2_index_before: V2Index,
     stats: StoreStats,
     lease_stats: LeaseStats,
@@ -299,7 +295,6 @@ impl Store {
         self.leases.due_from(since)
     }
 
-    /// The TTL that a lease from [`due_from`](Self::due_from) was granted.
     pub(crate) fn granted_ttl(&self, id: LeaseId) -> crate::time::Duration {
         self.leases.granted(id)
     }
@@ -487,7 +482,6 @@ impl Store {
 
     /// Executes a command other than a v3 one, and returns its v2 event, if any.
     fn perform(&mut self, command: &Command) -> Result<Option<Arc<Event>>, StoreError> {
-        // `admitted` is the version of the users and roles under which the command was authorized.
         if command.admitted.is_some_and(|at| at != self.auth.changed()) {
             return Err(self.refusal(Refusal::AuthChanged));
         }

@@ -47,7 +47,6 @@ impl Store {
         (!self.keyspace.is_directory(path)).then(|| row.changed().modified().index())
     }
 
-    /// A node as events and responses show it.
     pub(super) fn state(&self, found: NodeRef<'_>) -> NodeState {
         self.keyspace.state(found, self.leases.table())
     }

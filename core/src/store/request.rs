@@ -1,10 +1,4 @@
 //! Table `req`: caches the first response for each request ID, which makes retries idempotent.
-//!
-//! A client chooses an *opaque* request ID freely. A *numbered* ID is a session ID and a sequence
-//! number. A *passed* request is an opaque one that a member has forwarded to the leader.
-//!
-//! In the saved rows, `Row::Answer` is a stored response, and `Row::Forgotten` holds
-//! `Requests::evicted_through`. A session's ID is called `client`.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -43,14 +37,10 @@ pub struct Session {
     pub used: Index,
 }
 
-/// The result of looking up a request ID.
 #[derive(Debug)]
 pub(super) enum CacheLookup {
-    /// The request is new. Execute it and store its response.
     New,
-    /// The request is a retry with this stored response.
     Answered(Arc<CachedResponse>),
-    /// The request may have been executed and its response evicted, so it must be refused.
     Expired,
 }
 
@@ -117,8 +107,7 @@ struct ResponseCache<N> {
     bytes: u64,
 }
 
-/// The progress of a purge, which erases old values from stored responses: for each kind of request
-/// ID, the next entry index to visit.
+/// The progress of a purge: for each kind of request ID, the next entry index to visit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Redaction {
     opaque: Index,
@@ -164,7 +153,6 @@ impl Requests {
         }
     }
 
-    /// Whether a response to `request` is stored.
     pub(super) fn is_answered(&self, request: &ClientRequest) -> bool {
         match RequestKey::of(request) {
             RequestKey::Opaque(id) => self.opaque.by_id.contains_key(&id),
@@ -199,7 +187,6 @@ impl Requests {
         Some(response)
     }
 
-    /// Stores the response to a request that was [`CacheLookup::New`].
     pub(super) fn store_response(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -262,7 +249,6 @@ impl Requests {
             && (self.numbered).redact(tracker, numbered, &mut progress.numbered, budget)
     }
 
-    /// Records that responses to opaque IDs were evicted through the entry `last`.
     fn record_eviction(&mut self, tracker: &mut ChangeTracker, last: Index) {
         if last != self.evicted_through {
             let old = core::mem::replace(&mut self.evicted_through, last);
@@ -297,12 +283,10 @@ impl Requests {
         core::mem::replace(&mut self.evicted_through, at) == Index::ZERO
     }
 
-    /// The number of stored responses.
     pub(super) fn len(&self) -> usize {
         self.opaque.by_id.len() + self.numbered.by_id.len()
     }
 
-    /// The event in the response to a request, if one is stored.
     pub(super) fn event(&self, key: &RequestKey) -> Option<&Arc<Event>> {
         let response = match key {
             RequestKey::Opaque(id) => self.opaque.by_id.get(id),
@@ -313,7 +297,6 @@ impl Requests {
         response?.outcome.as_ref().ok()?.as_ref()
     }
 
-    /// Every row of this table.
     pub(super) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         let opaque = self.opaque.by_id.iter();
         let opaque = opaque.map(|(id, response)| (RowKey::Opaque(id.clone()), response));

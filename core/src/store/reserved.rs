@@ -82,7 +82,6 @@ pub(super) const fn encoded_row(value: Value) -> Row {
     })
 }
 
-/// The row name of a client's key.
 pub(super) fn escape(name: &Value) -> RowKey {
     match **name {
         [0, ..] => RowKey::Key([&[0], &name[..]].concat().into()),

@@ -3,10 +3,6 @@
 //! A [`RowKey`] is encoded as a prefix byte for its kind, followed by a big-endian key, so encoded
 //! keys sort like `RowKey`s. The prefixes are stored in every data directory and never change their
 //! meaning.
-//!
-//! The *state hash* is the wrapping sum of the hashes of all rows, which members compare to detect
-//! corruption. History is divided into *slices* of consecutive events, of which only the newest is
-//! *open*. Fields named `revision` hold the v2 index here, not the v3 revision.
 
 use alloc::string::String;
 use alloc::sync::Arc;

@@ -1,8 +1,4 @@
 //! An immutable view of the live data, for reading on other threads.
-//!
-//! A *node* is a v2 key or directory, and a *row* is the form in which it is saved. The *v2 index*
-//! is v2's counter of changes, which `Snapshot::revision` returns despite its name. *Cluster time*
-//! is the replicated clock for TTLs.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -1,11 +1,9 @@
 //! Space accounting: the size of the live data, and evicting history from a disk that fills up.
 //!
-//! Eviction is local to a member. The replicated state still lists an evicted slice (a file of
-//! history events), so eviction needs neither a quorum nor free space, and one small disk does not
-//! shorten the others' history.
+//! Eviction is local to a member. The replicated state still lists an evicted slice, so eviction
+//! needs neither a quorum nor free space, and one small disk does not shorten the others' history.
 //!
-//! A *node* is a key or a v2 directory. An *in-order* key is one that a v2 POST appends, named by
-//! 20 digits. `Content::Kept` is a TTL refresh, which adds data only if it creates a missing key.
+//! A TTL refresh (`Content::Kept`) adds data only if it creates a missing key.
 
 use alloc::vec::Vec;
 use core::ops::{Add, Sub};
@@ -19,7 +17,6 @@ use crate::ids::V2Index;
 use crate::protocol::v3::KeyRange;
 use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, Value, When};
 
-/// The length of a slash and the name of an in-order key.
 const APPENDED_NAME_BYTES: u64 = 21;
 
 /// The keys and bytes under a prefix, as its quota counts them.
@@ -151,7 +148,6 @@ impl Store {
         self.tracker.bytes() + self.history.open_bytes()
     }
 
-    /// The encoded size of the history slice that receives new events.
     pub(crate) const fn open_slice_bytes(&self) -> u64 {
         self.history.open_bytes()
     }

@@ -1,8 +1,7 @@
-//! The v3 fields of a history row. From cluster format 3 on, one row serves both APIs.
+//! The v3 fields of a history record. From cluster format 3 on, one record serves both APIs.
 //!
-//! A row is an [`Event`], and one with these fields is *tagged*. The tag is stored in the row's
-//! [`Audience`], which otherwise says which v2 watchers see it. The *cluster format* is the version
-//! of what members store, and format 3 introduced the v3 API.
+//! An [`Event`] with these fields is *tagged*. The tag is stored in its [`Audience`], which
+//! otherwise says which v2 watchers see it.
 
 use alloc::sync::Arc;
 
@@ -32,11 +31,9 @@ pub struct RevisionTag {
 /// Which v2 watchers see a tagged row. [`Audience`] has the same variants for untagged rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Visibility {
-    /// An ordinary v2 event.
     Everyone,
-    /// The row is hidden from v2 watchers.
     Nobody,
-    /// No event of its own, but the record of a node that was removed with its directory.
+    /// A descendant record.
     Records,
 }
 
@@ -50,7 +47,6 @@ impl Visibility {
     }
 }
 
-/// The v3 event that a history row represents, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Effect {
     None,
@@ -58,7 +54,6 @@ pub(super) enum Effect {
     Delete,
 }
 
-/// The v3 metadata of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Meta {
     pub(super) create_revision: V3Revision,
@@ -209,7 +204,6 @@ impl Event {
         self.tag().map_or(Effect::None, |tag| tag.effect)
     }
 
-    /// The key that this tagged row replaced or removed.
     pub(super) fn key_before(&self) -> Option<Key> {
         let tag = self.tag()?;
         Some(Key::from_node(
@@ -219,7 +213,6 @@ impl Event {
         ))
     }
 
-    /// The key that this tagged row wrote.
     pub(super) fn key_after(&self) -> Option<Key> {
         let tag = self.tag()?;
         Some(Key::from_node(&self.node, tag.after(), tag.by_v2))

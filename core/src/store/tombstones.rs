@@ -20,10 +20,8 @@ pub(super) struct Tombstones {
 }
 
 impl Tombstones {
-    /// Rebuilds the table from saved rows.
-    ///
-    /// # Errors
-    /// A key that occurs twice, or that shares its change with another key.
+    /// Rebuilds the table from saved rows. Fails with a key that occurs twice, or shares its
+    /// change.
     pub(super) fn restore(rows: Vec<(Value, ChangeId)>) -> Result<Self, Value> {
         let mut by_change: Vec<_> = rows.iter().map(|(key, id)| (*id, key.clone())).collect();
         by_change.sort_unstable();

@@ -37,7 +37,6 @@ impl ChangeTracker {
         (old_bytes, new_bytes)
     }
 
-    /// Adds a key to the hash only.
     pub(super) fn add_key(&mut self, name: &RowKey, key: &Key) {
         let (hash, length) =
             hash_and_size_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
@@ -51,7 +50,6 @@ impl ChangeTracker {
         self.bytes += bytes;
     }
 
-    /// Takes a key out of the hash only.
     pub(super) fn subtract_key(&mut self, name: &RowKey, key: &Key) {
         let (hash, length) =
             hash_and_size_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
@@ -97,7 +95,6 @@ impl ChangeTracker {
         self.rows.insert(key, None);
     }
 
-    /// The sum over all rows.
     pub(super) fn hash(&self) -> u128 {
         self.hash
     }
@@ -106,7 +103,6 @@ impl ChangeTracker {
         self.bytes
     }
 
-    /// Takes the queued changes.
     pub(super) fn take(&mut self) -> BTreeMap<RowKey, Option<Row>> {
         mem::take(&mut self.rows)
     }

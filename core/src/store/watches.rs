@@ -1,7 +1,5 @@
 //! A member's open watches, kept as cursors into history.
 //!
-//! History is divided into *slices*, of which older ones must be loaded from disk.
-//!
 //! A watch has a filter, its next v2 index, and flow-control credit. Each event sent consumes
 //! credit, so a slow reader costs only a cursor. Up-to-date (*live*) watches with credit are
 //! indexed by path, and each new event is *offered* only to those that it matches (`fan_out`). The
@@ -9,8 +7,7 @@
 //! watches share all of this, but count revisions and are indexed by range (`ranges`).
 //!
 //! A *position* is a v2 index or a v3 revision, depending on the watch. Both are held in the type
-//! `V2Index` here. `Store::revision` returns the v2 index, and `Store::recorded_revision` the v2
-//! index through which history is complete. The *driver* is the caller, which does the disk I/O.
+//! `V2Index` here.
 
 mod catch_up;
 mod fan_out;
@@ -42,21 +39,16 @@ enum Api {
     V3,
 }
 
-/// The delivery state of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// Caught up, and receiving events as they happen. `next` may lag if no event has matched
     /// since, or be ahead if the watch starts at a future index.
     Live,
-    /// Out of credit.
     Idle,
-    /// Scanning history to catch up.
     Lagging,
-    /// Waiting for a history slice to be read from disk.
     Waiting,
 }
 
-/// What a watch selects, and through which API.
 #[derive(Clone, Debug)]
 enum Target {
     Path(Filter),
@@ -157,14 +149,12 @@ struct Listeners {
 pub struct Watches {
     watches_max: usize,
     scan_max: usize,
-    /// See [`Event::credits`].
     pub(crate) credit_bytes: Option<NonZeroUsize>,
     cursors: BTreeMap<WatchId, Cursor>,
     live: BTreeMap<Path, Listeners>,
     lagging: BTreeSet<WatchId>,
     /// The watch that scanned last, for round-robin order.
     last_scanned: WatchId,
-    /// The cache of slices that were read from disk.
     cold: ColdSlices,
     seen: V2Index,
     /// Indexed by [`Api`].
@@ -175,7 +165,6 @@ pub struct Watches {
     indexes: KeyIndexes,
     /// The last large revision that was copied from its slice, while a watch holds it.
     last_copy: Option<Weak<[Arc<Event>]>>,
-    /// The v3 side: its live watches, and its output.
     ranges: Ranges,
     /// The output for v2 watches that `poll` has yet to return.
     ready: VecDeque<WatchOutput>,
@@ -184,7 +173,6 @@ pub struct Watches {
     /// Whether to refuse the next watch, because the member is shutting down or wants that client
     /// to use another member.
     stopping: bool,
-    /// The [`Failover`] class of the client that opens the next watch.
     next_failover: Failover,
 }
 
@@ -530,7 +518,6 @@ impl Watches {
         self.len() == 0
     }
 
-    /// Charges a watch for an event that is sent to it.
     fn charge_credit(&mut self, watch: WatchId, event: &Event) {
         let index = event.id.index();
         let cursor = self
@@ -561,7 +548,6 @@ impl Watches {
         }
     }
 
-    /// The last position that was offered to the live watches of this cursor's API.
     const fn seen_by(&self, cursor: &Cursor) -> V2Index {
         match cursor.filter.api() {
             Api::V2 => self.seen,

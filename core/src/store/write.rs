@@ -1,11 +1,7 @@
-//! Applies the v2 writes that create and update keys and directories (*nodes*).
-//!
-//! Each write takes the next v2 index, which a `ChangeId` holds in its field `revision`. A v2 TTL
-//! is stored as a *private* lease, which belongs to one node and has an ID from a reserved range.
+//! Applies the v2 writes that create and update nodes. Each takes the next v2 index.
 //!
 //! A *refresh* (`Content::Kept`) renews a TTL and keeps the value. Watchers are not notified of it,
-//! so its event has `Audience::Nobody`. Once the cluster supports v3 (`has_v3`), an event is
-//! *versioned*: it also carries its v3 revision and effect.
+//! so its event has `Audience::Nobody`.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -23,7 +19,6 @@ use crate::protocol::{
 };
 use crate::time::Duration;
 
-/// The new state of a node, and the fields of its event.
 struct WriteResult<'a> {
     path: &'a Path,
     /// The value of a key, `None` for a directory.
@@ -108,7 +103,6 @@ impl Store {
         Ok(self.replace(written, previous))
     }
 
-    /// Creates a node that must not exist yet.
     fn create(
         &mut self,
         path: &Path,
@@ -146,7 +140,6 @@ impl Store {
         }
     }
 
-    /// Updates a key if `compare` holds.
     fn swap(&mut self, put: &Put, compare: &Compare) -> Result<Arc<Event>, Refusal> {
         match self.keyspace.find(&put.path)? {
             NodeRef::Directory(_) => Err(Refusal::NotAKey(Some(put.path.clone()))),
@@ -184,7 +177,6 @@ impl Store {
         self.publish_write(written, id, changed, lease, previous)
     }
 
-    /// Updates the value and TTL of an existing key.
     fn update_key(&mut self, put: &Put, action: Action) -> Arc<Event> {
         let id = self.next_change();
         let Ok(NodeRef::Key(old)) = self.keyspace.find(&put.path) else {
@@ -312,7 +304,6 @@ impl Store {
         self.record_versioned(row);
     }
 
-    /// The ID of the change in progress, which takes the next v2 index.
     pub(super) const fn next_change(&self) -> ChangeId {
         ChangeId {
             revision: self.v2_index.next(),
@@ -339,7 +330,6 @@ impl Store {
         NonZeroU64::new(id.0)
     }
 
-    /// Ends the v2 TTL of a node, if it has one.
     pub(super) fn release(&mut self, node: &NodeState) {
         if let Some(lease) = node.lease.filter(|lease| lease.id >= LeaseId::PRIVATE) {
             self.leases

@@ -22,8 +22,6 @@ impl<F: Files> Disk<F> {
         }
     }
 
-    /// # Errors
-    /// `Failed` if an earlier operation failed.
     pub(super) const fn check(&self) -> Result<(), WalError> {
         if self.failed {
             Err(WalError::Failed)
@@ -67,7 +65,6 @@ impl<F: Files> Disk<F> {
         self.finish_unless_full(from, result)
     }
 
-    /// Removes a file, if it is there.
     pub(super) fn remove(&mut self, name: &str) -> Result<(), WalError> {
         match self.files.remove(name) {
             Err(FileError::NotFound) => Ok(()),

@@ -14,7 +14,6 @@ use core::ops::Range;
 
 const MAGIC: [u8; 4] = *b"qrt1";
 
-/// The size of the frame header.
 pub(super) const HEADER_BYTES: usize = 16;
 
 /// Frames begin at multiples of this, and are padded to it.
@@ -24,7 +23,6 @@ pub(super) const ALIGNMENT: usize = 8;
 #[derive(Clone, Debug)]
 pub(super) struct Frame<'a> {
     pub(super) body: &'a [u8],
-    /// The offset of the next frame.
     pub(super) end: usize,
 }
 

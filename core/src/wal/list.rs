@@ -1,6 +1,4 @@
 //! The segment list, which lets recovery detect a missing segment.
-//!
-//! A *segment* is one file of the log.
 
 use alloc::vec::Vec;
 
@@ -24,8 +22,7 @@ pub(super) const LIST: &str = "wal.segments";
 pub(super) struct List {
     pub(super) start: Position,
     pub(super) segments: Vec<Listed>,
-    /// After corruption, the highest index that the log is known to have held. The member must
-    /// fetch the entries through it from the leader before it votes again.
+    /// The repair target.
     pub(super) held: Option<Index>,
 }
 

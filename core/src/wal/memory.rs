@@ -42,7 +42,6 @@ impl Content {
         self.unreadable.start < end && begin < self.unreadable.end
     }
 
-    /// Makes a sector durable, as far as the durable length reaches.
     fn keep(&mut self, sector: usize) {
         let begin = sector * SECTOR_BYTES;
         let end = (begin + SECTOR_BYTES).min(self.durable.len());
@@ -176,7 +175,6 @@ impl MemoryFiles {
         Ok(&self.contents[content])
     }
 
-    /// Applies a directory change, which stays unsynced until `sync_dir`.
     fn change_name(&mut self, change: NameChange) {
         apply(&mut self.names, &change);
         self.renames.push(change);

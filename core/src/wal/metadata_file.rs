@@ -70,7 +70,6 @@ pub(super) fn replace<F: Files>(files: &mut F, name: &str, bytes: &[u8]) -> Resu
     })
 }
 
-/// Reads an entire file of at most `bytes_max` bytes.
 pub(super) fn read<F: Files>(files: &F, name: &str, bytes_max: usize) -> Result<Vec<u8>, WalError> {
     let length = files.len(name).map_err(|e| WalError::of(name, e))?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);

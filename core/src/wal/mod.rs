@@ -6,9 +6,12 @@
 //! |---|---|
 //! | `wal.0000000007` | A segment: an opening record, one record per sync, a closing record |
 //! | `wal.segments` | The ordered segment list, and the state at the start of the log |
-//! | `wal.seals` | The *seal*: the end of the log when it was last idle |
+//! | `wal.seals` | The seal: the end of the log when it was last idle |
 //! | `slice.<revision>.<sub>` | A history slice; see [`slice`](mod@slice) |
 //! | Others | Metadata, replaced atomically; see [`metadata_file`] |
+//!
+//! A segment's *generation* is the number in its name. It is *listed* while the segment list names
+//! it, *ready* while it is preallocated but unused, and *active* while it is being written.
 //!
 //! - Each frame's checksum covers its contents **and location** (file or segment generation, and
 //!   offset). Segments are recycled without clearing, because their old frames no longer verify.

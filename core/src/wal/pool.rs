@@ -1,11 +1,8 @@
 //! Manages the log's segment files: live ones that hold the log, ready ones that are preallocated,
 //! and spare ones that are kept for recycling.
 //!
-//! A segment's *generation* is the number in its file name. It is *listed* while the segment list
-//! on disk names it. The generation is part of each record's checksum, so the old records in a
-//! recycled file do not verify under its new name. The *active* segment, or *tail*, is the one
-//! being written. A *purge* erases old values from the disk, so its files are deleted instead of
-//! recycled.
+//! The generation is part of each record's checksum, so the old records in a recycled file do not
+//! verify under its new name. For a purge, files are deleted instead of recycled.
 
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -37,11 +34,9 @@ pub(super) struct Pool {
     ready: VecDeque<Listed>,
     /// Unlisted files of the standard size, kept for recycling.
     spare: Vec<String>,
-    /// The generation of the next segment.
     generation: u64,
     /// The segments below this generation may hold purged entries, and are never recycled.
     delete_below: u64,
-    /// After corruption, the index through which the log must be fetched again from the leader.
     pub(super) repair_target: Option<Index>,
 }
 
@@ -78,23 +73,19 @@ impl Pool {
         self.generation = self.generation.max(first_generation(secret));
     }
 
-    /// The segment being written.
     pub(super) fn tail(&self) -> Listed {
         self.live.back().expect("a log has a segment").listed
     }
 
-    /// Records that the active segment contains an entry at `index`.
     pub(super) fn record_entry(&mut self, index: Index) {
         let live = self.live.back_mut().expect("a log has a segment");
         live.last = live.last.max(index);
     }
 
-    /// All segments in the list, in order.
     pub(super) fn listed(&self) -> impl Iterator<Item = &Listed> {
         self.live().chain(&self.ready)
     }
 
-    /// The segments that hold the log, in order.
     pub(super) fn live(&self) -> impl Iterator<Item = &Listed> {
         self.live.iter().map(|live| &live.listed)
     }
@@ -109,7 +100,6 @@ impl Pool {
         });
     }
 
-    /// Adds ready segments up to the configured number.
     pub(super) fn prepare<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
         while self.ready.len() < self.limits.ready_segments {
             self.add(disk, self.limits.segment_bytes)?;
@@ -178,7 +168,6 @@ impl Pool {
         disk.sync_dir()
     }
 
-    /// Unlists the first `old` live segments.
     fn unlist<F: Files>(&mut self, disk: &mut Disk<F>, old: usize) -> Result<(), WalError> {
         if old == 0 {
             return Ok(());
@@ -237,12 +226,10 @@ impl Pool {
         Ok(())
     }
 
-    /// Clears the repair target once the log has regained its former length.
     pub(super) fn clear_repair_target_if_reached(&mut self, last: LogId) {
         self.repair_target = self.repair_target.filter(|&target| last.index < target);
     }
 
-    /// Writes the segment list to disk.
     pub(super) fn store<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
         let list = List {
             start: self

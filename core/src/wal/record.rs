@@ -20,13 +20,10 @@ use crate::encoding;
 use crate::ids::{Index, LogId, NodeId, Term, WriteSeq};
 use crate::protocol::{Entry, HardState};
 
-/// The WAL format version.
 pub(super) const VERSION: u16 = 1;
 
-/// The size of a record's fixed fields.
 const FIXED_BYTES: usize = 56;
 
-/// The size of a framed record without entries.
 pub(super) const EMPTY_BYTES: usize = frame::HEADER_BYTES + FIXED_BYTES;
 
 const _: () = assert!(EMPTY_BYTES.is_multiple_of(frame::ALIGNMENT));
@@ -34,11 +31,8 @@ const _: () = assert!(EMPTY_BYTES.is_multiple_of(frame::ALIGNMENT));
 /// The state of the log at one point: its last write, term, vote, last entry and chain hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
-    /// The last write up to this point.
     pub(super) seq: WriteSeq,
-    /// The term and vote after that write.
     pub(super) hard_state: HardState,
-    /// The last log entry at this point.
     pub(super) last: LogId,
     /// A hash chained over all batches so far, which exposes a lost write in the middle.
     pub(super) chain: u64,
@@ -56,13 +50,10 @@ pub(super) enum Kind {
     Seal,
 }
 
-/// A decoded record.
 #[derive(Clone, Debug)]
 pub(super) struct Record<'a> {
     pub(super) kind: Kind,
-    /// The chain hash before this record.
     pub(super) before: u64,
-    /// The position after this record.
     pub(super) after: Position,
     entry_count: u32,
     entries: &'a [u8],
@@ -75,7 +66,6 @@ pub(super) fn begin(buffer: &mut Vec<u8>) -> usize {
     at
 }
 
-/// Appends an entry to the record begun last.
 pub(super) fn put_entry(buffer: &mut Vec<u8>, entry: &Entry) {
     encoding::put(buffer, entry);
 }
@@ -128,11 +118,8 @@ pub(super) fn empty(kind: Kind, at: &Position, owner: u64, offset: u64) -> Vec<u
 }
 
 impl<'a> Record<'a> {
-    /// Decodes the record in a frame body.
-    ///
-    /// # Errors
-    /// Describes why the record is invalid. Its checksum matched, so a newer or faulty program
-    /// wrote it.
+    /// Decodes the record in a frame body. Its checksum matched, so an error means that a newer or
+    /// faulty program wrote it.
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, &'static str> {
         let (fixed, entries) = body.split_at_checked(FIXED_BYTES).ok_or("short record")?;
         let kind = match fixed[0] {
@@ -175,9 +162,6 @@ impl<'a> Record<'a> {
 
     /// Decodes the entries in write order. An entry whose index is not above its predecessor's
     /// overwrites the log from that index on.
-    ///
-    /// # Errors
-    /// Describes why the entries are invalid.
     pub(super) fn entries(&self) -> Result<Vec<Entry>, &'static str> {
         let mut entries = Vec::new();
         let mut rest = self.entries;

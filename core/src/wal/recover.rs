@@ -5,16 +5,6 @@
 //! durable, which means corruption; otherwise it is the torn tail of an unacknowledged write. If
 //! read errors prevent this distinction, the log cannot be trusted.
 //!
-//! - The *repair target* is the last index that the log held before corruption. The member must
-//!   fetch the entries through it from the leader before it votes again.
-//! - A *cut* is a truncation point in the segment list, where an earlier start abandoned corrupt
-//!   data and continued in the next segment.
-//! - A *seal* is a record in a separate file that holds the end of the log when it was last idle.
-//! - The *segment list* is a file that names the log's files in order. *Ready* segments are
-//!   preallocated but unused.
-//! - A `Position` is the state of the log after a write: its sequence number `seq`, the term and
-//!   vote, the last entry, and a *chain* hash, which the next record repeats.
-//!
 //! For example, if the record of write 7 is unreadable and that of write 8 is intact, write 7 was
 //! synced before 8 began, and may have been acknowledged. If nothing shows a write after 6, write 7
 //! was interrupted.
@@ -82,7 +72,6 @@ pub struct Torn {
     pub offset: u64,
 }
 
-/// The recovered log, and the state needed to continue writing it.
 #[derive(Debug)]
 pub(super) struct Replayed {
     pub(super) recovered: Recovered,
@@ -104,15 +93,12 @@ pub(super) struct Replayed {
 /// cache can drop it at any time. The verified bytes are kept so that they can be written again.
 #[derive(Debug, Default)]
 pub(super) struct UnsyncedRecord {
-    /// The segment that holds the write.
     pub(super) generation: u64,
-    /// Its offset in that segment.
     pub(super) from: u64,
     /// Empty if the segment list already records the end of the log.
     pub(super) bytes: Vec<u8>,
 }
 
-/// Reads the log.
 pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     let list = List::load(files)?;
     let seals = Seals::load(files);
@@ -231,7 +217,6 @@ struct LaterWrites {
 }
 
 impl LaterWrites {
-    /// The initial state: the log may continue where reading stopped.
     const fn new() -> Self {
         Self {
             newest: None,
@@ -302,7 +287,6 @@ struct Log {
     position: Position,
     live: Vec<Live>,
     last_write: UnsyncedRecord,
-    /// The repair target that an earlier start recorded.
     repair_target: Option<Index>,
 }
 
@@ -397,10 +381,8 @@ impl Log {
         }))
     }
 
-    /// Applies a batch record to the log.
-    ///
-    /// # Errors
-    /// Describes why the record cannot follow the log so far, despite a valid checksum and chain.
+    /// Applies a batch record to the log. Fails if it cannot follow, despite its checksum and
+    /// chain.
     fn apply_batch(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
         if record.after.seq <= self.position.seq {
             return Err("duplicate write sequence number");
@@ -616,7 +598,6 @@ mod tests {
         recover(&[first, second])
     }
 
-    /// The reason for which recovery refused the segment.
     fn refusal(result: Result<Recovered, WalError>) -> &'static str {
         match result {
             Err(WalError::Damaged { file, what, .. }) => {

@@ -17,7 +17,6 @@ use super::segment::segment_name;
 /// [`Wal::scrub`](super::Wal::scrub).
 #[derive(Debug)]
 pub struct Scrub {
-    /// The segment of the next piece.
     generation: u64,
     /// The next piece, which starts at a record.
     piece: Range<u64>,
@@ -49,7 +48,7 @@ impl Scrub {
         pool: &Pool,
         offset: u64,
     ) -> Result<bool, WalError> {
-        // The segment may have been trimmed since the last step.
+        // The segment may have been trimmed since the last piece.
         if let Some(segment) = pool.live().find(|it| it.generation == self.generation) {
             let end = match segment.cut {
                 Some(cut) => cut.at,

@@ -1,5 +1,4 @@
-//! The seal file. A *seal* records the end of the log when it was last idle. The file has two
-//! *slots*, numbered 0 and 1, so `1 - slot` is the other one.
+//! The seal file. It has two *slots*, numbered 0 and 1, so `1 - slot` is the other one.
 //!
 //! Without a seal, losing the last record would be indistinguishable from an unfinished write.
 
@@ -19,9 +18,7 @@ const SPACING: u64 = 4096;
 /// Two seals that are written alternately, so that a torn write leaves one intact.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Seals {
-    /// The newest seal.
     pub(super) newest: Option<Position>,
-    /// The slot to overwrite next.
     next_slot: u64,
     /// Whether the file may be corrupt, so that [`create`](Self::create) replaces it.
     pub(super) is_suspect: bool,
@@ -71,7 +68,6 @@ impl Seals {
         Ok(())
     }
 
-    /// Durably writes the seal that is due, if any.
     pub(super) fn write_due<F: Files>(&mut self, disk: &mut Disk<F>) -> Result<(), WalError> {
         let Some(position) = &self.due else {
             return Ok(());
@@ -85,8 +81,8 @@ impl Seals {
     }
 }
 
-/// The number that goes into a slot's checksum, in place of a segment's generation (its file
-/// number). Each slot has its own, so a seal that is written to the wrong place does not verify.
+/// The number that goes into a slot's checksum, in place of a segment's generation. Each slot has
+/// its own, so a seal that is written to the wrong place does not verify.
 fn owner_of_slot(slot: u64) -> u64 {
     u64::MAX - slot
 }

@@ -1,6 +1,4 @@
-//! Names, describes and reads segments, the files that make up the WAL. A segment's *generation* is
-//! the number in its file name. A `Position` is the state of the log after a write: its sequence
-//! number, the term and vote, and the last entry.
+//! Names, describes and reads the WAL's segments.
 
 use alloc::format;
 use alloc::string::String;
@@ -29,12 +27,10 @@ pub(super) const fn first_generation(secret: u64) -> u64 {
     secret % 1_000_000_000 * 10_000_000_000 + 1
 }
 
-/// The name of the segment of `generation`.
 pub(super) fn segment_name(generation: u64) -> String {
     format!("{PREFIX}{generation:010}")
 }
 
-/// Parses the generation from a file name, or returns `None` if the file is not a segment.
 pub(super) fn generation_of(name: &str) -> Option<u64> {
     let generation = name.strip_prefix(PREFIX)?.parse().ok()?;
     (segment_name(generation) == name).then_some(generation)
@@ -46,7 +42,6 @@ pub(super) struct Listed {
     /// Higher than that of any earlier segment, so that stale records in a recycled file never
     /// verify.
     pub(super) generation: u64,
-    /// The file size.
     pub(super) bytes: u64,
     /// Set if the log leaves this segment at a corrupt record instead of a closing record.
     pub(super) cut: Option<Cut>,
@@ -60,11 +55,9 @@ pub(super) struct Cut {
     pub(super) then: Position,
 }
 
-/// A segment that holds part of the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Live {
     pub(super) listed: Listed,
-    /// The position at the start of the segment.
     pub(super) start: Position,
     /// The highest entry index in the segment, or zero if it has no entries.
     pub(super) last: Index,
@@ -80,7 +73,6 @@ pub(super) struct SegmentImage {
     /// The offsets of the unreadable pieces, each [`PIECE_BYTES`] long.
     unread: Vec<usize>,
     pub(super) missing: bool,
-    /// Whether the file is shorter than its listed size.
     pub(super) short: bool,
 }
 
@@ -107,9 +99,7 @@ impl SegmentImage {
     }
 
     /// Returns the record at `at` and the offset after it, or `None` if no intact frame is there.
-    ///
-    /// # Errors
-    /// If the checksum matches but the record is invalid.
+    /// Fails if the checksum matches but the record is invalid.
     pub(super) fn record(&self, at: usize) -> Result<Option<(Record<'_>, usize)>, WalError> {
         let Some(frame) = frame::parse(&self.bytes, self.generation, at) else {
             return Ok(None);
@@ -137,7 +127,6 @@ impl SegmentImage {
             .any(|at| frame::begins(&self.bytes, self.generation, at))
     }
 
-    /// Whether the file is complete and fully readable.
     pub(super) const fn is_intact(&self) -> bool {
         !self.missing && !self.short && self.unread.is_empty()
     }

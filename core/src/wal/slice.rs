@@ -1,11 +1,7 @@
-//! Reads and writes history slice files. A slice is an immutable run of consecutive events, which
-//! this module treats as opaque records.
+//! Reads and writes history slice files, whose records this module treats as opaque.
 //!
 //! A file has a header frame, one frame per record, and a final frame with a hash of them all. The
 //! store provides the records. A slice is written before the checkpoint that lists it.
-//!
-//! A slice's ID is a `ChangeId`: a v2 index, in the field `revision`, and a position `sub` among
-//! the events of that index. A *frame* is a checksummed piece of the file; see `frame`.
 
 use alloc::format;
 use alloc::string::String;

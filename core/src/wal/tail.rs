@@ -1,7 +1,4 @@
 //! Reconciles the recovered log with the last checkpoint.
-//!
-//! The *tables* are the store's rows on disk, as of that checkpoint. To *repair* a log is to fetch
-//! its lost entries from the leader.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -138,7 +135,6 @@ mod tests {
         }
     }
 
-    /// A log of term 2 that holds `indexes`.
     fn log(indexes: RangeInclusive<u64>) -> Recovered {
         let start = id(2, indexes.start() - 1);
         let entries = indexes.map(|index| Entry {
@@ -173,14 +169,12 @@ mod tests {
         }
     }
 
-    /// Whether the member has peers that can repair its log.
     #[derive(Clone, Copy, PartialEq)]
     enum Peers {
         Present,
         Absent,
     }
 
-    /// What remains of a log after it is reconciled with the tables.
     #[derive(Debug, PartialEq)]
     enum Kept {
         Intact { entries: usize },

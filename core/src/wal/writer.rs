@@ -1,12 +1,4 @@
 //! Writing the log: append, trim, reset, purge.
-//!
-//! The log is a list of preallocated files called *segments*. A *purge* deletes every segment that
-//! holds entries through an index, so that old values leave the disk.
-//!
-//! A segment holds an opening record, batch records and a closing record. Its *generation* is the
-//! number in its file name. A *ready* segment is preallocated but unused. A *position* is the state
-//! of the log after a write: its sequence number, the term and vote, and the last entry. The
-//! *tables* are the applied state on disk, which a *checkpoint* writes.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -82,7 +74,6 @@ pub enum LogPurge {
 /// The switch to new files for a purge.
 #[derive(Clone, Copy, Debug)]
 struct Rotation {
-    /// The log index of the purge.
     index: Index,
     /// The last entry in the old segments.
     last: Index,
@@ -103,7 +94,6 @@ pub struct Wal<F> {
     seals: Seals,
     /// Work left by recovery, to be done before the first write. `None` once the log is resumed.
     pending: Option<Pending>,
-    /// The record being built, kept to reuse its allocation.
     buffer: Vec<u8>,
     /// The purge in progress. It waits for a checkpoint of the old segments' last entry. If a new
     /// leader replaces that entry, the log may never reach its index again, so this is cleared and
@@ -114,7 +104,6 @@ pub struct Wal<F> {
 /// Problems that recovery found and `resume` must fix.
 #[derive(Debug)]
 struct Pending {
-    /// The last write, which was readable but may not be durable.
     unsynced: UnsyncedRecord,
     /// A torn write follows the end of the log.
     torn: bool,
@@ -217,7 +206,6 @@ impl<F: Files> Wal<F> {
         result
     }
 
-    /// Fixes the problems that recovery found.
     fn fix_pending(&mut self, pending: &Pending) -> Result<(), WalError> {
         let made = self.seals.create(&mut self.disk.files);
         self.disk.record_failure(made)?;

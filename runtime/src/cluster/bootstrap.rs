@@ -9,16 +9,12 @@ use super::{Peers, StartContext};
 use crate::error::StartError;
 use crate::transport::Arrival;
 
-/// How often missing confirmations are requested again.
 pub(super) const RESEND_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the missing members are logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs until all initial members have confirmed one record. Returns `None` if asked to stop.
-///
-/// # Errors
-/// The directory cannot be written, or the cluster was bootstrapped without this directory.
+/// Runs until all initial members have confirmed one record. Returns `None` if asked to stop. Fails
+/// if the cluster was bootstrapped without this directory.
 pub(crate) fn bootstrap(
     context: &StartContext<'_>,
     state: BootstrapState,

@@ -32,12 +32,8 @@ fn other_urls(options: &Options) -> impl Iterator<Item = &String> {
         .flat_map(|(_, urls)| urls)
 }
 
-/// Sends join requests to all other members until one returns a ticket (this member's ID and first
-/// membership), and stores the ticket. Returns `None` if asked to stop. After a crash the same
-/// directory can claim its ID again.
-///
-/// # Errors
-/// The cluster refuses this member, or the directory cannot be written.
+/// Sends join requests to all other members until one returns a ticket, and stores it. Returns
+/// `None` if asked to stop. After a crash the same directory can claim its ID again.
 pub(crate) fn join(context: &StartContext<'_>) -> Result<Option<Peers>, StartError> {
     let me = context.configured_self()?;
     let failed = |message: String| {

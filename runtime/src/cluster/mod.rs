@@ -26,7 +26,6 @@ use crate::util::clock::Clock;
 pub(crate) use join::can_join;
 pub(crate) use peers::Peers;
 
-/// What a starting member needs in order to contact its peers.
 pub(crate) struct StartContext<'a> {
     pub(crate) data_dir: &'a DataDir,
     pub(crate) options: &'a Options,
@@ -47,7 +46,7 @@ pub(crate) fn initialize_and_recover(
     state: BootstrapState,
 ) -> Result<Option<(RecoveredState, Peers)>, StartError> {
     let (data_dir, options, extended) = (context.data_dir, context.options, context.extended);
-    // `state.born` means that this member has finished bootstrapping or joining.
+    // `state.born` is also set after a join.
     let mut peers = None;
     if !state.born && extended.force_new_cluster && data_dir.is_restored()? {
         force_new::force_restored(data_dir, context.configured_self()?)?;
@@ -84,7 +83,6 @@ pub(crate) fn initialize_and_recover(
 }
 
 impl StartContext<'_> {
-    /// This member, with the name and peer URLs from its options.
     fn configured_self(&self) -> Result<MemberIdentity, StartError> {
         let name = self.options.name.clone();
         let Some(peer_urls) = self.options.cluster.get(&name).cloned() else {

@@ -20,10 +20,8 @@ use crate::mailbox::{Mail, Shared};
 use crate::metrics::PeerMetrics;
 use crate::transport::{Arrival, StartingPort, Transport, TransportOptions};
 
-/// How often a running member retries opening its peer port.
 const LISTEN_RETRY: Duration = Duration::from_secs(1);
 
-/// This member's connections to the rest of the cluster.
 #[derive(Debug)]
 pub(crate) struct Peers {
     options: TransportOptions,
@@ -73,7 +71,6 @@ impl Peers {
         }
     }
 
-    /// The highest cluster format that this member offers.
     pub(crate) fn format_max(&self) -> ClusterFormat {
         self.options.format_max
     }
@@ -140,7 +137,6 @@ impl Peers {
         self.directory = Some(Arc::clone(directory));
     }
 
-    /// When [`Peers::follow`] has work even if nothing changes.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.listen_retry_at
     }

@@ -1,5 +1,4 @@
-//! Runs the driver's rounds (iterations of its event loop), on a dedicated thread or as a tokio
-//! task.
+//! Runs the driver's rounds, on a dedicated thread or as a tokio task.
 //!
 //! A dedicated thread works in parallel with the peer thread, which serves the connections to other
 //! members. With few cores, waking it costs more than that gains, and a task on the peer thread is
@@ -28,10 +27,7 @@ const BATCHING_WAIT_MAX: Duration = Duration::from_millis(5);
 pub(crate) type Stopped = (Replica, Option<Transport>);
 
 impl Driver {
-    /// Blocks until the replica has shut down.
-    ///
-    /// # Errors
-    /// A fatal error. The replica is dropped with its remaining outputs.
+    /// Blocks until the replica has shut down. A fatal error drops it with its remaining outputs.
     pub(crate) fn run_blocking(mut self) -> Result<Stopped, Fatal> {
         let mut batch = Vec::new();
         while !self.round(&mut batch)? {

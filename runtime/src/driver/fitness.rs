@@ -1,8 +1,4 @@
 //! Reports when this member is unfit to vote or to serve clients.
-//!
-//! A member *steps aside* when it cannot serve clients well, and then sends them to other members.
-//! After a *rollback* (its disk lost acknowledged writes), it does not vote until the leader has
-//! sent it the lost entries again, which is the *repair*.
 
 use quorate_core::raft::Rollback;
 use quorate_core::replica::Impairment;
@@ -10,7 +6,6 @@ use tracing::{info, warn};
 
 use super::Driver;
 
-/// What has been logged so far.
 #[derive(Default)]
 pub(super) struct Logged {
     rollback: Option<Rollback>,

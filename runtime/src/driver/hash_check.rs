@@ -1,5 +1,4 @@
-//! Runs core's [`HashCheck`], which compares the members' state hashes to detect corruption. Sends
-//! its messages, logs its results and publishes the `CORRUPT` alarm.
+//! Runs core's [`HashCheck`]: sends its messages, logs its results and publishes its alarm.
 
 use quorate_core::hash_check::{Alarm, Comparison, HashCheck, Message, Output};
 use quorate_core::replica::Input;
@@ -10,7 +9,6 @@ use tracing::{debug, error, info};
 use super::Driver;
 use crate::mailbox::{HashCheckMail, Reply};
 
-/// The check, and the callers that wait for it.
 pub(super) struct HashCheckState {
     pub(super) check: HashCheck,
     /// Signaled once the current check has finished for all peers that can respond.

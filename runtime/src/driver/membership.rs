@@ -16,7 +16,6 @@ use super::Driver;
 use crate::mailbox::{Mail, Reply};
 use crate::transport::JoinReply;
 
-/// Membership state that only the driver uses.
 pub(super) struct MembershipState {
     /// Proposals in flight by which joining members claim their IDs. The transport limits their
     /// number.
@@ -84,8 +83,7 @@ impl Driver {
         }
     }
 
-    /// Handles a join request. `member add` has created a member with the joiner's peer URLs, and
-    /// this proposes a *claim*: the membership change that gives that member's ID to the joiner.
+    /// Handles a join request by proposing the claim of the ID that `member add` has created.
     pub(super) fn on_join(
         &mut self,
         now: Instant,

@@ -1,9 +1,4 @@
 //! The event loop that owns the replica: feeds it the inbox and dispatches its outputs.
-//!
-//! One iteration of the loop is called a *round*. The *replica* is the state machine of
-//! `quorate_core` ("core"): Raft and the store, without I/O. *Mail* is a message in the inbox, from
-//! a client request, a peer or a worker thread. A *checkpoint* saves the applied state to disk, so
-//! that the WAL can be trimmed.
 
 mod backup_log;
 mod diagnostics;
@@ -59,10 +54,8 @@ const OUTPUTS_PER_ROUND: usize = 1024;
 /// the WAL holds its changes.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Minimum interval between warnings about invalid peer messages.
 const FAULT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Owns the replica, and works in rounds; see [`event_loop`].
 pub(crate) struct Driver {
     replica: Replica,
     clock: Clock,
@@ -78,7 +71,7 @@ pub(crate) struct Driver {
     diagnostics_requests: Vec<oneshot::Sender<Diagnostics>>,
     checkpoint: Option<RunningCheckpoint>,
     checkpoint_warning_interval: Duration,
-    /// The store's count of displaced (overwritten or removed) bytes after the previous round.
+    /// The store's count of displaced bytes after the previous round.
     displaced_bytes: u64,
     /// Half the heartbeat interval. A round ends after this long even if there are more outputs, so
     /// that timers fire on time.
@@ -89,15 +82,10 @@ pub(crate) struct Driver {
     snapshots: Snapshots,
     traffic: Traffic,
     membership: MembershipState,
-    /// Which messages about this member's disk rollback and repair have been logged.
     fitness: fitness::Logged,
-    /// The hash of the store at recently applied log indexes.
     recent_hashes: VecDeque<(Index, u128)>,
-    /// The comparison of state hashes with other members, which detects corruption.
     hashes: hash_check::HashCheckState,
-    /// The recording of wall-clock times for log entries.
     times: times::TimesState,
-    /// How far the applied entries have been queued for a continuous backup.
     backup_cursor: backup_log::Cursor,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
@@ -108,11 +96,9 @@ pub(crate) struct Driver {
     stop: Option<Instant>,
 }
 
-/// The checkpoint in flight.
 #[derive(Clone, Copy)]
 struct RunningCheckpoint {
     began: Instant,
-    /// When to warn next that it is slow.
     warn_at: Instant,
 }
 
@@ -220,7 +206,6 @@ impl Driver {
         });
     }
 
-    /// When to wake up even if no mail arrives.
     fn deadline(&self) -> Option<Instant> {
         if self.has_outputs {
             // The clock's origin is in the past, so the next round starts at once.
@@ -243,10 +228,7 @@ impl Driver {
         .min()
     }
 
-    /// Handles one piece of mail. Most kinds become an input for the replica; the rest return
-    /// early.
     fn handle_mail(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
-        // How soon this request fails if the member cannot keep up, so its client tries another.
         let failover = mail.failover();
         // The last argument of `pending.add` says whether the request is a read.
         let input = match mail {
@@ -343,8 +325,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Handles a message or a connection event from the peer transport. A `permit` counts a message
-    /// against the bytes that its sender may have unprocessed at this member.
+    /// Handles a message or a connection event from the peer transport.
     fn handle_arrival(&mut self, now: Instant, arrival: Arrival) {
         match arrival {
             Arrival::Message {
@@ -571,7 +552,6 @@ impl Driver {
         }
     }
 
-    /// Logs, counts and publishes a change of leader.
     fn report_leader_change(&mut self, now: Instant) {
         let leader = self.replica.raft().leader();
         if leader == self.leader {
@@ -631,7 +611,6 @@ impl Driver {
         }
     }
 
-    /// Whether shutdown is complete. Fails if it has taken longer than [`STOP_TIMEOUT`].
     fn is_shutdown_complete(&self, now: Instant) -> Result<bool, Fatal> {
         let Some(since) = self.stop else {
             return Ok(false);

@@ -34,7 +34,6 @@ impl PendingRequests {
         }
     }
 
-    /// Registers a request, starts its timeout and returns its ID.
     pub(crate) fn add(&mut self, now: Instant, reply: Reply, is_read: bool) -> RequestId {
         self.last = self.last.next();
         let expires_at = now + self.timeout;
@@ -47,13 +46,11 @@ impl PendingRequests {
         self.last
     }
 
-    /// Whether `request` is a pending read.
     pub(crate) fn is_read(&self, request: RequestId) -> bool {
         let entry = self.waiting.get(request);
         entry.is_some_and(|entry| entry.is_read)
     }
 
-    /// Sends the reply, if the request is still pending.
     pub(crate) fn respond(
         &mut self,
         request: RequestId,
@@ -77,14 +74,12 @@ impl PendingRequests {
         timed_out
     }
 
-    /// When the next request times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.not_timed_out()
             .next()
             .map(|(_, entry)| entry.expires_at)
     }
 
-    /// The requests not yet reported as timed out, oldest first.
     fn not_timed_out(&self) -> impl Iterator<Item = (RequestId, &PendingRequest)> {
         self.waiting.iter_from(self.timed_out.next())
     }

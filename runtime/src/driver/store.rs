@@ -26,7 +26,6 @@ pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
 }
 
 impl Driver {
-    /// After each round: publishes the store's size.
     pub(super) fn publish_store_stats(&mut self) {
         let (store, metrics) = (self.replica.store(), &self.shared.metrics.space);
         metrics
@@ -40,8 +39,8 @@ impl Driver {
         let space = &self.shared.space;
         let was_live = space.live_bytes.swap(store.live_bytes(), Relaxed);
         space.alarm().on_size(store.live_bytes(), space.quota_bytes);
-        // The count of displaced (overwritten or removed) bytes restarts when a received snapshot
-        // replaces the whole store. All previously live bytes then count as displaced.
+        // The count of displaced bytes restarts when a received snapshot replaces the whole store.
+        // All previously live bytes then count as displaced.
         let displaced = store.displaced_bytes().checked_sub(self.displaced_bytes);
         let displaced = displaced.unwrap_or(was_live);
         space.displaced_bytes.fetch_add(displaced, Relaxed);

@@ -1,7 +1,4 @@
 //! Maintains the [`Timeline`]: reads the leader's wall clock, and exchanges spans with peers.
-//!
-//! Log entries are stamped with *cluster time*, a monotonic clock that stops during outages. A
-//! [`Span`] records its offset to the leader's wall clock for a range of entries.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -16,7 +13,7 @@ use crate::times::timeline::{Span, Timeline};
 /// How far the offset between the clocks may move before the leader starts a new span.
 const DRIFT_MAX_MS: u64 = 100;
 
-/// A longer pause between reading the two clocks would look like a step of the wall clock, so they
+/// A longer pause between reading the two clocks would look like a jump of the wall clock, so they
 /// are read again.
 const CLOCK_READ_GAP_MAX: Duration = Duration::from_millis(5);
 const CLOCK_READ_ATTEMPTS_MAX: usize = 3;
@@ -30,11 +27,9 @@ const SPAN_LENGTH_MIN: Duration = Duration::from_secs(1);
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct TimesState {
-    /// The last applied entry as of the previous round (iteration of the event loop).
+    /// The last applied entry as of the previous round.
     applied: LogId,
-    /// The stamp of that entry.
     clock: ClusterTime,
-    /// The v3 revision after that entry.
     revision: i64,
     /// The last span that this member started.
     own_span: Option<Span>,
@@ -149,7 +144,6 @@ impl Driver {
         origin_ms
     }
 
-    /// Sends the timeline to a connected peer if it is due.
     pub(super) fn share_times(&mut self, now: Instant, peer: NodeId) {
         let sent_at = &mut self.times.sent_at;
         if sent_at

@@ -1,13 +1,8 @@
 //! The sending ends of open v2 watches and v3 streams. Core's [`Pacer`] decides when to deliver.
 //!
 //! Items wait in a watch's [`Outbox`] until they are due, and then go through a channel to its
-//! *reader*, the task that writes them to the client. Flow control uses *credit*: the number of
-//! events (v2) or bytes (v3) that may be sent before the reader reports having consumed some.
-//!
-//! The member also limits the memory that clients make it hold, by counting (*charging*) it against
-//! a budget. Opening a watch is charged a fixed amount, which covers a short queue. Events beyond
-//! that amount are *recorded* in the reader's [`Backlog`], its list of unread deliveries, so that
-//! they are charged too.
+//! reader. Opening a watch is charged a fixed amount of memory, which covers a short queue. Events
+//! beyond that are *recorded* in the reader's [`Backlog`], so that they are charged too.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,23 +18,19 @@ use crate::mailbox::v3::Update;
 use crate::mailbox::watcher::{CREDIT_BYTES, Notice, QueuedItem, WatchEnd, WatchItem, Watcher};
 use crate::mailbox::{Shared, Started};
 
-/// The fixed memory charge of a v2 watch covers a queue of about this size. Larger queues are
-/// recorded as unread, and charged to the client.
+/// The fixed memory charge of a v2 watch covers a queue of about this size.
 const V2_UNRECORDED_BYTES: usize = 8 << 10;
 
 /// The fixed memory charge of a v3 watch covers one batch of this size.
 const V3_UNRECORDED_BYTES: usize = 2 << 10;
 
-/// The largest capacity that a tokio channel supports.
 const CHANNEL_CAPACITY_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
 /// Open watches and streams by ID. The maps are never iterated, so their order does not matter.
 pub(crate) struct WatchStreams {
     shared: Arc<Shared>,
     dispatch: Dispatch,
-    /// The v2 watches.
     open: HashMap<WatchId, Stream>,
-    /// The most recently assigned ID.
     last: WatchId,
     pacer: Pacer<WatchId>,
     /// The v3 streams, each of which can carry many watches.
@@ -47,7 +38,6 @@ pub(crate) struct WatchStreams {
     v3_pacer: Pacer<u64>,
 }
 
-/// A v2 watch that core knows of.
 enum Stream {
     /// Core has not accepted or refused it yet.
     Requested { credit: u32, started: Started },
@@ -101,7 +91,6 @@ impl WatchStreams {
         }
     }
 
-    /// Registers a requested watch and returns its ID.
     pub(crate) fn add(&mut self, credit: u32, started: Started) -> WatchId {
         self.last = self.last.next();
         self.open
@@ -109,7 +98,6 @@ impl WatchStreams {
         self.last
     }
 
-    /// Hands an accepted watch to its client.
     pub(crate) fn begin(&mut self, watch: WatchId, header: Header) {
         let Some(Stream::Requested { credit, started }) = self.open.remove(&watch) else {
             return;
@@ -129,7 +117,7 @@ impl WatchStreams {
 
     /// Queues an event, which all of `watches` share.
     pub(crate) fn notify(&mut self, now: Instant, watches: &[WatchId], notice: Notice) {
-        // A large event uses up several credits. `index` is the event's v2 index.
+        // A large event uses up several credits.
         let (credits, index) = (notice.event.credits(CREDIT_BYTES), notice.event.id.index());
         self.pacer.on_change(now, index.0, watches.len());
         let notice = Arc::new(notice);
@@ -138,9 +126,7 @@ impl WatchStreams {
         }
     }
 
-    /// Queues the report that a watch has received all its events below `next`.
     pub(crate) fn queue_progress(&mut self, watch: WatchId, next: V2Index) {
-        // A progress report uses no credit.
         self.queue(watch, WatchItem::Progress(next), 0);
     }
 
@@ -158,7 +144,6 @@ impl WatchStreams {
         }
     }
 
-    /// Passes the queued items that are due to their receivers.
     pub(crate) fn deliver(&mut self, now: Instant) {
         for watch in self.pacer.poll(now).into_iter().flatten() {
             if let Some(Stream::Started(outbox, channel)) = self.open.get_mut(&watch) {
@@ -230,8 +215,7 @@ impl Dispatch {
         for notification in notifications {
             let mut unread = None;
             // The stream is already charged for its credit, so record only a batch that may exceed
-            // it. For such a batch, `overdraft` returns the first and last event. `credit` is the
-            // batch's size in bytes.
+            // it.
             if let WatchUpdate::Events(batch) = &notification.update
                 && let Some(ends) = batch.overdraft()
                 && batch.credit() as usize > V3_UNRECORDED_BYTES

@@ -28,7 +28,6 @@ pub(crate) struct Inbox<T> {
 
 struct State<T> {
     items: Vec<T>,
-    /// The payload of the offered items.
     bytes: usize,
     /// The reader is a thread that waits on `arrived`.
     asleep: bool,
@@ -37,17 +36,13 @@ struct State<T> {
     closed: bool,
 }
 
-/// Why an item was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// The limit on items or bytes is reached.
     Full,
-    /// The queue is closed.
     Closed,
 }
 
 impl<T> Inbox<T> {
-    /// Creates a queue in which [`Inbox::offer`] accepts up to `limit` items.
     pub(crate) fn new(limit: usize) -> Self {
         assert!(limit > 0, "a queue that takes nothing");
         Self {
@@ -110,7 +105,6 @@ impl<T> Inbox<T> {
         !into.is_empty() || !state.closed
     }
 
-    /// Moves all items to the end of `into`, without waiting.
     pub(crate) fn take(&self, into: &mut Vec<T>) {
         self.lock().take(into);
     }

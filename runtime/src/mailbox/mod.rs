@@ -1,4 +1,4 @@
-//! Messages (*mail*) to the driver, which is the member's event loop, and the queues for them.
+//! The driver's mail, and the queues for it.
 //!
 //! Workers and client handles depend on this module, so they need not import the driver.
 
@@ -35,7 +35,6 @@ use inbox::Inbox;
 use recovered_auth::RecoveredAuth;
 use watcher::{WatchEnd, Watcher};
 
-/// State shared by the driver, its workers and all client handles.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) inbox: Arc<Inbox<Mail>>,
@@ -49,24 +48,19 @@ pub(crate) struct Shared {
     /// The users and roles at the end of the log that was recovered at startup. Cleared after
     /// `auth` has caught up with them.
     pub(crate) recovered_auth: ArcSwapOption<RecoveredAuth>,
-    /// The applied membership.
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) member_changes: watch::Receiver<()>,
     pub(crate) is_removed: AtomicBool,
     pub(crate) space: space::SpaceState,
     pub(crate) v3: v3::V3Shared,
-    /// The wall-clock times of log entries.
     pub(crate) times: times::SharedTimes,
     /// The watches' unread events, whose memory counts against their clients.
     pub(crate) backlogs: unread::Backlogs,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
-    /// Why this member currently sends clients to other members (*steps aside*), if it does.
     pub(crate) impairment: watch::Sender<Option<Impairment>>,
     pub(crate) corruption: watch::Sender<Alarm>,
     pub(crate) request_timeout: Duration,
-    /// See [`Node::auth_turn`](crate::Node::auth_turn).
     pub(crate) auth_edits: tokio::sync::Mutex<tokio::time::Instant>,
-    /// How long a client waits for a leadership transfer.
     pub(crate) transfer_timeout: Duration,
     pub(crate) storage: Arc<quorate_storage::shared::Shared>,
     pub(crate) backup_ages: BackupAges,
@@ -83,21 +77,17 @@ pub(crate) type Started = oneshot::Sender<Result<(Header, Watcher), WatchEnd>>;
 
 type Inspection = Box<dyn FnOnce(&quorate_core::Replica, quorate_core::Instant) + Send>;
 
-/// A message to the driver.
 pub(crate) enum Mail {
-    /// A client's write.
     Propose {
         command: Command,
         reply: Reply,
         failover: Failover,
     },
-    /// A client's read.
     Read {
         query: Query,
         reply: Reply,
         failover: Failover,
     },
-    /// A client's new v2 watch.
     Watch {
         filter: Filter,
         since: Option<V2Index>,
@@ -105,28 +95,20 @@ pub(crate) enum Mail {
         started: Started,
         failover: Failover,
     },
-    /// From a v3 client.
     V3(v3::V3Mail),
     /// A watcher consumed events and can take more.
     Credit { watch: WatchId, events: u32 },
-    /// A watcher requests a progress notification.
     Progress { watch: WatchId },
-    /// A watcher was dropped.
     Unwatch { watch: WatchId },
-    /// A request for the member's status.
     View { reply: oneshot::Sender<View> },
     /// Starts a leadership transfer, and reports whether it could.
     TransferLeadership { to: NodeId, reply: Reply },
-    /// An operator's change to the membership.
     ChangeMembership {
         change: MembershipChange,
         reply: Reply,
     },
-    /// An operator's request for diagnostics.
     Diagnostics { reply: oneshot::Sender<Diagnostics> },
-    /// Controls the comparison of state hashes.
     HashCheck(HashCheckMail),
-    /// From the transport.
     Arrival(Arrival),
     /// The checkpoint pinned for sending to the member `to`, or why that failed.
     SnapshotPinned {
@@ -139,11 +121,9 @@ pub(crate) enum Mail {
     Inspect(Inspection),
     /// A worker thread failed.
     Fatal(Fatal),
-    /// Shut down gracefully.
     Shutdown,
 }
 
-/// A message to the driver's [`HashCheck`](quorate_core::hash_check::HashCheck).
 pub(crate) enum HashCheckMail {
     /// Starts responding to the peers' comparisons, for the indexes from the applied one on.
     Start,
@@ -160,8 +140,7 @@ pub(crate) enum HashCheckMail {
 }
 
 impl Mail {
-    /// How soon this request or new watch fails if the member cannot keep up, so that its client
-    /// tries another member. Other mail has no client, and gets `Immediate`.
+    /// Mail that is neither a request nor a new watch has no client, and gets `Immediate`.
     pub(crate) const fn failover(&self) -> Failover {
         if let Self::Propose { failover, .. }
         | Self::Read { failover, .. }
@@ -174,7 +153,6 @@ impl Mail {
         }
     }
 
-    /// The client-supplied bytes in this message.
     pub(crate) fn payload_bytes(&self) -> usize {
         if let Self::Propose { command, .. } = self {
             command.weight()
@@ -208,18 +186,15 @@ pub struct LazyRead {
     pub age: Option<Duration>,
 }
 
-/// Where the response to a request goes.
 #[derive(Debug)]
 pub(crate) enum Reply {
     /// For a v2 write or an administrative request.
     Plain(oneshot::Sender<Result<Response, RequestError>>),
-    /// For a v2 read.
     Read(oneshot::Sender<Result<LazyRead, RequestError>>),
     V3(v3::V3Reply),
 }
 
 impl Reply {
-    /// Sends the response, unless the client has gone away.
     pub(crate) fn send(
         self,
         result: Result<replica::Reply, RequestError>,

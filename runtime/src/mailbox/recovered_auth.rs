@@ -10,7 +10,6 @@ use quorate_core::LogId;
 use quorate_core::raft::Entry;
 use quorate_core::store::{Auth, Store};
 
-/// The users and roles at the end of the recovered log.
 #[derive(Debug)]
 pub(crate) struct RecoveredAuth {
     pub(crate) auth: Arc<Auth>,

@@ -8,7 +8,6 @@ use quorate_core::space::QuotaAlarm;
 #[derive(Debug, Default)]
 pub(crate) struct SpaceState {
     pub(crate) live_bytes: AtomicU64,
-    /// See [`Node::displaced_bytes`](crate::Node::displaced_bytes).
     pub(crate) displaced_bytes: AtomicU64,
     pub(crate) quota_bytes: Option<u64>,
     alarm: Mutex<QuotaAlarm>,

@@ -1,5 +1,4 @@
-//! Shares the [`Timeline`], which holds the wall-clock times of history. The driver updates it, a
-//! worker thread saves it, and history reads copy it.
+//! Shares the [`Timeline`]. The driver updates it, a worker saves it, and history reads copy it.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,6 +1,5 @@
 //! Measures the events that wait for a watch's reader, so that their memory can be counted against
-//! its client's memory limit. The *reader* is the task that writes a watch's events to the client,
-//! and the *driver* is the member's event loop.
+//! its client's memory limit.
 //!
 //! A reader that has stalled is not polled, so it cannot do this itself. The driver records what it
 //! queues, and one task reports the sums. An event that several readers wait for is divided between
@@ -39,14 +38,12 @@ const RECENT_MAX: usize = 4096;
 /// Receives the size of a reader's unread events. It must not block.
 pub type UnreadMeter = Arc<dyn Fn(usize) + Send + Sync>;
 
-/// The readers of a member that have unread events.
 #[derive(Debug, Default)]
 pub(crate) struct Backlogs {
     listed: Mutex<Vec<Weak<Backlog>>>,
     added: Notify,
 }
 
-/// The unread events of one reader.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog(Mutex<BacklogState>);
 
@@ -60,7 +57,6 @@ struct BacklogState {
     progress_at: Option<Instant>,
 }
 
-/// Events that one or more backlogs hold.
 #[derive(Debug)]
 struct Delivery {
     bytes: usize,
@@ -74,7 +70,6 @@ pub(crate) struct Unread {
     delivery: Weak<Delivery>,
 }
 
-/// The reader's end of a backlog.
 pub(crate) struct BacklogReader {
     backlog: Arc<Backlog>,
     /// The events taken last. They stay in memory until the reader has sent them and returns.
@@ -92,7 +87,6 @@ pub(crate) struct Deliveries(HashMap<DeliveryKey, Weak<Delivery>>);
 type DeliveryKey = ([ChangeId; 2], usize, usize);
 
 impl Backlogs {
-    /// Reports to the meters. Never returns.
     pub(crate) async fn report(&self) {
         let (mut listed, mut pause) = (Vec::<Weak<Backlog>>::new(), REPORT_INTERVAL);
         loop {
@@ -102,7 +96,6 @@ impl Backlogs {
             sleep(pause).await;
             let now = Instant::now();
             listed.extend(mem::take(&mut *lock(&self.listed)));
-            // Report each backlog, and keep those that still have unread events.
             listed.retain(|it| it.upgrade().is_some_and(|it| it.report(now)));
             pause = REPORT_INTERVAL.max(now.elapsed() * REPORT_DUTY_DIVISOR);
             // A pass that was merely preempted must not delay the next one for long.
@@ -183,7 +176,6 @@ impl std::fmt::Debug for BacklogReader {
 }
 
 impl Deliveries {
-    /// Adds the events from `first` through `last`, which take `bytes`, to a backlog.
     pub(crate) fn add(
         &mut self,
         backlogs: &Backlogs,

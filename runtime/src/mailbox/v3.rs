@@ -59,7 +59,6 @@ pub(crate) enum V3Mail {
         credit: u32,
         failover: Failover,
     },
-    /// A control message for the watch stream with this ID.
     Control(u64, WatchControl),
 }
 
@@ -112,7 +111,6 @@ impl V3Shared {
         }
     }
 
-    /// A new ID for a stream or a watch.
     pub(crate) fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }

@@ -1,7 +1,4 @@
 //! The client's end of a v2 watch: an event stream with flow control.
-//!
-//! A watch has *credit* for a number of events. The *driver*, the member's event loop, spends it as
-//! it sends them, and the [`Watcher`] returns it as they are read.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -19,7 +16,6 @@ use tokio::sync::mpsc;
 use crate::mailbox::unread::{Backlog, BacklogReader, Unread, UnreadMeter};
 use crate::mailbox::{Mail, Shared};
 
-/// An event uses one credit, plus one more for every `CREDIT_BYTES` bytes that it carries.
 pub(crate) const CREDIT_BYTES: Option<NonZeroUsize> = Policy::WATCH_CREDIT_BYTES;
 
 /// An event, shared by all the watchers that receive it in one delivery.
@@ -96,7 +92,6 @@ pub struct Watcher {
     events: mpsc::Receiver<QueuedItem>,
     shared: Arc<Shared>,
     credit: Credit,
-    /// A progress notification has been requested and has not arrived yet.
     awaits_progress: bool,
 }
 

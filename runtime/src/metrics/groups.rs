@@ -13,7 +13,6 @@ use quorate_storage::metrics;
 use quorate_storage::metrics::gauge;
 
 metrics! {
-    /// etcd's `etcd_server_*` metrics, and others from core's status.
     pub(crate) struct RaftMetrics {
         id: Family<IdLabel, Gauge> => "etcd_server_id", "This member's ID, as a label";
         has_leader: Gauge => "etcd_server_has_leader", "Whether a leader is known: 1 or 0";
@@ -72,7 +71,6 @@ pub(crate) struct IdLabel {
 }
 
 impl RaftMetrics {
-    /// Updates the metrics from core's status.
     pub(crate) fn publish(&self, status: &Status, inbox: usize) {
         let server_id = status.id.to_string();
         self.id.get_or_create(&IdLabel { server_id }).set(1);
@@ -90,7 +88,6 @@ impl RaftMetrics {
 }
 
 impl StoreMetrics {
-    /// Updates the metrics from the store's counters.
     pub(crate) fn publish(
         &self,
         stats: &StoreStats,

@@ -158,7 +158,6 @@ impl Metrics {
         }
     }
 
-    /// Records a period in which the driver did not read its inbox.
     pub(crate) fn record_pause(&self, pause: Duration) {
         let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
         // Only the driver raises this value, so the load and store can race only with a reset.

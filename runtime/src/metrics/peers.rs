@@ -77,7 +77,6 @@ pub(crate) struct PeerLabel {
     pub(crate) peer: String,
 }
 
-/// The queue that dropped a message, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct DropLabel {
     pub(crate) queue: &'static str,
@@ -161,7 +160,6 @@ impl PeerMetrics {
         }
     }
 
-    /// Records a sample of the round-trip time to a member.
     pub(crate) fn record_round_trip(&self, to: NodeId, name: &str, seconds: f64) {
         let times = &self.exported.round_trip;
         times
@@ -169,13 +167,11 @@ impl PeerMetrics {
             .observe(seconds);
     }
 
-    /// Records the start of a snapshot transfer to a member.
     pub(crate) fn snapshot_begun(&self, to: NodeId, name: &str) {
         let to = labels("To", to, name);
         self.exported.snapshots_in_flight.get_or_create(&to).set(1);
     }
 
-    /// Records the outcome of a snapshot transfer.
     pub(crate) fn snapshot_ended(&self, to: NodeId, name: &str, delivered: bool) {
         let to = labels("To", to, name);
         let exported = &self.exported;

@@ -6,7 +6,6 @@ use prometheus_client::registry::Registry;
 /// The content type of [`encode`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The suffix that `OpenMetrics` adds to a counter's name.
 const TOTAL: &str = "_total";
 
 /// Counters that etcd names without that suffix.

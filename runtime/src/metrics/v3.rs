@@ -29,7 +29,6 @@ metrics! {
 }
 
 impl V3Metrics {
-    /// Copies the current values.
     pub(crate) fn publish(&self, now: Instant, replica: &Replica) {
         let store = replica.store();
         let leases = store.lease_stats();

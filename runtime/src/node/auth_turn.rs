@@ -14,9 +14,7 @@ use super::Node;
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The exclusive right to change users or roles. Dropping it starts the pause.
 struct Turn<'a> {
-    /// When the next turn may begin.
     next: MutexGuard<'a, Instant>,
     began: Instant,
 }

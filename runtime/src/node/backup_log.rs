@@ -81,8 +81,8 @@ impl Node {
         let slot = Arc::clone(&self.shared.v3.backup_reads)
             .acquire_owned()
             .await;
-        // By the time the driver (the member's event loop) runs this closure, it has queued all
-        // applied entries for the backup log, so the read below finds them.
+        // By the time the driver runs this closure, it has queued all applied entries for the
+        // backup log, so the read below finds them.
         let applied = self.inspect(|replica, _| LogPosition::applied(replica.store()));
         let applied = applied.await?;
         if after.index >= applied.index {
@@ -134,9 +134,9 @@ impl Node {
     }
 }
 
-/// Replaces the times of retained entries with those in the timeline, the record of the leaders'
-/// wall clocks that history queries also use. The retained times may be off: a follower may have
-/// applied the entries before it learned of a new leader's clock, or of a jump in that clock.
+/// Replaces the times of retained entries with those in the timeline, which history queries also
+/// use. The retained times may be off: a follower may have applied the entries before it learned of
+/// a new leader's clock, or of a jump in that clock.
 fn correct_times(frames: Vec<u8>, timeline: &Timeline) -> Vec<u8> {
     let (mut rest, mut redated) = (&frames[..], Vec::with_capacity(frames.len()));
     loop {

@@ -56,8 +56,7 @@ impl Node {
         self.shared.leader.subscribe()
     }
 
-    /// Why this member has stepped aside, that is, sends its clients to other members. `None` if it
-    /// serves them.
+    /// Why this member has stepped aside. `None` if it serves its clients.
     #[must_use]
     pub fn impairment(&self) -> Option<Impairment> {
         *self.shared.impairment.borrow()
@@ -178,7 +177,6 @@ impl Node {
     }
 }
 
-/// The free and the total bytes of a file system.
 fn space(path: &Path) -> Option<(u64, u64)> {
     let sizes = rustix::fs::statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.checked_mul(sizes.f_frsize);

@@ -1,8 +1,4 @@
 //! Reads the retained changes with their wall-clock times, outside the member's event loop.
-//!
-//! A *stamp* is an entry's cluster time, which the [timeline](crate::times::timeline) converts to
-//! wall-clock time, one *span* of stamps at a time. Older changes are read from *slices*, the
-//! history files on disk.
 
 use std::sync::Arc;
 use std::time::Duration;

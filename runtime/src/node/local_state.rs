@@ -48,7 +48,7 @@ impl Node {
             .await
     }
 
-    /// Runs `read` on the applied state, between two steps of the member. It delays all other
+    /// Runs `read` on the applied state, between two inputs of the member. It delays all other
     /// requests, so it must be brief.
     ///
     /// # Errors

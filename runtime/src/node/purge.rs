@@ -1,5 +1,5 @@
-//! Defragments this member's files, and previews a purge, which erases history from all disks. The
-//! purge itself is a v3 request, and diagnostics report its progress.
+//! Defragments this member's files, and previews a purge. The purge itself is a v3 request, and
+//! diagnostics report its progress.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -27,14 +27,12 @@ pub(super) async fn read_frame(
     Ok(decoded.await.map_err(std::io::Error::other)??)
 }
 
-/// Reads the receiver's next reply.
 pub(super) async fn read_reply(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<SnapshotReply, FrameError> {
     Ok(codec::decode_snapshot_reply(&read(stream).await?)?)
 }
 
-/// Writes a reply to the snapshot's sender and flushes it.
 pub(super) async fn write_reply(
     stream: &mut (impl AsyncWrite + Unpin),
     reply: &SnapshotReply,

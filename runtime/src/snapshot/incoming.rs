@@ -28,7 +28,6 @@ use crate::util::clock::Clock;
 /// The most parts queued for the builder thread.
 const PARTS_AHEAD: usize = 4;
 
-/// Serves the streams on which snapshots arrive.
 pub(crate) struct Receiver {
     pub(super) incoming: Arc<Incoming>,
     inbox: Arc<Inbox<Mail>>,
@@ -42,7 +41,6 @@ struct BuildJob {
     built: oneshot::Receiver<Result<VerifiedSnapshot, BuildError>>,
 }
 
-/// Why a stream ended before its last frame.
 enum StreamError {
     Interrupted(String),
     Refused(SnapshotRefusal, String),
@@ -71,7 +69,6 @@ impl Receiver {
         }
     }
 
-    /// Handles one snapshot stream, including the final reply.
     pub(crate) async fn serve(
         self: Arc<Self>,
         peer: String,
@@ -177,7 +174,6 @@ impl Receiver {
         Ok(BuildJob { parts, built })
     }
 
-    /// Passes the frames of a stream to the builder, through the last one.
     async fn receive(
         &self,
         parts: &mpsc::Sender<Part>,

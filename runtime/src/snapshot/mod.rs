@@ -27,7 +27,6 @@ use crate::mailbox::inbox::Inbox;
 /// first. It is no higher than for checkpoints, because a busy member must still catch up.
 const NICE_STEPS: i32 = 5;
 
-/// A member's incoming and outgoing snapshot transfers. Dropping this aborts them.
 pub(crate) struct Snapshots {
     receiver: Arc<Receiver>,
     lookup: Arc<SharedLookup>,
@@ -52,7 +51,6 @@ impl Snapshots {
         }
     }
 
-    /// Sends `source` in the background and reports the outcome to the driver.
     pub(crate) fn send(
         &mut self,
         to: NodeId,
@@ -73,7 +71,6 @@ impl Snapshots {
         });
     }
 
-    /// Receives a snapshot in the background, on a stream that the member `from` opened.
     pub(crate) fn receive(
         &mut self,
         from: String,

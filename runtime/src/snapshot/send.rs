@@ -36,9 +36,7 @@ const ABORT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Opens a new stream to the peer for each attempt.
 pub(crate) trait Streams: Send + Sync {
-    /// Carries the receiver's replies.
     type Read: AsyncRead + Send + Unpin;
-    /// Carries the snapshot's frames.
     type Write: AsyncWrite + Send + Unpin;
 
     fn open(&self) -> impl Future<Output = Result<(Self::Read, Self::Write), String>> + Send;
@@ -53,7 +51,6 @@ impl Streams for SnapshotStreams {
     }
 }
 
-/// Why a stream ended without a reply.
 enum StreamError {
     Interrupted(String),
     /// The checkpoint cannot be read here.
@@ -149,7 +146,6 @@ async fn aborted(source: Arc<SnapshotSource>) -> String {
 }
 
 impl Transfer<'_> {
-    /// Uses one stream until the sender is done with it.
     async fn stream(&mut self, streams: &impl Streams) -> Result<SendStep, StreamError> {
         let (mut read, mut write) = streams.open().await?;
         let header = SnapshotFrame::Header(self.source.header().clone());
@@ -173,7 +169,6 @@ impl Transfer<'_> {
         }
     }
 
-    /// Sends frames until the receiver replies.
     async fn send_frames(
         &mut self,
         framer: Framer,

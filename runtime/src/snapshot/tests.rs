@@ -1,7 +1,4 @@
 //! Snapshot transfers over streams that break, corrupt data or end early.
-//!
-//! A snapshot has a checkpoint's rows and its history files (*slices*). On disk, those with large
-//! values are *packed*: they refer to value files.
 
 use std::io;
 use std::pin::Pin;
@@ -41,7 +38,6 @@ fn at(index: u64) -> LogId {
     }
 }
 
-/// A member with a checkpoint of many keys, and closed slices of history.
 struct Sender {
     _scratch: Scratch,
     data_dir: DataDir,
@@ -104,7 +100,6 @@ fn apply(store: &mut Store, index: u64, operation: Operation) {
     applied.expect("nothing is refused");
 }
 
-/// Writes `changes` as the first checkpoint in `data_dir`.
 fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
     let tables = Tables::open(&Os::disk(), &data_dir.tables(1)).expect("opens");
     let mut writer = Writer::new(tables.values());
@@ -138,7 +133,6 @@ fn start(data_dir: &DataDir, inbox: &Arc<Inbox<Mail>>) -> (Arc<Incoming>, Arc<su
     (incoming, Arc::new(server))
 }
 
-/// An empty member.
 struct Receiver {
     _scratch: Scratch,
     data_dir: DataDir,
@@ -165,7 +159,6 @@ impl Receiver {
         }
     }
 
-    /// Simulates a restart of its process.
     fn restart(&mut self) {
         (self.incoming, self.server) = start(&self.data_dir, &self.inbox);
     }
@@ -192,12 +185,10 @@ impl Receiver {
         }
     }
 
-    /// Files left behind by a snapshot, on a member that has installed none.
     fn leftovers(&self) -> Vec<std::path::PathBuf> {
         self.leftovers_of(2)
     }
 
-    /// Files left behind by a snapshot that would become this generation of tables.
     fn leftovers_of(&self, generation: u64) -> Vec<std::path::PathBuf> {
         let files = files_below(self._scratch.path()).into_iter();
         let tables = format!("tables.{generation}");
@@ -250,7 +241,6 @@ impl Streams for BreakingStreams {
     }
 }
 
-/// A writer that fails after `left` more bytes.
 struct FailingWriter {
     inner: WriteHalf<DuplexStream>,
     left: u64,
@@ -525,7 +515,6 @@ fn a_full_disk_refuses_snapshots_and_a_restart_removes_leftovers() {
     assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
 }
 
-/// Sends raw frames to the receiver, and returns its replies.
 async fn send_raw_frames(receiver: &Receiver, frames: Vec<Vec<u8>>) -> Vec<SnapshotReply> {
     let (ours, theirs) = tokio::io::duplex(1 << 20);
     let (read, write) = tokio::io::split(theirs);

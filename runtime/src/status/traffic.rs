@@ -98,7 +98,6 @@ impl Flow {
     /// The number of appends that a rate covers, as in etcd.
     const APPENDS_MAX: usize = 200;
 
-    /// The estimated size of an append without its entries.
     const FIXED_BYTES: usize = 48;
 
     fn add(&mut self, now: Instant, entries: &[Entry]) {

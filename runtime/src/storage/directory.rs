@@ -37,7 +37,6 @@ const FIXTURES: &str = "fixtures";
 /// Created by the file system at the root of a volume, and left alone.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// A formatted data directory in a supported format, locked by this process.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     layout: Layout,
@@ -57,12 +56,9 @@ enum DirectoryContents {
 }
 
 impl DataDir {
-    /// Opens and locks the directory, formatting it if needed.
-    ///
-    /// # Errors
-    ///
-    /// The directory is unusable. The WAL and the tables are not checked here. A refusal changes
-    /// nothing, except that it may create the lock file in a quorate directory.
+    /// Opens and locks the directory, formatting it if needed. The WAL and the tables are not
+    /// checked here. A refusal changes nothing, except that it may create the lock file in a
+    /// quorate directory.
     pub(crate) fn open(options: &Options, disk: Disk) -> Result<Self, StartError> {
         let path = &options.data_dir;
         // Check before creating the lock file: the directory may belong to another program.
@@ -100,7 +96,6 @@ impl DataDir {
         Ok(data_dir)
     }
 
-    /// Loads the identity and the bootstrap state.
     pub(crate) fn identity(&self) -> Result<(Identity, BootstrapState), StartError> {
         let identity: Identity = self.load(IDENTITY)?;
         let state: BootstrapState = self.load(BOOTSTRAP)?;
@@ -110,7 +105,6 @@ impl DataDir {
         Ok((identity, state))
     }
 
-    /// Durably replaces the bootstrap state.
     pub(crate) fn set_bootstrap(&self, state: &BootstrapState) -> Result<(), StartError> {
         self.store(BOOTSTRAP, state)
     }
@@ -244,7 +238,6 @@ fn is_empty_directory(path: &Path) -> bool {
     list_names(path).is_ok_and(|names| names.iter().all(|name| name == LOST_AND_FOUND))
 }
 
-/// Whether quorate uses this file name in a data directory.
 fn is_reserved_name(name: &str) -> bool {
     let known = [
         LOCK,

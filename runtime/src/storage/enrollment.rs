@@ -7,7 +7,6 @@ use super::directory::{BOOTSTRAP, DataDir, TICKET};
 use crate::error::{Damage, StartError};
 use crate::identity::Identity;
 
-/// An initialized member's cluster and ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Enrollment {
     pub(crate) bootstrap: BootstrapRecord,

@@ -2,8 +2,8 @@
 //!
 //! The whole log is applied, because any entry in it may have been acknowledged. The new cluster
 //! gets a random token and so a new ID, and refuses the old members in the handshake. Its v2 index
-//! (`Store::revision`) and its v3 revision move ahead, because the survivor may have missed writes
-//! that clients have seen.
+//! and its v3 revision move ahead, because the survivor may have missed writes that clients have
+//! seen.
 //!
 //! The change spans the tables, the WAL and the bootstrap record. The new record is first stored
 //! in a marker file, and any start that finds the marker finishes the change. A half-changed
@@ -13,8 +13,6 @@
 //! split the regrown cluster into two that both accept writes.
 //!
 //! The marker file is `FORCE_NEW`, and the file `FORCED` says that the previous start had the flag.
-//! In the recovered state, `opening` holds the store and the log, and `birth` is the bootstrap
-//! record. `born` means that the bootstrap is complete.
 
 use std::io;
 use std::path::Path;
@@ -37,12 +35,10 @@ use crate::config::Options;
 use crate::error::StartError;
 use crate::identity::seed;
 
-/// Whether a change was begun and not finished.
 pub(crate) fn is_pending(data_dir: &DataDir) -> Result<bool, StartError> {
     data_dir.has(FORCE_NEW)
 }
 
-/// Records for the next start whether this one had the flag.
 pub(crate) fn record_flag(data_dir: &DataDir, is_set: bool) -> Result<(), StartError> {
     match (is_set, data_dir.has(FORCED)?) {
         (true, false) => data_dir.store(FORCED, &true),
@@ -71,9 +67,6 @@ pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(
 /// Makes `me` the only member of a new cluster with this directory's data. `bump` is how far to
 /// move the index and the revision; without it, that is estimated from the time since the last
 /// write.
-///
-/// # Errors
-/// The directory has no data or is corrupt, or the disk fails.
 pub(crate) fn force_new_cluster(
     data_dir: &DataDir,
     enrollment: Enrollment,
@@ -235,7 +228,6 @@ fn fits_32_bits(store: &Store) -> bool {
     i32::try_from(store.revision().0).is_ok() && i32::try_from(store.v3_revision()).is_ok()
 }
 
-/// Saves the store in the tables, then empties the log.
 fn checkpoint(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartError> {
     let changes = state.opening.store.take_changes();
     let slices = data_dir.history();

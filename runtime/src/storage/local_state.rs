@@ -50,7 +50,6 @@ pub(crate) fn last_write(data_dir: &Path) -> SystemTime {
     last_modified(&data_dir.join(WAL)).unwrap_or_else(SystemTime::now)
 }
 
-/// When a file below `directory` was last written.
 pub(crate) fn last_modified(directory: &Path) -> Option<SystemTime> {
     let times = fs::read_dir(directory).ok()?.flatten().filter_map(|entry| {
         let found = entry.metadata().ok()?;

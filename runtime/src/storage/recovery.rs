@@ -10,9 +10,7 @@ use crate::identity::seed;
 use crate::storage::directory::DataDir;
 use crate::storage::enrollment::Enrollment;
 
-/// Everything that a member loads from its data directory.
 pub(crate) struct RecoveredState {
-    /// The replica's initial state.
     pub(crate) opening: Opening,
     /// The latest membership on disk, which may be uncommitted.
     pub(crate) membership: Membership,
@@ -20,8 +18,6 @@ pub(crate) struct RecoveredState {
     pub(crate) files: OpenFiles,
 }
 
-/// Finishes a restore, if any, and then verifies and loads the directory: see
-/// [`recovery::recover`].
 pub(crate) fn recover(
     data_dir: &DataDir,
     enrollment: Enrollment,

@@ -10,7 +10,6 @@ use quorate_harness::free_address;
 use super::*;
 use quorate_storage::testing::Scratch;
 
-/// The timeout for every wait in these tests.
 const TIMEOUT: StdDuration = StdDuration::from_secs(30);
 
 /// How long a test waits to confirm that bootstrap does not finish.
@@ -18,7 +17,6 @@ const QUIET_PERIOD: StdDuration = StdDuration::from_millis(700);
 
 type Member = (Node, Running);
 
-/// The configuration of a new three-member cluster.
 struct ThreeMembers {
     names: [&'static str; 3],
     listen: [SocketAddr; 3],
@@ -91,7 +89,6 @@ async fn pause() {
     tokio::time::sleep(StdDuration::from_millis(5)).await;
 }
 
-/// Waits until all `members` agree on a leader, and returns its index in the slice.
 async fn leader(members: &[Member]) -> usize {
     let end = StdInstant::now() + TIMEOUT;
     loop {

@@ -9,7 +9,6 @@ use quorate_core::EndReason;
 use super::*;
 use quorate_storage::testing::{Corruption, Scratch, files_below};
 
-/// The number of single-bit flips to try in a large file.
 const SAMPLED: u64 = 24;
 
 /// An intact data directory, and the keys and events that it holds.
@@ -44,9 +43,8 @@ async fn sample(kill: bool) -> Sample {
     }
 }
 
-/// Waits until the WAL is sealed, that is, until it has recorded that its last batch is complete.
-/// Before that, corruption of its last batch is indistinguishable from a torn write that was never
-/// acknowledged.
+/// Waits until the WAL is sealed. Before that, corruption of its last batch looks like a torn
+/// write.
 async fn wait_until_sealed(directory: &FilePath) {
     let seals = directory.join("wal/wal.seals");
     let read = || fs::read(&seals).expect("readable");
@@ -128,7 +126,6 @@ async fn corruption_after_a_kill_is_reported_or_repaired() {
     check_all(&sample(true).await).await;
 }
 
-/// Missing tables are rebuilt if the WAL still starts at the first entry.
 #[tokio::test]
 async fn lost_tables_are_rebuilt_from_a_complete_log() {
     for lost in ["tables.1", "tables.1/keyspaces", "tables.1/version"] {
@@ -273,7 +270,6 @@ async fn a_failed_defragmentation_has_reported_corrupt_tables_and_a_stop_repairs
     assert_eq!(contents(&node).await, expected);
 }
 
-/// A WAL that is older than the tables is refused.
 #[tokio::test]
 async fn an_old_copy_of_the_log_is_refused() {
     let scratch = Scratch::new();

@@ -111,7 +111,6 @@ async fn another_version_is_refused() {
     assert!(error.to_string().contains("99"), "{error}");
 }
 
-/// After a crash during formatting, the next start formats the directory again.
 #[tokio::test]
 async fn interrupted_formatting_starts_over() {
     let scratch = Scratch::new();

@@ -15,7 +15,6 @@ use quorate_storage::testing::Scratch;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A data directory and a port, and the member that runs there.
 struct Host {
     options: Options,
     extended: ExtendedOptions,
@@ -397,7 +396,7 @@ async fn directories_keep_their_format_until_every_member_offers_a_higher_one() 
         assert_eq!(host.node().membership().format(), ClusterFormat::V1);
         assert_eq!(host.directory_format(), [3]);
     }
-    // Each row has b's `--cluster-format`, and the resulting cluster and directory formats. The
+    // Each case has b's `--cluster-format`, and the resulting cluster and directory formats. The
     // last shows that the flag cannot lower an active format.
     for (limit, active, directory) in [
         (Some(2), 2, 4),

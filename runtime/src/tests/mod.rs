@@ -94,7 +94,6 @@ async fn propose(node: &Node, operation: Operation) -> Result<Response, RequestE
     node.propose(command).await
 }
 
-/// Sets the size of history slices to 1 KiB.
 async fn use_small_slices(node: &Node) {
     let settings = Settings {
         slice_bytes: 1 << 10,
@@ -114,7 +113,6 @@ async fn get(node: &Node, key: &str) -> Result<Response, RequestError> {
     node.read(query).await
 }
 
-/// Every key with its value and index.
 type Contents = BTreeMap<String, (String, V2Index)>;
 
 async fn contents(node: &Node) -> Contents {

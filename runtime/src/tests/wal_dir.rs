@@ -111,7 +111,7 @@ async fn the_log_of_a_new_directory_goes_to_the_flag() {
     assert!(log.starts_with(disk.path()));
 }
 
-/// Recreates the files that a crash leaves in each of the four steps in `directory::wal_dir`.
+/// Recreates the files that a crash leaves in each of the four stages in `directory::wal_dir`.
 #[tokio::test]
 async fn an_interrupted_move_loses_nothing_and_blocks_no_other() {
     #[derive(Clone, Copy, PartialEq)]

@@ -1,10 +1,9 @@
 //! Records how cluster time relates to the leader's wall clock, for the [`TimeMap`].
 //!
-//! Cluster time is the monotonic clock with which the leader *stamps* log entries. It runs at a
-//! known rate, but stops during outages. A *span* is a stretch of it with one offset to the wall
-//! clock. The leader starts a span when it is elected and when the offset changes, and members
-//! exchange their spans. Each member extends a span over the entries of its term, so a term without
-//! a span, such as that of an older release, has unknown times.
+//! Cluster time runs at a known rate, but stops during outages. A *span* is a stretch of it with
+//! one offset to the wall clock. The leader starts a span when it is elected and when the offset
+//! changes, and members exchange their spans. Each member extends a span over the entries of its
+//! term, so a term without a span, such as that of an older release, has unknown times.
 //!
 //! Nothing here is replicated state, and no decision of the cluster depends on it.
 
@@ -14,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::time_map::{Stretch, TimeMap, real_ms};
 
-/// Beyond this many spans, the oldest are dropped.
 const SPANS_MAX: usize = 1024;
 
 /// An upper bound on the size of an encoded [`Timeline`], with every varint at its longest.
@@ -141,10 +139,8 @@ fn before(stamp: ClusterTime) -> Option<ClusterTime> {
     stamp.0.checked_sub(1).map(ClusterTime)
 }
 
-/// A [`Timeline`] prepared for lookups.
 #[derive(Clone, Debug)]
 pub(crate) struct Dates {
-    /// Each span with its end.
     pub(crate) spans: Vec<(Span, ClusterTime)>,
     pub(crate) map: TimeMap,
 }

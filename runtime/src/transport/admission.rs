@@ -1,11 +1,7 @@
-//! Decides whether the sender of a verified hello (the peer handshake message) may connect.
+//! Decides whether the sender of a verified hello may connect.
 //!
-//! Core's roster of known peers makes the decision, and this module turns its rejections into error
-//! messages. It also computes *vouchers*: MACs of a member's identity under the cluster secret, by
-//! which a member that has missed a membership change can recognize a new peer.
-//!
-//! A hello's `founder` field is the identity of its sender, whether or not that was an initial
-//! member. Its `run` identifies the sender's process, and its `token` is `--initial-cluster-token`.
+//! Core's roster makes the decision, and this module turns its rejections into error messages. It
+//! also computes vouchers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -126,7 +122,6 @@ impl Network {
         Failure::refused(Reason::Identity, message)
     }
 
-    /// Refuses a member of another cluster.
     pub(super) fn check_cluster(
         &self,
         roster: &Roster,

@@ -36,7 +36,6 @@ const DEBT_BYTES_MAX: u64 = 32 << 10;
 /// Acknowledgements arrive in bursts, so a shorter sample would overestimate the delivery rate.
 const SAMPLE_DURATION_MIN: Duration = Duration::from_millis(10);
 
-/// Builds the controller of each connection.
 pub(super) struct Factory;
 
 impl ControllerFactory for Factory {
@@ -122,7 +121,6 @@ impl Controller for TolerantCubic {
     }
 }
 
-/// The lower bound of the window.
 #[derive(Clone)]
 struct Floor {
     bytes: u64,

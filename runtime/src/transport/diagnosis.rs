@@ -80,7 +80,6 @@ impl PeerError {
         Self { kind, message }
     }
 
-    /// Combines the errors of two addresses of one peer.
     pub(super) fn merge(self, other: Self) -> Self {
         Self {
             kind: self.kind.max(other.kind),
@@ -95,7 +94,6 @@ impl fmt::Display for PeerError {
     }
 }
 
-/// The failure of a dial that timed out.
 pub(super) fn no_response() -> Failure {
     Failure::Lost("no QUIC response".to_owned())
 }

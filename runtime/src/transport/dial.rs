@@ -109,7 +109,6 @@ async fn dial_all(
     None
 }
 
-/// Completes the QUIC and TLS handshake with one address.
 pub(super) async fn connect(
     network: &Network,
     host: &str,
@@ -129,7 +128,6 @@ pub(super) async fn connect(
     Ok(connection.map_err(|_| no_response())??)
 }
 
-/// Connects to one address and authenticates the peer.
 pub(super) async fn dial(
     network: &Arc<Network>,
     peer: &Peer,
@@ -154,7 +152,6 @@ pub(super) async fn dial(
     result
 }
 
-/// Closes a connection with the code and reason for `failure`.
 pub(super) fn close(connection: &quinn::Connection, failure: &Failure) {
     match failure {
         Failure::Refused(refusal) => refusal.close(connection),
@@ -173,7 +170,6 @@ pub(super) async fn resolve<'a>(
     resolve_with(&network.names, &network.limits, url).await
 }
 
-/// Like [`resolve`], without a running transport.
 pub(super) async fn resolve_with<'a>(
     names: &DnsCache,
     limits: &Limits,

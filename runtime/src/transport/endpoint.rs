@@ -1,7 +1,7 @@
 //! QUIC endpoints: their settings, and accepting connections.
 //!
-//! An incoming connection is unauthenticated until the peer has sent its signed handshake message,
-//! the *hello*. Until then it runs on the handshake thread: see [`super::isolation`].
+//! An incoming connection runs on the handshake thread until the peer has sent its hello: see
+//! [`super::isolation`].
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -43,12 +43,10 @@ const INITIAL_ROUND_TRIP_MILLIS: u64 = 20;
 /// How long to keep a connection open so that the peer can read this member's hello. A removed
 /// member needs that: it believes the refusal that follows only from an authenticated member.
 const HELLO_DELIVERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The only supported QUIC version: RFC 9000.
 const QUIC_VERSION: u32 = 1;
 
 const _: () = assert!(UNAUTHENTICATED_WINDOW_BYTES < RECEIVE_BYTES);
 
-/// The settings for both incoming and outgoing connections.
 pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     let idle = IdleTimeout::try_from(limits.idle_max).ok();
@@ -101,7 +99,6 @@ pub(super) fn dialing() -> [Option<Endpoint>; 2] {
     })
 }
 
-/// Creates the endpoints that accept peer connections on `sockets`.
 pub(super) fn listening(
     sockets: Vec<UdpSocket>,
     tls: &Arc<QuicServerConfig>,
@@ -136,7 +133,6 @@ pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
     }
 }
 
-/// An unauthenticated connection within the limit.
 struct Admitted {
     incoming: Incoming,
     /// Completes if a later connection takes this one's place.
@@ -274,7 +270,6 @@ impl Drop for HelloTimeoutGuard {
     }
 }
 
-/// Polls the TLS files and applies changes, until the transport shuts down.
 pub(super) async fn reload_tls_loop(network: Arc<Network>, endpoints: Vec<Endpoint>) {
     let mut ticks = interval(network.limits.files_poll);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -21,8 +21,7 @@ use crate::identity::Identity;
 /// The newest version of the peer protocol, which covers the streams and the hello.
 const PROTOCOL: u8 = 5;
 
-/// The first version whose members can decode a reminder, the message by which a member detects
-/// that its disk was rolled back.
+/// The first version whose members can decode a reminder.
 const PROTOCOL_REMINDERS: u8 = 2;
 
 /// The first version whose members compare state hashes.
@@ -49,17 +48,14 @@ pub(super) struct Hello {
     /// The supported protocol versions. They are the first two bytes of the encoding, so they can
     /// be checked before the rest is decoded.
     pub(super) protocol: Versions,
-    /// The cluster formats that the sender can work in.
     pub(super) formats: Versions,
     /// A random number that changes when the sender restarts.
     pub(super) run: u64,
     /// `--initial-cluster-token`.
     pub(super) token: String,
-    /// Identifies the sender's cluster: the hash of the record of its initial members. `None` until
-    /// the sender has bootstrapped or joined.
+    /// The hash of the sender's bootstrap record. `None` until it has bootstrapped or joined.
     pub(super) cluster: Option<u128>,
-    /// The sender's name, peer URLs, disk ID and public key. Despite the field's name, the sender
-    /// need not be an initial member.
+    /// The sender, which need not be an initial member.
     pub(super) founder: MemberIdentity,
     /// The name of the member being dialed. If a wrong URL leads to another member, that one
     /// refuses the connection, instead of letting it replace its working one to the sender.
@@ -124,12 +120,10 @@ pub(super) struct Versions {
 }
 
 impl Versions {
-    /// The protocol versions that this program supports.
     pub(super) const PROTOCOL: Self = Self {
         lowest: 1,
         highest: PROTOCOL,
     };
-    /// The cluster formats that this program supports.
     pub(super) const FORMATS: Self = Self {
         lowest: ClusterFormat::V1.0,
         highest: ClusterFormat::MAX.0,
@@ -163,7 +157,6 @@ impl Versions {
     }
 }
 
-/// The side of a connection that sends a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Dialer,
@@ -209,7 +202,6 @@ pub(super) async fn exchange(
     }
 }
 
-/// Encodes and signs a hello.
 pub(super) fn encode_and_sign(
     connection: &Connection,
     role: Role,
@@ -228,7 +220,6 @@ pub(super) fn encode_and_sign(
     Ok(bytes)
 }
 
-/// The bytes that the signature covers.
 fn signed_bytes(connection: &Connection, role: Role, hello: &[u8]) -> Result<Vec<u8>, Failure> {
     let mut exporter = [0; EXPORTER_BYTES];
     connection
@@ -275,7 +266,6 @@ async fn read(
     Ok(hello)
 }
 
-/// Checks a hello's versions and decodes it.
 fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
     let [lowest, highest, ..] = *bytes else {
         return Err(Failure::malformed("truncated hello"));

@@ -41,7 +41,6 @@ thread_local! {
     static ACCEPTING: Cell<Option<oneshot::Receiver<()>>> = const { Cell::new(None) };
 }
 
-/// The two threads of a transport, and what they share.
 #[derive(Debug)]
 pub(super) struct Isolation {
     pub(super) peer_thread: Handle,
@@ -93,7 +92,6 @@ impl Isolation {
         isolation
     }
 
-    /// The runtime for listening endpoints.
     pub(super) fn runtime(self: &Arc<Self>) -> Arc<dyn Runtime> {
         Arc::new(ListenerRuntime(Arc::clone(self)))
     }
@@ -185,7 +183,6 @@ impl Drop for Promoted {
     }
 }
 
-/// Places quinn's tasks on the two threads.
 #[derive(Debug)]
 struct ListenerRuntime(Arc<Isolation>);
 

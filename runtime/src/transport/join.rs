@@ -1,7 +1,7 @@
 //! The request with which a new member claims its ID from a running cluster.
 //!
-//! The joiner knows only peer URLs. It marks its signed handshake message (the *hello*) as a join
-//! request. The member responds with one [`JoinReply`] on a stream, and the connection closes.
+//! The joiner knows only peer URLs. It marks its hello as a join request. The member responds with
+//! one [`JoinReply`] on a stream, and the connection closes.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The streams of one authenticated connection. It begins with the *hello*, a signed handshake.
+//! The streams of one authenticated connection.
 //!
 //! | First byte | Stream | Carries |
 //! |---|---|---|
@@ -13,11 +13,8 @@
 //! later. Such a peer does not know `p`, and gets those frames on `r`.
 //!
 //! Memory is bounded: an unread stream holds at most its window, a connection at most
-//! [`RECEIVE_BYTES`], and decoded messages hold permits until the *driver* (the member's event
-//! loop) takes them. The permits, one per byte, come from semaphores called the peer's *budgets*.
-//!
-//! During *bootstrap*, a new cluster's initial members (`founders`) agree on a *bootstrap record*
-//! that lists them. A peer is *listed* if the current membership includes it.
+//! [`RECEIVE_BYTES`], and decoded messages hold permits until the driver takes them. The permits,
+//! one per byte, come from semaphores called the peer's *budgets*.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -42,11 +39,8 @@ use super::refusal::{CODE_SHUTDOWN, CODE_UNWANTED, Failure, RemoteName};
 use super::{Arrival, Lane, lane};
 use crate::times::timeline::{self, Timeline};
 
-/// The receive window of one stream.
 pub(super) const STREAM_BYTES: u32 = 8 << 20;
-/// The receive window of a connection, for all its streams.
 pub(super) const RECEIVE_BYTES: u32 = 32 << 20;
-/// The send window: bytes sent and not yet acknowledged.
 pub(super) const SEND_BYTES: u64 = 32 << 20;
 /// The limit on unidirectional streams: those of forwarded messages, plus `p` and `r`.
 pub(super) const UNI_STREAMS_MAX: u32 = 515;
@@ -77,7 +71,6 @@ const WRITE_BYTES: usize = 1 << 20;
 const SMALL_BYTES: usize = 4 << 10;
 /// The most bytes read from a stream at once.
 const READ_BYTES: usize = 1 << 20;
-/// The estimated size of a message without its payload.
 const FIXED_BYTES: usize = 128;
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -125,12 +118,10 @@ impl Kind {
 /// A frame that is not a Raft message. Variants are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Control {
-    /// A message of the bootstrap protocol.
     Confirm(Confirmation),
     /// The sender finished bootstrap after it sent its hello.
     Initialized { cluster: u128 },
-    /// Lets a member that missed the activation of format 2 verify vouchers, the proofs that a peer
-    /// knows the cluster secret.
+    /// Lets a member that missed the activation of format 2 verify vouchers.
     Secret(ClusterSecret),
     /// Only for peers that [support it](Link::supports_hashes).
     Hashes(hash_check::Message),
@@ -145,41 +136,32 @@ enum Item {
     Control(Control),
 }
 
-/// An authenticated connection.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) network: Arc<Network>,
     pub(super) peer: Arc<Peer>,
     pub(super) connection: Connection,
-    /// The ID of the peer's data directory.
     pub(super) disk: DiskId,
-    /// The peer's public identity key.
     pub(super) key: [u8; 32],
     /// Identifies the peer's process. It changes when the peer restarts.
     pub(super) run: u64,
-    /// Whether this member dialed.
     pub(super) dialed: bool,
     /// The sequence number of this connection's handshake. A later one has a higher number.
     pub(super) challenge: u64,
     /// The hash of the peer's bootstrap record, once it is initialized.
     pub(super) cluster: OnceLock<u128>,
     pub(super) format_max: ClusterFormat,
-    /// Whether the peer's hello had the extension.
     is_extended: bool,
-    /// Whether the peer can decode `MembershipMessage::Reminder`.
     supports_reminders: bool,
-    /// Whether the peer can decode `MembershipMessage::Priority`.
     supports_priorities: bool,
     /// Whether the peer can decode [`Control::Hashes`]. An older one would close the connection.
     pub(super) supports_hashes: bool,
-    /// Whether the peer can decode [`Control::Times`].
     pub(super) supports_times: bool,
     priority: Channel,
     raft: Channel,
     forwards: Queue<PeerMessage>,
 }
 
-/// A pair of long-lived streams, one in each direction.
 #[derive(Debug)]
 struct Channel {
     queue: Queue<Item>,
@@ -242,7 +224,6 @@ impl Link {
         }
     }
 
-    /// Queues a message, or drops and counts it.
     pub(super) fn send(&self, message: PeerMessage) {
         // An older peer would close the connection on a message that it cannot decode.
         if let PeerMessage::Raft(message) = &message
@@ -291,7 +272,6 @@ impl Link {
         }
     }
 
-    /// Queues a control frame, or drops and counts it.
     pub(super) fn control(&self, control: Control) {
         let bytes = match &control {
             Control::Confirm(confirmation) => {
@@ -317,7 +297,6 @@ impl Link {
         Ok((read, write))
     }
 
-    /// Runs the connection's tasks until it fails or closes.
     pub(super) async fn run(self: Arc<Self>) {
         let mut tasks = JoinSet::new();
         // Declared after `tasks`, so that it closes the connection before they are dropped.
@@ -365,7 +344,6 @@ impl Link {
         }
     }
 
-    /// Drains a channel's queue into its stream, in batches.
     async fn write_channel(self: Arc<Self>, kind: Kind, priority: i32) -> Result<(), Failure> {
         let channel = self.channel(kind);
         let mut stream = self.connection.open_uni().await?;
@@ -728,7 +706,6 @@ fn flatten_task_result(ended: Result<Result<(), Failure>, JoinError>) -> Result<
     ended.unwrap_or_else(|error| Err(Failure::Lost(format!("connection task failed: {error}"))))
 }
 
-/// Closes a connection when its task ends or is aborted.
 struct CloseOnDrop(Connection);
 
 impl Drop for CloseOnDrop {

@@ -1,7 +1,7 @@
 //! The peer transport: one QUIC connection per pair of members.
 //!
-//! - TLS admits a host. The handshake message (the *hello*), signed with the identity key over the
-//!   TLS exporter, identifies the member.
+//! - TLS admits a host. The hello, signed with the identity key over the TLS exporter, identifies
+//!   the member.
 //! - Both members dial. Of two simultaneous connections, the one dialed from the lower disk ID
 //!   stays. A restarted peer replaces its old connection.
 //! - Raft messages pass only between members of one cluster whose disk IDs and keys are known.
@@ -68,63 +68,49 @@ use tls::Credentials;
 /// How long to wait, per endpoint, for peers to receive the connection close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The driver's interface for receiving from the transport.
 pub(crate) trait Receiver: Send + Sync + 'static {
     /// Must not block.
     fn receive(&self, arrival: Arrival);
 }
 
-/// A queued message's share of the *receive budget*, the bytes from one peer that may wait for the
-/// driver (the member's event loop). Drop it once the driver has taken the message.
+/// A queued message's share of its peer's receive budget. Drop it once the driver has processed it.
 pub(crate) type Permit = OwnedSemaphorePermit;
 
-/// An event from the transport to the driver.
 #[derive(Debug)]
 pub(crate) enum Arrival {
-    /// A message from a member of this cluster.
     Message {
         from: NodeId,
         message: PeerMessage,
-        /// Held until the driver has processed the message.
         permit: Permit,
     },
     /// A peer has authenticated by signing a challenge from this process.
     Handshake {
         /// The challenge's sequence number. Later challenges have higher numbers.
         challenge: u64,
-        /// The peer's identity.
         initial_member: MemberIdentity,
     },
     /// A peer confirms a bootstrap record, or requests a confirmation.
     Confirmation {
-        /// The peer's name.
         from: String,
         /// The peer's authenticated disk ID.
         disk: DiskId,
         confirmation: Confirmation,
-        /// Held until the driver has processed the confirmation.
         permit: Permit,
     },
-    /// A message from a member's hash check.
     Hashes {
         from: NodeId,
         message: hash_check::Message,
-        /// Held until the driver has processed the message.
         permit: Permit,
     },
-    /// The wall-clock times that a member knows.
     Times {
         from: NodeId,
         timeline: Timeline,
-        /// Held until the driver has processed the message.
         permit: Permit,
     },
     /// A member has opened a stream to send a snapshot.
     Snapshot {
         from: NodeId,
-        /// Carries the snapshot's frames.
         read: RecvStream,
-        /// Carries this member's replies.
         write: SendStream,
     },
     /// A member was authenticated. Precedes the messages of that connection.
@@ -142,16 +128,13 @@ pub(crate) enum Arrival {
         joiner: MemberIdentity,
         reply: oneshot::Sender<JoinReply>,
     },
-    /// The result of [`Transport::request_join`].
     JoinReply { url: String, reply: JoinReply },
     /// Sent once for each lost connection to a member and each failed dial.
     Unreachable {
-        /// The member that could not be reached.
         peer: NodeId,
     },
 }
 
-/// The stream that a message travels on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lane {
     /// Small messages that may overtake appends.
@@ -183,10 +166,6 @@ pub(crate) struct Transport {
 impl Transport {
     /// Starts listening and dialing peers. `runtime` serves the connections to members, and must
     /// have timers and I/O enabled. Blocks while it reads the TLS files.
-    ///
-    /// # Errors
-    ///
-    /// `Listen` or `PeerTls`, which the operator must fix.
     pub(crate) fn start(
         port: Option<StartingPort>,
         options: TransportOptions,
@@ -202,7 +181,6 @@ impl Transport {
         Self::start_on(sockets, options, identity, receiver, metrics, runtime)
     }
 
-    /// Like [`Transport::start`], on sockets that are already bound.
     fn start_on(
         sockets: Vec<UdpSocket>,
         options: TransportOptions,
@@ -322,7 +300,6 @@ impl Transport {
         }
     }
 
-    /// Returns a handle that opens snapshot streams to the member `to`.
     pub(crate) fn snapshot_streams(&self, to: NodeId) -> SnapshotStreams {
         SnapshotStreams {
             network: Arc::clone(&self.network),
@@ -330,7 +307,6 @@ impl Transport {
         }
     }
 
-    /// The addresses that the transport listens on.
     pub(crate) fn local_addresses(&self) -> Vec<SocketAddr> {
         let addresses = self.endpoints.iter().map(Endpoint::local_addr);
         addresses.filter_map(Result::ok).collect()
@@ -400,7 +376,6 @@ pub(crate) struct SnapshotStreams {
 }
 
 impl SnapshotStreams {
-    /// Opens a stream on the current connection.
     pub(crate) async fn open_stream(&self) -> Result<(RecvStream, SendStream), String> {
         let link = self.network.link_to(self.to);
         link.ok_or("peer is not connected")?.open_snapshot().await

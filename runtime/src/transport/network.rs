@@ -1,10 +1,4 @@
-//! State shared by the transport's tasks: the known peers (the *roster*) and their connections
-//! (*links*). A connection is authenticated by a signed handshake message, the *hello*.
-//!
-//! A member is *initialized* once it knows its cluster, from the bootstrap or by joining. Each peer
-//! has two *slots* for a link: `member`, and `unknown` for a connection that has the peer's name
-//! but not its identity. The *driver* is the member's event loop, which `receiver` passes arrivals
-//! to.
+//! State shared by the transport's tasks: the roster, and the peers' connections (*links*).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -35,7 +29,6 @@ use super::{Arrival, Receiver};
 use crate::identity::{self, Identity};
 use crate::metrics::{DropLabel, PeerMetrics};
 
-/// The state that all tasks of one transport share.
 pub(super) struct Network {
     pub(super) limits: Limits,
     pub(super) identity: Arc<Identity>,
@@ -63,24 +56,20 @@ pub(super) struct Network {
     format_max: ClusterFormat,
     initial_token: String,
     roster: Mutex<Roster>,
-    /// The number of handshakes so far.
     challenges: AtomicU64,
     /// `None` after shutdown.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
 
-/// The cluster of an initialized member.
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) bootstrap: BootstrapRecord,
     /// The hash of the bootstrap record, which identifies the cluster in hellos.
     pub(super) hash: u128,
-    /// This member's ID.
     pub(super) node: NodeId,
 }
 
 impl Network {
-    /// Starts dialing the initial members.
     pub(super) fn start(
         options: TransportOptions,
         credentials: Credentials,
@@ -132,7 +121,6 @@ impl Network {
         }
     }
 
-    /// Returns the sequence number for a new handshake.
     pub(super) fn challenge(&self) -> u64 {
         self.challenges.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -146,14 +134,12 @@ impl Network {
         cluster.map_or(&self.initial_token, |cluster| &cluster.bootstrap.token)
     }
 
-    /// The cluster formats that this member offers.
     pub(super) fn formats(&self) -> Versions {
         let lowest = self.format.load(Ordering::Relaxed);
         let highest = self.format_max.0.max(lowest);
         Versions { lowest, highest }
     }
 
-    /// This member's current hello. `to` is the peer being dialed, if any.
     pub(super) fn hello(&self, to: Option<&Peer>) -> Hello {
         let secret = self.roster().state.secret();
         let cluster = self.cluster.get();
@@ -176,12 +162,10 @@ impl Network {
         }
     }
 
-    /// The connection to a member, if there is one.
     pub(super) fn link_to(&self, to: NodeId) -> Option<Arc<Link>> {
         self.roster().get(to)?.member()
     }
 
-    /// Queues a message for a member.
     pub(super) fn send(&self, to: NodeId, message: PeerMessage) {
         let Some(peer) = self.roster().get(to) else {
             return self.count_drop("send", "unknown");
@@ -195,7 +179,6 @@ impl Network {
         }
     }
 
-    /// Queues a bootstrap confirmation on every connection that uses the name `to`.
     pub(super) fn confirm(&self, to: &str, confirmation: &Confirmation) {
         let Some(peer) = self
             .roster()
@@ -209,7 +192,6 @@ impl Network {
     }
 
     /// Makes an authenticated connection the one to `peer`, unless an existing one is preferred.
-    /// `hello` is the peer's handshake message, and `own` is this member's.
     pub(super) fn register(
         self: &Arc<Self>,
         connection: Connection,
@@ -287,7 +269,6 @@ impl Network {
         }
     }
 
-    /// Handles the end of a connection.
     pub(super) fn unregister(&self, link: &Arc<Link>, failure: &Failure) {
         let peer = &link.peer;
         // Trust a report of this member's removal only from an authenticated member.
@@ -365,7 +346,6 @@ impl Network {
         self.metrics.dropped.get_or_create(&label).inc();
     }
 
-    /// The endpoint to dial an address from.
     pub(super) fn endpoint_for(&self, address: SocketAddr) -> Option<&Endpoint> {
         self.dialing[usize::from(address.is_ipv6())].as_ref()
     }

@@ -64,7 +64,6 @@ pub(crate) struct TransportOptions {
 }
 
 impl TransportOptions {
-    /// Options with the default limits.
     pub(crate) fn new(
         listen: Vec<SocketAddr>,
         tls: PeerTls,
@@ -85,7 +84,6 @@ impl TransportOptions {
     }
 }
 
-/// Queue limits and timeouts.
 #[derive(Clone, Debug)]
 pub(crate) struct Limits {
     /// Messages queued per peer and lane. Further messages are dropped.
@@ -111,7 +109,6 @@ pub(crate) struct Limits {
     pub(crate) keep_alive: Duration,
     /// The idle time after which a connection is considered dead.
     pub(crate) idle_max: Duration,
-    /// How often the TLS files are checked for changes.
     pub(crate) files_poll: Duration,
     /// Whether to use UDP segmentation offload (GSO). It doubles bulk throughput, but some drivers
     /// and packet filters drop such datagrams.

@@ -14,7 +14,6 @@ use super::link::{CONTROL_BYTES, Link};
 use super::options::Limits;
 use crate::metrics::{PeerLabel, PeerMetrics};
 
-/// Another member of the cluster.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) handle: PeerHandle,
@@ -50,7 +49,6 @@ pub(super) struct Slots {
     pub(super) error: Option<PeerError>,
 }
 
-/// The metrics of one peer.
 #[derive(Debug)]
 pub(super) struct Counts {
     pub(super) connected: Gauge,
@@ -117,7 +115,6 @@ impl Peer {
         urls.clone_from(&entry.urls);
     }
 
-    /// The connection with the member, if there is one.
     pub(super) fn member(&self) -> Option<Arc<Link>> {
         self.slots().member.clone()
     }
@@ -130,7 +127,6 @@ impl Peer {
         slots.member.is_some() || unknown.is_some_and(|link| link.dialed)
     }
 
-    /// Waits until the peer needs to be dialed.
     pub(super) async fn wait_until_disconnected(&self) {
         while self.is_connected() {
             self.lost.notified().await;

@@ -62,7 +62,6 @@ impl Reason {
         Self::Removed,
     ];
 
-    /// The reason's metric label.
     pub(super) const fn label(self) -> &'static str {
         match self {
             Self::HelloTimeout => "hello_timeout",
@@ -147,7 +146,6 @@ impl Reason {
     }
 }
 
-/// A refusal and its message, which both sides log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) reason: Reason,
@@ -168,14 +166,10 @@ impl Refusal {
     }
 }
 
-/// Why a connection could not be established, or has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// This member refused the peer.
     Refused(Refusal),
-    /// The peer refused this member.
     RefusedByPeer(Refusal),
-    /// Another connection to the same peer is preferred.
     Duplicate,
     /// The connection broke or timed out, or one side is stopping.
     Lost(String),
@@ -266,12 +260,9 @@ impl From<WriteError> for Failure {
     }
 }
 
-/// The remote side, as named in a log message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RemoteName {
-    /// A peer, by name.
     Peer(String),
-    /// An unauthenticated host, by address.
     Address(IpAddr),
 }
 
@@ -343,7 +334,6 @@ impl RefusalLog {
         }
     }
 
-    /// Logs that all attempts to reach a peer have failed.
     pub(super) fn unreachable(&self, peer: &str, cause: &'static str, message: &str) {
         let about = RemoteName::Peer(peer.to_owned());
         if self.throttle.allow((about, "dial", cause)) {

@@ -1,10 +1,10 @@
 //! Lets the future members of a cluster compare and transfer their data before they bootstrap.
 //! Members that convert etcd's data directories use it to agree on the newest copy.
 //!
-//! A [`Rendezvous`] uses the peer port, its TLS settings and its handshake message (the hello),
-//! whose token field carries a status text. A member that has closed its rendezvous and started the
-//! real transport responds with its usual hello. Its peers can tell from that hello that it has
-//! moved on (see [`PeerPhase`]), so it need not wait until they have seen its last status.
+//! A [`Rendezvous`] uses the peer port, its TLS settings and its hello, whose token field carries a
+//! status text. A member that has closed its rendezvous and started the real transport responds
+//! with its usual hello. Its peers can tell from that hello that it has moved on (see
+//! [`PeerPhase`]), so it need not wait until they have seen its last status.
 //!
 //! With self-signed certificates, anyone can connect. This process therefore trusts a status, and
 //! sends data, only on connections that it has dialed itself. Incoming data is unverified.
@@ -239,8 +239,7 @@ impl Shared {
         Hello {
             protocol: Versions::PROTOCOL,
             formats: Versions::FORMATS,
-            // Only the token matters here. `run` would identify the process, and `founder` is the
-            // sender's identity.
+            // Only the token matters here.
             run: 0,
             token: format!("{STATUS_PREFIX}{status}"),
             cluster: None,

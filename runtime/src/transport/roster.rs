@@ -1,5 +1,4 @@
-//! Keeps the transport's peers, their dial tasks and their metrics in step with core's roster, the
-//! list of known peers.
+//! Keeps the transport's peers, their dial tasks and their metrics in step with core's roster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,7 +95,6 @@ impl Network {
         self.publish_connected();
     }
 
-    /// Follows a change of membership.
     pub(super) fn update(self: &Arc<Self>, directory: &PeerDirectory) {
         let mut roster = self.roster();
         let is_new_secret = roster.state.secret() != directory.secret;
@@ -145,7 +143,6 @@ impl Network {
     }
 }
 
-/// The refusal that tells a member that it was removed.
 pub(super) fn removal(node: NodeId) -> Refusal {
     let message = format!("member {node} was removed from the cluster");
     Refusal::new(Reason::Removed, message)

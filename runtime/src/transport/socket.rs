@@ -66,7 +66,6 @@ pub(super) fn listen(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, StartEr
     Ok(sockets)
 }
 
-/// Logs advice if the system has limited the receive buffer.
 pub(super) fn report_small_buffer(sockets: &[UdpSocket]) {
     if let Some(first) = sockets.first()
         && let Ok(bytes) = SockRef::from(first).recv_buffer_size()

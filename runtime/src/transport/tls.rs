@@ -14,13 +14,11 @@ use rustls::version::TLS13;
 
 use super::options::{PeerTls, PeerTlsOptions};
 
-/// The ALPN protocol name that both sides must offer.
 pub(super) const ALPN: &[u8] = b"quorate/1";
 
 /// The name in generated certificates, also sent for hosts that are not valid TLS server names.
 const PLACEHOLDER_NAME: &str = "quorate";
 
-/// The TLS configurations for outgoing and incoming connections.
 #[derive(Clone)]
 pub(super) struct TlsConfigs {
     pub(super) client: Arc<QuicClientConfig>,
@@ -34,11 +32,7 @@ pub(super) struct TlsConfigs {
 pub(super) struct Credentials(Reloader<Certificates>);
 
 impl Credentials {
-    /// Generates a certificate or reads the files.
-    ///
-    /// # Errors
-    ///
-    /// A message that names the file and the problem.
+    /// Generates a certificate or reads the files. An error names the file and the problem.
     pub(super) fn load(tls: PeerTls, options: PeerTlsOptions) -> Result<Self, String> {
         Reloader::load(Certificates(tls, options)).map(Self)
     }
@@ -65,7 +59,6 @@ impl Credentials {
         (Arc::new(config), PLACEHOLDER_NAME)
     }
 
-    /// Whether the certificates come from files, and so may change.
     pub(super) fn are_files(&self) -> bool {
         self.0.source().0 != PeerTls::SelfMade
     }
@@ -79,7 +72,6 @@ impl Credentials {
 #[derive(Debug)]
 struct Certificates(PeerTls, PeerTlsOptions);
 
-/// The contents of the TLS files, and the verification settings.
 #[derive(PartialEq, Eq)]
 struct TlsFileContents {
     cert: PemFile,
@@ -87,7 +79,6 @@ struct TlsFileContents {
     trusted_ca: PemFile,
     client_pair: Option<(PemFile, PemFile)>,
     crl: Option<PemFile>,
-    /// Whether a connecting peer must present a certificate.
     requires_certificate: bool,
     names: Vec<NameRule>,
 }

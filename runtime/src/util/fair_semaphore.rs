@@ -44,11 +44,9 @@ pub struct FairPermit {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The permits that any owner may use.
     shared: usize,
     /// The further permits for owners that hold none.
     spare: usize,
-    /// The permits that are held.
     used: usize,
     waiting: usize,
     /// A counter that orders requests and grants.

@@ -1,4 +1,4 @@
-//! The thread that reads history slices (files of past events) from disk for lagging watches.
+//! The thread that reads slices from disk for lagging watches.
 
 use std::sync::Arc;
 
@@ -11,11 +11,9 @@ use crate::error::Fatal;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
 
-/// A slice, and the keys that its watches need.
 pub(crate) type SliceRead = (SliceId, Arc<[KeyRange]>);
 
-/// Reads slices for lagging watches. It has its own thread, so that a long checkpoint does not
-/// delay them.
+/// It has its own thread, so that a long checkpoint does not delay the watches.
 pub(crate) struct HistoryReader {
     inbox: Arc<Inbox<SliceRead>>,
     driver: Arc<Shared>,

@@ -28,7 +28,6 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Added to the checkpoint thread's nice value. Requests go first, but checkpoints must keep up.
 const CHECKPOINT_NICE_STEPS: i32 = 5;
 
-/// The queues into the worker threads.
 #[derive(Clone)]
 pub(crate) struct Workers {
     pub(crate) log: Arc<Inbox<LogMail>>,
@@ -114,7 +113,6 @@ pub(crate) fn lookup(driver: &Arc<Inbox<Mail>>) -> Arc<SharedLookup> {
     })
 }
 
-/// Runs the WAL thread until its inbox is closed and drained.
 pub(crate) fn run_log(writer: &mut WalWriter, inbox: &Inbox<LogMail>) -> Result<(), Fatal> {
     writer.start();
     let (clock, mut batch) = (Clock::start(), Vec::new());
@@ -126,7 +124,6 @@ pub(crate) fn run_log(writer: &mut WalWriter, inbox: &Inbox<LogMail>) -> Result<
     Ok(())
 }
 
-/// Runs the checkpoint thread until its inbox is closed and drained.
 pub(crate) fn run_checkpoints(checkpointer: &mut Checkpointer, inbox: &Inbox<CheckpointMail>) {
     background::lower_priority(CHECKPOINT_NICE_STEPS);
     let (clock, mut batch) = (Clock::start(), Vec::new());

@@ -1,5 +1,5 @@
-//! The thread that saves the timeline, which holds the wall-clock times of history. No request
-//! waits for it, and a failure is only logged and retried.
+//! The thread that saves the timeline. No request waits for it, and a failure is logged and
+//! retried.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,6 @@ use crate::storage::times;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until the queue of changes is closed.
 pub(crate) fn run(layout: &Layout, shared: &SharedTimes) {
     let mut retry = None;
     while shared.unsaved.receive(&mut Vec::new(), retry) {

@@ -1,17 +1,16 @@
 //! Retains the latest applied entries on disk while a continuous backup runs, so that it can
 //! resume after an outage.
 //!
-//! The driver (the member's event loop) queues batches. The checkpoint thread writes them, and
-//! syncs them before each checkpoint. An entry is therefore durable here before the WAL can drop
-//! it, and a restart, which applies the WAL again, leaves no gap.
+//! The driver queues batches. The checkpoint thread writes them, and syncs them before each
+//! checkpoint. An entry is therefore durable here before the WAL can drop it, and a restart, which
+//! applies the WAL again, leaves no gap.
 //!
 //! The files hold one contiguous run of entries. After an error or a skipped entry they are
 //! deleted, which is harmless: the backup reads another member's log, or takes a full backup.
 //!
 //! Each file is a *segment*, named after the index of the entry before its first. A backup turns
-//! the retention on with a *request*, which it must repeat within a day. A *purge*, which erases
-//! history on an operator's request, also deletes the entries here, after a grace period in which
-//! the backup can still fetch them.
+//! the retention on with a *request*, which it must repeat within a day. A purge also deletes the
+//! entries here, after a grace period in which the backup can still fetch them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -168,7 +167,6 @@ impl BackupLog {
         }
     }
 
-    /// The size of the files.
     pub(crate) fn disk_bytes(&self) -> u64 {
         lock(&self.files).bytes()
     }
@@ -274,7 +272,6 @@ impl BackupLog {
         (last > index).then_some(page)
     }
 
-    /// The names of the segments, for [`scrub`](Self::scrub).
     pub(crate) fn segments(&self) -> VecDeque<u64> {
         lock(&self.files).list.iter().map(|it| it.after).collect()
     }
@@ -461,7 +458,6 @@ impl Segments {
     /// Deletes the entries through `index`. Rewrites the segment that also has later entries, so
     /// that a backup which is up to date gets no gap.
     fn delete_through(&mut self, index: u64) -> io::Result<()> {
-        // The contents of the last deleted segment, which may have entries after `index`.
         let mut bytes = Vec::new();
         while let Some(first) = self.list.front().filter(|it| it.after < index) {
             let path = self.path(first.after);

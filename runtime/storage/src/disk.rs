@@ -321,7 +321,6 @@ impl Disk {
         usage.sum()
     }
 
-    /// The free space of the volume that holds `path`, which is unlimited if it is unknown.
     pub(crate) fn available(&self, path: &Path) -> u64 {
         self.volume(path).map_or(u64::MAX, |it| it.available)
     }
@@ -336,7 +335,6 @@ impl Disk {
         copy.sync_all()
     }
 
-    /// Drops a file from the page cache, if that is possible.
     pub(crate) fn evict_from_cache(&self, path: &Path) {
         if let Ok(file) = self.open(path, Mode::Read) {
             file.evict_from_cache();

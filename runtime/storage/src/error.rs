@@ -144,7 +144,6 @@ fn import_advice(path: &Path) -> String {
 }
 
 impl StartError {
-    /// Whether the cause is a full disk or an exhausted disk quota.
     pub(crate) fn is_full(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_full(source))
     }
@@ -159,7 +158,6 @@ impl StartError {
     }
 }
 
-/// Whether the disk is full or the user's disk quota is exhausted.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&error.kind())
 }

@@ -45,7 +45,6 @@ impl Directory {
         }
     }
 
-    /// Bytes written to files, excluding their initial zero fill.
     pub(crate) const fn written(&self) -> u64 {
         self.written
     }
@@ -84,7 +83,6 @@ impl Directory {
         is_displaced(&*self.open[name], &self.path.join(name))
     }
 
-    /// See [`File::reload`].
     pub(crate) fn reload(&self, name: &str, range: Range<u64>) {
         if let Some(file) = self.open.get(name) {
             file.reload(range);

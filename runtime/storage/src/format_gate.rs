@@ -32,7 +32,6 @@ impl FormatGate {
         self.required.fetch_max(format.0, Ordering::Release);
     }
 
-    /// Whether the durable format allows value files.
     pub(crate) fn allows_value_files(&self) -> bool {
         *self.durable.lock().unwrap_or_else(PoisonError::into_inner) >= ClusterFormat::V5
     }

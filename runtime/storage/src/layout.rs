@@ -134,7 +134,6 @@ impl Layout {
         self.load(CURRENT)
     }
 
-    /// Durably makes `generation` the current one.
     pub(crate) fn set_generation(&self, generation: u64) -> Result<(), StartError> {
         self.store(CURRENT, &generation)
     }
@@ -154,17 +153,14 @@ impl Layout {
         Directory::new(self.path.join(HISTORY), self.disk.clone())
     }
 
-    /// The directory for the history slices of an incoming snapshot.
     pub(crate) fn incoming(&self) -> PathBuf {
         self.path.join(INCOMING)
     }
 
-    /// The directory of the log that is retained for a continuous backup.
     pub(crate) fn backup_log(&self) -> PathBuf {
         self.path.join(BACKUP_LOG)
     }
 
-    /// The file that reserves disk space.
     pub(crate) fn reserve(&self) -> PathBuf {
         self.path.join(RESERVE)
     }
@@ -175,7 +171,7 @@ impl Layout {
         error.is_full() && self.disk.remove_file(&self.reserve()).is_ok()
     }
 
-    /// Runs a step of startup that is safe to repeat. If the disk is full, repeats it in the space
+    /// Runs a part of startup that is safe to repeat. If the disk is full, repeats it in the space
     /// of the reserve.
     pub fn with_reserve<T>(
         &self,
@@ -199,13 +195,12 @@ impl Layout {
         &self.path
     }
 
-    /// The log index of the last purge (erasure of history) that this member has finished. If the
-    /// file is unreadable, the purge is repeated.
+    /// The log index of the last purge that this member has finished. If the file is unreadable,
+    /// the purge is repeated.
     pub fn purged(&self) -> Option<Index> {
         self.load(PURGED).ok()
     }
 
-    /// Durably records that the purge at `index` is finished.
     pub(crate) fn set_purged(&self, index: Index) -> Result<(), StartError> {
         self.store(PURGED, &index)
     }
@@ -309,7 +304,6 @@ impl Layout {
         Ok((wal, tables))
     }
 
-    /// Creates an empty generation of tables.
     pub(crate) fn create_tables(&self, generation: u64) -> Result<Tables, StartError> {
         let path = self.tables(generation);
         self.make_directory(&path)?;

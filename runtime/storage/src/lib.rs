@@ -2,12 +2,20 @@
 //! simulator: all I/O goes through a [`FileSystem`](disk::FileSystem), and each worker takes one
 //! step at a time, on whichever thread calls it.
 //!
-//! A *checkpoint* saves the store's changed rows in the *tables*, their large values in *value
-//! files*, and past events in immutable history files, called *slices*. A *packed* row or event
-//! has references in place of its large values. A *collection* frees the values that nothing refers
-//! to any more. The *driver* is the event loop that owns the replica and sends work to the workers.
+//! The glossary of [`quorate_core`] applies. This crate adds:
 //!
-//! Modules import only from rows below their own:
+//! | Term | Meaning |
+//! |---|---|
+//! | Mail | A message to a worker or to the driver |
+//! | Generation | A numbered directory of tables. Installing a snapshot creates the next |
+//! | Ingestion | An atomic bulk write of sorted rows into new table files |
+//! | Merge | A compaction of the tables that the caller requests |
+//! | View | A read snapshot of the tables, which keeps their replaced rows on disk |
+//! | Pin | To keep a checkpoint readable while it is sent as a snapshot |
+//! | Rewrite | A checkpoint that writes all rows, to repair the tables from memory |
+//! | Packed | Of a row or slice: has references to value files in place of its large values |
+//!
+//! Modules import only from those listed below them:
 //!
 //! | Module | Job |
 //! |---|---|

@@ -1,8 +1,7 @@
 //! Loads the store from the tables and their value files, on several threads.
 //!
-//! A scan of the tables decodes the plain rows at once. *Packed* rows, whose large values are
-//! stored apart in *value files*, are set aside and decoded afterwards, so that each value file is
-//! read sequentially.
+//! A scan of the tables decodes the plain rows at once. Packed rows are set aside and decoded
+//! afterwards, so that each value file is read sequentially.
 
 use std::num::NonZeroUsize;
 use std::sync::{OnceLock, mpsc};
@@ -22,10 +21,8 @@ const THREADS_MAX: usize = 16;
 /// Fewer rows than this are not worth another thread.
 const THREAD_ROWS_MIN: usize = 1024;
 
-/// An encoded key and its stored row.
 type Row = (Bytes, Bytes);
 
-/// A packed row after decoding.
 enum Unpacked {
     Intact(DecodedRow),
     /// An event that has lost a value, without its values, and the length of its original row.

@@ -151,7 +151,6 @@ impl LogBatch {
     }
 }
 
-/// An encoded batch.
 pub(crate) struct Frame<'a> {
     /// The index of its last entry.
     pub(crate) last: u64,

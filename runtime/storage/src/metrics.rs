@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 pub use prometheus_client::registry::Registry;
 
-/// Defines a struct of metrics, with one row for each: `field: Type => "name", "help";`.
+/// Defines a struct of metrics, with one entry for each: `field: Type => "name", "help";`.
 ///
 /// `= value` after the type replaces the default. A second `=> "name", "help"` exports the same
 /// metric under another name, and a field without a name is not exported. The registry adds
@@ -34,14 +34,12 @@ macro_rules! metrics {
         }
 
         impl $table {
-            /// Creates the metrics in `registry`.
             $vis fn registered(registry: &mut $crate::metrics::Registry) -> Self {
                 let all = Self::default();
                 all.register(registry);
                 all
             }
 
-            /// Exports the metrics through `registry`.
             $vis fn register(&self, registry: &mut $crate::metrics::Registry) {
                 $($(registry.register($name, $help, self.$field.clone());)*)*
             }

@@ -24,7 +24,6 @@ pub(crate) struct Prefill {
 }
 
 impl Prefill {
-    /// Starts filling `file`, which is empty and at `path`.
     pub(crate) fn start(disk: &Disk, path: PathBuf, mut file: Box<dyn File>, bytes: u64) -> Self {
         let fill = move || {
             for start in (0..bytes).step_by(SYNC_BYTES.try_into().map_err(io::Error::other)?) {

@@ -1,9 +1,7 @@
 //! Verifies a data directory at startup and loads the replica's state from it.
 //!
-//! That state is the last checkpoint (in the *tables*, with large values in *value files*), the WAL
-//! after it, and the history files (*slices*). Each set of tables is a numbered directory, its
-//! *generation*. Corrupt history is dropped. Corrupt tables are rebuilt if the WAL is complete, and
-//! a corrupt WAL may be left for the leader to repair. Other corruption stops the start.
+//! Corrupt history is dropped. Corrupt tables are rebuilt if the WAL is complete, and a corrupt WAL
+//! may be left for the leader to repair. Other corruption stops the start.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -113,7 +111,7 @@ fn try_recover(
         let marked = history::mark_lost(&slices, *id, problem);
         marked.map_err(|error| StartError::io("mark a slice as lost in", slices.path(), error))?;
     }
-    // The slice that was still open had a corrupt value. `revision()` is the v2 index.
+    // The slice that was still open had a corrupt value.
     if store.lost_slice().is_some() {
         error!(
             through_index = %store.revision(),
@@ -150,7 +148,6 @@ fn try_recover(
     Ok((state, files))
 }
 
-/// Verifies the table files, opens them, and loads and checks the store.
 fn open_tables(disk: &Disk, directory: &Path) -> Result<(Store, Tables), StartError> {
     disk.verify_rows(directory)?;
     let values = Values::open(disk, directory);

@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::disk::{Disk, Mode};
 use crate::prefill::write_zeros;
 
-/// Disk space that is released when the disk fills up, so that a segment or checkpoint in progress
-/// can finish, and is reserved again once space is free. The file is never read and need not
+/// The reserve lets a segment or checkpoint in progress finish. The file is never read and need not
 /// survive a power loss, so it is not synced, and is written only where `fallocate` is unavailable.
 #[derive(Debug)]
 pub(crate) struct Reserve {
@@ -28,11 +27,7 @@ impl Reserve {
         }
     }
 
-    /// Creates the reserve unless it is already fully allocated.
-    ///
-    /// # Errors
-    ///
-    /// `StorageFull` or another I/O error. No space is reserved in that case.
+    /// Creates the reserve unless it is already fully allocated. After an error, none is held.
     pub(crate) fn hold(&self) -> io::Result<()> {
         if self.bytes == 0 {
             self.release();
@@ -65,7 +60,6 @@ impl Reserve {
         }
     }
 
-    /// Frees the reserved space.
     pub(crate) fn release(&self) {
         // The file may already be gone.
         let _ = self.disk.remove_file(&self.path);

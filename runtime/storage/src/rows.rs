@@ -1,7 +1,4 @@
 //! The table store as the storage code sees it: a sorted map that changes atomically and durably.
-//!
-//! In production it is an LSM tree. Each checkpoint *ingests* its rows as new tables, which stay
-//! *unmerged* until they are compacted. A *merge* is a compaction that the caller requests.
 
 use std::io;
 use std::ops::Deref;
@@ -132,7 +129,6 @@ pub struct TablesError {
 }
 
 impl TablesError {
-    /// The error of a start that cannot open the tables at `path`.
     pub(crate) fn at_startup(self, path: &Path) -> StartError {
         if self.full {
             return StartError::io("open", path, io::ErrorKind::StorageFull.into());

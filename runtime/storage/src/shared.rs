@@ -1,7 +1,4 @@
-//! The state that a member's driver (its event loop) and storage workers share, and their messages.
-//!
-//! A *checkpoint* saves the applied state in the *tables*, and past events in history files called
-//! *slices*. A *purge* erases history from the disk, on an operator's request.
+//! The state that a member's driver and storage workers share, and their messages.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -109,7 +106,7 @@ pub(crate) enum Part {
     SmallFile,
 }
 
-/// The progress of a *rewrite*: a checkpoint that writes all rows, and not only the changed ones.
+/// The progress of a rewrite.
 #[derive(Debug, Default)]
 pub(crate) enum Rewrite {
     #[default]
@@ -230,7 +227,6 @@ impl Shared {
         self.publish_corruption();
     }
 
-    /// Records that `part` has been rewritten.
     pub(crate) fn note_repair(&self, part: Part) {
         if self.corrupt().remove(&part).is_some() {
             info!(
@@ -242,7 +238,6 @@ impl Shared {
         self.publish_corruption();
     }
 
-    /// Updates the metrics of corrupt files.
     pub(crate) fn publish_corruption(&self) {
         let (parts, metrics) = (self.corrupt(), &self.metrics().files);
         let (value_files, found) = self.history.values.load().report_corruption();

@@ -1,8 +1,5 @@
 //! The tables, which hold the last checkpoint: its rows in a table store, and their large values in
 //! value files.
-//!
-//! To *pack* a row is to move its large values to the value files, and to store references in their
-//! place (see `values::packed`). A *merge* is a compaction of the table store that runs on request.
 
 use std::fmt;
 use std::io;
@@ -142,12 +139,10 @@ impl Tables {
         kind.can_pack(row, self.values.disk().limits().value_bytes_min)
     }
 
-    /// See [`Rows::compact`].
     pub(crate) fn compact(&self) -> Result<(), TablesError> {
         self.rows.compact()
     }
 
-    /// See [`Rows::start_merge`].
     pub(crate) fn start_merge(&mut self, kind: MergeKind) -> Result<(), TablesError> {
         let needs_old_rows = kind == MergeKind::Purge && self.has_views();
         assert!(!needs_old_rows, "a view needs the old rows");
@@ -158,7 +153,6 @@ impl Tables {
         self.rows.take_merged()
     }
 
-    /// Whether a compaction has failed, so that the tables must be reopened.
     pub(crate) fn is_poisoned(&self) -> bool {
         self.rows.is_poisoned()
     }
@@ -215,7 +209,6 @@ impl Tables {
         self.closing.load(Ordering::Relaxed)
     }
 
-    /// Undoes [`close_views`](Self::close_views).
     pub(crate) fn allow_views(&self) {
         self.closing.store(false, Ordering::Relaxed);
     }
@@ -287,7 +280,6 @@ impl View {
         self.closing.load(Ordering::Relaxed)
     }
 
-    /// The values that its packed rows refer to.
     pub(crate) const fn values(&self) -> &Arc<Values> {
         &self.values
     }

@@ -116,7 +116,7 @@ impl Corruption {
             .step_by(usize::try_from(step).expect("small"))
             .enumerate()
         {
-            // Vary the bit, and the offset within the step.
+            // Vary the bit, and the offset within the stride.
             let shift = u32::try_from(n % 8).expect("below 8");
             let at = (at + (n as u64 * 7919) % step).min(length - 1);
             all.push(Self::Flip {

@@ -40,7 +40,6 @@ const STEPS_MAX: usize = 100;
 /// The limit on comparisons of a name with a name constraint.
 const NAME_COMPARISONS_MAX: usize = 250_000;
 
-/// The inputs of a search.
 pub(super) struct Search<'a> {
     /// Trusted certificates that may issue others.
     pub(super) anchors: &'a [X509Certificate<'a>],
@@ -51,7 +50,6 @@ pub(super) struct Search<'a> {
     pub(super) now: UnixTime,
 }
 
-/// A certificate that may lie on a path.
 struct Candidate<'a> {
     cert: &'a X509Certificate<'a>,
     is_trusted: bool,
@@ -79,7 +77,6 @@ struct SearchState<'a> {
     mismatch: Option<Error>,
 }
 
-/// The position of the end entity among the candidates.
 const LEAF: usize = 0;
 
 impl<'a> Search<'a> {

@@ -126,12 +126,10 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Whether constraints on this type of name are enforced.
 pub(super) const fn is_supported(name: &GeneralName<'_>) -> bool {
     Name::new(name).is_some()
 }
 
-/// Whether all name constraints of a certificate are enforced.
 pub(super) fn are_all_supported(cert: &X509Certificate<'_>) -> bool {
     let mut all = subtrees(cert).into_iter().flatten();
     all.all(|subtree| is_supported(&subtree.base))

@@ -20,7 +20,6 @@ use super::error::reject;
 use super::pem::PemFile;
 use super::x509::{Signed, display, is_self_issued};
 
-/// The lists in one file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Crls(Vec<Crl>);
 

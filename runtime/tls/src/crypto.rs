@@ -27,7 +27,6 @@ pub fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// All supported signature algorithms.
 pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     let ring = default_provider().signature_verification_algorithms;
     let (mut all, mut mapping) = (ring.all.to_vec(), ring.mapping.to_vec());

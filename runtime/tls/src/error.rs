@@ -17,7 +17,6 @@ impl fmt::Debug for Rejection {
     }
 }
 
-/// Refuses a certificate for the given cause.
 pub(super) fn reject(cause: impl Into<String>) -> Error {
     CertificateError::Other(OtherError(Arc::new(Rejection(cause.into())))).into()
 }

@@ -13,7 +13,6 @@ use x509_parser::x509::X509Version;
 use super::constraints;
 use super::x509::alternative_names;
 
-/// The side of a connection that presents a certificate.
 #[derive(Clone, Copy)]
 pub(super) enum Role {
     Client,

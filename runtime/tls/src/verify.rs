@@ -36,7 +36,6 @@ pub struct Verifier {
     host: Option<String>,
 }
 
-/// A trusted CA.
 #[derive(Clone, Debug)]
 struct Anchor {
     der: CertificateDer<'static>,

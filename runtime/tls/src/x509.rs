@@ -28,7 +28,6 @@ pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     }
 }
 
-/// The parsed extensions of a certificate.
 pub(super) fn extensions<'c, 'a>(
     cert: &'c X509Certificate<'a>,
 ) -> impl Iterator<Item = &'c ParsedExtension<'a>> {
@@ -37,7 +36,6 @@ pub(super) fn extensions<'c, 'a>(
         .map(X509Extension::parsed_extension)
 }
 
-/// The subject alternative names of a certificate.
 pub(super) fn alternative_names<'c>(cert: &'c X509Certificate<'_>) -> &'c [GeneralName<'c>] {
     match cert.subject_alternative_name() {
         Ok(Some(names)) => &names.value.general_names,
@@ -45,7 +43,6 @@ pub(super) fn alternative_names<'c>(cert: &'c X509Certificate<'_>) -> &'c [Gener
     }
 }
 
-/// Whether the subject and the issuer have the same name.
 pub(super) fn is_self_issued(cert: &X509Certificate<'_>) -> bool {
     cert.subject().as_raw() == cert.issuer().as_raw()
 }

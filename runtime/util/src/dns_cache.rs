@@ -27,7 +27,6 @@ pub struct DnsCache(Arc<Mutex<BTreeMap<String, Entry>>>);
 struct Entry {
     /// The result of the last successful lookup.
     known: Vec<SocketAddr>,
-    /// The lookup in progress.
     query: Option<Lookup>,
 }
 

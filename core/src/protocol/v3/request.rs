@@ -146,7 +146,6 @@ impl KeyRange {
         !self.reaches(&self.key)
     }
 
-    /// Whether `key` satisfies the upper bound.
     pub(crate) fn reaches(&self, key: &[u8]) -> bool {
         match &*self.end {
             [] => *key <= *self.key,
@@ -155,7 +154,6 @@ impl KeyRange {
         }
     }
 
-    /// Whether every key of `other` is in this range.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         self.contains(&other.key)
             && (*self.end == [0] || *other.end != [0] && other.end <= self.end)

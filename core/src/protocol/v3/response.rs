@@ -151,7 +151,6 @@ impl Error {
         self.status().0
     }
 
-    /// The gRPC status code and the message.
     const fn status(self) -> (i32, &'static str) {
         match self {
             Self::EmptyKey => (3, "key is not provided"),

@@ -168,7 +168,6 @@ impl Txn {
 }
 
 impl Op {
-    /// Visits this operation and those in all its branches.
     #[inline]
     pub(crate) fn visit(&self, visitor: &mut impl FnMut(&Self)) {
         visitor(self);
@@ -246,7 +245,7 @@ impl<'a> Writes<'a> {
     /// Collects the writes of `ops`, and fails if a key is written twice. The two branches of a
     /// nested transaction may write the same key, because only one of them runs.
     ///
-    /// The steps are in etcd's order: direct deletes, nested transactions, direct puts. Like etcd,
+    /// The checks are in etcd's order: direct deletes, nested transactions, direct puts. Like etcd,
     /// this therefore misses a nested put that a later nested transaction deletes. It also follows
     /// etcd in ignoring deletes without an upper bound (the end `\0`).
     fn of(ops: &'a [Op]) -> Result<Self, Error> {
@@ -272,7 +271,6 @@ impl<'a> Writes<'a> {
         Ok(writes)
     }
 
-    /// Adds `puts`, and fails if one of these keys is already put or deleted.
     fn add_puts(&mut self, puts: BTreeSet<&'a Value>) -> Result<(), Error> {
         let is_deleted = self.deletes.iter().any(|&range| {
             let first = puts.range::<&Value, _>(&range.key..).next();

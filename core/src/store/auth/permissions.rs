@@ -1,7 +1,4 @@
-//! Decides which keys a user may access through either API, given v2 patterns and v3 grants.
-//!
-//! A *pattern*, such as `/app/*`, is a permission that was set through v2. A *grant* is a key range
-//! that was set through v3. Both count in both APIs. A *guest* is a v2 client without credentials.
+//! Decides which keys a user may access. Patterns and grants both count in both APIs.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -39,7 +36,6 @@ impl<'a> Permissions<'a> {
         self.covers(|role| &role.write, key, range_end)
     }
 
-    /// The end of a writable range that contains `key`, or `None` if `key` may not be written.
     pub(in crate::store) fn writable_until(self, key: &[u8]) -> Option<&'a End> {
         let Some(roles) = self.roles else {
             return Some(&End::Unbounded);
@@ -107,7 +103,6 @@ impl NodeKinds {
     }
 }
 
-/// An index of one role's permissions.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Coverage {
     read: RangeSet,
@@ -227,7 +222,6 @@ impl Auth {
     }
 }
 
-/// The range of the keys below a path. `0` is the byte after `/`.
 fn children(access: Access<'_>) -> (Vec<u8>, Vec<u8>) {
     let path = access.key.strip_suffix(b"/").unwrap_or(access.key);
     ([path, b"/"].concat(), [path, b"0"].concat())

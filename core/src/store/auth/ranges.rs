@@ -4,7 +4,6 @@ use alloc::vec::Vec;
 
 use crate::protocol::{Grant, Value};
 
-/// The upper bound of a range.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) enum End {
     Before(Vec<u8>),
@@ -50,7 +49,6 @@ impl RangeSet {
         Self(ranges)
     }
 
-    /// The end of the range that contains `key`.
     pub(super) fn end_of(&self, key: &[u8]) -> Option<&End> {
         let after = self.0.partition_point(|(start, _)| **start <= *key);
         let (_, end) = self.0[..after].last()?;

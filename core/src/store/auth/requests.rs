@@ -1,9 +1,9 @@
-//! The permission checks that follow from a request alone. Those that depend on stored keys
-//! run when the request is applied.
+//! The permission checks that follow from a request alone. Those that depend on stored keys run
+//! when the request is applied.
 //!
-//! A v2 path holds one of two *kinds of node*, a key or a directory, and a user may be allowed to
-//! write only one (`NodeKinds`). Which one is there is known only when the write is applied, so
-//! such a write is wrapped in `Operation::Guarded`, which the store refuses for the other kind.
+//! A user may be allowed to write only one kind of node (`NodeKinds`). Which one is at the path is
+//! known only when the write is applied, so such a write is wrapped in `Operation::Guarded`, which
+//! the store refuses for the other kind.
 
 use super::{NodeKinds, Permissions};
 use crate::store::v3::{Delete, KeyRange, Op, Request};

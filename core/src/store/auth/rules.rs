@@ -1,10 +1,10 @@
 //! Rules: the quotas and rates that an operator sets for a prefix or a user.
 //!
-//! Rules are stored as the grants (v3 key permissions) of the role with the empty name, which no
-//! API can create. Each grant has an encoded rule as its key, and allows neither reading nor
-//! writing. Release 0.2.0 has no rules but knows grants, so its members replicate, back up and
-//! restore them, and show them to no client. Rules are enforced before a request enters the log, so
-//! members that ignore them still compute the same state.
+//! Rules are stored as the grants of the role with the empty name, which no API can create. Each
+//! grant has an encoded rule as its key, and allows neither reading nor writing. Release 0.2.0 has
+//! no rules but knows grants, so its members replicate, back up and restore them, and show them to
+//! no client. Rules are enforced before a request enters the log, so members that ignore them still
+//! compute the same state.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -17,7 +17,6 @@ use super::Auth;
 use crate::encoding;
 use crate::protocol::{AuthEdit, Grant, Value};
 
-/// The role whose grants hold the rules.
 pub(super) const HOLDER: &str = "";
 
 /// The limits of one prefix or user.
@@ -177,7 +176,6 @@ impl Auth {
         Some(AuthEdit::Grants(HOLDER.into(), grants))
     }
 
-    /// Decodes the rules again, after the grants that hold them have changed.
     pub(super) fn index_rules(&mut self) {
         let grants = self.grants(HOLDER).iter();
         self.rules = grants.filter_map(Rule::decode).collect();

@@ -1,8 +1,7 @@
 //! The authentication state that came with the v3 API (cluster format 3): each role's grants,
 //! whether guests are admitted, and the token secret.
 //!
-//! Each such item is stored as the `AuthEdit` that sets it, in a *system row*: an entry of the key
-//! table under a reserved name that starts with `\0`. An item with its default value has no row.
+//! Each item is a system row with the `AuthEdit` that sets it, unless it has its default value.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -18,12 +17,10 @@ const GRANTS_PREFIX: &[u8] = b"\0auth/grants/";
 const NO_GUESTS: &[u8] = b"\0auth/no-guests";
 const TOKEN_SECRET: &[u8] = b"\0auth/token-secret";
 
-/// The items by row name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct V3State(BTreeMap<Value, Arc<AuthEdit>>);
 
 impl V3State {
-    /// Applies the part of `edit` that concerns this state.
     pub(super) fn apply(&mut self, tracker: &mut ChangeTracker, edit: &AuthEdit) {
         let Some((name, has_row)) = target(edit) else {
             return;

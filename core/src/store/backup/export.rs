@@ -1,8 +1,5 @@
-//! Lists the records of a backup from a snapshot, which is an immutable view of the store.
-//!
-//! The records come in this order: the v3 revision, keys, v2 directories, authentication state and
-//! v3 leases. A *node* is a key or directory as the v2 API sees it. A cluster has v3 state only
-//! from *cluster format* 3 on (the version of what members store); until then its v3 revision is 0.
+//! Lists the records of a backup from a snapshot, in this order: the v3 revision, keys, v2
+//! directories, authentication state and v3 leases.
 
 use alloc::vec::Vec;
 
@@ -99,8 +96,8 @@ impl Snapshot {
         }
     }
 
-    /// The records of the directories from position `start` on. A *transient* directory is one that
-    /// is removed with its last child, and an *explicit* one was not just created as a parent.
+    /// The records of the directories from position `start` on. An *explicit* one was not just
+    /// created as a parent.
     fn directory_records(&self, start: usize) -> impl Iterator<Item = Record> {
         self.keyspace
             .directories()
@@ -132,7 +129,6 @@ impl Snapshot {
         records
     }
 
-    /// The path, v2 indexes and remaining TTL of the key or directory `found`.
     fn backup_node(&self, path: &Value, found: NodeRef<'_>) -> Node {
         let (path, state) = self.node(path, found);
         Node {

@@ -11,7 +11,6 @@ use super::FANOUT;
 /// Keys with a longer common prefix have equal heads more often, which only costs time.
 const PREFIX_MAX: usize = if cfg!(test) { 4 } else { 64 };
 
-/// A key of a tree, or a borrowed form of one.
 pub(in crate::store) trait SortKey: Ord {
     /// The bytes that determine its order, if it is a byte string. Other keys get no hints.
     fn sort_bytes(&self) -> Option<&[u8]> {
@@ -72,7 +71,6 @@ impl Hints {
         start..equal.map_or(len, |count| start + count)
     }
 
-    /// Records that `items[at]` was inserted.
     pub(super) fn insert<K: SortKey, T>(&mut self, items: &[(K, T)], at: usize) {
         let Some(key) = items[at].0.sort_bytes() else {
             return;
@@ -86,7 +84,6 @@ impl Hints {
         }
     }
 
-    /// Records that `count` items were removed, from position `at` on.
     pub(super) fn remove(&mut self, at: usize, count: usize) {
         self.heads.copy_within(at + count.., at);
     }

@@ -1,8 +1,7 @@
 //! Removes the oldest history for a purge, which erases all events through a revision.
 //!
-//! History is divided into slices. A closed slice is removed as a whole, because its events may be
-//! only on disk, where applying an entry cannot read them. The open slice is in memory, and is cut
-//! exactly.
+//! A closed slice is removed as a whole, because its events may be only on disk, where applying an
+//! entry cannot read them. The open slice is in memory, and is cut exactly.
 
 use super::History;
 use super::lost::RowPosition;
@@ -11,14 +10,11 @@ use crate::store::backlog::BYTES_PER_UNIT;
 use crate::store::row::{Row, RowKey};
 use crate::store::tracker::ChangeTracker;
 
-/// The part of history that a purge removes.
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct Cut {
     /// The last revision that is removed.
     pub(in crate::store) through: V3Revision,
-    /// The number of closed slices to remove.
     slices: usize,
-    /// The number of lost rows to remove from the open slice.
     lost_rows: usize,
     /// The number of leading events to remove from it.
     rows: usize,
@@ -84,7 +80,6 @@ impl History {
         true
     }
 
-    /// Carries out a measured cut. `index` is the store's v2 index.
     pub(in crate::store) fn cut(&mut self, tracker: &mut ChangeTracker, cut: &Cut, index: V2Index) {
         assert_eq!(cut.measured, cut.rows, "the cut is not measured");
         for _ in 0..cut.slices {

@@ -21,10 +21,8 @@ use crate::store::row::{Row, RowKey};
 use crate::store::tracker::ChangeTracker;
 use crate::time::ClusterTime;
 
-/// The hash of an unhashed slice.
 pub(in crate::store) const UNHASHED: u128 = 0;
 
-/// The position of a row in history.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RowPosition {
     pub(super) id: ChangeId,
@@ -71,7 +69,6 @@ impl Open {
         event.or_else(|| self.lost.rows.last().map(|row| row.position))
     }
 
-    /// What the slice adds to the state hash.
     pub(super) const fn state_hash(&self) -> u128 {
         if self.lost.is_unhashed {
             return UNHASHED;
@@ -128,17 +125,14 @@ impl History {
         tracker.add(saved_hash);
     }
 
-    /// The open slice, if it has lost rows.
     pub(in crate::store) fn lost_slice(&self) -> Option<SliceId> {
         self.open.lost.rows.first().map(|row| row.position.id)
     }
 
-    /// What the open slice adds to the state hash.
     pub(in crate::store) const fn open_hash(&self) -> u128 {
         self.open.state_hash()
     }
 
-    /// Whether any retained slice is unhashed.
     pub(in crate::store) fn has_unhashed_slice(&self) -> bool {
         let first = self.closed.front().map(|slice| slice.info.id);
         self.open.lost.is_unhashed || first.is_some() && first <= self.last_unhashed

@@ -1,5 +1,5 @@
-//! The interface through which a read loads history slices (files of events) from disk. It first
-//! gets the events without their large values, and then fetches only the values that it returns.
+//! The interface through which a read loads slices from disk. It first gets the events without
+//! their large values, and then fetches only the values that it returns.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

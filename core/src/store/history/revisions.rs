@@ -1,9 +1,6 @@
 //! Addresses history by v3 revision. A slice never ends inside a revision's events.
 //!
-//! History is divided into *slices* of consecutive events. The *floor* is the oldest revision that
-//! is retained. The newest slice is *open*, and the others are *closed*. Events are also called
-//! *rows*. A slice's `revision` is the v3 revision at its end, or 0 if it predates v3. In contrast,
-//! `id.revision` is a v2 index: that of the slice's first event.
+//! A slice's `revision` is the v3 revision at its end, or 0 if it predates v3.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -23,12 +20,10 @@ const PINNED_SLICES_MAX: usize = 1024;
 /// changed.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Segment {
-    /// The revision at its end.
     pub(in crate::store) last: V3Revision,
     pub(in crate::store) rows: SegmentRows,
 }
 
-/// The rows of a segment: `Hot` in memory, or `Cold` in the file of a slice.
 #[derive(Clone, Debug)]
 pub(in crate::store) enum SegmentRows {
     Hot(SliceEvents),
@@ -42,7 +37,6 @@ impl Closed {
         (self.revision > 0).then(|| (key, reserved::row(&self.revision)))
     }
 
-    /// The v3 floor once this slice is dropped.
     pub(super) const fn floor_after(&self) -> i64 {
         if self.revision > 0 {
             self.revision + 1
@@ -129,7 +123,6 @@ impl History {
         EventLocation::Hot(&rows[rows.partition_point(|row| row.v3_revision() < revision)..])
     }
 
-    /// The revision at the end of the closed slice `id`.
     pub(in crate::store) fn last_revision_of(&self, id: SliceId) -> V3Revision {
         self.closed[self.closed.partition_point(|it| it.info.id < id)].revision
     }

@@ -12,11 +12,8 @@ use crate::store::v3::SharedLeases;
 use crate::store::{Path, Value};
 
 impl Keyspace {
-    /// Builds the keyspace from saved rows, fastest if they are in key order. The caller must
-    /// [`check`](Self::check) the result.
-    ///
-    /// # Errors
-    /// A key that occurs twice.
+    /// Builds the keyspace from saved rows, fastest if they are in key order. Fails with a key that
+    /// occurs twice. The caller must [`check`](Self::check) the result.
     pub(in crate::store) fn restore(
         mut keys: Vec<(Value, Key)>,
         directories: Vec<(Value, DirectoryRow)>,

@@ -1,13 +1,10 @@
 //! Applies v3 writes and expires leases, in bounded steps.
 //!
-//! One entry can touch any number of keys, so the replica calls [`Store::prepare`] once per *step*
-//! (see `work`) until the entry is complete. Between steps the store shows its counters from before
-//! the entry, and its keys must not be read. The result does not depend on how the work was
-//! divided.
+//! One entry can touch any number of keys, so the replica calls [`Store::prepare`] once per step
+//! until the entry is complete. Between steps the store shows its counters from before the entry,
+//! and its keys must not be read. The result does not depend on how the work was divided.
 //!
 //! A `budget` is the work left in this step, in units of one changed key or `BYTES_PER_UNIT` bytes.
-//! The *backlog* is the history of earlier entries that has yet to be recorded; see `backlog`.
-//! `index` in a `Position`, and `revision` in `Applied` and `CachedResponse`, are the v2 index.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -31,7 +28,6 @@ use crate::store::{
 use crate::time::ClusterTime;
 use crate::work;
 
-/// How far the current entry has been applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     /// Between two steps: the store's counters within the entry, which readers must not see yet.
@@ -45,7 +41,6 @@ pub(super) struct Progress {
     revoking: Option<i64>,
 }
 
-/// The counters that an entry advances.
 #[derive(Clone, Copy, Debug)]
 struct Position {
     applied: LogId,
@@ -54,7 +49,6 @@ struct Position {
     revision: V3Revision,
 }
 
-/// An unfinished write.
 #[derive(Clone, Debug, Default)]
 struct Write {
     planner: Planner,
@@ -138,7 +132,6 @@ impl Store {
             .expect("the budget is unlimited")
     }
 
-    /// Expires v2 TTLs and then v3 leases, and returns their number.
     pub(in crate::store) fn expire_due(&mut self, until: ClusterTime, limit: u32) -> u32 {
         self.run_expiry(until, limit, usize::MAX);
         self.v3.progress.expired.take().unwrap_or(0)

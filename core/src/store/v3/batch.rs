@@ -1,6 +1,4 @@
 //! The updates that a v3 watch delivers, and their batches of events.
-//!
-//! *Credit* is flow control: the number of bytes that may still be sent to a watch.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -53,7 +51,6 @@ pub enum WatchUpdate {
 #[derive(Clone, Debug)]
 pub struct Batch {
     pub(in crate::store) shared: SliceEvents,
-    /// The part of `shared` that belongs to this batch.
     pub(in crate::store) span: Range<usize>,
     /// The parts of the batches that were appended.
     pub(in crate::store) later: Vec<(SliceEvents, Range<usize>)>,
@@ -61,7 +58,6 @@ pub struct Batch {
     pub(in crate::store) credit: u32,
     /// Whether the watch gets nothing more until credit is returned.
     pub(crate) exhausts_credit: bool,
-    /// See [`Batch::caught_up_at`].
     pub(in crate::store) caught_up_at: Option<V3Revision>,
 }
 
@@ -147,7 +143,6 @@ impl Batch {
         Some([&**self.rows().next()?, &**self.rows().next_back()?])
     }
 
-    /// Adds the same watch's next batch.
     pub(crate) fn append(&mut self, next: Self) {
         self.credit = self.credit.saturating_add(next.credit);
         self.caught_up_at = next.caught_up_at;

@@ -1,5 +1,5 @@
-//! Caches the key trees (*views*) that recent paged reads used, so that the next page at the same
-//! revision need not be rebuilt from history.
+//! Caches the views that recent paged reads used, so that the next page at the same revision need
+//! not be rebuilt from history.
 //!
 //! A view shares its memory with the live keys until writes *displace* them: overwrite, remove or
 //! copy them. The growth of the store's count of displaced bytes thus bounds what views keep alive.
@@ -28,18 +28,15 @@ pub struct View {
     /// `None` for all keys.
     range: Option<KeyRange>,
     pub(super) revision: V3Revision,
-    /// Whether any key may have a [locator](crate::store::Outline), a reference to a value on disk,
-    /// in place of its value.
+    /// Whether any key may have a locator in place of its value.
     pub(super) has_locators: bool,
-    /// The store's cumulative count of overwritten, removed or copied bytes when the underlying
-    /// snapshot was taken.
+    /// The store's count of displaced bytes when the underlying snapshot was taken.
     taken_at: u64,
     /// The size of that snapshot.
     taken_bytes: u64,
 }
 
 impl View {
-    /// A snapshot of the live keys.
     pub(super) fn new(live: &Keys, revision: V3Revision) -> Self {
         Self {
             keys: live.clone(),
@@ -51,7 +48,6 @@ impl View {
         }
     }
 
-    /// This view, which is valid only within `range`.
     pub(super) fn within(self, range: KeyRange) -> Self {
         let range = Some(range);
         Self { range, ..self }
@@ -109,7 +105,6 @@ impl ViewCache {
         self.views.len()
     }
 
-    /// The views that were evicted since the last call.
     pub(crate) fn take_evicted(&mut self) -> Vec<View> {
         self.evicted.replace(Vec::new()).unwrap_or_default()
     }

@@ -1,9 +1,6 @@
 //! Lists the retained changes in pages, and finds the revision at a cluster time.
 //!
 //! Unlike watches, these reads disregard v3 compaction, which hides history without deleting it.
-//!
-//! History is read in segments: closed slices and parts of the open one. A *cold* segment is only
-//! on disk, and is loaded with *locators* in place of its large values; see [`Outline`].
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -1,7 +1,4 @@
 //! v3 leases, which any number of keys can share. A v2 TTL is separate, and has its own ID space.
-//!
-//! Deadlines are in *cluster time*, the replicated clock. A `ChangeTracker` records changed rows in
-//! the state hash and for the next checkpoint.
 
 use alloc::vec::Vec;
 
@@ -20,7 +17,6 @@ use crate::work;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(in crate::store) struct SharedLease {
-    /// The granted seconds.
     pub(in crate::store) ttl: i64,
     pub(in crate::store) deadline: ClusterTime,
 }
@@ -63,7 +59,6 @@ impl<A, B> ByteSize for (A, B) {}
 impl SortKey for i64 {}
 impl<A: Ord, B: Ord> SortKey for (A, B) {}
 
-/// All v3 leases. Cloning costs O(1).
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct SharedLeases {
     rows: BTree<i64, SharedLease>,
@@ -83,7 +78,6 @@ impl SharedLeases {
         self.rows.iter().copied()
     }
 
-    /// The IDs, beginning with the lease that expires first.
     pub(super) fn ids_by_expiry(&self) -> impl Iterator<Item = i64> {
         self.due.iter().map(|&((_, id), _)| id)
     }
@@ -133,7 +127,6 @@ impl SharedLeases {
         }
     }
 
-    /// Removes a key from those of the lease `id`.
     pub(in crate::store) fn detach(&mut self, key: &Value, id: i64) {
         self.reattach(key, id, 0);
     }
@@ -164,7 +157,6 @@ impl SharedLeases {
         self.attached_from(id, Value::default())
     }
 
-    /// Like [`attached`](Self::attached), without the keys below `first`.
     pub(super) fn attached_from(&self, id: i64, first: Value) -> impl Iterator<Item = &Value> {
         let entries = self.attached.iter_from(self.attached.rank(&(id, first)));
         entries.map_while(move |((lease, key), ())| (*lease == id).then_some(key))
@@ -172,12 +164,10 @@ impl SharedLeases {
 }
 
 impl Keyspace {
-    /// The v3 lease of a key, or 0.
     pub(in crate::store) fn lease_of(&self, name: &[u8]) -> i64 {
         self.all().get(name).map_or(0, |key| key.lease())
     }
 
-    /// The live keys of a lease, in order.
     pub(super) fn keys_of(&self, id: i64) -> impl Iterator<Item = &Value> {
         self.leases
             .attached(id)

@@ -51,11 +51,9 @@ use crate::store::SystemTable;
 /// The v2 indexes that a new cluster uses up without writing a key.
 const RESERVED_INDEXES: V2Index = V2Index(2);
 
-/// The store's v3 counters, and the progress and outcome of the entry that is being applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     pub(super) revision: V3Revision,
-    /// The revision before the last entry.
     pub(super) before: V3Revision,
     compacted: Option<V3Revision>,
     progress: apply::Progress,

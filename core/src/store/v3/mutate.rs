@@ -1,8 +1,7 @@
 //! Puts or deletes one key, and keeps the v2 view consistent.
 //!
-//! Each change adds a *row* to history, which takes its own v2 index and has a tag with its v3
-//! fields. A key is *shadowed* while a v2 directory has the same path: v3 still sees it, but v2
-//! watchers see it deleted, and set again when the directory is removed.
+//! Each change adds a tagged record to history, which takes its own v2 index. When a directory
+//! shadows a key, v2 watchers see the key deleted, and set again when the directory is removed.
 
 use alloc::sync::Arc;
 

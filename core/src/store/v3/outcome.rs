@@ -1,9 +1,5 @@
 //! The result of a v3 request. The replica only captures the state that a large range needs (see
 //! `source`), and the caller evaluates the range later, on another thread.
-//!
-//! That state is a `Source`: a [`View`], which is a snapshot of the keys, and the history that
-//! leads back from it to older revisions. History is stored in *slices*, of which older ones must
-//! be read from disk. A view may hold *locators*, which are references to large values on disk.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -49,7 +45,6 @@ enum Body {
     Read(Box<Read>),
 }
 
-/// A read and the state that it needs.
 #[derive(Clone, Debug)]
 pub(super) enum Read {
     Range(Range, Source),
@@ -308,7 +303,6 @@ impl Outcome {
         })
     }
 
-    /// Decodes what [`to_stored`](Self::to_stored) has kept.
     pub(super) fn from_stored(response: &CachedResponse) -> Self {
         // No v2 write has an event at the root, so a client's value is never decoded here.
         let event = response
@@ -471,7 +465,6 @@ impl Assembler<'_> {
     }
 }
 
-/// The size of the keys that a range returns.
 fn returned_bytes(result: &OpResult) -> u64 {
     let OpResult::Range { kvs, .. } = result else {
         return 0;

@@ -7,7 +7,6 @@ use super::{Compare, Delete, KeyRange, Op, Put, Range, Relation, Target};
 use crate::store::Value;
 use crate::store::key::{Key, Keys};
 
-/// One operation of a plan.
 #[derive(Clone, Debug)]
 pub(super) enum PlannedOp {
     Range(Range),

@@ -1,8 +1,7 @@
 //! Removes old values from the replicated state: from history, and from stored responses.
 //!
 //! This is the part of a purge that is applied from the log. Each member then erases its other
-//! copies, such as those in its log, by itself. A `budget` is the work left in this step; see
-//! `apply`.
+//! copies, such as those in its log, by itself.
 
 use alloc::boxed::Box;
 
@@ -36,9 +35,7 @@ impl Purge {
 /// A purge that is partly applied. Watches see no change until its last step.
 #[derive(Clone, Debug)]
 pub(super) struct Purging {
-    /// The history to remove.
     cut: Cut,
-    /// How far the stored responses have been cleared of values.
     responses: Redaction,
 }
 
@@ -56,7 +53,6 @@ impl Store {
         self.plan_cut(revision).through
     }
 
-    /// The revision through which history was purged, or 0.
     pub(super) fn purged_revision(&self) -> V3Revision {
         self.v3.purge.map_or(0, |it| it.revision)
     }

@@ -1,8 +1,5 @@
-//! Answers small v3 reads at once. For the others it captures a [`Source`], which is a snapshot of
-//! the keys and the history back to the revision read, for another thread to evaluate.
-//!
-//! A [`View`] is such a snapshot of the keys at one revision. The store has a *backlog* while the
-//! events of applied entries have yet to be added to history.
+//! Answers small v3 reads at once. For the others it captures a [`Source`], for another thread to
+//! evaluate.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

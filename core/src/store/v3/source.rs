@@ -1,10 +1,5 @@
-//! Evaluates v3 ranges on a [`View`], which is a copy-on-write snapshot of the keys. For a past
-//! revision, it first undoes later events (*rows*) from history.
-//!
-//! Those events come in [`Segment`]s. History is divided into *slices*, and a segment is a closed
-//! slice or a part of the newest (*open*) one. It is *hot* in memory, or *cold* if only on disk.
-//! Loading one gives an [`Outline`]: its events, with a *locator* in place of each large value that
-//! is still on disk. A read fetches only the values that it returns or sorts by.
+//! Evaluates v3 ranges on a [`View`]. For a past revision, it first undoes later events, which come
+//! from history in [`Segment`]s. A read fetches only the values that it returns or sorts by.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -18,15 +13,13 @@ use crate::store::key::{Key, Keys};
 use crate::store::tag::Effect;
 use crate::store::{Outline, SliceReader, Value};
 
-/// The most versions of a key that a read steps back through before it searches forward instead.
+/// The most versions of a key that a read goes back through before it searches forward instead.
 const VERSIONS_FOLLOWED_MAX: usize = 2;
 
 /// The keys at one revision, and the history that leads back to the revisions to be read.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
-    /// The snapshot from which events are undone.
     pub(super) start: View,
-    /// The oldest revision that may be read.
     pub(super) floor: V3Revision,
     /// The most keys that a cheap evaluation visits.
     pub(super) cheap_keys: usize,
@@ -35,7 +28,6 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Returns a view of `range` at `revision`.
     pub(super) fn rewound(
         &self,
         range: &KeyRange,
@@ -98,7 +90,7 @@ impl Source {
         reader: &mut dyn SliceReader,
     ) -> Result<Option<Key>, Error> {
         let newest = self.start.keys.get(&range.key).cloned();
-        // First step back through the key's versions: its `mod_revision` leads to the event that
+        // First go back through the key's versions: its `mod_revision` leads to the event that
         // holds the previous one. That needs no search of the other segments, but it cannot go back
         // beyond the key's creation.
         let mut key = newest.clone();
@@ -214,7 +206,6 @@ impl Segment {
         }
     }
 
-    /// Returns its events.
     pub(super) fn load(&self, reader: &mut dyn SliceReader) -> Result<Outline, Error> {
         match &self.rows {
             SegmentRows::Hot(rows) => Ok(Outline::new(rows.clone(), Vec::new())),
@@ -303,7 +294,6 @@ impl Range {
         self.cost(keys) * size_of::<(&Value, &Key)>()
     }
 
-    /// The memory of the result, roughly.
     pub(super) fn result_bytes(&self, keys: &Keys) -> usize {
         self.cost(keys).min(self.max_keys()) * size_of::<KeyValue>()
     }

@@ -1,12 +1,6 @@
 //! Lets lagging watches take turns scanning history, in bounded steps.
 //!
-//! A scan covers part of one *slice*, a run of consecutive history events. It stops when the watch
-//! runs out of flow-control credit. A slice is *hot* in memory, or *cold* if it is only on disk.
-//!
-//! A slice consists of *rows*, one for each changed key or directory. A v2 *command* is the rows
-//! with the same `id.revision`, which is a v2 index. A slice can get a *key index*, which finds the
-//! rows of given keys. Cursors hold v3 revisions in the type `V2Index`, to which `position`
-//! converts them. A *step* is one bounded turn of the member's event loop (see `work`).
+//! A scan covers part of one slice, and stops when the watch runs out of credit.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -24,9 +18,7 @@ use crate::work;
 enum Selection {
     /// Only these rows can match.
     Rows(Vec<Arc<Event>>),
-    /// All rows must be scanned.
     All,
-    /// The index is being built.
     Pending,
 }
 

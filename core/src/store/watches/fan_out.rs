@@ -1,13 +1,10 @@
 //! Delivers new events to the live (caught-up) watches, in bounded steps. An *offer* is the
-//! delivery of one v2 event or v3 revision to all of them, and can span several steps.
+//! delivery of one v2 event or v3 revision to all of them, and can span several steps. `seen` is
+//! the last one offered, and `recorded` the last one in history.
 //!
 //! An event normally goes straight to each watch that it concerns. If that would keep the events
 //! after it waiting for long, those watches are *demoted*: they become lagging instead. They then
 //! get several revisions at a time from history, and no longer delay the watches of other keys.
-//!
-//! A *step* is one bounded turn of the member's event loop. Its budget is counted in the units of
-//! `work`. A *row* is one key's change in history, so a v3 revision can have many. `seen` is the
-//! last v2 index or v3 revision that has been offered, and `recorded` the last one in history.
 
 use alloc::sync::Arc;
 use alloc::vec::{IntoIter, Vec};
@@ -23,13 +20,11 @@ use crate::work::{self, Meter};
 /// How many watches are demoted per index lookup.
 const DEMOTED_PER_LOOKUP: usize = 8;
 
-/// The live delivery of one API.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FanOut {
     /// The offer of the next event or revision, if it has begun. No watch becomes live meanwhile,
     /// because the offer would miss it.
     pub(super) offer: Option<Offer>,
-    /// Whether events are still to be offered.
     pub(super) is_behind: bool,
     pub(super) work: Meter,
 }
@@ -42,7 +37,6 @@ pub(super) enum Offer {
     Demote { row: usize },
 }
 
-/// A v2 event or a v3 revision that is to be offered.
 #[derive(Clone, Copy)]
 enum Item<'a> {
     Event(&'a Change<'a>),

@@ -28,7 +28,6 @@ type Tree = Option<Box<Node>>;
 struct Node {
     range: KeyRange,
     watches: BTreeSet<WatchId>,
-    /// The lower and the higher ranges.
     children: [Tree; 2],
     height: u8,
     /// The highest `range_end` in this subtree.
@@ -160,7 +159,6 @@ fn balance(mut node: Box<Node>) -> Box<Node> {
     node
 }
 
-/// Makes the child on `side` the root.
 fn rotate(mut node: Box<Node>, side: usize) -> Box<Node> {
     let mut root = node.children[side].take().expect("it is the higher side");
     node.children[side] = root.children[1 - side].take();
@@ -175,7 +173,6 @@ impl Node {
         self.children[side].as_ref().map_or(0, |it| it.height)
     }
 
-    /// Recomputes `height` and `highest_end` from the children.
     fn summarize(&mut self) {
         self.height = 1 + self.height_of(0).max(self.height_of(1));
         let ends = self.children.iter().flatten().map(|it| &it.highest_end);

@@ -2,8 +2,6 @@
 //!
 //! Without them, each of many watches that resume from history would scan all of it. An index costs
 //! several scans to build, so a slice gets one only after watches have wasted that much on it.
-//!
-//! A *slice* is a run of consecutive history events.
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::sync::Arc;

@@ -1,11 +1,6 @@
 //! The v3 side of [`Watches`]: cursors that count revisions, and credit in bytes.
 //!
-//! *Credit* is flow control: the bytes that may still be sent to a watch. A revision is never
-//! split, so a watch can overdraw its credit by one revision.
-//!
-//! A *live* watch is caught up, and is *offered* each new revision as it happens. Other watches
-//! scan history, which has one *row* for each changed key. A *stream* is one client's gRPC stream
-//! of watches, and a *step* is one bounded turn of the member's event loop (see `work`).
+//! A revision is never split, so a watch can overdraw its credit by one revision.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -24,7 +19,6 @@ use crate::work;
 /// The credit that a row uses besides its key and values.
 pub(super) const ROW_BYTES: usize = 256;
 
-/// The state that only v3 watches have.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
     pub(super) live: Intervals,
@@ -40,7 +34,6 @@ pub(super) struct Ranges {
     owes_progress: bool,
 }
 
-/// Watches by stream, and their total number.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Closed {
     streams: BTreeMap<u64, BTreeSet<WatchId>>,
@@ -58,7 +51,6 @@ impl Ranges {
         !self.ready.is_empty() || self.closed.len > 0 || self.owes_progress
     }
 
-    /// Takes a removed watch out of its stream.
     pub(super) fn forget(&mut self, stream: u64, watch: WatchId) {
         let was_open = remove(&mut self.streams, stream, watch);
         if !was_open {
@@ -80,7 +72,6 @@ impl Ranges {
     }
 }
 
-/// A v3 revision as a cursor position. Cursors of both APIs store theirs as a `V2Index`.
 pub(super) const fn position(revision: V3Revision) -> V2Index {
     V2Index(revision.cast_unsigned())
 }
@@ -282,13 +273,11 @@ fn remove(streams: &mut BTreeMap<u64, BTreeSet<WatchId>>, stream: u64, watch: Wa
     was_there
 }
 
-/// The rows of the first revision in `rows`.
 pub(super) fn first_revision(rows: &[Arc<Event>]) -> &[Arc<Event>] {
     let revision = rows.first().map(|row| row.v3_revision());
     &rows[..first_position(rows, |row| Some(row.v3_revision()) != revision)]
 }
 
-/// The credit that sending a row uses.
 pub(super) fn cost(row: &Event) -> usize {
     ROW_BYTES + row.payload_bytes()
 }

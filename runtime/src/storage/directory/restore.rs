@@ -4,9 +4,9 @@
 //!
 //! - Its cluster token includes the backup's checksum, so it forms a cluster only with members that
 //!   hold the same state.
-//! - The upper half of its disk ID (the 128-bit ID of its data directory) is the v2 index at which
-//!   it proposes to continue. Bootstrap makes all members agree on the disk IDs, and they continue
-//!   at the highest proposal: with 1000, 1200 and 1100, all three start at 1200.
+//! - The upper half of its disk ID is the v2 index at which it proposes to continue. Bootstrap
+//!   makes all members agree on the disk IDs, and they continue at the highest proposal: with 1000,
+//!   1200 and 1100, all three start at 1200.
 //!
 //! Until then the file `pending-restore` takes the place of `version`, so that a release without
 //! these rules refuses the directory.
@@ -52,7 +52,6 @@ pub struct RestoreOptions {
     pub cluster: Option<(String, BTreeMap<String, Vec<String>>)>,
 }
 
-/// The contents of the file `pending-restore`.
 #[derive(Serialize, Deserialize)]
 struct Restored {
     options: RestoreOptions,
@@ -133,7 +132,6 @@ pub fn is_restored(path: &Path) -> bool {
 }
 
 impl DataDir {
-    /// Whether the directory was restored and has not served yet.
     pub(crate) fn is_restored(&self) -> Result<bool, StartError> {
         self.has(RESTORED)
     }

@@ -1,15 +1,14 @@
 //! `--wal-dir`: keeps the log on another disk.
 //!
-//! The log is in a subdirectory that is named after the disk ID (which identifies the data
-//! directory), so that it is never mixed with etcd's log or another member's. The data directory's
-//! `wal` is a symbolic link to it, which tools and earlier releases follow without knowing the
-//! flag.
+//! The log is in a subdirectory that is named after the disk ID, so that it is never mixed with
+//! etcd's log or another member's. The data directory's `wal` is a symbolic link to it, which tools
+//! and earlier releases follow without knowing the flag.
 //!
 //! Releases up to 0.2.0 ignored the flag, so it may name a directory that does not outlive the
 //! process. A flag that an upgrade may have *inherited* from them therefore moves nothing, until
 //! the operator changes it or starts once without it.
 //!
-//! A move survives a crash at any step:
+//! A move survives a crash at any stage:
 //!
 //! 1. The link `wal.new` is created, pointing at the subdirectory.
 //! 2. The log is copied there. A start after a crash up to here deletes the copy.
@@ -46,7 +45,6 @@ const STAGED: &str = "wal.link";
 pub(super) const INHERITED: &str = "inherited-wal-dir";
 /// The server has written this file since 0.3.0, the first release that followed the flag.
 const DEFAULT_QUOTA: &str = "default-quota";
-/// The log's subdirectory is named with this prefix and the disk ID.
 const PREFIX: &str = "quorate-";
 /// In the log's subdirectory: the path of the data directory that used it last.
 const OWNER: &str = "owner";
@@ -69,9 +67,6 @@ pub struct MisplacedLog {
 impl DataDir {
     /// Moves the log into `wal_dir`, if the operator has asked for that, and locks a log outside
     /// this directory. `is_new` means that the member has never served.
-    ///
-    /// # Errors
-    /// The log is missing or in use, or `wal_dir` has another log of this member.
     pub(crate) fn place_log(
         &mut self,
         wal_dir: Option<&Path>,
@@ -222,7 +217,6 @@ impl DataDir {
         Ok(None)
     }
 
-    /// Describes a log that an earlier start has moved, for a start without the flag.
     fn describe_moved_log(&self) -> Option<MisplacedLog> {
         let link = self.path().join(WAL);
         let target = fs::read_link(&link).ok().filter(|_| is_placed(&link))?;
@@ -270,7 +264,7 @@ impl DataDir {
         Os.sync_directory(self.path())
     }
 
-    /// Steps 1 to 3 of a move to `target`, or back into the data directory. After an error, `wal`
+    /// Stages 1 to 3 of a move to `target`, or back into the data directory. After an error, `wal`
     /// is unchanged.
     fn begin_move(&self, target: Option<&Path>) -> io::Result<()> {
         let [link, new, old] = [WAL, NEW, OLD].map(|name| self.path().join(name));
@@ -284,7 +278,7 @@ impl DataDir {
         fs::rename(link, old)
     }
 
-    /// Step 4 of a move, if step 3 is done.
+    /// Stage 4 of a move, if stage 3 is done.
     fn finish_move(&self) -> io::Result<()> {
         let [link, new, old] = [WAL, NEW, OLD].map(|name| self.path().join(name));
         let exists =
@@ -328,7 +322,7 @@ impl DataDir {
         Os.sync_directory(self.path())
     }
 
-    /// Deletes the copy that a crash before step 3 has left, unless it may be needed.
+    /// Deletes the copy that a crash before stage 3 has left, unless it may be needed.
     fn discard_unfinished_copy(&self) {
         let link = self.path().join(WAL);
         if let Ok(copy) = self.path().join(NEW).canonicalize()

@@ -1,18 +1,17 @@
 //! Maps a wall-clock time to the state of the store at that time. It does no I/O.
 //!
-//! Each log entry has a *stamp*, its cluster time, which never decreases. A [`TimeMap`] is a list
-//! of *stretches*: ranges of stamps that share one offset to the wall clock. A *step* is a jump of
-//! the wall clock, which starts a new stretch.
+//! A [`TimeMap`] is a list of *stretches*: ranges of stamps that share one offset to the wall
+//! clock. A jump of the wall clock starts a new stretch.
 //!
 //! An entry's wall-clock time comes from the leader that appended it. That clock may be wrong, may
-//! step, and differs between leaders, so the times need not increase. A time resolves to the state
+//! jump, and differs between leaders, so the times need not increase. A time resolves to the state
 //! that the store had while the leader's clock showed that time:
 //!
 //! - If the clock showed the time during two different states, the time is ambiguous.
-//! - A step is only noticed at the next entry, so both the old and the new reading count for the
+//! - A jump is only noticed at the next entry, so both the old and the new reading count for the
 //!   idle period before that entry. Both also count for the period between two terms, which may be
 //!   an outage.
-//! - If the clock never showed the time, it resolves to the state during which the clock stepped
+//! - If the clock never showed the time, it resolves to the state during which the clock jumped
 //!   over it.
 //!
 //! A member builds the map from the clock offsets that leaders recorded (see `timeline`), and a
@@ -28,15 +27,15 @@
 //! | 10 | 110 | Y |
 //! | 20 | 180 | Z |
 //!
-//! The clock stepped forward by 60 at an unknown moment between the last two entries. The first
+//! The clock jumped forward by 60 at an unknown moment between the last two entries. The first
 //! stretch has the stamps 0 to 10 (times 100 to 110). The second begins just after stamp 10 and
 //! ends at 20 (times 170 to 180).
 //!
 //! - 105 is in the first stretch, at stamp 5, and resolves to X.
 //! - 115 is stamp 15 by the old reading, and 175 is stamp 15 by the new one. Both resolve to Y.
-//! - The clock never showed 150. It stepped over it during Y, so 150 resolves to Y too.
+//! - The clock never showed 150. It jumped over it during Y, so 150 resolves to Y too.
 //!
-//! Had the clock stepped back, and shown 105 at the third entry, the second stretch would have the
+//! Had the clock jumped back, and shown 105 at the third entry, the second stretch would have the
 //! times 95 to 105. Then 102 would be ambiguous: X by the first stretch, and Y by the second.
 
 #[cfg(test)]
@@ -47,7 +46,7 @@ use std::time::Duration;
 use quorate_core::ClusterTime;
 use quorate_core::time::{certain, until_certain};
 
-/// A smaller change of the offset between the clocks is drift, not a step.
+/// A smaller change of the offset between the clocks is drift, not a jump.
 const STEP_MIN_MS: u64 = 250;
 
 /// One nanosecond less than a millisecond. Times are rounded down to milliseconds, so a time stands
@@ -63,9 +62,7 @@ pub struct TimeMap(Vec<Stretch>);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stretch {
     pub(crate) term: u64,
-    /// The first stamp that it covers.
     pub(crate) start: ClusterTime,
-    /// The last stamp that it covers.
     pub(crate) end: ClusterTime,
     /// The offset: the wall-clock time that corresponds to cluster time zero.
     pub(crate) origin_ms: i64,
@@ -189,7 +186,7 @@ impl TimeMap {
         if this.contains(time_ms) {
             // Drift can make the times of neighboring stretches overlap: one ends at 110.0 s, and
             // the next begins at 109.9 s. Counting both occurrences could make a time ambiguous
-            // without a step, so a stretch that has no change to add leaves it to its neighbor.
+            // without a jump, so a stretch that has no change to add leaves it to its neighbor.
             let is_shared = |other: &&Stretch| !this.has_step_to(other) && other.contains(time_ms);
             // At 110.0 s, all changes of this stretch are done, so the next one decides.
             if time_ms == this.last_ms() && next.filter(is_shared).is_some() {
@@ -217,7 +214,7 @@ impl TimeMap {
         let is_adjacent = next.term == this.term && next.start == next_stamp(this.end);
         let is_step = this.has_step_to(next);
         if is_adjacent && is_step {
-            // The clock stepped at some point before the next change. Until that change, the old
+            // The clock jumped at some point before the next change. Until that change, the old
             // reading still counts. In the module's example, 115 is stamp 15, where the state is
             // still Y, so it counts. 150 is stamp 50, beyond the next stretch, so it does not.
             if stamp > next.end {
@@ -246,7 +243,7 @@ impl TimeMap {
         }))
     }
 
-    /// Resolves a time that the clock never showed: it stepped over it, or it lies outside the map.
+    /// Resolves a time that the clock never showed: it jumped over it, or it lies outside the map.
     fn locate_skipped<S: Copy + PartialEq, E>(
         &self,
         time_ms: i64,
@@ -255,7 +252,7 @@ impl TimeMap {
         let is_early = self.0.first().is_none_or(|it| time_ms < it.first_ms());
         let mut result = is_early.then_some(Located::Before);
         for (position, this) in self.0.iter().enumerate() {
-            // Only a time after this stretch and before the next was stepped over here.
+            // Only a time after this stretch and before the next was jumped over here.
             let found = match self.0.get(position + 1) {
                 _ if time_ms <= this.last_ms() => continue,
                 Some(next) if time_ms >= next.first_ms() => continue,

@@ -11,14 +11,13 @@ use crate::times::timeline::{Span, Timeline};
 const HOUR: i64 = 3_600_000;
 const START: i64 = 1_800_000_000_000;
 
-/// A cluster whose leader's clock can step, with the time maps that a member and a backup would
+/// A cluster whose leader's clock can jump, with the time maps that a member and a backup would
 /// build for it.
 #[derive(Default)]
 struct Model {
     term: u64,
     /// Real milliseconds of cluster time.
     elapsed: i64,
-    /// What the leader's clock shows.
     clock: i64,
     /// The cluster time and the wall-clock time of each change. Their count is the revision.
     changes: Vec<(ClusterTime, i64)>,
@@ -89,7 +88,6 @@ impl Model {
         self.last = (term, stamp);
     }
 
-    /// Returns the change's date.
     fn write(&mut self) -> i64 {
         self.append();
         self.changes.push((self.stamp(), self.clock));
@@ -204,7 +202,7 @@ fn a_stamp_round_trips_through_its_time() {
     }
 }
 
-/// In a third of the seeds the clock never steps, and every time that it showed must resolve.
+/// In a third of the seeds the clock never jumps, and every time that it showed must resolve.
 #[test]
 fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
     let (mut resolved, mut refused) = (0, 0);
@@ -220,7 +218,7 @@ fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
             model.advance(1 + below(scale));
             let step = (1000 + below(scale)) * (below(2) * 2 - 1) * i64::from(has_steps);
             match below(20) {
-                // The clock steps while the cluster is idle.
+                // The clock jumps while the cluster is idle.
                 0 => {
                     model.clock += step;
                     model.advance(below(scale));

@@ -31,7 +31,6 @@ const TOKEN: &str = "test";
 /// The timeout for every wait, generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A test member, whose transport may not be started yet.
 struct Member {
     socket: UdpSocket,
     identity: Arc<Identity>,
@@ -238,7 +237,6 @@ impl Member {
 
 const TICK: Duration = Duration::from_millis(2);
 
-/// Polls until the condition holds.
 async fn until(mut condition: impl FnMut() -> bool) {
     let waiting = timeout(TIMEOUT, async {
         while !condition() {
@@ -296,7 +294,6 @@ fn initialized<const N: usize>(names: [&str; N]) -> ([Member; N], BootstrapRecor
     (members, record)
 }
 
-/// Gives each member the addresses of all others.
 fn introduce(members: &mut [Member]) {
     let initial_members: Vec<_> = members.iter().map(Member::me).collect();
     for member in members {

@@ -1,5 +1,4 @@
-//! Connections with a wrong identity or malformed input are refused. Most tests tamper with the
-//! *hello*, the signed handshake message.
+//! Connections with a wrong identity or malformed input are refused.
 
 use std::net::Ipv4Addr;
 

@@ -14,7 +14,6 @@ use crate::transport::dial::dial;
 use crate::transport::refusal::Failure;
 use quorate_storage::testing::Scratch;
 
-/// A test certificate authority.
 struct Ca(CertifiedIssuer<'static, KeyPair>);
 
 impl Ca {
@@ -39,7 +38,6 @@ impl Ca {
     }
 }
 
-/// One member's TLS files and settings.
 struct Files {
     scratch: Scratch,
     client_cert_auth: bool,

@@ -1,6 +1,6 @@
-//! The mark phase of a garbage collection: *marks* the large values in the *value files* that a
-//! checkpoint's rows, its history files (*slices*) and the outgoing snapshots still refer to. A
-//! reference includes the v2 index of the write that created the value.
+//! The mark phase of a collection: *marks* the values that a checkpoint's rows, its slices and the
+//! outgoing snapshots still refer to. A reference includes the v2 index of the write that created
+//! the value.
 //!
 //! A value is *young* if history still has its write. That event refers to it, so it is live
 //! without a mark. Of each key, history refers to at most one older value, which a slice's index

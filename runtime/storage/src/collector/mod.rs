@@ -1,7 +1,6 @@
-//! Collects the garbage in the value files. These immutable files store the large values, to which
-//! the rows of a checkpoint and the events in the history files (*slices*) refer.
+//! Collects the garbage in the value files.
 //!
-//! A *collection* is a mark and sweep. It marks the values that the last checkpoint, its history
+//! A collection is a mark and sweep. It marks the values that the last checkpoint, its history
 //! slices and the outgoing snapshots refer to. It then copies the marked values out of the files
 //! that core's [`Collection`] selects, and deletes those files. It also repairs known corruption.
 //!
@@ -28,14 +27,11 @@ use crate::values::{Reader, ValueRef, Values, Writer, is_corruption};
 use mark::{Marker, Marks, Owner};
 use repair::Repair;
 
-/// The inputs and limits of one collection.
 pub(crate) struct Plan {
-    /// How much garbage to free.
     pub(crate) collection: Collection,
     pub(crate) history: Arc<SliceFiles>,
     /// The first v2 index in the slices on this disk. The values from there on are *young*.
     pub(crate) history_start: u64,
-    /// The snapshots that are being sent, whose values must be kept.
     pub(crate) pins: Pins,
     /// After copying about this much, the collection deletes the originals before it copies more.
     pub(crate) batch_bytes: u64,
@@ -43,7 +39,6 @@ pub(crate) struct Plan {
     pub(crate) has_lost_events: bool,
 }
 
-/// The result of a collection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Collected {
     pub(crate) copied_bytes: u64,
@@ -114,7 +109,6 @@ impl Collector {
         }))
     }
 
-    /// Takes one step of a collection that has no thread.
     pub(crate) fn step(&mut self) {
         if let Progress::Stepped(job) = &mut self.0
             && let Some(outcome) = job.step().transpose()
@@ -123,7 +117,6 @@ impl Collector {
         }
     }
 
-    /// Checks a collection that has no thread.
     pub(crate) fn check_invariants(&self) {
         if let Progress::Stepped(job) = &self.0 {
             job.check_invariants();
@@ -138,7 +131,6 @@ impl Collector {
         }
     }
 
-    /// Waits for the thread, if any, and returns the result.
     pub(crate) fn join(&mut self) -> Outcome {
         let outcome = match mem::replace(&mut self.0, Progress::Ended(None)) {
             Progress::Stepped(_) => None,

@@ -1,4 +1,4 @@
-//! Salvages what is readable in corrupt value files, during the mark phase of a garbage collection.
+//! Salvages what is readable in corrupt value files, during the mark phase of a collection.
 //!
 //! It copies the live values out of such a file, so that the collection can delete it. If a row's
 //! value is unreadable, the file stays until the checkpoint has been rewritten from memory. A slice
@@ -17,7 +17,6 @@ use crate::values::{Reader, ValueRef, Values, Writer, is_corruption};
 
 pub(super) struct Repair {
     values: Arc<Values>,
-    /// The corrupt value files.
     files: BTreeSet<u32>,
     writer: Writer,
     copied: BTreeSet<ValueRef>,
@@ -64,7 +63,6 @@ impl Repair {
         Ok(())
     }
 
-    /// Makes the copies durable.
     pub(super) fn finish(self, collected: &mut Collected) -> io::Result<()> {
         self.writer.finish()?;
         collected.is_unrepaired = self.lacks_values;

@@ -157,7 +157,6 @@ impl Member {
         names.iter().filter(is_marker).count()
     }
 
-    /// Whether any value file contains `value(number)`.
     fn has(&self, number: u64) -> bool {
         let text = &value(number)[..20];
         files_below(&self.path("tables/values")).iter().any(|name| {

@@ -29,7 +29,6 @@ struct State<T> {
     /// The items by the number of their last use, each with the value of `clock` at that time.
     order: BTreeMap<u64, (Key, u64)>,
     bytes: usize,
-    /// The number of calls of [`Cache::age`].
     clock: u64,
 }
 
@@ -73,7 +72,6 @@ impl<T: Clone> Cache<T> {
         drop(state);
     }
 
-    /// Drops the items that have not been used for a while.
     pub(super) fn age(&self) {
         let mut state = self.lock();
         state.clock += 1;

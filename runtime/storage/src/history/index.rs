@@ -85,7 +85,6 @@ pub(crate) fn file_name(id: SliceId) -> String {
     slice::file_name(SliceId { sub: 1, ..id })
 }
 
-/// Collects the index of a slice from its records.
 #[derive(Default)]
 pub(super) struct Builder {
     /// The key and the size of each event.
@@ -216,7 +215,6 @@ pub(crate) fn write(files: &Directory, id: SliceId, index: &[u8]) -> u64 {
     index.len() as u64
 }
 
-/// The length of the index of a slice, or 0 if it has none.
 pub(crate) fn file_bytes(files: &Directory, id: SliceId) -> u64 {
     files.len(&file_name(id)).unwrap_or(0)
 }

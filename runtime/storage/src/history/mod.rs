@@ -1,14 +1,12 @@
-//! Writes, verifies, reads and removes history slices, which are immutable files that each hold a
-//! run of past events.
+//! Writes, verifies, reads and removes history slices.
 //!
-//! Large values are stored once, in *value files*. A *packed* slice starts with a `PackedHeader`,
-//! and its events refer to those files instead of containing large values. A snapshot carries such
-//! a slice unpacked. A checkpoint lists the slices that belong to history, each with a `SliceInfo`.
-//! A slice's *sum* (`SliceSum`) is computed from its events, and checked against that description.
-//! At startup, the *survey* reads the newest slices, and `verify` compares them with the list.
+//! A packed slice starts with a `PackedHeader`. A snapshot carries such a slice unpacked. A
+//! checkpoint lists the slices that belong to history, each with a `SliceInfo`. A slice's *sum*
+//! (`SliceSum`) is computed from its events, and checked against that description. At startup, the
+//! *survey* reads the newest slices, and `verify` compares them with the list.
 //!
-//! A marker file `NAME.lost` lets the member run without a slice that the checkpoint lists, either
-//! because it is corrupt or because it was *evicted*: deleted early to free disk space.
+//! A marker file `NAME.lost` lets the member run without a slice that the checkpoint lists, because
+//! it is corrupt or was evicted.
 
 mod cache;
 pub(crate) mod index;
@@ -125,7 +123,6 @@ impl SliceFiles {
         self.outlines.age();
     }
 
-    /// Drops what is cached of the slices before `kept`.
     pub(crate) fn trim_caches(&self, kept: &[Arc<SliceInfo>]) {
         self.index_pages.trim(kept.first().map(|it| it.id));
         self.outlines.trim(kept.first().map(|it| it.id));
@@ -242,7 +239,6 @@ fn try_remove_others<'a>(
 #[derive(Debug)]
 pub struct Survey(BTreeMap<SliceId, Result<Surveyed, WalError>>);
 
-/// The summary of a slice file.
 #[derive(Debug)]
 enum Surveyed {
     /// An older slice that startup skips. It is verified when it is read, by a request or by the
@@ -540,8 +536,7 @@ pub(crate) fn mark_lost(files: &Directory, id: SliceId, problem: &str) -> io::Re
     Ok(is_new)
 }
 
-/// The length of a `.lost` marker for a slice that was evicted, that is, deleted early to free disk
-/// space. The marker of a corrupt slice is empty.
+/// The length of the `.lost` marker of an evicted slice. That of a corrupt slice is empty.
 const EVICTED_MARKER_BYTES: u64 = 1;
 
 /// Replaces a slice, which need not exist, by a durable marker. The marker is a sparse file, so

@@ -1,9 +1,7 @@
-//! Reads history slices (files of past events). Their large values are stored apart, in *value
-//! files*, and only those that the request needs are fetched.
+//! Reads history slices, and of their large values only those that the request needs.
 //!
-//! A slice is first decoded into an [`Outline`]: its events, with an encoded `Locator` in place of
-//! each value that is in a value file. The locators of the wanted events are then *resolved*, which
-//! replaces them by their values.
+//! A slice is first decoded into an [`Outline`]. The locators of the wanted events are then
+//! *resolved*, which replaces them by their values.
 
 use std::sync::Arc;
 
@@ -88,7 +86,6 @@ fn with_values(
     Ok(rows.into())
 }
 
-/// The reader of one request.
 struct Request<'a> {
     files: &'a SliceFiles,
     is_wanted: &'a dyn Fn() -> bool,
@@ -133,7 +130,6 @@ impl SliceFiles {
         }
     }
 
-    /// Replaces each of the encoded `locators` by the value that it stands for.
     fn resolve(&self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
         let decoded = decode_locators(locators).ok_or(HistoryLost)?;
         if self.read_values(&decoded, locators).is_ok() {

@@ -1,10 +1,7 @@
 //! Builds and verifies new tables from a snapshot. This blocks.
 //!
-//! A snapshot consists of *slices* (history files), followed by the rows of the tables. The rows go
-//! to a new *generation* (numbered directory) of tables, and the slices wait in the directory
-//! `incoming` until the snapshot is installed. A slice's *sum* is computed from its events, and
-//! checked against the slice's description in the rows. An *evicted* slice was deleted early to
-//! free disk space, and a marker file stands in for it.
+//! The rows go to a new generation of tables, and the slices wait in the directory `incoming` until
+//! the snapshot is installed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,13 +23,10 @@ use crate::values::Writer;
 
 type Parts<'a> = dyn Iterator<Item = Part> + 'a;
 
-/// Builds a snapshot as one generation of tables.
 #[derive(Debug)]
 pub(super) struct Builder<'a> {
     layout: &'a Layout,
-    /// The new tables.
     pub(super) tables: PathBuf,
-    /// The received slices.
     pub(super) incoming: Directory,
 }
 
@@ -86,7 +80,6 @@ impl<'a> Builder<'a> {
         built
     }
 
-    /// Removes what was written.
     pub(super) fn clear(&self) {
         // Any leftovers are removed before the next snapshot, or at the next start.
         let _ = self.disk().remove_directory(&self.tables);

@@ -1,12 +1,9 @@
-//! Receives snapshots from peers, and installs them in the data directory.
-//!
-//! Core's [`Receiver`] decides what to accept. A *builder* writes the snapshot's history files
-//! (*slices*) and a new *generation* (numbered directory) of tables.
+//! Receives snapshots from peers, and installs them in the data directory. Core's [`Receiver`]
+//! decides what to accept.
 //!
 //! A transfer goes through `on_header`, `on_frame` and `build`, `on_built`, and then `install` or
-//! `discard`. Slices that this member already has are reused instead of being sent. A *packed*
-//! slice keeps its large values in the value files of the current tables, so reusing it means
-//! copying those values to the new generation.
+//! `discard`. Slices that this member already has are reused instead of being sent. Reusing a
+//! packed one means copying its values to the new generation of tables.
 
 use std::any::Any;
 use std::fmt;
@@ -42,7 +39,6 @@ pub struct Incoming {
 }
 
 struct State {
-    /// The generation of tables in use.
     generation: u64,
     receiver: Receiver,
     interrupted: Option<Suspended>,
@@ -321,9 +317,9 @@ impl Incoming {
         self.lock().receiver.on_discarded();
     }
 
-    /// Prepares for the purge (erasure of history) at `index`: refuses older snapshots, and drops
-    /// an interrupted one. Then runs `clean`, provided that no snapshot has files in use and
-    /// `tables` are the current ones. Otherwise returns `None`, and the caller retries.
+    /// Prepares for the purge at `index`: refuses older snapshots, and drops an interrupted one.
+    /// Then runs `clean`, provided that no snapshot has files in use and `tables` are the current
+    /// ones. Otherwise returns `None`, and the caller retries.
     pub(crate) fn purge<T>(
         &self,
         index: Index,
@@ -371,7 +367,6 @@ impl Incoming {
         );
     }
 
-    /// The builder of the next generation.
     fn builder(&self) -> Builder<'_> {
         Builder::new(&self.layout, self.lock().generation + 1)
     }

@@ -1,9 +1,7 @@
-//! Reads a checkpoint (its tables and history slices) as snapshot frames.
+//! Reads a pinned checkpoint as snapshot frames.
 //!
-//! The checkpoint is first *pinned*: a view of the tables and open slice files keep it readable
-//! while later checkpoints are written. A *slice* is a file of past events. *Packed* rows and
-//! slices keep their large values apart, in *value files*, and are sent with those values filled
-//! in. A garbage *collection* deletes unused values, so it must know the pinned checkpoints.
+//! Packed rows and slices are sent with their values filled in. A collection deletes unused values,
+//! so it must know the pinned checkpoints.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -203,7 +201,6 @@ pub struct FrameReader {
     position: Position,
 }
 
-/// The data that a stream has read ahead.
 struct Position {
     source: Arc<SnapshotSource>,
     rows: Option<RowIterator>,

@@ -35,7 +35,6 @@ pub(super) fn number_of(file_name: &str) -> Option<u32> {
     (name(number) == file_name).then_some(number)
 }
 
-/// The list of a file's values.
 #[derive(Default)]
 pub(super) struct Contents {
     pub(super) values: Vec<ValueRef>,
@@ -92,11 +91,8 @@ pub(super) fn peek(disk: &Disk, path: &Path) -> io::Result<(u64, u64)> {
     read().map_err(|error| at(path, &error))
 }
 
-/// Lists the values of file `number`.
-///
-/// # Errors
-///
-/// `InvalidData` if the list is corrupt. Each error names the file.
+/// Lists the values of file `number`. Each error names the file, and a corrupt list is
+/// `InvalidData`.
 pub(super) fn read_contents(disk: &Disk, path: &Path, number: u32) -> io::Result<Contents> {
     let read = || {
         let file = disk.open(path, Mode::Read)?;

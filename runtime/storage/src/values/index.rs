@@ -3,10 +3,9 @@
 //! One entry per value would make memory grow with history. But a checkpoint writes values in the
 //! order of their v2 indexes, so one entry can cover a *run*: up to `run_values_max` adjacent
 //! values, whose range of v2 indexes overlaps no other run's. Each value file ends with a list of
-//! its values (see `file`), and a lookup reads the part of that list which describes the run.
-//! For example, a file with 100 values of the v2 indexes 500 to 700 can be one run. To find the
-//! value of index 620, a lookup takes the last run that starts at or before 620, and searches its
-//! list. (The v2 index of a value is the number of the write that created it.)
+//! its values (see `file`), and a lookup reads the part of that list which describes the run. For
+//! example, a file with 100 values of the v2 indexes 500 to 700 can be one run. To find the value
+//! of index 620, a lookup takes the last run that starts at or before 620, and searches its list.
 //!
 //! A value outside any run has an entry of its own. Most of these come from a snapshot, or were
 //! copied by the garbage collector, so there are about as many of them as there are keys.
@@ -152,7 +151,6 @@ impl Index {
         }
     }
 
-    /// The number of runs and of other values.
     #[cfg(all(test, feature = "os"))]
     pub(super) fn len(&self) -> usize {
         self.runs.len() + self.others.len()

@@ -1,13 +1,11 @@
 //! Value files, which hold each large value once, however many rows and history events contain it.
 //!
-//! From cluster format 5 on, such rows and events are stored *packed*: they refer to the value by
-//! its `ValueId`. An index maps IDs to files, so a garbage *collection* (see `collector`) moves a
-//! value without rewriting anything that refers to it.
+//! From cluster format 5 on, they are stored packed, and refer to the value by its `ValueId`. An
+//! index maps IDs to files, so a collection moves a value without rewriting anything that refers to
+//! it.
 //!
 //! Each file ends with a *list* of its values. To *index* a file is to read that list into the
-//! index, which happens on demand, so that startup reads only the lists that it needs. That is
-//! unrelated to a value's *v2 index*, the number of the write that created it. History is kept in
-//! files called *slices*.
+//! index, which happens on demand, so that startup reads only the lists that it needs.
 //!
 //! Invariants:
 //! - A file is immutable, and enters the index only once it is durable.
@@ -54,7 +52,6 @@ pub(crate) struct ValueId {
     hash: u64,
 }
 
-/// The reference that replaces a value in a packed row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ValueRef {
     id: ValueId,
@@ -70,18 +67,15 @@ impl ValueRef {
         })
     }
 
-    /// The v2 index of the write.
     pub(crate) const fn index(&self) -> u64 {
         self.id.index
     }
 
-    /// Whether this refers to `value`.
     pub(crate) fn matches(&self, value: &[u8]) -> bool {
         value.len() == self.length as usize && xxh3_64(value) == self.id.hash
     }
 }
 
-/// Where a value is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Location {
     pub(crate) file: u32,
@@ -120,7 +114,6 @@ struct State {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileState {
-    /// The size of its values.
     pub(crate) bytes: u64,
     /// The range of its values' v2 indexes; `None` while the file is not indexed.
     pub(crate) indexes: Option<RangeInclusive<u64>>,
@@ -183,17 +176,14 @@ impl Values {
         self.lock().open_error.clone()
     }
 
-    /// The numbers of the files.
     pub(crate) fn numbers(&self) -> Vec<u32> {
         self.lock().files.keys().copied().collect()
     }
 
-    /// Lists the values of a file, in order.
     pub(crate) fn contents(&self, number: u32) -> io::Result<Vec<ValueRef>> {
         Ok(file::read_contents(&self.disk, &self.path(number), number)?.values)
     }
 
-    /// Drops a file from the page cache.
     pub(crate) fn evict_from_cache(&self, number: u32) {
         self.disk.evict_from_cache(&self.path(number));
     }
@@ -219,11 +209,7 @@ impl Values {
         Ok(unless_missing(self.disk.names(&self.directory))?.unwrap_or_default())
     }
 
-    /// Finds a value, and indexes further files if necessary.
-    ///
-    /// # Errors
-    ///
-    /// A list of values cannot be read. If it is corrupt, that is noted.
+    /// Finds a value, and indexes further files if necessary. A corrupt list of values is noted.
     pub(crate) fn locate(&self, value: &ValueRef) -> io::Result<Option<Location>> {
         loop {
             let found = self.locate_indexed(value.id)?;
@@ -323,7 +309,6 @@ impl Values {
         Ok(true)
     }
 
-    /// The number of entries that the index has in memory.
     #[cfg(all(test, feature = "os"))]
     pub(crate) fn index_len(&self) -> usize {
         self.lock().index.len()
@@ -337,7 +322,6 @@ impl Values {
         (sizes.sum(), small.count())
     }
 
-    /// Notes that the tables have a row that could be packed.
     pub(crate) fn note_unpacked_row(&self) {
         self.has_unpacked_rows.store(true, Ordering::Relaxed);
     }
@@ -375,7 +359,6 @@ impl Values {
         is_needed.then(|| state.corrupt_files.clone())
     }
 
-    /// Whether a read has found corruption in a file.
     pub(crate) fn is_corrupt(&self, number: u32) -> bool {
         self.lock().corrupt_files.contains(&number)
     }

@@ -23,14 +23,11 @@ use super::ValueRef;
 
 const MARKER: [u8; 2] = [0x80, 0];
 
-/// The kinds of rows that can have values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A key with its current value.
     Key,
     /// The cached response to a write, which contains the write's event.
     Response,
-    /// An event in history.
     Event,
 }
 
@@ -108,7 +105,6 @@ type EventStart<'a> = (
 );
 type ResponseView<'a> = (u64, ClusterTime, u64, Result<Option<EventView<'a>>, ()>);
 
-/// Decodes the start of `row`, and ignores the remainder.
 fn prefix<'a, T: Deserialize<'a>>(row: &'a [u8]) -> Option<T> {
     postcard::take_from_bytes(row).ok().map(|(view, _)| view)
 }
@@ -139,7 +135,6 @@ pub(super) fn pack(
     Some(packed)
 }
 
-/// A parsed packed row.
 #[derive(Debug)]
 pub(crate) struct Packed<'a> {
     references: Vec<(usize, ValueRef)>,
@@ -164,7 +159,6 @@ impl<'a> Packed<'a> {
         Kind::of(key).and_then(|_| Self::parse(row))
     }
 
-    /// Its one or two references.
     pub(crate) fn references(&self) -> impl ExactSizeIterator<Item = ValueRef> {
         self.references.iter().map(|(_, reference)| *reference)
     }

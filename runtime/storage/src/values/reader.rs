@@ -12,7 +12,6 @@ const GAP_BYTES_MAX: u64 = 256;
 /// Reads and verifies values. It keeps one file open.
 pub(crate) struct Reader<'a> {
     values: &'a Values,
-    /// The open file and its number.
     open: Option<(u32, Box<dyn File>)>,
     /// The files and ranges that will be read, in order. Each range is read at once.
     plan: Vec<(u32, Range<u64>)>,
@@ -69,11 +68,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a value and verifies its hash.
-    ///
-    /// # Errors
-    ///
-    /// `InvalidData` if the value is missing or corrupt.
+    /// Reads a value and verifies its hash. Fails with `InvalidData` if it is missing or corrupt.
     pub(crate) fn read(&mut self, reference: &ValueRef) -> io::Result<&[u8]> {
         let values = self.values;
         let invalid = |problem| {

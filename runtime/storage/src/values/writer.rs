@@ -1,4 +1,4 @@
-//! Writes new value files, which store each large value once for all rows and events that have it.
+//! Writes new value files.
 //!
 //! A file is written under a temporary name: first its values, then the list of them. It is then
 //! synced, renamed, and added to the in-memory index of [`Values`].
@@ -93,7 +93,6 @@ impl Writer {
         }
     }
 
-    /// The size of the values added.
     pub(crate) const fn written(&self) -> u64 {
         self.written
     }

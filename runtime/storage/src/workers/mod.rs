@@ -1,5 +1,5 @@
-//! The workers that write a member's files. Each handles one batch of messages (*mail*) per call.
-//! Production gives each a thread, and the simulator calls them in turn.
+//! The workers that write a member's files. Each handles one batch of mail per call. Production
+//! gives each a thread, and the simulator calls them in turn.
 
 mod checkpoint;
 mod reclaim;

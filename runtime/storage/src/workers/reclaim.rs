@@ -1,12 +1,9 @@
-//! Frees disk space when it is low: measures the disk for core's [`Reclaimer`], and evicts (deletes
-//! early) the history files that it selects.
+//! Frees disk space when it is low: measures the disk for core's [`Reclaimer`], and evicts the
+//! slices that it selects.
 //!
-//! It also measures for core's policies on *merges* (full compactions of the tables) and on garbage
-//! *collections* of the value files. It runs on the checkpoint thread, which owns these files.
-//!
-//! A *slice* is one history file. *Value files* store the large values of both rows and slices, so
-//! evicting a slice frees its own file at once, but its values only after a collection. The
-//! collection policy is told by `on_change` that there may be new garbage.
+//! It also measures for core's policies on merges and collections. It runs on the checkpoint
+//! thread, which owns these files. Evicting a slice frees its own file at once, but its values only
+//! after a collection.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,7 +36,6 @@ pub(super) struct SpaceManager {
     pub(super) table_bytes: u64,
     /// The time of the current step.
     pub(super) now: Instant,
-    /// When the last checkpoint was written.
     saved_at: Instant,
     /// The garbage that the last collection left.
     garbage_bytes: u64,
@@ -99,7 +95,6 @@ impl SpaceManager {
         self.saved_at = self.now;
     }
 
-    /// Takes the sizes that a collection has measured.
     pub(super) fn on_collected(&mut self, collected: Collected) {
         self.garbage_bytes = collected.garbage_bytes;
         self.pinned_bytes = collected.pinned_bytes;
@@ -162,7 +157,6 @@ impl SpaceManager {
         }
     }
 
-    /// Whether the tables in `directory` are to be rewritten now.
     pub(super) fn should_rewrite(&mut self, directory: &Path) -> bool {
         let row_bytes = self.row_bytes();
         self.policy.should_rewrite(row_bytes, || {
@@ -175,12 +169,10 @@ impl SpaceManager {
         })
     }
 
-    /// Notes how many checkpoints in the tables are unmerged.
     pub(super) fn observe_tables(&mut self, unmerged: usize) {
         self.merges.observe(self.table_bytes, unmerged);
     }
 
-    /// Whether the tables, with `unmerged` checkpoints in them, are to be merged now.
     pub(super) fn should_merge(&self, unmerged: usize) -> bool {
         self.merges
             .is_due(self.table_bytes, self.row_bytes(), unmerged)

@@ -39,7 +39,6 @@ const FILE_BYTES_MIN: u64 = 16 << 10;
 /// Locating a value counts as this many bytes, since it may read part of a value file's list.
 const LOOKUP_BYTES: u64 = 256;
 
-/// The progress of the current pass.
 #[derive(Default)]
 pub(super) struct Scrubber {
     next_step: Instant,
@@ -58,7 +57,6 @@ pub(super) struct Scrubber {
     next_suspect_scan: Instant,
     /// The numbers of the value files that this pass has yet to begin.
     files: VecDeque<u32>,
-    /// The value file that is being verified.
     current_file: u32,
     /// The values in it that have yet to be verified.
     unverified: VecDeque<ValueRef>,
@@ -67,7 +65,6 @@ pub(super) struct Scrubber {
     segments: VecDeque<u64>,
 }
 
-/// The progress of verifying the table store.
 #[derive(Default)]
 struct TableScan {
     /// The files that remain. The first is hashed up to `offset`.
@@ -164,8 +161,8 @@ impl Scrubber {
         !self.tables.is_urgent
     }
 
-    /// The last step of a stopping member: notes deleted files and corruption in suspect tables,
-    /// and repairs the small files.
+    /// For a stopping member: notes deleted files and corruption in suspect tables, and repairs the
+    /// small files.
     pub(super) fn finish(&mut self, shared: &Shared, tables: &Path) -> Result<(), String> {
         let _ = shared.history.values.load().check_presence();
         list_tables(shared, tables);

@@ -1,8 +1,8 @@
 //! Writes the WAL. Writes that arrive during one sync form the next batch.
 //!
-//! The *reserve* is a file that sets disk space aside. When the disk is full, this worker releases
-//! it, so that the writes in flight can finish, and the member refuses new data. It accepts that
-//! again once the next WAL segment and the reserve can both be allocated.
+//! When the disk is full, this worker releases the reserve, so that the writes in flight can
+//! finish, and the member refuses new data. It accepts that again once the next WAL segment and the
+//! reserve can both be allocated.
 //!
 //! This worker also scrubs the WAL, whose end only it knows, and notices a lost directory. It looks
 //! for that after every sync, so that it acknowledges no write to a directory that is gone.
@@ -25,7 +25,6 @@ use crate::reserve::Reserve;
 use crate::shared::{CheckpointMail, LogMail, Part, Report, Shared};
 use crate::snapshot::Incoming;
 
-/// The retry interval while the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Writes wait while a piece of the WAL is scrubbed, so it is this fraction of a usual step.
@@ -42,7 +41,6 @@ pub struct WalWriter {
     installed: Option<LogId>,
     /// Writes that are not durable yet. There is more than one batch only while the disk is full.
     waiting: Vec<Write>,
-    /// Whether the disk is full, and what must succeed before writes are accepted again.
     disk: FullDisk,
     scrub: Option<Scrub>,
     next_check: quorate_core::Instant,
@@ -140,8 +138,8 @@ impl WalWriter {
         self.shared.notify(Input::LogCorrupt);
     }
 
-    /// The last step of a stopping member. Finds deleted files, and repairs those that a start
-    /// needs from `store`, which may have the only intact copy.
+    /// For a stopping member: finds deleted files, and repairs those that a start needs from
+    /// `store`, which may have the only intact copy.
     ///
     /// # Errors
     ///
@@ -324,8 +322,7 @@ impl WalWriter {
         }
     }
 
-    /// The WAL's part in a purge of history, which erases the entries through `index` from the
-    /// disk. See [`Wal::purge`].
+    /// The WAL's part in a purge: see [`Wal::purge`].
     fn purge(&mut self, index: Index, below: Index) -> Result<(), String> {
         let result = self.log.purge(index, below).map_err(|e| e.to_string())?;
         if result == LogPurge::Done {
@@ -337,8 +334,7 @@ impl WalWriter {
         self.prepare()
     }
 
-    /// Handles a failed allocation. Returns whether that released the reserve, the disk space that
-    /// is set aside for this case.
+    /// Handles a failed allocation. Returns whether that released the reserve.
     fn enter_full_disk_mode(&mut self) -> bool {
         let releases_reserve = self.disk.on_no_space();
         if releases_reserve {

@@ -22,7 +22,6 @@ struct Certificate {
     der: CertificateDer<'static>,
 }
 
-/// The keys from which the tests issue certificates.
 struct Pki(Vec<KeyPair>);
 
 impl Pki {
@@ -148,7 +147,6 @@ fn random_chains_get_the_verdict_of_a_naive_search_within_the_limits() {
         }
         chain.reverse();
         if seed % 2 == 0 {
-            // Shuffle the intermediates.
             for position in 2..length {
                 chain.swap(position, 1 + below(&mut rng, position));
             }

@@ -1,6 +1,4 @@
-//! The table store, which holds the rows of the last checkpoint, implemented with the LSM tree
-//! library fjall. Each checkpoint is one *ingestion*: a bulk write of sorted rows into new table
-//! files. A *merge* is a compaction that the caller requests, on its own thread.
+//! The table store, implemented with the LSM tree library fjall. Each checkpoint is one ingestion.
 //!
 //! Invariants:
 //! - There is one keyspace, created at formatting and never dropped, because fjall can lose a live
@@ -41,7 +39,6 @@ use crate::rows::{
     UNMERGED_MAX,
 };
 
-/// The name of the only keyspace.
 const STATE: &str = "state";
 /// Its directory, which fjall numbers.
 const STATE_DIRECTORY: &str = "1";
@@ -154,11 +151,11 @@ impl Rows for Fjall {
                 let merged = tree.major_compact(TABLE_BYTES, gc_below_seqno);
                 return Ok(merged.map_err(fjall::Error::from)?);
             }
-            // fjall takes one step of compaction per ingestion, but a large store needs several.
+            // fjall runs one compaction per ingestion, but a large store needs several.
             while tree.l0_run_count() > UNMERGED_MAX / 2 {
                 let step = tree.compact(leveled(), tracker.get_seqno_safe_to_gc());
                 step.map_err(fjall::Error::from)?;
-                // A step does nothing while fjall's own worker has the tables that it needs.
+                // A compaction does nothing while fjall's own worker has the tables that it needs.
                 thread::sleep(Duration::from_millis(1));
             }
             Ok(())
@@ -220,7 +217,6 @@ impl From<fjall::Error> for TablesError {
     }
 }
 
-/// The I/O errors in the source chain.
 fn io_errors<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> impl Iterator<Item = &'a io::Error> {

@@ -235,7 +235,6 @@ fn all_zero(mut file: File) -> io::Result<bool> {
     }
 }
 
-/// The xxh3-128 of a file.
 fn file_sum(path: &Path) -> Result<u128, StartError> {
     let mut file = File::open(path).map_err(|error| missing_or("open", path, error))?;
     let mut hasher = Xxh3::new();

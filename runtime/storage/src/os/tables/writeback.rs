@@ -12,14 +12,11 @@ const STEP_BYTES: usize = 2 << 20;
 
 /// Syncs the table that is being written after every [`STEP_BYTES`].
 pub(super) struct Writeback {
-    /// The directory of the table files.
     tables: PathBuf,
-    /// Bytes written since the last sync.
     waiting: usize,
 }
 
 impl Writeback {
-    /// For the keyspace in `directory`.
     pub(super) fn new(directory: &Path) -> Self {
         Self {
             tables: directory.join("tables"),
@@ -27,11 +24,7 @@ impl Writeback {
         }
     }
 
-    /// Counts `bytes` more as written, and syncs if a step is complete.
-    ///
-    /// # Errors
-    ///
-    /// The sync failed.
+    /// Counts `bytes` more as written, and syncs if a batch is complete.
     pub(super) fn wrote(&mut self, bytes: usize) -> io::Result<()> {
         self.waiting += bytes;
         if self.waiting < STEP_BYTES {

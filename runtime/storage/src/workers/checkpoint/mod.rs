@@ -1,12 +1,6 @@
 //! Writes checkpoints to the tables.
 //!
-//! A checkpoint saves the store's changed rows and its newly closed history files (*slices*), so
-//! that the WAL can be trimmed. This worker also *pins* checkpoints (keeps them readable while they
-//! are sent as snapshots), frees disk space, and starts *merges* (full compactions of the tables).
-//!
-//! The *tables* are an LSM tree, and a *view* is a read snapshot of them. Large values are kept in
-//! separate *value files*, whose garbage a *collection* frees. To *evict* a slice is to delete it
-//! before its retention ends. A *purge* erases history from the disk, on an operator's request.
+//! This worker also pins checkpoints for snapshots, frees disk space, and starts merges.
 
 mod invariants;
 mod purge;
@@ -65,10 +59,8 @@ pub struct Checkpointer {
     next_rewrite: Instant,
     /// The WAL thread has been notified that a checkpoint lacks disk space.
     is_out_of_space: bool,
-    /// Decides when to evict, merge and collect.
     reclaimer: SpaceManager,
     compaction: Compaction,
-    /// The number of merges so far.
     merges: usize,
     /// Whether the files that the last merge replaced are still on disk.
     has_merged_files: bool,
@@ -79,10 +71,8 @@ pub struct Checkpointer {
     pending_pins: Vec<NodeId>,
 }
 
-/// Why a checkpoint failed.
 #[derive(Debug)]
 struct Failure {
-    /// Whether the cause is a full disk.
     full: bool,
     what: String,
 }
@@ -191,7 +181,6 @@ impl Checkpointer {
         }
     }
 
-    /// Writes the applied entries that are retained for a continuous backup.
     fn flush_backup_log(&self, should_sync: bool) {
         let is_full = self.shared.is_full.load(Ordering::Relaxed);
         let is_low_on_space = is_full || self.reclaimer.policy.is_under_pressure();
@@ -458,7 +447,6 @@ impl Checkpointer {
         }
     }
 
-    /// Updates the metrics for the tables' size and compaction.
     fn publish_table_metrics(&mut self) {
         if let Some(tables) = &self.tables {
             let metrics = &self.shared.metrics().checkpoint;
@@ -491,7 +479,6 @@ impl Checkpointer {
         self.reopen();
     }
 
-    /// Notifies the WAL thread that checkpoints no longer lack disk space.
     fn clear_out_of_space(&mut self) {
         if mem::take(&mut self.is_out_of_space) {
             self.shared.send(Report::Log(LogMail::CheckpointSucceeded));

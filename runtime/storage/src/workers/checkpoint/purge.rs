@@ -1,11 +1,10 @@
-//! The last stage of a purge, which erases history from the disk: rewrites the tables and the value
-//! files, and deletes the files that the checkpoint does not list.
+//! The last stage of a purge: rewrites the tables and the value files, and deletes the files that
+//! the checkpoint does not list.
 //!
-//! The rewrite (a *merge*) runs on its own thread, so checkpoints continue. Snapshots for other
-//! members wait, because their read views of the tables would keep the old rows.
-//! *Value files* store the large values, and a *collection* rewrites them without their garbage.
+//! The merge runs on its own thread, so checkpoints continue. Snapshots for other members wait,
+//! because their views of the tables would keep the old rows.
 //!
-//! A purge takes the steps `Draining`, `Merging`, `Collecting`, `Verifying` and `Cleaning`. A
+//! A purge has the stages `Draining`, `Merging`, `Collecting`, `Verifying` and `Cleaning`. A
 //! defragmentation only has to free space, so it tolerates some garbage and ends after
 //! `Collecting`. It begins with `Waiting`, which aborts no snapshot.
 
@@ -22,12 +21,10 @@ use super::Checkpointer;
 use crate::rows::MergeKind;
 use crate::shared::Defragmentation;
 
-/// How often the progress of a purge is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const CORRUPT: &str = "corrupt files must first be repaired from memory";
 
-/// A purge or a defragmentation in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Purge {
     goal: Goal,
@@ -145,12 +142,12 @@ impl Checkpointer {
         }
     }
 
-    /// Runs one step. Returns the next, which is the same while it waits, or `None` at the end.
+    /// Runs one stage. Returns the next, which is the same while it waits, or `None` at the end.
     fn run_step(&mut self, now: Instant, goal: Goal, step: Step) -> Result<Option<Step>, String> {
         if matches!(step, Step::Waiting { until } if now < until) {
             return Ok(Some(step));
         }
-        // `restart` is the step to return to if the work has to be repeated.
+        // `restart` is the stage to return to if the work has to be repeated.
         let (restart, collection) = match goal {
             Goal::Erase(_) => (Step::Draining, Collection::Complete),
             Goal::Shrink(_) => (Step::Waiting { until: now }, Collection::Thorough),

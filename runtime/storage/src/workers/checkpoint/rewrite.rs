@@ -1,5 +1,4 @@
-//! Repairs the last checkpoint from memory, with a *rewrite*: a checkpoint that writes all rows of
-//! the store into a new table store.
+//! Repairs the last checkpoint from memory, with a rewrite.
 //!
 //! The value files stay, and a value is written again only if it has no intact copy. A rewrite thus
 //! costs as much as a merge, however long history is.

@@ -1,12 +1,8 @@
-//! Maintains the value files between checkpoints: verifies them, and starts garbage *collections*.
+//! Maintains the value files between checkpoints: verifies them, starts collections, and packs the
+//! rows that were stored before cluster format 5 or by a restore.
 //!
-//! It also *packs* the rows that were stored before cluster format 5 or by a restore: it moves
-//! their large values to the value files.
-//!
-//! Value files store large values once, for both the rows in the tables and the history files
-//! (*slices*). To *evict* slices is to delete them early, for disk space. A *view* is a read
-//! snapshot of the tables. Collections and outgoing snapshots hold one, and `close_views` makes
-//! them abort. A *merge* is a full compaction of the tables.
+//! Collections and outgoing snapshots hold a view of the tables, and `close_views` makes them
+//! abort.
 
 use std::sync::Arc;
 use std::thread;
@@ -39,7 +35,6 @@ pub(super) const REPAIR: Collection = Collection::Routine {
     target_bytes: u64::MAX,
 };
 
-/// The work in progress on the value files.
 #[derive(Default)]
 pub(super) struct Maintenance {
     collector: Option<Collector>,
@@ -235,7 +230,7 @@ impl Checkpointer {
         Ok(Some(kept_files))
     }
 
-    /// Packs the next rows, if any need that. The last step starts a merge, which drops the
+    /// Packs the next rows, if any need that. The last batch starts a merge, which drops the
     /// originals. Unpacked rows remain valid, so without enough space they stay as they are.
     fn pack_step(&mut self) -> Result<(), String> {
         let available_bytes = self.available_bytes();
