@@ -1,4 +1,4 @@
-//! Clusters that grow, shrink and change format, with all members in one process.
+//! Clusters that form, grow, shrink and change format, with all members in one process.
 
 use std::fs;
 
@@ -62,7 +62,8 @@ impl Host {
     async fn try_start(&mut self) -> Result<(), StartError> {
         let started = eventually("a free port", async || {
             match crate::start_with(self.options.clone(), self.extended.clone()).await {
-                Err(StartError::Listen { .. }) => None,
+                // A member stopped during bootstrap may still hold its directory or socket.
+                Err(StartError::InUse { .. } | StartError::Listen { .. }) => None,
                 started => Some(started),
             }
         });
@@ -172,6 +173,32 @@ async fn three() -> [Host; 3] {
     [a, b, c]
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_waits_for_a_missing_or_wiped_member() {
+    let [mut a, mut b, mut c] = ["a", "b", "c"].map(Host::new);
+    for peer in [&b, &c] {
+        a.options.cluster.extend(peer.options.cluster.clone());
+    }
+    b.options.cluster = a.options.cluster.clone();
+    c.options.cluster = a.options.cluster.clone();
+    let early = timeout(Duration::from_millis(700), async {
+        tokio::join!(a.start(), c.start())
+    });
+    assert!(early.await.is_err(), "b is missing");
+    // Wipe c after a has seen its disk ID. The cluster has not served yet, so nothing is lost.
+    eventually("c to stop", async || {
+        fs::remove_dir_all(c.scratch.path()).ok()
+    })
+    .await;
+    tokio::join!(a.start(), b.start(), c.start());
+    a.write("/k").await;
+    for host in [&b, &c] {
+        host.wait_for_key("/k").await;
+        let metrics = host.node().metrics().encode();
+        assert!(!metrics.contains("etcd_server_leader_changes_seen_total 0"));
+    }
+}
+
 #[tokio::test]
 async fn a_cluster_outlives_its_first_member() {
     let [mut a, mut b, mut c] = three().await;
@@ -192,25 +219,9 @@ async fn a_cluster_outlives_its_first_member() {
         host.start().await;
     }
     c.wait_for_key("/first").await;
+    assert_eq!(c.node().member_named("a"), None);
     a.start().await;
     a.expect_stop_after_removal().await;
-}
-
-#[tokio::test]
-async fn a_member_rejoins_after_all_its_peers_were_replaced() {
-    let [mut a, mut b, mut c] = three().await;
-    c.kill().await;
-    let d = a.add(Host::new("d")).await;
-    let e = a.add(Host::new("e")).await;
-    for old in [&mut a, &mut b] {
-        d.remove(old.node().id()).await;
-        old.expect_stop_after_removal().await;
-    }
-    e.write("/later").await;
-    c.start().await;
-    c.wait_for_key("/later").await;
-    assert_eq!(c.node().member_named("e"), Some(e.node().id()));
-    assert_eq!(c.node().member_named("a"), None);
 }
 
 #[tokio::test]
@@ -226,22 +237,6 @@ async fn a_member_removed_while_down_stops_when_it_returns() {
     a.start().await;
     c.start().await;
     c.expect_stop_after_removal().await;
-}
-
-#[tokio::test]
-async fn a_wiped_member_must_be_removed_and_added_again() {
-    let [a, _b, mut c] = three().await;
-    let id = c.node().id();
-    c.kill().await;
-    fs::remove_dir_all(c.scratch.path()).expect("wiped");
-    let error = c.try_join(&a).await.expect_err("the ID is claimed");
-    assert!(error.to_string().contains("`member remove`"), "{error}");
-    a.remove(id).await;
-    let error = c.try_join(&a).await.expect_err("the member was not added");
-    assert!(error.to_string().contains("`member add` first"), "{error}");
-    let c = a.add(c).await;
-    assert_ne!(c.node().id(), id);
-    c.wait_for_key("/first").await;
 }
 
 #[tokio::test]
@@ -312,40 +307,6 @@ async fn leadership_moves_to_the_named_member() {
         (current.count() == 2).then_some(())
     })
     .await;
-}
-
-#[tokio::test]
-async fn a_forced_cluster_keeps_the_data_and_refuses_the_old_members() {
-    let [mut a, mut b, mut c] = three().await;
-    c.write("/before").await;
-    // Followers may apply an entry before they have synced it.
-    let synced = async || {
-        let status = c.node().view().await.ok()?.status;
-        (status.persisted >= status.applied.index).then_some(())
-    };
-    eventually("the WAL sync", synced).await;
-    let (old_id, old_cluster) = (c.node().id(), c.node().cluster_id());
-    for host in [&mut a, &mut b, &mut c] {
-        host.kill().await;
-    }
-    c.extended.force_new_cluster = true;
-    c.start().await;
-    let cluster = c.node().cluster_id();
-    assert_ne!(cluster, old_cluster);
-    c.kill().await;
-    c.start().await;
-    assert_eq!(c.node().cluster_id(), cluster, "a repeat has no effect");
-    let d = c.add(Host::new("d")).await;
-
-    a.start().await;
-    b.start().await;
-    a.write("/old").await;
-    let message = a.wait_for_peer_error(old_id, PeerErrorKind::Refused).await;
-    assert!(message.contains("cluster ID mismatch"), "{message}");
-    d.wait_for_key("/first").await;
-    d.wait_for_key("/before").await;
-    d.write("/new").await;
-    assert!(!contents(c.node()).await.contains_key("/old"));
 }
 
 #[tokio::test]

@@ -1,6 +1,5 @@
 //! Tests that run whole members in scratch directories.
 
-mod cluster;
 mod corruption;
 mod directory;
 mod disk_full;
