@@ -374,6 +374,17 @@ mod tests {
     /// A lease that this leader granted, as opposed to an inherited one.
     const OWN: LeaseId = LeaseId(9);
 
+    /// When a deadline of this leader's own lease may expire.
+    fn expires_at(expiry: &Expiry, deadline: u64) -> u64 {
+        expiry.expires_at(ClusterTime(deadline), OWN).0
+    }
+
+    fn latest_expirable(expiry: &Expiry, now: u64, next: u64) -> u64 {
+        expiry
+            .latest_expirable(ClusterTime(now), ClusterTime(next))
+            .0
+    }
+
     fn expiry() -> Expiry {
         let config = Config {
             expiry_interval: INTERVAL,
@@ -388,30 +399,21 @@ mod tests {
         let mut expiry = expiry();
         expiry.record_response(ClusterTime(5000), Duration::from_nanos(70));
         expiry.record_response(ClusterTime(5000), Duration::from_nanos(30));
-        assert_eq!(expiry.expires_at(ClusterTime(200), OWN), ClusterTime(270));
-        assert_eq!(
-            expiry.latest_expirable(ClusterTime(270), ClusterTime(200)),
-            ClusterTime(200)
-        );
+        assert_eq!(expires_at(&expiry, 200), 270);
+        assert_eq!(latest_expirable(&expiry, 270, 200), 200);
     }
 
     #[test]
     fn a_slower_response_delays_only_the_deadlines_in_its_interval() {
         let mut expiry = expiry();
         expiry.record_response(ClusterTime(5050), Duration::from_nanos(600));
-        assert_eq!(expiry.expires_at(ClusterTime(4999), OWN), ClusterTime(4999));
-        assert_eq!(expiry.expires_at(ClusterTime(5000), OWN), ClusterTime(5650));
-        assert_eq!(expiry.expires_at(ClusterTime(6000), OWN), ClusterTime(6000));
+        assert_eq!(expires_at(&expiry, 4999), 4999);
+        assert_eq!(expires_at(&expiry, 5000), 5650);
+        assert_eq!(expires_at(&expiry, 6000), 6000);
         expiry.remove_finished_holds(ClusterTime(5649));
-        assert_eq!(
-            expiry.latest_expirable(ClusterTime(5649), ClusterTime(5000)),
-            ClusterTime(4999)
-        );
+        assert_eq!(latest_expirable(&expiry, 5649, 5000), 4999);
         expiry.remove_finished_holds(ClusterTime(5650));
-        assert_eq!(
-            expiry.latest_expirable(ClusterTime(5650), ClusterTime(5000)),
-            ClusterTime(5650)
-        );
+        assert_eq!(latest_expirable(&expiry, 5650, 5000), 5650);
     }
 
     #[test]
@@ -438,23 +440,11 @@ mod tests {
             let deadline = ClusterTime(10_000 + interval * 100);
             expiry.record_response(deadline, Duration::MAX);
         }
-        assert_eq!(
-            expiry.expires_at(ClusterTime(10_000), OWN),
-            ClusterTime(12_000)
-        );
-        assert_eq!(
-            expiry.expires_at(ClusterTime(9_000), OWN),
-            ClusterTime(9_000)
-        );
+        assert_eq!(expires_at(&expiry, 10_000), 12_000);
+        assert_eq!(expires_at(&expiry, 9_000), 9_000);
         expiry.record_response(ClusterTime(5000), Duration::MAX);
         assert_eq!(expiry.holds.len(), expiry.holds_max);
-        assert_eq!(
-            expiry.expires_at(ClusterTime(5000), OWN),
-            ClusterTime(7_000)
-        );
-        assert_eq!(
-            expiry.expires_at(ClusterTime(5001), OWN),
-            ClusterTime(5_001)
-        );
+        assert_eq!(expires_at(&expiry, 5000), 7_000);
+        assert_eq!(expires_at(&expiry, 5001), 5_001);
     }
 }

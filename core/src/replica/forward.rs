@@ -379,15 +379,15 @@ mod tests {
         })
     }
 
+    fn add(forwards: &mut Forwards, request: u64, id: Option<ClientRequest>, since: u64) {
+        let outcome = WriteOutcome::NotDone;
+        forwards.add(RequestId(request), command(id), outcome, Index(since));
+    }
+
     fn forwards(count: u64) -> Forwards {
         let mut forwards = Forwards::new(&Config::default(), 7);
         for request in 1..=count {
-            forwards.add(
-                RequestId(request),
-                command(None),
-                WriteOutcome::NotDone,
-                Index(8),
-            );
+            add(&mut forwards, request, None, 8);
         }
         forwards
     }
@@ -452,13 +452,7 @@ mod tests {
         let mut forwards = forwards(0);
         let id = ClientRequest::Opaque("x".into());
         for (request, since) in [(1, 8), (2, 9)] {
-            let command = command(Some(id.clone()));
-            forwards.add(
-                RequestId(request),
-                command,
-                WriteOutcome::NotDone,
-                Index(since),
-            );
+            add(&mut forwards, request, Some(id.clone()), since);
         }
         let forwarded_id = |since| ClientRequest::Passed {
             id: "x".into(),
@@ -483,8 +477,7 @@ mod tests {
     fn an_outdated_copy_does_not_refuse_a_write_that_was_authorized_again() {
         let mut forwards = forwards(0);
         let id = ClientRequest::Opaque("x".into());
-        let reauthorized = command(Some(id.clone()));
-        forwards.add(RequestId(1), reauthorized, WriteOutcome::NotDone, Index(8));
+        add(&mut forwards, 1, Some(id.clone()), 8);
         assert_eq!(forwards.take_outdated(&id, Index(8)), [].into());
         assert_eq!(forwards.take_outdated(&id, Index(9)), [RequestId(1)].into());
         assert_eq!((forwards.len(), forwards.bytes()), (0, 0));
@@ -494,9 +487,9 @@ mod tests {
     fn completed_writes_are_acknowledged() {
         let mut forwards = forwards(3);
         forwards.applied(&numbered(2));
-        forwards.add(RequestId(4), command(None), WriteOutcome::NotDone, Index(8));
+        add(&mut forwards, 4, None, 8);
         forwards.applied(&numbered(1));
-        forwards.add(RequestId(5), command(None), WriteOutcome::NotDone, Index(8));
+        add(&mut forwards, 5, None, 8);
         let batch = forwards.next(Instant(0), 1 << 20, 9);
         let acked: Vec<_> = batch
             .iter()

@@ -128,6 +128,8 @@ mod tests {
     use crate::time::ClusterTime;
     use crate::wal::Damage;
 
+    use Peers::{Absent, Present};
+
     fn id(term: u64, index: u64) -> LogId {
         LogId {
             term: Term(term),
@@ -182,7 +184,7 @@ mod tests {
     }
 
     fn reconcile(log: &Recovered, applied: LogId, peers: Peers) -> Result<Kept, LogMismatch> {
-        let tail = log.clone().beside(applied, peers == Peers::Absent)?;
+        let tail = log.clone().beside(applied, peers == Absent)?;
         assert_eq!(tail.superseded, tail.start != log.start);
         assert!(tail.start.index <= applied.index);
         let entries = tail.entries.len();
@@ -194,81 +196,46 @@ mod tests {
 
     #[test]
     fn a_log_continues_from_its_tables() {
-        for peers in [Peers::Absent, Peers::Present] {
+        for peers in [Absent, Present] {
             for applied in 4..=9 {
-                assert_eq!(
-                    reconcile(&log(5..=9), id(2, applied), peers),
-                    Ok(Kept::Intact { entries: 5 })
-                );
+                let kept = reconcile(&log(5..=9), id(2, applied), peers);
+                assert_eq!(kept, Ok(Kept::Intact { entries: 5 }));
             }
         }
     }
 
     #[test]
-    fn tables_may_be_ahead_of_the_log_only_if_there_are_peers() {
-        let applied = id(2, 12);
-        let mismatch = Err(LogMismatch::Apart { applied });
-        assert_eq!(
-            reconcile(&log(5..=9), applied, Peers::Present),
-            Ok(Kept::Intact { entries: 0 })
-        );
-        assert_eq!(reconcile(&log(5..=9), applied, Peers::Absent), mismatch);
-        // The log holds uncommitted entries of an earlier leader.
-        assert_eq!(
-            reconcile(&log(5..=9), id(3, 7), Peers::Present),
-            Ok(Kept::Intact { entries: 0 })
-        );
-    }
-
-    #[test]
-    fn tables_older_than_the_log_are_never_used() {
-        for peers in [Peers::Absent, Peers::Present] {
-            let applied = id(2, 3);
-            let mismatch = Err(LogMismatch::Apart { applied });
-            assert_eq!(reconcile(&log(5..=9), applied, peers), mismatch);
-            assert_eq!(reconcile(&corrupt_log(5..=9, 9), applied, peers), mismatch);
+    fn a_log_is_dropped_repaired_or_refused_if_it_does_not_match_its_tables() {
+        let (intact, corrupt, short) = (log(5..=9), corrupt_log(5..=9, 9), corrupt_log(5..=9, 12));
+        let dropped = || Ok(Kept::Intact { entries: 0 });
+        let repaired = |entries, through| Ok(Kept::NeedsRepair { entries, through });
+        let apart = |applied| Err(LogMismatch::Apart { applied });
+        let held = Index(12);
+        let lost = |after| Err(LogMismatch::Lost { after, held });
+        for (log, applied, peers, expected) in [
+            // Tables may be ahead of the log only if there are peers.
+            (&intact, id(2, 12), Present, dropped()),
+            (&intact, id(2, 12), Absent, apart(id(2, 12))),
+            // The log holds uncommitted entries of an earlier leader.
+            (&intact, id(3, 7), Present, dropped()),
+            // Tables that are older than the log are never used.
+            (&intact, id(2, 3), Present, apart(id(2, 3))),
+            (&intact, id(2, 3), Absent, apart(id(2, 3))),
+            (&corrupt, id(2, 3), Present, apart(id(2, 3))),
+            (&corrupt, id(2, 3), Absent, apart(id(2, 3))),
+            // Corruption is repaired by peers, or covered by a checkpoint.
+            (&short, id(2, 8), Present, repaired(5, 12)),
+            (&short, id(2, 11), Present, repaired(0, 12)),
+            (&short, id(2, 8), Absent, lost(Index(9))),
+            (&short, id(2, 11), Absent, lost(Index(11))),
+            (&short, id(2, 12), Present, dropped()),
+            (&short, id(2, 12), Absent, dropped()),
+            (&short, id(2, 13), Present, dropped()),
+            // The tables show that the log has lost more than it reports.
+            (&short, id(2, 13), Absent, apart(id(2, 13))),
+        ] {
+            let kept = reconcile(log, applied, peers);
+            assert_eq!(kept, expected, "{applied}, {log:?}");
         }
-    }
-
-    #[test]
-    fn corruption_is_repaired_by_peers_or_covered_by_a_checkpoint() {
-        let log = corrupt_log(5..=9, 12);
-        assert_eq!(
-            reconcile(&log, id(2, 8), Peers::Present),
-            Ok(Kept::NeedsRepair {
-                entries: 5,
-                through: 12
-            })
-        );
-        assert_eq!(
-            reconcile(&log, id(2, 11), Peers::Present),
-            Ok(Kept::NeedsRepair {
-                entries: 0,
-                through: 12
-            })
-        );
-        for peers in [Peers::Absent, Peers::Present] {
-            assert_eq!(
-                reconcile(&log, id(2, 12), peers),
-                Ok(Kept::Intact { entries: 0 })
-            );
-        }
-        let applied = id(2, 13);
-        assert_eq!(
-            reconcile(&log, applied, Peers::Present),
-            Ok(Kept::Intact { entries: 0 })
-        );
-        let mismatch = Err(LogMismatch::Apart { applied });
-        assert_eq!(
-            reconcile(&log, applied, Peers::Absent),
-            mismatch,
-            "the tables show that the log has lost more than it reports"
-        );
-        let lost = |after| LogMismatch::Lost {
-            after: Index(after),
-            held: Index(12),
-        };
-        assert_eq!(reconcile(&log, id(2, 8), Peers::Absent), Err(lost(9)));
-        assert_eq!(reconcile(&log, id(2, 11), Peers::Absent), Err(lost(11)));
     }
 }

@@ -1,6 +1,7 @@
 //! Snapshot transfers over streams that break, corrupt data or end early.
 
 use std::io;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,6 +31,8 @@ use quorate_storage::snapshot::{FrameReader, Incoming, Summary};
 use quorate_storage::tables::Tables;
 use quorate_storage::testing::{DiskSpace, Scratch, files_below};
 use quorate_storage::values::{Values, Writer};
+
+const NO_FILES: [PathBuf; 0] = [];
 
 fn at(index: u64) -> LogId {
     LogId {
@@ -114,22 +117,11 @@ fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
 fn start(data_dir: &DataDir, inbox: &Arc<Inbox<Mail>>) -> (Arc<Incoming>, Arc<super::Receiver>) {
     let generation = data_dir.generation().expect("there");
     let values = Values::open_read_only(data_dir.disk(), &data_dir.tables(generation));
-    let local = Arc::new(SliceFiles::new(
-        data_dir.history(),
-        Arc::new(values.expect("readable")),
-    ));
-    let limits = TransferLimits::default();
-    let incoming = Arc::new(Incoming::new(
-        (**data_dir).clone(),
-        generation,
-        local,
-        &limits,
-    ));
-    let server = super::Receiver::new(
-        Arc::clone(&incoming),
-        Arc::clone(inbox),
-        limits.read_timeout,
-    );
+    let values = Arc::new(values.expect("readable"));
+    let local = Arc::new(SliceFiles::new(data_dir.history(), values));
+    let (layout, limits) = ((**data_dir).clone(), TransferLimits::default());
+    let incoming = Arc::new(Incoming::new(layout, generation, local, &limits));
+    let server = super::Receiver::new(incoming.clone(), inbox.clone(), limits.read_timeout);
     (incoming, Arc::new(server))
 }
 
@@ -185,15 +177,14 @@ impl Receiver {
         }
     }
 
-    fn leftovers(&self) -> Vec<std::path::PathBuf> {
+    fn leftovers(&self) -> Vec<PathBuf> {
         self.leftovers_of(2)
     }
 
-    fn leftovers_of(&self, generation: u64) -> Vec<std::path::PathBuf> {
+    fn leftovers_of(&self, generation: u64) -> Vec<PathBuf> {
         let files = files_below(self._scratch.path()).into_iter();
         let tables = format!("tables.{generation}");
-        let is_left =
-            |path: &std::path::PathBuf| path.starts_with("incoming") || path.starts_with(&tables);
+        let is_left = |path: &PathBuf| path.starts_with("incoming") || path.starts_with(&tables);
         files.filter(is_left).collect()
     }
 }
@@ -282,11 +273,8 @@ async fn send(sender: &Sender, streams: &BreakingStreams) -> bool {
 fn read_frames(
     source: &Arc<SnapshotSource>,
 ) -> impl Iterator<Item = Result<SnapshotFrame, String>> + use<> {
-    let framer = Framer::new(
-        source.header().next(0, &[]),
-        Vec::new(),
-        SnapshotFrame::BYTES,
-    );
+    let start = source.header().next(0, &[]);
+    let framer = Framer::new(start, Vec::new(), SnapshotFrame::BYTES);
     let mut reader = FrameReader::new(Arc::clone(source), framer);
     std::iter::from_fn(move || reader.next_frame(&|_| None))
 }
@@ -470,7 +458,7 @@ fn an_installed_snapshot_is_not_sent_again() {
     assert!(runtime.block_on(send(&sender, &again)), "it is there");
     assert!(again.sent() < 2000, "{} bytes", again.sent());
     assert!(receiver.arrived().is_none());
-    assert_eq!(receiver.leftovers_of(3), [] as [std::path::PathBuf; 0]);
+    assert_eq!(receiver.leftovers_of(3), NO_FILES);
 }
 
 #[test]
@@ -480,15 +468,15 @@ fn an_unusable_snapshot_leaves_no_files() {
     for _ in 0..2 {
         assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
         receiver.arrived().expect("arrived");
-        assert_ne!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
+        assert_ne!(receiver.leftovers(), NO_FILES);
         receiver.incoming.discard(at(7));
         assert_ne!(
             receiver.leftovers(),
-            [] as [std::path::PathBuf; 0],
+            NO_FILES,
             "discarding another snapshot keeps this one's files"
         );
         receiver.incoming.discard(at(101));
-        assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
+        assert_eq!(receiver.leftovers(), NO_FILES);
     }
 }
 
@@ -505,14 +493,14 @@ fn a_full_disk_refuses_snapshots_and_a_restart_removes_leftovers() {
     let replies = runtime.block_on(send_raw_frames(&receiver, frames));
     let refused = SnapshotReply::Refused(SnapshotRefusal::Disk);
     assert_eq!(replies.last(), Some(&refused));
-    assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
+    assert_eq!(receiver.leftovers(), NO_FILES);
     receiver.space.set_has_space(true);
     assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
     // Simulate the exit of the process that has the files open.
     drop(runtime);
     receiver.restart();
     receiver.data_dir.remove_other_tables(1).expect("swept");
-    assert_eq!(receiver.leftovers(), [] as [std::path::PathBuf; 0]);
+    assert_eq!(receiver.leftovers(), NO_FILES);
 }
 
 async fn send_raw_frames(receiver: &Receiver, frames: Vec<Vec<u8>>) -> Vec<SnapshotReply> {
@@ -556,45 +544,31 @@ fn falsified_snapshots_are_refused() {
     let mut flipped = encode_with(&|_, frame| Some(frame));
     let middle = flipped[2].len() / 2;
     flipped[2][middle] ^= 1;
-    let changed_row = encode_with(&|_, frame| match frame {
-        SnapshotFrame::Rows(mut rows) => {
+    let changed_row = encode_with(&|_, mut frame| {
+        if let SnapshotFrame::Rows(rows) = &mut frame {
             let position = rows.len() / 2;
             rows[position].1 = Value::from("another");
-            Some(SnapshotFrame::Rows(rows))
         }
-        SnapshotFrame::Header(_) | SnapshotFrame::Slice { .. } | SnapshotFrame::End { .. } => {
-            Some(frame)
+        Some(frame)
+    });
+    let changed_slice = encode_with(&|_, mut frame| {
+        if let SnapshotFrame::Slice { place, bytes, .. } = &mut frame
+            && *place == 1
+        {
+            *bytes = Value::from(vec![7; bytes.len()]);
         }
+        Some(frame)
     });
-    let changed_slice = encode_with(&|_, frame| match frame {
-        SnapshotFrame::Slice {
-            place: 1,
-            offset,
-            bytes,
-        } => Some(SnapshotFrame::Slice {
-            place: 1,
-            offset,
-            bytes: Value::from(vec![7; bytes.len()]),
-        }),
-        SnapshotFrame::Header(_)
-        | SnapshotFrame::Slice { .. }
-        | SnapshotFrame::Rows(_)
-        | SnapshotFrame::End { .. } => Some(frame),
-    });
+    let no_header = encode_with(&|_, frame| Some(frame)).split_off(1);
+    let missing_slice = encode_with(&|at, frame| (at != 1).then_some(frame));
     let cases = [
-        (
-            "no header",
-            encode_with(&|_, frame| Some(frame)).split_off(1),
-        ),
+        ("no header", no_header),
         ("a header twice", vec![first.clone(), first.clone()]),
         ("another hash", other_hash),
         ("a flipped bit", flipped),
         ("a changed row", changed_row),
         ("a changed slice", changed_slice),
-        (
-            "a slice missing",
-            encode_with(&|at, frame| (at != 1).then_some(frame)),
-        ),
+        ("a slice missing", missing_slice),
         ("noise", vec![b"GET / HTTP/1.1\r\n\r\n".to_vec()]),
     ];
     let runtime = runtime();
@@ -604,11 +578,7 @@ fn falsified_snapshots_are_refused() {
         let refused = SnapshotReply::Refused(SnapshotRefusal::Damaged);
         assert_eq!(replies.last(), Some(&refused), "{case}");
         assert!(receiver.arrived().is_none(), "{case}");
-        assert_eq!(
-            receiver.leftovers(),
-            [] as [std::path::PathBuf; 0],
-            "{case}"
-        );
+        assert_eq!(receiver.leftovers(), NO_FILES, "{case}");
     }
 }
 

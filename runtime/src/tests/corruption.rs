@@ -2,12 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration as StdDuration;
 
 use quorate_core::EndReason;
 
 use super::*;
-use quorate_storage::testing::{Corruption, Scratch, files_below};
+use quorate_storage::testing::{Corruption, files_below};
 
 const SAMPLED: u64 = 24;
 
@@ -51,7 +50,7 @@ async fn wait_until_sealed(directory: &FilePath) {
     let mut before = read();
     let mut unchanged_polls = 0;
     while unchanged_polls < 10 {
-        tokio::time::sleep(StdDuration::from_millis(10)).await;
+        sleep(Duration::from_millis(10)).await;
         let now = read();
         unchanged_polls = if now == before {
             unchanged_polls + 1
@@ -156,11 +155,10 @@ async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
         Corruption::Delete.apply(&scratch.path().join(name));
         let (node, _running) = open(scratch.path()).await;
         assert_eq!(contents(&node).await, sample.contents);
-        let filter = Filter {
-            path: Path::root(),
-            recursive: true,
-        };
-        let (_, mut watcher) = node.watch(filter, Some(V2Index(1))).await.expect("begun");
+        let (_, mut watcher) = node
+            .watch(all_keys(), Some(V2Index(1)))
+            .await
+            .expect("begun");
         let Some(WatchItem::End(end)) = watcher.next().await else {
             panic!("the watch did not end at the lost slice");
         };
@@ -177,12 +175,10 @@ async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
     let values = ["old", "new"].map(|text| text.repeat(1000));
     for round in 0..40 {
         // Enough for the log to be trimmed, and for the cluster format to allow value files.
-        put(&node, "/other", &format!("{round:>2000}"))
-            .await
-            .expect("written");
+        write(&node, "/other", &format!("{round:>2000}")).await;
     }
     for value in &values {
-        put(&node, "/key", value).await.expect("written");
+        write(&node, "/key", value).await;
     }
     running.stop().await.expect("a clean shutdown");
     let intact = Scratch::copy_of(scratch.path());
@@ -204,11 +200,7 @@ async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
     for round in 0..3 {
         let (node, running) = open(scratch.path()).await;
         assert_eq!(contents(&node).await, expected);
-        let filter = Filter {
-            path: Path::root(),
-            recursive: true,
-        };
-        let watch = node.watch(filter, Some(V2Index(41))).await;
+        let watch = node.watch(all_keys(), Some(V2Index(41))).await;
         assert!(watch.is_err(), "the lost events are not served");
         if round == 1 {
             // This closes the slice.
@@ -222,13 +214,10 @@ async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
 async fn open_with_a_stored_value(scratch: &Scratch, space: &DiskSpace) -> (Node, Running) {
     let (node, running) = open(scratch.path()).await;
     node.v3_ready().await.expect("the format is active");
-    put(&node, "/key", &"x".repeat(3000))
-        .await
-        .expect("written");
+    write(&node, "/key", &"x".repeat(3000)).await;
     fill(&node, 0, 600, &mut Contents::new()).await;
     running.stop().await.expect("a clean shutdown");
-    let opened = open_with(options(scratch.path()), space.clone()).await;
-    opened.expect("the member starts")
+    open_on(scratch.path(), space).await
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use quorate_core::wal::metadata_file;
 
 use super::*;
 use quorate_storage::files::Directory;
-use quorate_storage::testing::{Scratch, files_below};
+use quorate_storage::testing::files_below;
 
 async fn refusal(directory: &FilePath) -> StartError {
     match try_open(directory).await {
@@ -89,7 +89,7 @@ async fn unrelated_files_and_empty_directories_are_left_alone() {
         }
         for _ in 0..2 {
             let (node, running) = open(scratch.path()).await;
-            put(&node, "/a", "b").await.expect("written");
+            write(&node, "/a", "b").await;
             running.stop().await.expect("a clean stop");
         }
         for file in files {
@@ -131,7 +131,7 @@ async fn interrupted_formatting_starts_over() {
     // The marker is ignored if the version file exists.
     fs::write(scratch.path().join("formatting"), b"").expect("written");
     let (node, _running) = open(scratch.path()).await;
-    put(&node, "/a", "b").await.expect("written");
+    write(&node, "/a", "b").await;
 }
 
 /// The directory holds the private key and all client data.

@@ -3,21 +3,26 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use quorate_storage::testing::Scratch;
+
+/// Starts a member whose disk becomes full before its first checkpoint.
+async fn open_and_fill_disk(scratch: &Scratch, space: &DiskSpace) -> ((Node, Running), Contents) {
+    let mut options = options(scratch.path());
+    options.core.checkpoint_bytes = 1 << 20;
+    let member = open_with(options, space.clone()).await.expect("it starts");
+    let mut expected = Contents::new();
+    fill(&member.0, 0, 20, &mut expected).await;
+    space.set_has_space(false);
+    (member, expected)
+}
+
+async fn wait_until_writable(node: &Node) {
+    eventually("a write", async || put(node, "/after", "again").await.ok()).await;
+}
 
 #[tokio::test]
 async fn a_full_disk_refuses_writes_until_space_is_freed() {
-    let scratch = Scratch::new();
-    let space = DiskSpace::default();
-    let mut options = options(scratch.path());
-    options.core.checkpoint_bytes = 1 << 20;
-    let (node, running) = open_with(options, space.clone())
-        .await
-        .expect("the member starts");
-    let mut expected = Contents::new();
-    fill(&node, 0, 20, &mut expected).await;
-
-    space.set_has_space(false);
+    let (scratch, space) = (Scratch::new(), DiskSpace::default());
+    let ((node, running), mut expected) = open_and_fill_disk(&scratch, &space).await;
     // Writes succeed until the preallocated segments are used up.
     let mut written = 0;
     let mut unknown = BTreeSet::new();
@@ -45,9 +50,7 @@ async fn a_full_disk_refuses_writes_until_space_is_freed() {
     assert!(node.metrics().encode().contains("quorate_disk_full 1"));
 
     space.set_has_space(true);
-    while put(&node, "/after", "again").await.is_err() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until_writable(&node).await;
     fill(&node, 1, 20, &mut expected).await;
     running.stop().await.expect("a clean shutdown");
 
@@ -61,10 +64,7 @@ async fn a_full_disk_refuses_writes_until_space_is_freed() {
 async fn failed_checkpoints_are_retried_and_lose_nothing() {
     let scratch = Scratch::new();
     let space = DiskSpace::default();
-    let options = options(scratch.path());
-    let (node, running) = open_with(options, space.clone())
-        .await
-        .expect("the member starts");
+    let (node, running) = open_on(scratch.path(), &space).await;
     use_small_slices(&node).await;
     let mut expected = Contents::new();
     fill(&node, 0, 50, &mut expected).await;
@@ -91,9 +91,7 @@ async fn failed_checkpoints_are_retried_and_lose_nothing() {
         }
     }
     space.set_has_space(true);
-    while put(&node, "/after", "again").await.is_err() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until_writable(&node).await;
     fill(&node, 1, 200, &mut expected).await;
     let events = history(&node).await;
     running.stop().await.expect("a clean shutdown");
@@ -110,9 +108,7 @@ async fn failed_checkpoints_are_retried_and_lose_nothing() {
 async fn a_disk_is_full_until_the_checkpoint_fits() {
     let scratch = Scratch::new();
     let space = DiskSpace::default();
-    let (node, running) = open_with(options(scratch.path()), space.clone())
-        .await
-        .expect("the member starts");
+    let (node, running) = open_on(scratch.path(), &space).await;
     space.set_scarce(true);
     let metric = |name: &str| {
         let text = node.metrics().encode();
@@ -127,27 +123,17 @@ async fn a_disk_is_full_until_the_checkpoint_fits() {
     let before = failed();
     while failed() < before + 2 {
         assert_eq!(metric("quorate_disk_full "), 1);
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        sleep(Duration::from_millis(20)).await;
     }
     space.set_scarce(false);
-    while put(&node, "/after", "again").await.is_err() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until_writable(&node).await;
     running.stop().await.expect("a clean shutdown");
 }
 
 #[tokio::test]
 async fn a_stop_without_a_last_checkpoint_loses_nothing() {
-    let scratch = Scratch::new();
-    let space = DiskSpace::default();
-    let mut options = options(scratch.path());
-    options.core.checkpoint_bytes = 1 << 20;
-    let (node, running) = open_with(options, space.clone())
-        .await
-        .expect("the member starts");
-    let mut expected = Contents::new();
-    fill(&node, 0, 20, &mut expected).await;
-    space.set_has_space(false);
+    let (scratch, space) = (Scratch::new(), DiskSpace::default());
+    let ((_node, running), expected) = open_and_fill_disk(&scratch, &space).await;
     running.stop().await.expect("a clean shutdown");
 
     let (node, _running) = open(scratch.path()).await;
@@ -175,7 +161,5 @@ async fn a_member_that_starts_on_a_full_disk_serves_reads_and_recovers() {
         tokio::task::yield_now().await;
     }
     space.set_has_space(true);
-    while put(&node, "/after", "again").await.is_err() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until_writable(&node).await;
 }

@@ -5,35 +5,25 @@ use std::task::{Context, Poll, Waker};
 use quorate_core::EndReason;
 
 use super::*;
-use quorate_storage::testing::{Scratch, files_below};
+use quorate_storage::testing::files_below;
 
 #[tokio::test]
-async fn acknowledged_writes_survive_a_stop() {
-    let scratch = Scratch::new();
-    let mut expected = Contents::new();
-    for round in 0..3 {
-        let (node, running) = open(scratch.path()).await;
-        assert_eq!(contents(&node).await, expected, "round {round}");
-        fill(&node, round, 30, &mut expected).await;
-        assert_eq!(contents(&node).await, expected, "round {round}");
-        running.stop().await.expect("a clean shutdown");
-        let late = put(&node, "/late", "x").await;
-        assert_eq!(late, Err(RequestError::Stopping));
+async fn acknowledged_writes_survive_a_stop_or_a_kill() {
+    for (is_killed, rounds, writes) in [(false, 3, 30), (true, 6, 77)] {
+        let (scratch, mut expected) = (Scratch::new(), Contents::new());
+        for round in 0..rounds {
+            let (node, running) = open(scratch.path()).await;
+            assert_eq!(contents(&node).await, expected, "round {round}");
+            fill(&node, round, writes, &mut expected).await;
+            assert_eq!(contents(&node).await, expected, "round {round}");
+            if is_killed {
+                running.kill().await;
+            } else {
+                running.stop().await.expect("a clean shutdown");
+                assert_eq!(put(&node, "/late", "x").await, Err(RequestError::Stopping));
+            }
+        }
     }
-}
-
-#[tokio::test]
-async fn acknowledged_writes_survive_a_kill() {
-    let scratch = Scratch::new();
-    let mut expected = Contents::new();
-    for round in 0..5 {
-        let (node, running) = open(scratch.path()).await;
-        assert_eq!(contents(&node).await, expected, "round {round}");
-        fill(&node, round, 77, &mut expected).await;
-        running.kill().await;
-    }
-    let (node, _running) = open(scratch.path()).await;
-    assert_eq!(contents(&node).await, expected);
 }
 
 #[tokio::test]
@@ -125,18 +115,10 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
 async fn a_dropped_watch_is_forgotten() {
     let scratch = Scratch::new();
     let (node, _running) = open(scratch.path()).await;
-    let filter = Filter {
-        path: Path::root(),
-        recursive: true,
-    };
     let mut watchers = Vec::new();
     for _ in 0..10 {
-        watchers.push(
-            node.watch(filter.clone(), None)
-                .await
-                .expect("the watch opens")
-                .1,
-        );
+        let (_, watcher) = node.watch(all_keys(), None).await.expect("the watch opens");
+        watchers.push(watcher);
     }
     let (_, _, watches) = node.view().await.expect("the member runs").status.pending;
     assert_eq!(watches, 10);
@@ -208,16 +190,10 @@ async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
         drive_on_runtime: true,
         ..ExtendedOptions::default()
     };
-    let started = start_in(
-        options(scratch.path()),
-        extended,
-        DiskSpace::default().disk(),
-    )
-    .await;
+    let disk = DiskSpace::default().disk();
+    let started = start_in(options(scratch.path()), extended, disk).await;
     let (node, running) = started.expect("the member starts");
-    put(&node, "/a", "first")
-        .await
-        .expect("the member is the leader");
+    write(&node, "/a", "first").await;
     let mut readers = tokio::task::JoinSet::new();
     // Enough of them that deliveries are paced.
     for _ in 0..300 {
@@ -237,9 +213,7 @@ async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
         });
     }
     for _ in 0..WRITES {
-        put(&node, "/a", "next")
-            .await
-            .expect("the member is the leader");
+        write(&node, "/a", "next").await;
     }
     let watchers = readers.join_all().await;
     running.stop().await.expect("a graceful shutdown");

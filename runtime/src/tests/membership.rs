@@ -6,14 +6,10 @@ use quorate_core::NodeId;
 use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::wal::metadata_file;
 use quorate_harness::free_address;
-use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::{ExtendedOptions, PeerErrorKind};
+use crate::{PeerError, PeerErrorKind};
 use quorate_storage::files::Directory;
-use quorate_storage::testing::Scratch;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Host {
     options: Options,
@@ -76,20 +72,8 @@ impl Host {
     }
 
     async fn kill(&mut self) {
-        self.member
-            .take()
-            .expect("the member is running")
-            .1
-            .kill()
-            .await;
-    }
-
-    async fn try_join(&mut self, via: &Self) -> Result<(), StartError> {
-        self.options.cluster.insert("any".to_owned(), via.urls());
-        self.options.token = "ignored".to_owned();
-        self.options.format = false;
-        self.extended.join = true;
-        self.try_start().await
+        let (_, running) = self.member.take().expect("the member is running");
+        running.kill().await;
     }
 
     /// Adds `host` to this member's cluster and waits until it votes.
@@ -99,7 +83,11 @@ impl Host {
             self.node().membership().find_by_urls(&host.urls())
         })
         .await;
-        host.try_join(self).await.expect("the member joins");
+        host.options.cluster.insert("any".to_owned(), self.urls());
+        host.options.token = "ignored".to_owned();
+        host.options.format = false;
+        host.extended.join = true;
+        host.start().await;
         assert_eq!(host.node().id(), id);
         let votes = async || (!host.node().membership().is_learner(id)).then_some(());
         eventually("promotion", votes).await;
@@ -108,10 +96,8 @@ impl Host {
 
     async fn remove(&self, id: NodeId) {
         eventually("member remove", async || {
-            let _ = self
-                .node()
-                .change_membership(MembershipChange::Remove { id })
-                .await;
+            let removal = MembershipChange::Remove { id };
+            let _ = self.node().change_membership(removal).await;
             self.node().membership().is_removed(id).then_some(())
         })
         .await;
@@ -139,31 +125,10 @@ impl Host {
         metadata_file::load(&self.files(), "version").expect("readable")
     }
 
-    async fn wait_for_peer_error(&self, peer: NodeId, kind: PeerErrorKind) -> String {
-        eventually("a peer error", async || {
-            let mut report = self
-                .node()
-                .diagnostics()
-                .await
-                .expect("the member is running");
-            let error = report.peers.remove(&peer)?.error?;
-            (error.kind == kind).then_some(error.message)
-        })
-        .await
+    async fn peer_error(&self, peer: NodeId) -> Option<PeerError> {
+        let mut report = self.node().diagnostics().await.expect("the member runs");
+        report.peers.remove(&peer)?.error
     }
-}
-
-async fn eventually<T>(description: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let attempts = async {
-        loop {
-            match attempt().await {
-                Some(result) => return result,
-                None => sleep(Duration::from_millis(20)).await,
-            }
-        }
-    };
-    let result = timeout(TIMEOUT, attempts).await;
-    result.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
 }
 
 async fn three() -> [Host; 3] {
@@ -252,7 +217,9 @@ async fn peers_follow_a_new_url_and_explain_its_failure() {
     let address = c.options.peer_listen[0];
     let bind = async || std::net::TcpListener::bind(address).ok();
     let _tcp_only = eventually("the TCP port", bind).await;
-    let message = a.wait_for_peer_error(id, PeerErrorKind::UdpBlocked).await;
+    let is_blocked = |error: &PeerError| error.kind == PeerErrorKind::UdpBlocked;
+    let error = async || a.peer_error(id).await.filter(is_blocked);
+    let message = eventually("a peer error", error).await.message;
     assert!(message.contains(&address.to_string()), "{message}");
     c.start().await;
     c.write("/moved").await;
@@ -271,14 +238,7 @@ async fn a_member_that_waits_for_its_disk_is_not_taken_for_a_firewall() {
     let _tcp = std::net::TcpListener::bind(c.options.peer_listen[0]).expect("the TCP port");
     let observe = async {
         eventually("the peer to be reported as starting", async || {
-            let error = a
-                .node()
-                .diagnostics()
-                .await
-                .ok()?
-                .peers
-                .remove(&id)?
-                .error?;
+            let error = a.peer_error(id).await?;
             assert_ne!(error.kind, PeerErrorKind::UdpBlocked);
             error.message.contains("is still starting").then_some(())
         })

@@ -18,12 +18,15 @@ use quorate_core::store::{
 };
 use quorate_core::wal::WalLimits;
 use quorate_core::{Config, Duration, RequestError, V2Index};
+use tokio::time::{sleep, timeout};
 
 use crate::lifecycle::{Running, start_in};
 use crate::mailbox::watcher::WatchItem;
 use crate::node::Node;
 use crate::{ExtendedOptions, Options, StartError};
-use quorate_storage::testing::DiskSpace;
+use quorate_storage::testing::{DiskSpace, Scratch};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options for fast tests: 32 KiB segments, short timeouts and a checkpoint every 8 KiB.
 fn options(directory: &FilePath) -> Options {
@@ -48,8 +51,12 @@ fn options(directory: &FilePath) -> Options {
 
 /// Starts a single member and waits until it is the leader.
 async fn open(directory: &FilePath) -> (Node, Running) {
-    let (node, running) = try_open(directory).await.expect("the member starts");
-    (node, running)
+    open_on(directory, &DiskSpace::default()).await
+}
+
+async fn open_on(directory: &FilePath, space: &DiskSpace) -> (Node, Running) {
+    let opened = open_with(options(directory), space.clone()).await;
+    opened.expect("the member starts")
 }
 
 async fn try_open(directory: &FilePath) -> Result<(Node, Running), StartError> {
@@ -68,6 +75,31 @@ async fn open_with(options: Options, space: DiskSpace) -> Result<(Node, Running)
             Err(error) => panic!("{error}"),
         }
     }
+}
+
+async fn eventually<T>(description: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let attempts = async {
+        loop {
+            match attempt().await {
+                Some(result) => return result,
+                None => sleep(Duration::from_millis(10)).await,
+            }
+        }
+    };
+    let result = timeout(TIMEOUT, attempts).await;
+    result.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
+}
+
+fn all_keys() -> Filter {
+    Filter {
+        path: Path::root(),
+        recursive: true,
+    }
+}
+
+/// Writes a key, and expects that to succeed.
+async fn write(node: &Node, key: &str, value: &str) {
+    put(node, key, value).await.expect("written");
 }
 
 fn path(text: &str) -> Path {
@@ -141,7 +173,7 @@ async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
         let response = loop {
             match put(node, &key, &value).await {
                 // A checkpoint may report a full disk after space has been freed.
-                Err(RequestError::DiskFull) => tokio::time::sleep(Duration::from_millis(20)).await,
+                Err(RequestError::DiskFull) => sleep(Duration::from_millis(20)).await,
                 answer => break answer.expect("written"),
             }
         };
@@ -155,21 +187,16 @@ async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
 /// All events from index 1 on, as index, path and value.
 async fn history(node: &Node) -> Vec<(V2Index, String, String)> {
     let revision = node.view().await.expect("the member runs").status.revision;
-    let filter = Filter {
-        path: Path::root(),
-        recursive: true,
-    };
-    let (_, mut watcher) = node.watch(filter, Some(V2Index(1))).await.expect("kept");
+    let (_, mut watcher) = node
+        .watch(all_keys(), Some(V2Index(1)))
+        .await
+        .expect("kept");
     let mut events: Vec<(V2Index, _, _)> = Vec::new();
     while events.last().is_none_or(|(index, ..)| *index < revision) {
         match watcher.next().await {
             Some(WatchItem::Event(notice)) => {
                 let event = &notice.event;
-                let value = event
-                    .node
-                    .value
-                    .as_ref()
-                    .map_or_else(String::new, ToString::to_string);
+                let value = event.node.value.clone().unwrap_or_default().to_string();
                 events.push((event.id.index(), event.path.to_string(), value));
             }
             other => panic!("history ends after {events:?} with {other:?}"),

@@ -5,45 +5,25 @@ use quorate_core::store::{Delete, Scope};
 
 use super::*;
 use crate::WatchError;
-use quorate_storage::testing::Scratch;
-
-async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(120), waiting)
-        .await
-        .expect(description);
-}
 
 /// Writes a value that makes a checkpoint due, and waits for one.
 async fn put_and_checkpoint(node: &Node, key: &str) {
     let (before, _) = node.metrics().checkpoints();
-    put(node, key, &"x".repeat(32 << 10))
-        .await
-        .expect("the write is accepted");
-    eventually("a checkpoint", async || {
-        node.metrics().checkpoints().0 > before
-    })
-    .await;
+    write(node, key, &"x".repeat(32 << 10)).await;
+    let is_done = async || (node.metrics().checkpoints().0 > before).then_some(());
+    eventually("a checkpoint", is_done).await;
 }
 
 /// Checks that the start of history is cleared and the rest can be read. Returns its first index.
 async fn oldest_readable(node: &Node) -> V2Index {
-    let filter = Filter {
-        path: Path::root(),
-        recursive: true,
-    };
-    let refused = node.watch(filter.clone(), Some(V2Index(1))).await;
+    let refused = node.watch(all_keys(), Some(V2Index(1))).await;
     let Err(WatchError::Ended(end)) = refused else {
         panic!("history is complete: {refused:?}")
     };
     let EndReason::Cleared { oldest } = end.reason else {
         panic!("{end:?}")
     };
-    let (header, mut watcher) = node.watch(filter, Some(oldest)).await.expect("a watch");
+    let (header, mut watcher) = node.watch(all_keys(), Some(oldest)).await.expect("a watch");
     for index in oldest.0..=header.revision.0 {
         let item = watcher.next().await;
         let Some(WatchItem::Event(notice)) = &item else {
@@ -58,8 +38,7 @@ async fn oldest_readable(node: &Node) -> V2Index {
 async fn overwriting_a_key_never_fills_the_disk() {
     let scratch = Scratch::new();
     let space = DiskSpace::default();
-    let opened = open_with(options(scratch.path()), space.clone()).await;
-    let (node, running) = opened.expect("the member starts");
+    let (node, running) = open_on(scratch.path(), &space).await;
     use_small_slices(&node).await;
     let history = ["history", "tables.1/values"].map(|name| scratch.path().join(name));
     let used = move || {
@@ -85,10 +64,9 @@ async fn overwriting_a_key_never_fills_the_disk() {
 async fn deleted_rows_are_compacted_away_when_space_is_short() {
     let scratch = Scratch::new();
     let space = DiskSpace::default();
-    let opened = open_with(options(scratch.path()), space.clone()).await;
-    let (node, running) = opened.expect("the member starts");
+    let (node, running) = open_on(scratch.path(), &space).await;
     use_small_slices(&node).await;
-    put(&node, "/kept", "value").await.expect("written");
+    write(&node, "/kept", "value").await;
     for n in 0..16 {
         put_and_checkpoint(&node, &format!("/big/{n}")).await;
     }
@@ -101,7 +79,8 @@ async fn deleted_rows_are_compacted_away_when_space_is_short() {
         .expect("deleted");
     space.report_available(|| 16 << 10);
     let table_bytes = &node.metrics().storage.checkpoint.table_bytes;
-    eventually("small tables", async || table_bytes.get() < 32 << 10).await;
+    let are_small = async || (table_bytes.get() < 32 << 10).then_some(());
+    eventually("small tables", are_small).await;
     running.stop().await.expect("a clean stop");
 
     let (node, _running) = open(scratch.path()).await;

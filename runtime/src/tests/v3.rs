@@ -7,7 +7,6 @@ use quorate_core::store::v3::{
 
 use super::*;
 use crate::WatchStream;
-use quorate_storage::testing::Scratch;
 
 /// A value that gets a slice, a checkpoint and a value file of its own.
 fn large(text: &str) -> String {
@@ -18,12 +17,10 @@ fn large(text: &str) -> String {
 async fn reads_of_the_past_open_no_files_of_other_keys() {
     const OTHERS: u64 = 60;
     let (directory, space) = (Scratch::new(), DiskSpace::default());
-    let (node, _running) = open_with(options(directory.path()), space.clone())
-        .await
-        .expect("started");
+    let (node, _running) = open_on(directory.path(), &space).await;
     use_small_slices(&node).await;
     for (key, text) in [("/a/1", "1"), ("/a/2", "2"), ("/a/1", "3"), ("/a/2", "4")] {
-        put(&node, key, &large(text)).await.expect("written");
+        write(&node, key, &large(text)).await;
     }
     let expiring = Put {
         path: path("/a"),
@@ -35,9 +32,7 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
         .await
         .expect("updated");
     for n in 0..OTHERS {
-        put(&node, &format!("/b/{}", n % 7), &large("b"))
-            .await
-            .expect("written");
+        write(&node, &format!("/b/{}", n % 7), &large("b")).await;
     }
     // This waits for the checkpoints.
     node.defragment().await.expect("defragmented");
@@ -97,12 +92,10 @@ async fn compacting_and_defragmenting_keep_history_and_a_purge_frees_it() {
     let (node, running) = open(directory.path()).await;
     use_small_slices(&node).await;
     for n in 0..20 {
-        put(&node, &format!("/{}", n % 2), &large("x"))
-            .await
-            .expect("written");
+        write(&node, &format!("/{}", n % 2), &large("x")).await;
     }
     let (before, revision) = (contents(&node).await, node.v3_header().revision);
-    put(&node, "/later", "").await.expect("written");
+    write(&node, "/later", "").await;
     let compaction = Request::Compact(revision);
     node.v3(compaction.into(), None).await.expect("compacted");
     node.defragment().await.expect("defragmented");
@@ -141,7 +134,7 @@ async fn past_revisions_are_read_and_watched_after_a_restart() {
     // Together the events exceed the credit of a watch.
     let value = |revision: i64| revision.to_string().repeat(40_000);
     for revision in 2..=20 {
-        put(&node, "/a", &value(revision)).await.expect("written");
+        write(&node, "/a", &value(revision)).await;
     }
     running.stop().await.expect("stopped");
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use quorate_storage::testing::{Scratch, files_below};
+use quorate_storage::testing::files_below;
 
 use super::*;
 
@@ -44,19 +44,13 @@ async fn the_log_follows_the_flag_and_stays_without_it() {
     let ((data, mut expected), disks) = (member().await, Scratch::new());
     let [first, second, third] = ["first", "second", "third"].map(|it| disks.path().join(it));
     for wal_dir in [&first, &first, &second] {
-        assert!(
-            restart(&data, wal_dir, &mut expected)
-                .await
-                .starts_with(wal_dir)
-        );
+        let log = restart(&data, wal_dir, &mut expected).await;
+        assert!(log.starts_with(wal_dir));
     }
     assert_eq!(files_below(&first), [] as [PathBuf; 0]);
     fs::rename(&second, &third).expect("moved");
-    assert!(
-        restart(&data, &third, &mut expected)
-            .await
-            .starts_with(&third)
-    );
+    let log = restart(&data, &third, &mut expected).await;
+    assert!(log.starts_with(&third));
     let (node, _running) = open(data.path()).await;
     assert_eq!(contents(&node).await, expected);
 }
@@ -122,7 +116,7 @@ async fn an_interrupted_move_loses_nothing_and_blocks_no_other() {
         Unmount,
     }
     let cases = [Then::Repeat, Then::MoveElsewhere, Then::Unmount];
-    for (step, then) in (1..=4).flat_map(|step| cases.map(|then| (step, then))) {
+    for (stage, then) in (1..=4).flat_map(|stage| cases.map(|then| (stage, then))) {
         let ((data, mut expected), disks) = (member().await, Scratch::new());
         let [link, new, old] = ["wal", "wal.new", "wal.old"].map(|it| data.path().join(it));
         let [disk, other, away] = ["disk", "other", "away"].map(|it| disks.path().join(it));
@@ -133,16 +127,16 @@ async fn an_interrupted_move_loses_nothing_and_blocks_no_other() {
         fs::remove_dir_all(&target).expect("removed");
 
         symlink(&target, &new).expect("linked");
-        if step >= 2 {
+        if stage >= 2 {
             fs::rename(original.path(), &target).expect("moved");
         }
-        match step {
+        match stage {
             // The copy is incomplete.
             2 => fs::remove_file(target.join("wal.segments")).expect("removed"),
             3.. => fs::rename(&link, &old).expect("renamed"),
             _ => {}
         }
-        if step == 4 {
+        if stage == 4 {
             fs::rename(&new, &link).expect("renamed");
         }
         let offline = crate::read_stopped(data.path(), Scratch::new().path()).expect("read");

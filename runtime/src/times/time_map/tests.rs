@@ -212,21 +212,21 @@ fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
             let draw = draws.next().unwrap_or(0).to_le_bytes();
             (xxh3_64_with_seed(&draw, seed) % end.unsigned_abs()).cast_signed()
         };
-        let (mut model, has_steps) = (Model::new(), seed % 3 > 0);
+        let (mut model, has_jumps) = (Model::new(), seed % 3 > 0);
         for _ in 0..30 {
             let scale = [100, 5000, HOUR][usize::try_from(below(3)).expect("an index")];
             model.advance(1 + below(scale));
-            let step = (1000 + below(scale)) * (below(2) * 2 - 1) * i64::from(has_steps);
+            let jump = (1000 + below(scale)) * (below(2) * 2 - 1) * i64::from(has_jumps);
             match below(20) {
                 // The clock jumps while the cluster is idle.
                 0 => {
-                    model.clock += step;
+                    model.clock += jump;
                     model.advance(below(scale));
                     model.append();
                 }
                 // A leader with another clock takes over.
                 1 => {
-                    model.clock += step;
+                    model.clock += jump;
                     model.elect();
                 }
                 2 => {
@@ -235,9 +235,9 @@ fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
                 }
                 // The clock is wrong for a single write.
                 3 => {
-                    model.clock += step;
+                    model.clock += jump;
                     model.write();
-                    model.clock -= step;
+                    model.clock -= jump;
                     model.append();
                 }
                 4..=6 => model.append(),
@@ -252,9 +252,9 @@ fn a_time_resolves_to_its_only_matching_state_or_is_refused() {
             let context = format!("seed {seed}, time {time}: {found:?}, really {actual:?}");
             match found {
                 Some(found) => assert!(actual.iter().all(|&it| it == found), "{context}"),
-                None => assert!(has_steps || actual.is_empty(), "{context}"),
+                None => assert!(has_jumps || actual.is_empty(), "{context}"),
             }
-            if has_steps && actual.len() == 1 {
+            if has_jumps && actual.len() == 1 {
                 resolved += usize::from(found.is_some());
                 refused += usize::from(found.is_none());
             }

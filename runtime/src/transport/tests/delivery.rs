@@ -36,8 +36,8 @@ async fn a_large_message_arrives_intact() {
     let to_b = id(&record, &b);
     a.wait_connected("b").await;
     b.wait_connected("a").await;
-    let mut large = message(7);
-    large.body = many_entries();
+    // About 2 MiB, which exceeds the receive window before authentication.
+    let large = append(7, 200_000);
     a.transport().send(to_b, large.clone());
     let arrived = b.next(|arrival| match arrival {
         Arrival::Message { message, .. } => Some(message),
@@ -50,19 +50,11 @@ async fn a_large_message_arrives_intact() {
 async fn control_messages_overtake_stalled_appends() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     b.limits().receive_budget_bytes = 1;
-    let record = record(&[&a, &b]);
-    start_initialized(&mut [&mut a, &mut b], &record);
+    let record = start_cluster([&mut a, &mut b]);
     let to_b = id(&record, &b);
     a.wait_connected("b").await;
     for number in 1..=3 {
-        let mut append = message(number);
-        append.body = MessageBody::Append {
-            previous: LogId::ZERO,
-            entries: some_entries(),
-            committed: Index(0),
-            round: 0,
-        };
-        a.transport().send(to_b, append);
+        a.transport().send(to_b, append(number, 19));
     }
     // Holding the first append's permit stalls the others.
     let first = b
@@ -75,9 +67,9 @@ async fn control_messages_overtake_stalled_appends() {
     assert_eq!(b.next_message().await.1, 3);
 }
 
-/// An append of about 2 MiB, which exceeds the receive window before authentication.
-fn many_entries() -> MessageBody {
-    let entries = (2..200_000).map(|index| Entry {
+/// An append of `count` entries that carries `number` as its term.
+fn append(number: u64, count: u64) -> Message {
+    let entries = (1..=count).map(|index| Entry {
         id: LogId {
             term: Term(1),
             index: Index(index),
@@ -85,14 +77,21 @@ fn many_entries() -> MessageBody {
         stamp: ClusterTime(u64::MAX >> 8),
         payload: Payload::Empty,
     });
-    MessageBody::Append {
-        previous: LogId {
-            term: Term(1),
-            index: Index(1),
-        },
+    let mut append = message(number);
+    append.body = MessageBody::Append {
+        previous: LogId::ZERO,
         entries: entries.collect(),
-        committed: Index(1),
+        committed: Index(0),
         round: 0,
+    };
+    append
+}
+
+fn confirmation(record: &BootstrapRecord) -> Confirmation {
+    Confirmation {
+        hash: record.hash(),
+        record: Some(record.clone()),
+        born: false,
     }
 }
 
@@ -107,8 +106,7 @@ async fn a_stopped_peer_is_reported_and_reconnected() {
         assert!(!a.is_connected("b"));
         a.send(to_b, 9);
         assert!(a.dropped("send", "unconnected") > 0);
-        b.start();
-        b.initialize(&record);
+        b.start_initialized(&record);
         check_connected(&mut a, &mut b, &record).await;
     }
 }
@@ -121,20 +119,20 @@ async fn a_vanished_peer_is_reported() {
     a.limits().idle_max = Duration::from_millis(500);
     let record = record(&[&a, &b]);
     let to_b = id(&record, &b);
-    start_initialized(&mut [&mut a], &record);
+    a.start_initialized(&record);
     let runtime_of_b = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .expect("a runtime");
     {
         let _entered = runtime_of_b.enter();
-        start_initialized(&mut [&mut b], &record);
+        b.start_initialized(&record);
     }
     check_connected(&mut a, &mut b, &record).await;
     runtime_of_b.shutdown_background();
     assert_eq!(a.next_unreachable().await, to_b);
     b.transport = None;
-    start_initialized(&mut [&mut b], &record);
+    b.start_initialized(&record);
     check_connected(&mut a, &mut b, &record).await;
 }
 
@@ -144,47 +142,27 @@ async fn a_vanished_peer_is_reported() {
 async fn a_restarted_process_replaces_its_old_connection() {
     for (disk_a, disk_b) in [(1, 2), (2, 1)] {
         let (mut a, mut b) = pair_dialed_by_b(disk_a, disk_b);
-        let record = record(&[&a, &b]);
-        start_initialized(&mut [&mut a, &mut b], &record);
+        let record = start_cluster([&mut a, &mut b]);
         check_connected(&mut a, &mut b, &record).await;
         let old = b.transport.take().expect("started");
-        b.start();
-        b.initialize(&record);
+        b.start_initialized(&record);
         until(|| old.network.all_peers()[0].member().is_none()).await;
         check_connected(&mut a, &mut b, &record).await;
     }
 }
 
-/// Two members of which only B knows the other's address.
-fn pair_dialed_by_b(disk_a: u128, disk_b: u128) -> (Member, Member) {
-    let mut a = Member::new("a").with_disk(disk_a);
-    let mut b = Member::new("b").with_disk(disk_b);
-    a.add_undialed_peer(&b.me());
-    b.add_peers(&[&a.me()]);
-    (a, b)
-}
-
 /// Two members with a single connection. Replacing a duplicate connection could lose messages.
 fn pair() -> ([Member; 2], BootstrapRecord) {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
-    let record = record(&[&a, &b]);
-    start_initialized(&mut [&mut a, &mut b], &record);
+    let record = start_cluster([&mut a, &mut b]);
     ([a, b], record)
-}
-
-fn start_initialized(members: &mut [&mut Member], record: &BootstrapRecord) {
-    for member in members {
-        member.start();
-        member.initialize(record);
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_connections_the_one_dialed_from_the_lower_disk_stays() {
     for (disk_a, disk_b) in [(1, 2), (2, 1)] {
         let (mut a, mut b) = pair_dialed_by_b(disk_a, disk_b);
-        let record = record(&[&a, &b]);
-        start_initialized(&mut [&mut a, &mut b], &record);
+        let record = start_cluster([&mut a, &mut b]);
         check_connected(&mut a, &mut b, &record).await;
         let network = &a.transport().network;
         let peer = &network.all_peers()[0];
@@ -194,7 +172,7 @@ async fn of_two_connections_the_one_dialed_from_the_lower_disk_stays() {
             let held = peer.member().expect("connected");
             assert!(Arc::ptr_eq(&held, &second) && held.dialed);
             let run = tokio::spawn(second.run());
-            let of_b = &b.transport().network.all_peers()[0];
+            let of_b = b.first_peer();
             until(|| of_b.member().is_some_and(|link| !link.dialed)).await;
             check_connected(&mut a, &mut b, &record).await;
             run.abort();
@@ -212,7 +190,7 @@ async fn of_two_connections_the_one_dialed_from_the_lower_disk_stays() {
 async fn members_that_dial_at_once_end_with_one_connection() {
     for _ in 0..10 {
         let ([mut a, mut b], record) = initialized(["a", "b"]);
-        let [of_a, of_b] = [&a, &b].map(|m| Arc::clone(&m.transport().network.all_peers()[0]));
+        let [of_a, of_b] = [&a, &b].map(Member::first_peer);
         // They share one connection only if one side dialed it and the other accepted it.
         until(|| match (of_a.member(), of_b.member()) {
             (Some(one), Some(other)) => one.dialed != other.dialed,
@@ -233,8 +211,7 @@ async fn a_peer_that_does_not_read_delays_no_other() {
         member.limits().receive_budget_bytes = 1 << 10;
         member.limits().queue_messages = 200;
     }
-    let record = record(&[&a, &b, &c]);
-    start_initialized(&mut [&mut a, &mut b, &mut c], &record);
+    let record = start_cluster([&mut a, &mut b, &mut c]);
     let [to_a, to_b, to_c] = [&a, &b, &c].map(|member| id(&record, member));
     a.wait_connected("b").await;
     a.wait_connected("c").await;
@@ -245,14 +222,7 @@ async fn a_peer_that_does_not_read_delays_no_other() {
         while a.dropped("raft", "full") == 0 {
             for _ in 0..1000 {
                 number += 1;
-                let mut large = message(number);
-                large.body = MessageBody::Append {
-                    previous: LogId::ZERO,
-                    entries: some_entries(),
-                    committed: Index(0),
-                    round: 0,
-                };
-                a.transport().send(to_b, large);
+                a.transport().send(to_b, append(number, 19));
             }
             a.send(to_c, number);
             assert_eq!(c.next_message().await, (to_a, number));
@@ -269,26 +239,13 @@ async fn a_peer_that_does_not_read_delays_no_other() {
     assert_eq!(c.dropped("raft", "full"), 0);
 }
 
-fn some_entries() -> Arc<[Entry]> {
-    let entries = (1..20).map(|index| Entry {
-        id: LogId {
-            term: Term(1),
-            index: Index(index),
-        },
-        stamp: ClusterTime(1),
-        payload: Payload::Empty,
-    });
-    entries.collect()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_messages_travel_beside_the_others() {
     let ([a, mut b], record) = pair();
     let to_a = id(&record, &a);
     a.wait_connected("b").await;
     b.wait_connected("a").await;
-    let link = a.transport().network.all_peers()[0].member();
-    let link = link.expect("connected");
+    let link = a.first_peer().member().expect("connected");
     for number in 1..=500 {
         link.send_by(Lane::Forward, message(number).into());
     }
@@ -309,13 +266,11 @@ async fn forwarded_messages_travel_beside_the_others() {
 async fn unread_forwarded_messages_block_no_other_traffic() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     b.limits().receive_budget_bytes = 1 << 10;
-    let record = record(&[&a, &b]);
-    start_initialized(&mut [&mut a, &mut b], &record);
+    let record = start_cluster([&mut a, &mut b]);
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
     a.wait_connected("b").await;
     b.wait_connected("a").await;
-    let link = a.transport().network.all_peers()[0].member();
-    let link = link.expect("connected");
+    let link = a.first_peer().member().expect("connected");
     for number in 1..=1000 {
         link.send_by(Lane::Forward, message(number).into());
     }
@@ -355,14 +310,6 @@ async fn members_bootstrap_over_one_connection() {
     assert_eq!(a.next_message().await, (to_b, 3));
     a.send(to_b, 4);
     assert_eq!(b.next_message().await, (to_a, 4));
-}
-
-fn confirmation(record: &BootstrapRecord) -> Confirmation {
-    Confirmation {
-        hash: record.hash(),
-        record: Some(record.clone()),
-        born: false,
-    }
 }
 
 /// The next confirmation, with its sender's name and disk ID.
@@ -415,8 +362,7 @@ async fn a_wiped_member_may_query_but_sends_no_raft_messages() {
     assert!(!a.is_connected("b"));
     // It does not disturb the other members, or the real b when that returns.
     check_connected(&mut a, &mut c, &record).await;
-    b.start();
-    b.initialize(&record);
+    b.start_initialized(&record);
     check_connected(&mut a, &mut b, &record).await;
     wiped.transport().confirm("a".to_owned(), request.clone());
     assert_eq!(next_confirmation(&mut a).await.2, request);
@@ -436,8 +382,7 @@ async fn a_disk_outside_the_bootstrap_record_is_disconnected() {
     a.wait_connected("b").await;
     a.initialize(&record);
     assert!(!a.is_connected("b"));
-    b.start();
-    b.initialize(&record);
+    b.start_initialized(&record);
     check_connected(&mut a, &mut b, &record).await;
 }
 
@@ -451,12 +396,10 @@ async fn an_initial_member_is_dialed_while_an_unknown_peer_claims_its_name() {
     unknown_peer.add_peers(&[&a.me()]);
     b.add_undialed_peer(&a.me());
     let record = record(&[&a, &b]);
-    a.start();
-    a.initialize(&record);
+    a.start_initialized(&record);
     unknown_peer.start();
     unknown_peer.wait_connected("a").await;
-    b.start();
-    b.initialize(&record);
+    b.start_initialized(&record);
     check_connected(&mut a, &mut b, &record).await;
 }
 
@@ -470,15 +413,7 @@ async fn hosts_are_names_or_addresses_of_either_family() {
         "127.0.0.1:0".parse().expect("an address"),
         "[::1]:0".parse().expect("an address"),
     ];
-    let started = Transport::start(
-        None,
-        b.options.clone(),
-        Arc::clone(&b.identity),
-        Arc::new(Inbox(b.arrival_sender.clone())),
-        Arc::clone(&b.metrics),
-        Handle::current(),
-    );
-    b.transport = Some(started.expect("the member starts"));
+    b.transport = Some(b.listen().expect("the member starts"));
     let addresses = b.transport().local_addresses();
     assert!(addresses.iter().any(|address| address.is_ipv4()));
     for address in addresses {
@@ -496,19 +431,10 @@ async fn hosts_are_names_or_addresses_of_either_family() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_in_use_is_named() {
-    let a = Member::new("a");
+    let mut a = Member::new("a");
     let address = a.address();
-    let mut options = a.options.clone();
-    options.listen = vec![address];
-    let started = Transport::start(
-        None,
-        options,
-        Arc::clone(&a.identity),
-        Arc::new(Inbox(a.arrival_sender.clone())),
-        Arc::clone(&a.metrics),
-        Handle::current(),
-    );
-    let error = started.map(|_| ()).expect_err("it is in use").to_string();
+    a.options.listen = vec![address];
+    let error = a.listen().map(drop).expect_err("it is in use").to_string();
     assert!(error.contains(&address.to_string()), "{error}");
 }
 

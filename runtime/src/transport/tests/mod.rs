@@ -22,7 +22,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
 use super::options::Limits;
+use super::peer::Peer;
 use super::{Arrival, Lane, PeerTls, Receiver, Transport, TransportOptions};
+use crate::StartError;
 use crate::identity::Identity;
 use crate::metrics::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
 
@@ -119,6 +121,27 @@ impl Member {
         self.transport = Some(started.expect("the member starts"));
     }
 
+    fn start_initialized(&mut self, record: &BootstrapRecord) {
+        self.start();
+        self.initialize(record);
+    }
+
+    /// Starts a transport that binds the addresses in the options.
+    fn listen(&self) -> Result<Transport, StartError> {
+        Transport::start(
+            None,
+            self.options.clone(),
+            Arc::clone(&self.identity),
+            Arc::new(Inbox(self.arrival_sender.clone())),
+            Arc::clone(&self.metrics),
+            Handle::current(),
+        )
+    }
+
+    fn first_peer(&self) -> Arc<Peer> {
+        Arc::clone(&self.transport().network.all_peers()[0])
+    }
+
     async fn stop(&mut self) {
         let transport = self.transport.take().expect("started");
         transport.close().await;
@@ -210,14 +233,14 @@ impl Member {
         self.metrics.refused.get_or_create(&label).get()
     }
 
-    async fn wait_refused(&self, reason: &'static str) {
+    async fn wait_refused(&self, reason: &'static str, by: &'static str) {
         let refused = timeout(TIMEOUT, async {
-            while self.refused(reason, "this") == 0 {
+            while self.refused(reason, by) == 0 {
                 sleep(TICK).await;
             }
         });
         if refused.await.is_err() {
-            panic!("{reason} is not among {:?}", self.metrics.refused);
+            panic!("{reason} by {by} is not among {:?}", self.metrics.refused);
         }
     }
 
@@ -286,11 +309,7 @@ fn id(record: &BootstrapRecord, member: &Member) -> NodeId {
 fn initialized<const N: usize>(names: [&str; N]) -> ([Member; N], BootstrapRecord) {
     let mut members = names.map(Member::new);
     introduce(&mut members);
-    let record = record(&members.each_ref());
-    for member in &mut members {
-        member.start();
-        member.initialize(&record);
-    }
+    let record = start_cluster(members.each_mut());
     (members, record)
 }
 
@@ -331,4 +350,22 @@ async fn check_delivery(from: &Member, to: &mut Member, record: &BootstrapRecord
     timeout(TIMEOUT, delivery)
         .await
         .expect("the message arrives in time");
+}
+
+/// Two members of which only B knows the other's address.
+fn pair_dialed_by_b(disk_a: u128, disk_b: u128) -> (Member, Member) {
+    let mut a = Member::new("a").with_disk(disk_a);
+    let mut b = Member::new("b").with_disk(disk_b);
+    a.add_undialed_peer(&b.me());
+    b.add_peers(&[&a.me()]);
+    (a, b)
+}
+
+/// Starts `members` as one cluster.
+fn start_cluster<const N: usize>(members: [&mut Member; N]) -> BootstrapRecord {
+    let record = record(&members.each_ref().map(|it| &**it));
+    for member in members {
+        member.start_initialized(&record);
+    }
+    record
 }

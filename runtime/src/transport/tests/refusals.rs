@@ -51,11 +51,16 @@ impl RawClient {
             .expect("the attempt ends in time")
     }
 
+    async fn open(&self, to: &Member) -> Connection {
+        self.connect(to).await.expect("the connection is accepted")
+    }
+
+    fn signed_hello(&self, connection: &Connection, role: Role) -> Vec<u8> {
+        encode_and_sign(connection, role, &self.hello, &self.identity).expect("signed")
+    }
+
     async fn exchange_hello(&self, to: &Member) -> (Connection, Result<Hello, Failure>) {
-        let connection = self
-            .connect(to)
-            .await
-            .expect("TLS requires no client certificate");
+        let connection = self.open(to).await;
         let hello = exchange(&connection, Role::Dialer, &self.hello, &self.identity);
         let hello = timeout(TIMEOUT, hello)
             .await
@@ -80,12 +85,7 @@ async fn connected_pair() -> ([Member; 2], BootstrapRecord) {
     let [a, c] = &mut members;
     a.add_undialed_peer(&Member::new("b").me());
     a.limits().hello_timeout = Duration::from_millis(300);
-    let record = record(&[a, c]);
-    for member in &mut members {
-        member.start();
-        member.initialize(&record);
-    }
-    let [a, c] = &mut members;
+    let record = start_cluster([&mut *a, &mut *c]);
     check_connected(a, c, &record).await;
     (members, record)
 }
@@ -94,22 +94,6 @@ async fn connected_pair() -> ([Member; 2], BootstrapRecord) {
 async fn close_message(connection: &Connection) -> String {
     let closed = timeout(TIMEOUT, connection.closed());
     closed.await.expect("it is closed").to_string()
-}
-
-/// Checks that the hello, after `change`, is refused for `reason` with `part` in the message.
-async fn check_hello(
-    reason: &'static str,
-    part: &str,
-    change: impl FnOnce(&mut RawClient, &Member),
-) {
-    let ([mut a, mut c], record) = connected_pair().await;
-    let mut raw_client = RawClient::new(&a);
-    change(&mut raw_client, &a);
-    let (connection, _) = raw_client.exchange_hello(&a).await;
-    a.wait_refused(reason).await;
-    let message = close_message(&connection).await;
-    assert!(message.contains(part), "{message}");
-    check_connected(&mut a, &mut c, &record).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,101 +109,62 @@ async fn a_valid_hello_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_token_is_refused() {
-    check_hello("token", "--initial-cluster-token", |raw_client, _| {
-        raw_client.hello.token = "other".to_owned();
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn another_cluster_is_refused() {
-    check_hello("cluster", "cluster ID mismatch", |raw_client, _| {
-        raw_client.hello.cluster = Some(1);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_did_not_sign_is_refused() {
-    check_hello("signature", "not signed", |raw_client, _| {
-        raw_client.hello.founder.key = Identity::generate().public_key().expect("a key");
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_copied_directory_is_refused() {
-    check_hello(
-        "identity",
-        "a copy of the data directory",
-        |raw_client, a| {
-            raw_client.hello.founder.disk = a.me().disk;
-        },
-    )
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_initial_member_without_its_key_is_refused() {
-    check_hello("identity", "not its identity", |raw_client, a| {
-        let peers = a.transport().network.all_peers();
-        let c = peers.iter().find_map(|peer| peer.member());
-        let c = c.expect("c is connected");
-        raw_client.hello.founder.disk = c.disk;
-        raw_client.hello.founder.name = "c".to_owned();
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_is_not_listed_is_refused() {
-    check_hello("identity", "not a member known to a", |raw_client, _| {
-        raw_client.hello.founder.name = "nobody".to_owned();
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_peer_with_this_members_name_is_refused() {
-    check_hello("identity", "also named a", |raw_client, _| {
-        raw_client.hello.founder.name = "a".to_owned();
-    })
-    .await;
+async fn a_wrong_hello_is_refused_with_its_reason() {
+    type Change = fn(&mut Hello, &Member);
+    let cases: [(&str, &str, Change); 8] = [
+        ("token", "--initial-cluster-token", |hello, _| {
+            hello.token = "other".to_owned();
+        }),
+        ("cluster", "cluster ID mismatch", |hello, _| {
+            hello.cluster = Some(1);
+        }),
+        ("signature", "not signed", |hello, _| {
+            hello.founder.key = Identity::generate().public_key().expect("a key");
+        }),
+        ("identity", "a copy of the data directory", |hello, a| {
+            hello.founder.disk = a.me().disk;
+        }),
+        ("identity", "not its identity", |hello, a| {
+            let peers = a.transport().network.all_peers();
+            let c = peers.iter().find_map(|peer| peer.member());
+            hello.founder.disk = c.expect("c is connected").disk;
+            hello.founder.name = "c".to_owned();
+        }),
+        ("identity", "not a member known to a", |hello, _| {
+            hello.founder.name = "nobody".to_owned();
+        }),
+        ("identity", "also named a", |hello, _| {
+            hello.founder.name = "a".to_owned();
+        }),
+        ("version", "upgrade the older member", |hello, a| {
+            hello.formats.highest = 1;
+            a.transport().set_state(ClusterFormat::V2, true);
+        }),
+    ];
+    for (reason, part, change) in cases {
+        let ([mut a, mut c], record) = connected_pair().await;
+        let mut raw_client = RawClient::new(&a);
+        change(&mut raw_client.hello, &a);
+        let (connection, _) = raw_client.exchange_hello(&a).await;
+        a.wait_refused(reason, "this").await;
+        let message = close_message(&connection).await;
+        assert!(message.contains(part), "{part} is not in: {message}");
+        check_connected(&mut a, &mut c, &record).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hello_of_another_connection_or_role_is_refused() {
     let ([mut a, mut c], record) = connected_pair().await;
     let raw_client = RawClient::new(&a);
-    let first = raw_client
-        .connect(&a)
-        .await
-        .expect("the connection is accepted");
-    let second = raw_client
-        .connect(&a)
-        .await
-        .expect("the connection is accepted");
-    let replayed = encode_and_sign(
-        &first,
-        Role::Dialer,
-        &raw_client.hello,
-        &raw_client.identity,
-    )
-    .expect("sealed");
+    let first = raw_client.open(&a).await;
+    let second = raw_client.open(&a).await;
+    let replayed = raw_client.signed_hello(&first, Role::Dialer);
     send_and_wait_for_close(&second, &replayed).await;
     until(|| a.refused("signature", "this") == 1).await;
-    let third = raw_client
-        .connect(&a)
-        .await
-        .expect("the connection is accepted");
-    let reflected = encode_and_sign(
-        &third,
-        Role::Acceptor,
-        &raw_client.hello,
-        &raw_client.identity,
-    );
-    send_and_wait_for_close(&third, &reflected.expect("sealed")).await;
+    let third = raw_client.open(&a).await;
+    let reflected = raw_client.signed_hello(&third, Role::Acceptor);
+    send_and_wait_for_close(&third, &reflected).await;
     until(|| a.refused("signature", "this") == 2).await;
     check_connected(&mut a, &mut c, &record).await;
 }
@@ -232,20 +177,14 @@ async fn garbage_for_a_hello_is_refused() {
     let undecodable = [&[Kind::Hello.byte(), 4, 0, 0, 0, 1, 1, 1, 1][..], &[0; 64]].concat();
     let cases: [&[u8]; 5] = [b"", b"GET / HTTP/1.1\r\n", b"h", &too_long, &undecodable];
     for (count, bytes) in (1..).zip(cases) {
-        let connection = raw_client
-            .connect(&a)
-            .await
-            .expect("the connection is accepted");
+        let connection = raw_client.open(&a).await;
         send_and_wait_for_close(&connection, bytes).await;
         until(|| a.refused("malformed", "this") == count).await;
     }
     let later = [&[Kind::Hello.byte(), 2, 0, 0, 0, 9, 9][..], &[0; 64]].concat();
-    let connection = raw_client
-        .connect(&a)
-        .await
-        .expect("the connection is accepted");
+    let connection = raw_client.open(&a).await;
     send_and_wait_for_close(&connection, &later).await;
-    a.wait_refused("version").await;
+    a.wait_refused("version", "this").await;
     check_connected(&mut a, &mut c, &record).await;
 }
 
@@ -253,16 +192,10 @@ async fn garbage_for_a_hello_is_refused() {
 async fn a_missing_hello_times_out() {
     let ([mut a, mut c], record) = connected_pair().await;
     let raw_client = RawClient::new(&a);
-    let connection = raw_client
-        .connect(&a)
-        .await
-        .expect("the connection is accepted");
-    a.wait_refused("hello_timeout").await;
+    let connection = raw_client.open(&a).await;
+    a.wait_refused("hello_timeout", "this").await;
     assert!(close_message(&connection).await.contains("no hello"));
-    let connection = raw_client
-        .connect(&a)
-        .await
-        .expect("the connection is accepted");
+    let connection = raw_client.open(&a).await;
     let (mut send, _receive) = connection.open_bi().await.expect("a stream opens");
     send.write_all(b"h").await.expect("the stream accepts data");
     until(|| a.refused("hello_timeout", "this") == 2).await;
@@ -342,22 +275,21 @@ async fn another_alpn_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_sides_count_a_refusal() {
-    let mut a = Member::new("a");
-    let mut b = Member::new("b");
-    a.add_undialed_peer(&b.me());
-    b.add_peers(&[&a.me()]);
+    let (mut a, mut b) = pair_dialed_by_b(1, 2);
     b.options.token = "other".to_owned();
     a.start();
     b.start();
-    a.wait_refused("token").await;
-    until(|| b.refused("token", "peer") > 0).await;
-    assert!(b.metrics.dials_failed.get_or_create(&label("a")).get() > 0 || !b.is_connected("a"));
-}
-
-fn label(peer: &str) -> PeerLabel {
-    PeerLabel {
-        peer: peer.to_owned(),
-    }
+    a.wait_refused("token", "this").await;
+    b.wait_refused("token", "peer").await;
+    let peer = "a".to_owned();
+    assert!(
+        b.metrics
+            .dials_failed
+            .get_or_create(&PeerLabel { peer })
+            .get()
+            > 0
+            || !b.is_connected("a")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -376,7 +308,7 @@ async fn a_url_that_leads_to_another_member_is_refused() {
     a.start();
     b.start();
     a.wait_connected("b").await;
-    b.wait_refused("identity").await;
+    b.wait_refused("identity", "this").await;
     until(|| a.refused("identity", "peer") > 2).await;
     assert!(a.shows_connected("b"));
     // A URL that points at the member itself is refused too.
@@ -385,7 +317,7 @@ async fn a_url_that_leads_to_another_member_is_refused() {
     own.name = "a".to_owned();
     itself.add_peers(&[&own]);
     itself.start();
-    itself.wait_refused("identity").await;
+    itself.wait_refused("identity", "this").await;
     assert!(a.is_connected("b"));
 }
 
@@ -415,11 +347,8 @@ async fn garbage_datagrams_are_ignored() {
     // New connections are still accepted.
     let raw_client = RawClient::new(&a);
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
-    raw_client
-        .exchange_hello(&a)
-        .await
-        .1
-        .expect("the connection is accepted");
+    let (_, hello) = raw_client.exchange_hello(&a).await;
+    hello.expect("the connection is accepted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -431,12 +360,7 @@ async fn unauthenticated_connections_are_limited() {
     let raw_client = RawClient::new(&a);
     let mut held = Vec::new();
     for _ in 0..4 {
-        held.push(
-            raw_client
-                .connect(&a)
-                .await
-                .expect("the connection is accepted"),
-        );
+        held.push(raw_client.open(&a).await);
     }
     let fifth = raw_client.connect(&a).await.map(|_| ());
     fifth.expect_err("the limit is reached");
@@ -458,15 +382,12 @@ async fn at_the_limit_a_new_address_evicts_a_connection_of_the_busiest_one() {
     a.start();
     let (crowd, mut held) = (RawClient::new(&a), Vec::new());
     for _ in 0..4 {
-        held.push(crowd.connect(&a).await.expect("the connection is accepted"));
+        held.push(crowd.open(&a).await);
     }
     let mut newcomer = RawClient::new(&a);
     newcomer.endpoint = Endpoint::client(([127, 0, 0, 2], 0).into()).expect("a port");
-    newcomer
-        .exchange_hello(&a)
-        .await
-        .1
-        .expect("the newcomer is greeted");
+    let (_, hello) = newcomer.exchange_hello(&a).await;
+    hello.expect("the newcomer is accepted");
     let oldest = timeout(TIMEOUT, held[0].closed()).await;
     oldest.expect("the oldest connection is closed");
     assert!(held[1..].iter().all(|it| it.close_reason().is_none()));
@@ -578,15 +499,6 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
         .await;
     drop(connection);
     until(|| a.transport().network.roster().get(node).is_none()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_format_1_peer_is_refused_after_activation() {
-    check_hello("version", "upgrade the older member", |raw_client, a| {
-        raw_client.hello.formats.highest = 1;
-        a.transport().set_state(ClusterFormat::V2, true);
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,6 +12,7 @@ use rcgen::{
 use super::*;
 use crate::transport::dial::dial;
 use crate::transport::refusal::Failure;
+use crate::transport::tls::Credentials;
 use quorate_storage::testing::Scratch;
 
 struct Ca(CertifiedIssuer<'static, KeyPair>);
@@ -35,6 +36,11 @@ impl Ca {
         let key = KeyPair::generate().expect("a key");
         let cert = params.signed_by(&key, &self.0).expect("signed");
         (cert.pem(), key.serialize_pem())
+    }
+
+    fn sign_for_host(&self, host: &str) -> (String, String) {
+        let name = SanType::DnsName(host.try_into().expect("a name"));
+        self.sign(|params| params.subject_alt_names = vec![name])
     }
 }
 
@@ -82,10 +88,7 @@ impl Files {
 
 /// Two members of which B dials A.
 fn pair(of_a: PeerTls, of_b: PeerTls) -> [Member; 2] {
-    let mut a = Member::new("a");
-    let mut b = Member::new("b");
-    a.add_undialed_peer(&b.me());
-    b.add_peers(&[&a.me()]);
+    let (mut a, mut b) = pair_dialed_by_b(1, 2);
     for (member, tls) in [(&mut a, of_a), (&mut b, of_b)] {
         member.options.tls = tls;
         member.limits().files_poll = Duration::from_millis(10);
@@ -94,30 +97,19 @@ fn pair(of_a: PeerTls, of_b: PeerTls) -> [Member; 2] {
     [a, b]
 }
 
-async fn refused_by(member: &Member, reason: &'static str, by: &'static str) {
-    let refused = timeout(TIMEOUT, async {
-        while member.refused(reason, by) == 0 {
-            sleep(TICK).await;
-        }
-    });
-    if refused.await.is_err() {
-        panic!("{reason} by {by} is not among {:?}", member.metrics.refused);
-    }
-}
-
 /// Checks that A refuses B's client certificate for `reason`, and that both count the refusal.
 async fn check_client(of_a: &Files, of_b: PeerTls, reason: &'static str) {
     let [a, b] = pair(of_a.tls(), of_b);
-    refused_by(&a, reason, "this").await;
-    refused_by(&b, reason, "peer").await;
+    a.wait_refused(reason, "this").await;
+    b.wait_refused(reason, "peer").await;
     assert!(!a.is_connected("b"));
 }
 
 /// Checks that B refuses A's server certificate for `reason`, and that both count the refusal.
 async fn check_server(of_a: PeerTls, of_b: &Files, reason: &'static str) {
     let [a, b] = pair(of_a, of_b.tls());
-    refused_by(&b, reason, "this").await;
-    refused_by(&a, reason, "peer").await;
+    b.wait_refused(reason, "this").await;
+    a.wait_refused(reason, "peer").await;
     assert!(!b.is_connected("a"));
 }
 
@@ -137,64 +129,30 @@ async fn members_of_one_ca_connect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_certificate_is_refused() {
-    let ca = Ca::new("ca");
-    let files = Files::new(&ca, &ca.sign(|_| {}));
-    check_client(&files, PeerTls::SelfMade, "tls_no_certificate").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn another_ca_is_refused() {
-    let (ca, other) = (Ca::new("ca"), Ca::new("other"));
-    let files = Files::new(&ca, &ca.sign(|_| {}));
-    let untrusted = Files::new(&ca, &other.sign(|_| {}));
-    check_client(&files, untrusted.tls(), "tls_unknown_ca").await;
-    check_server(untrusted.tls(), &files, "tls_unknown_ca").await;
-    check_server(PeerTls::SelfMade, &files, "tls_unknown_ca").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_outside_its_validity_period_is_refused() {
-    let ca = Ca::new("ca");
-    let files = Files::new(&ca, &ca.sign(|_| {}));
-    let expired = ca.sign(|params| params.not_after = date_time_ymd(2001, 1, 1));
-    let too_new = ca.sign(|params| params.not_before = date_time_ymd(3001, 1, 1));
-    for pair in [expired, too_new] {
-        let wrong = Files::new(&ca, &pair);
-        check_client(&files, wrong.tls(), "tls_expired").await;
-        check_server(wrong.tls(), &files, "tls_expired").await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_for_another_host_is_refused() {
-    let ca = Ca::new("ca");
-    let files = Files::new(&ca, &ca.sign(|_| {}));
-    let elsewhere = ca.sign(|params| {
-        let host = "elsewhere.example".try_into().expect("a name");
-        params.subject_alt_names = vec![SanType::DnsName(host)];
-    });
-    let wrong = Files::new(&ca, &elsewhere);
-    check_server(wrong.tls(), &files, "tls_wrong_host").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn another_common_name_is_refused() {
+async fn a_wrong_certificate_is_refused_with_its_reason() {
     let ca = Ca::new("ca");
     let mut files = Files::new(&ca, &ca.sign(|_| {}));
-    files.allowed_cn = Some("member".to_owned());
-    let unknown_peer = ca.sign(|params| {
-        let name = &mut params.distinguished_name;
-        name.push(DnType::CommonName, "stranger");
-    });
-    let nameless = ca.sign(|params| {
-        params.distinguished_name = rcgen::DistinguishedName::new();
-    });
-    for pair in [unknown_peer, nameless] {
+    let expired = ca.sign(|params| params.not_after = date_time_ymd(2001, 1, 1));
+    let too_new = ca.sign(|params| params.not_before = date_time_ymd(3001, 1, 1));
+    let other_name = ca.sign(|it| it.distinguished_name.push(DnType::CommonName, "other"));
+    let nameless = ca.sign(|params| params.distinguished_name = rcgen::DistinguishedName::new());
+    for (pair, reason) in [
+        (Ca::new("other").sign(|_| {}), "tls_unknown_ca"),
+        (expired, "tls_expired"),
+        (too_new, "tls_expired"),
+        (other_name, "tls_cn"),
+        (nameless, "tls_cn"),
+    ] {
+        files.allowed_cn = (reason == "tls_cn").then(|| "member".to_owned());
         let wrong = Files::new(&ca, &pair);
-        check_client(&files, wrong.tls(), "tls_cn").await;
-        check_server(wrong.tls(), &files, "tls_cn").await;
+        check_client(&files, wrong.tls(), reason).await;
+        check_server(wrong.tls(), &files, reason).await;
     }
+    files.allowed_cn = None;
+    check_client(&files, PeerTls::SelfMade, "tls_no_certificate").await;
+    check_server(PeerTls::SelfMade, &files, "tls_unknown_ca").await;
+    let elsewhere = Files::new(&ca, &ca.sign_for_host("elsewhere.example"));
+    check_server(elsewhere.tls(), &files, "tls_wrong_host").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -206,10 +164,7 @@ async fn refusals_state_the_actual_and_expected_values() {
         files.allowed_cn = Some(name.to_owned());
         files
     };
-    let elsewhere = ca.sign(|params| {
-        let host = "elsewhere.example".try_into().expect("a name");
-        params.subject_alt_names = vec![SanType::DnsName(host)];
-    });
+    let elsewhere = ca.sign_for_host("elsewhere.example");
     let elsewhere = Files::new(&ca, &elsewhere);
     let expired = ca.sign(|params| params.not_after = date_time_ymd(2001, 1, 1));
     let expired = Files::new(&ca, &expired);
@@ -259,8 +214,7 @@ async fn certificates_rotated_under_load_apply_only_to_new_connections() {
     b.initialize(&record);
     a.wait_connected("b").await;
     b.wait_connected("a").await;
-    let link = b.transport().network.all_peers()[0].member();
-    let link = link.expect("connected");
+    let link = b.first_peer().member().expect("connected");
 
     // An invalid replacement is ignored.
     of_a.write("cert", "nothing of use");
@@ -314,8 +268,7 @@ async fn certificates_rotated_under_load_apply_only_to_new_connections() {
 #[test]
 fn errors_name_the_invalid_file() {
     let ca = Ca::new("ca");
-    let load =
-        |files: &Files| super::super::tls::Credentials::load(files.tls(), Default::default());
+    let load = |files: &Files| Credentials::load(files.tls(), Default::default());
     let check = |name: &str, pem: &str, part: &str| {
         let files = Files::new(&ca, &ca.sign(|_| {}));
         load(&files).expect("the files are valid");
@@ -335,8 +288,7 @@ fn errors_name_the_invalid_file() {
 fn an_invalid_replacement_keeps_the_old_certificate() {
     let ca = Ca::new("ca");
     let files = Files::new(&ca, &ca.sign(|_| {}));
-    let credentials =
-        super::super::tls::Credentials::load(files.tls(), Default::default()).expect("good");
+    let credentials = Credentials::load(files.tls(), Default::default()).expect("good");
     assert!(credentials.refresh().is_none(), "nothing changed");
     // Replace the certificate first, so that for a while it does not match the key.
     let next = ca.sign(|_| {});
@@ -360,10 +312,7 @@ fn an_invalid_replacement_keeps_the_old_certificate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_that_are_not_valid_server_names_are_dialed_and_verified() {
     let ca = Ca::new("ca");
-    let wildcard = ca.sign(|params| {
-        params.subject_alt_names = vec![SanType::DnsName("*.1".try_into().expect("a name"))];
-    });
-    let files = Files::new(&ca, &wildcard);
+    let files = Files::new(&ca, &ca.sign_for_host("*.1"));
     for (tls, host, is_valid) in [
         (PeerTls::SelfMade, "etcd.1", true),
         (files.tls(), "etcd.1", true),

@@ -125,6 +125,10 @@ impl Member {
         Collector::start(self.plan(collection), &self.tables).expect("started")
     }
 
+    fn collect(&self, collection: Collection) -> Collected {
+        self.start(collection).join().expect("collected")
+    }
+
     fn plan(&self, collection: Collection) -> Plan {
         Plan {
             collection,
@@ -244,10 +248,7 @@ fn collections_during_checkpoints_keep_every_live_value() {
         .map(|mut it| it.join())
         .transpose()
         .expect("collected");
-    member
-        .start(Collection::Complete)
-        .join()
-        .expect("collected");
+    member.collect(Collection::Complete);
     assert_eq!(member.check(), Ok(()));
     // 51 keys, and the previous values in history.
     assert!(member.tables.values().usage().0 <= (51 + 21) * VALUE_BYTES);
@@ -267,10 +268,7 @@ fn a_complete_collection_erases_a_value_once_history_has_lost_it() {
             member.put(100, number);
         }
         member.checkpoint();
-        member
-            .start(Collection::Complete)
-            .join()
-            .expect("collected");
+        member.collect(Collection::Complete);
         assert_eq!((member.has(1000), member.has(1)), (is_kept, true));
         assert_eq!(member.check(), Ok(()));
     }
@@ -281,10 +279,8 @@ fn a_complete_collection_erases_a_value_once_history_has_lost_it() {
 fn a_value_that_is_referenced_again_during_a_collection_stays() {
     let mut member = Member::new();
     member.put(0, 0);
-    let (changes, values) = (
-        member.store.take_changes(),
-        Arc::clone(member.tables.values()),
-    );
+    let changes = member.store.take_changes();
+    let values = Arc::clone(member.tables.values());
     let mut writer = Writer::new(&values);
     for (key, row) in changes.encode() {
         if let (Some(kind), Some(row)) = (Kind::of(&key), row) {
@@ -301,7 +297,7 @@ fn a_value_that_is_referenced_again_during_a_collection_stays() {
 }
 
 #[test]
-fn rows_of_an_older_format_are_packed_in_steps() {
+fn rows_of_an_older_format_are_packed_in_batches() {
     let mut member = Member::new();
     for number in 0..30 {
         member.put(number, number);
@@ -309,15 +305,15 @@ fn rows_of_an_older_format_are_packed_in_steps() {
     member.checkpoint_with(None);
     assert!(!member.path("tables").join(values::DIRECTORY).exists());
     assert!(member.tables.values().take_has_unpacked_rows());
-    let (mut cursor, mut steps) = (Some(Vec::new()), 0);
+    let (mut cursor, mut batches) = (Some(Vec::new()), 0);
     while let Some(after) = cursor {
         cursor = member.tables.pack_rows(&after, 9000).expect("packed");
-        member.put(29 - steps, 100 + steps);
+        member.put(29 - batches, 100 + batches);
         member.checkpoint();
         assert_eq!(member.check(), Ok(()));
-        steps += 1;
+        batches += 1;
     }
-    assert!(steps > 3, "{steps} steps");
+    assert!(batches > 3, "{batches} batches");
     load(&member.tables).expect("loads");
     assert!(!member.tables.values().take_has_unpacked_rows());
 }
@@ -432,31 +428,20 @@ fn a_collection_keeps_what_a_snapshot_needs_and_frees_the_rest() {
         member.checkpoint();
     };
     overwrite(&mut member, 0);
-    let source = SnapshotSource::open(
-        &Summary::from(&member.store),
-        member.tables.view(),
-        &member.history(),
-    );
+    let summary = Summary::from(&member.store);
+    let source = SnapshotSource::open(&summary, member.tables.view(), &member.history());
     let source = Arc::new(source.expect("pinned"));
     member.pins.add(&source);
     (1..4).for_each(|round| overwrite(&mut member, round));
-    let collected = member
-        .start(Collection::Complete)
-        .join()
-        .expect("collected");
+    let collected = member.collect(Collection::Complete);
     assert_eq!(collected.pinned_bytes, 60 * VALUE_BYTES);
     assert!(member.has(0) && !member.has(100));
-    let mut reader = FrameReader::new(
-        Arc::clone(&source),
-        Framer::new(source.header().next(0, &[]), Vec::new(), 5000),
-    );
+    let framer = Framer::new(source.header().next(0, &[]), Vec::new(), 5000);
+    let mut reader = FrameReader::new(Arc::clone(&source), framer);
     while let Some(frame) = reader.next_frame(&|_| None) {
         frame.expect("readable");
     }
-    member
-        .start(Collection::Complete)
-        .join()
-        .expect("collected");
+    member.collect(Collection::Complete);
     assert!(!member.has(0), "it has been sent");
 }
 
@@ -466,11 +451,7 @@ fn history_whose_values_are_live_frees_only_its_files() {
     (0..30).for_each(|key| member.put(key, key));
     (0..6).for_each(|number| member.put(0, 100 + number));
     member.checkpoint();
-    let sizes = member
-        .start(Collection::Thorough)
-        .join()
-        .expect("collected")
-        .slice_sizes;
+    let sizes = member.collect(Collection::Thorough).slice_sizes;
     let (first, last) = (sizes.values().next(), sizes.values().next_back());
     assert!(first.is_some_and(|it| it.value_bytes == 0 && it.file_bytes < VALUE_BYTES));
     assert!(last.is_some_and(|it| it.value_bytes >= VALUE_BYTES));

@@ -28,18 +28,21 @@ fn fill(directory: &Path) -> Rows {
     let tables = open(directory).expect("a new store");
     let mut rows = Rows::new();
     for round in 0..3 {
-        let changes: Vec<_> = (round * 50..round * 50 + 200)
-            .map(|n| row(n, round))
-            .collect();
-        tables.ingest(changes.clone()).expect("ingested");
-        for (key, value) in changes {
-            match value {
-                Some(value) => drop(rows.insert(key, value)),
-                None => drop(rows.remove(&key)),
-            }
-        }
+        let changes = (round * 50..round * 50 + 200).map(|n| row(n, round));
+        ingest(&tables, changes.collect(), &mut rows);
     }
     rows
+}
+
+/// Ingests `changes`, and applies them to the model `rows`.
+fn ingest(tables: &Tables, changes: Vec<Change>, rows: &mut Rows) {
+    tables.ingest(changes.clone()).expect("ingested");
+    for (key, value) in changes {
+        match value {
+            Some(value) => drop(rows.insert(key, value)),
+            None => drop(rows.remove(&key)),
+        }
+    }
 }
 
 fn load(directory: &Path) -> Result<Rows, TablesError> {
@@ -88,14 +91,8 @@ fn a_merge_keeps_concurrent_checkpoints_and_open_views() {
         if round % 20 == 0 && !tables.is_merging() {
             tables.start_merge(MergeKind::Full).expect("started");
         }
-        let changes: Vec<_> = (round..round + 30).map(|n| row(n, round % 7)).collect();
-        tables.ingest(changes.clone()).expect("ingested");
-        for (key, value) in changes {
-            match value {
-                Some(value) => drop(rows.insert(key, value)),
-                None => drop(rows.remove(&key)),
-            }
-        }
+        let changes = (round..round + 30).map(|n| row(n, round % 7));
+        ingest(&tables, changes.collect(), &mut rows);
     }
     let found = view.rows_after(None).map(|row| row.expect("readable"));
     assert!(found.map(|(k, v)| (k.to_vec(), v.to_vec())).eq(viewed));
