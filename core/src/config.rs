@@ -38,8 +38,7 @@ pub struct Config {
     pub expiry_batch_max: u32,
     /// The granularity of expiry: deadlines within this interval share a log entry.
     pub expiry_interval: Duration,
-    /// How long the log must be idle before it is sealed. A seal is an empty write that makes
-    /// corruption of the last batch detectable.
+    /// How long the log must be idle before it is sealed.
     pub seal_after: Duration,
     /// Bytes of new log entries that trigger a checkpoint.
     pub checkpoint_bytes: usize,

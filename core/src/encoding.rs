@@ -52,7 +52,6 @@ pub(crate) fn put<T: Serialize + ?Sized>(buffer: &mut Vec<u8>, value: &T) {
         .expect("numbers, bytes and sequences of known length encode");
 }
 
-/// Decodes a value, rejecting trailing bytes.
 pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),

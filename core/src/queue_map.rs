@@ -107,7 +107,6 @@ impl<K: Copy + Ord, V> QueueMap<K, V> {
         slots.filter_map(|(key, value)| Some((key, value?)))
     }
 
-    /// Like `binary_search`, but tries both ends first.
     fn search(&self, key: K) -> Result<usize, usize> {
         match (self.slots.front(), self.slots.back()) {
             (Some(first), _) if key == first.0 => Ok(0),

@@ -127,10 +127,8 @@ pub struct Replica {
     schedule: Schedule,
     purger: Purger,
     closer: lost_slice::SliceCloser,
-    /// A received snapshot, until it is installed or dropped.
     received_snapshot: Option<Box<Store>>,
     checkpointed: LogId,
-    /// The index below which the driver was last told to trim the WAL.
     trimmed: Index,
     /// The latest cluster time reported in a header, so that remaining TTLs do not rise while the
     /// leader stays the same.
@@ -281,7 +279,6 @@ impl Replica {
 
     fn dispatch(&mut self, now: Instant, input: Input) {
         match input {
-            // `poll_output` fires the timers.
             Input::Deadline => {
                 self.begin_step();
                 self.raft.resume_delivery();
@@ -416,7 +413,6 @@ impl Replica {
         (!garbage.is_empty()).then_some(Output::Free(garbage))
     }
 
-    /// The next output, except for v3 watch updates and memory to free.
     pub(crate) fn poll_action(&mut self, now: Instant) -> Option<Output> {
         self.begin_step_if_clock_moved(now);
         self.expiry.limit_clock(now, &mut self.raft, &self.store);
@@ -699,7 +695,6 @@ impl Replica {
         self.raft.is_delivery_paused() && self.raft.unapplied_memberships().next().is_some()
     }
 
-    /// Applies one committed entry, and replies to this member's requests that wait for it.
     fn apply(&mut self, now: Instant, entry: &Entry) {
         let before = self.store.applied();
         assert_eq!(

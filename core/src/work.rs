@@ -13,14 +13,11 @@ use core::fmt;
 
 /// Comparing one key, or visiting one row or watch.
 pub(crate) const VISIT: u64 = 1;
-/// Searching or changing a tree.
 pub(crate) const LOOKUP: u64 = 2;
-/// Sending one event to one watch.
 pub(crate) const DELIVERY: u64 = 4;
 /// Changing one key, recording one row in history, or serving one small read.
 pub(crate) const ROW: u64 = 8;
 
-/// The cost of encoding and hashing this many bytes.
 pub(crate) const fn of_bytes(bytes: usize) -> u64 {
     bytes as u64 / 256
 }
@@ -37,11 +34,9 @@ pub(crate) fn count_slashes(key: &[u8]) -> usize {
     counts.map(usize::from).sum()
 }
 
-/// Counts one kind of work against the budget of the current step.
 #[derive(Clone, Copy)]
 pub(crate) struct Meter {
     done: u64,
-    /// The value of `done` at which the budget is spent.
     limit: u64,
 }
 

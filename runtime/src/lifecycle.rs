@@ -356,7 +356,6 @@ fn run(
             );
             shared.membership.store(Arc::clone(replica.membership()));
             replica.handle_input(clock.now(), Input::SetPolicy(policy(options, extended)));
-            // Tell the replica which purge of history the disk has already completed.
             if let Some(index) = data_dir.purged() {
                 replica.handle_input(clock.now(), Input::Purged { index });
             }
@@ -428,7 +427,6 @@ fn unrepaired(what: &str) -> Fatal {
     ))
 }
 
-/// Spawns the driver on `runtime` and waits for it.
 fn run_as_task(driver: Driver, runtime: &Handle) -> Result<Option<Stopped>, Fatal> {
     match runtime.block_on(runtime.spawn(driver.run())) {
         Ok(result) => result.map(Some),

@@ -16,7 +16,6 @@ use crate::ids::DiskId;
 use crate::membership::{BootstrapRecord, MemberIdentity};
 use crate::time::{Duration, Instant};
 
-/// Maximum distinct errors to report. Later ones are suppressed.
 const REPORTED_MAX: usize = 256;
 
 /// The persistent bootstrap state of a member.
@@ -122,7 +121,6 @@ pub struct Bootstrap {
     /// Each peer's identity, with the number of the challenge that proved it. Number 0 marks an
     /// identity from the stored record.
     identities: BTreeMap<String, (u64, MemberIdentity)>,
-    /// The state in memory, which may not be durable yet.
     current: BootstrapState,
     durable: BootstrapState,
     writing: Option<BootstrapState>,
@@ -189,7 +187,6 @@ impl Bootstrap {
     /// Handles one input.
     pub fn step(&mut self, input: BootstrapInput) {
         match input {
-            // `poll` handles timers.
             BootstrapInput::Deadline => {}
             BootstrapInput::Handshake {
                 challenge,
@@ -347,7 +344,6 @@ impl Bootstrap {
         }
     }
 
-    /// Handles a peer on `disk` that finished bootstrap with `record`, which differs from ours.
     fn on_peer_initialized(&mut self, disk: DiskId, record: BootstrapRecord) {
         if !record.is_sound() || record.token != self.token {
             return;

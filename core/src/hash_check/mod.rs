@@ -4,8 +4,7 @@
 //! batches. A member therefore sends its recent [`Sample`]s, and the receiver looks for an index
 //! that it has sampled too. A receiver that is behind keeps the samples until it has applied that
 //! far. One that is ahead replies with its own, and the roles swap. Without a common index there is
-//! no result, so delays, losses and restarts cannot raise an alarm; the request is repeated. For
-//! example, if A has sampled the indexes 10, 14 and 20, and B 12, 14 and 17, they compare at 14.
+//! no result, so delays, losses and restarts cannot raise an alarm; the request is repeated.
 //!
 //! A member without any sample abstains: it asks no peer, and replies with an empty list.
 //!
@@ -137,7 +136,6 @@ pub struct HashCheck {
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// A check has begun and has no result for this peer yet.
     is_due: bool,
     /// The peer's samples from indexes that this member has yet to apply.
     pending_samples: Option<Samples>,

@@ -9,9 +9,7 @@ const TICK: Duration = Duration::from_millis(10);
 struct Member {
     check: HashCheck,
     recent: VecDeque<Sample>,
-    /// How many committed entries the member has not applied.
     lag: u64,
-    /// The index from which the member's state hash is wrong.
     corrupt_since: Option<u64>,
     is_down: bool,
     compared: BTreeSet<NodeId>,

@@ -115,7 +115,6 @@ impl Membership {
         next
     }
 
-    /// This membership in a higher format. An existing secret is kept.
     pub(crate) fn activated(&self, format: ClusterFormat, secret: ClusterSecret) -> Self {
         Self {
             format: self.format.max(format),

@@ -115,7 +115,6 @@ pub struct MemberInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Membership {
-    /// The number of membership entries in the log up to this one.
     version: u64,
     format: ClusterFormat,
     secret: Option<ClusterSecret>,
@@ -236,7 +235,6 @@ impl Membership {
         Self { format, ..self }
     }
 
-    /// This membership with its version incremented, for the next log entry.
     pub(crate) const fn next_version(mut self) -> Self {
         self.version = self.version.saturating_add(1);
         self
@@ -265,7 +263,6 @@ impl Membership {
             + (self.removed.len() + self.requests.len()) * size_of::<u64>()
     }
 
-    /// Sets the configuration, and records members that it omits as removed.
     pub(crate) fn reconfigure(&mut self, configuration: Configuration) {
         let ids = self.members.keys();
         self.removed

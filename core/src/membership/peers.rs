@@ -82,7 +82,6 @@ pub struct PeerDirectory {
 }
 
 impl PeerDirectory {
-    /// Merges a committed membership with the `later` ones, given in log order.
     pub(crate) fn new<'a>(
         own: NodeId,
         committed: &'a Membership,

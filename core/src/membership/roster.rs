@@ -85,7 +85,6 @@ pub struct Roster {
     pub(super) entries: Vec<RosterEntry>,
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) secret: Option<ClusterSecret>,
-    /// The peers as of the last update.
     listed: BTreeMap<NodeId, MemberIdentity>,
     last_handle: u64,
 }

@@ -112,7 +112,6 @@ impl Payload {
 }
 
 impl Membership {
-    /// The membership after an entry, if that entry changes it.
     pub(crate) fn after(&self, payload: &Payload) -> Option<Arc<Self>> {
         if let Payload::Membership(membership) = payload {
             return Some(membership.clone());

@@ -25,7 +25,6 @@ use crate::ids::Index;
 /// Separates the random bytes of a secret from the suffix.
 const TAG: &[u8] = b"revision";
 
-/// The parts of a token secret that keeps a revision.
 #[derive(Clone, Copy)]
 pub(crate) struct KeptRevision<'a> {
     random: &'a [u8],

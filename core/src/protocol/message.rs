@@ -284,7 +284,6 @@ fn check_id(id: LogId) -> Result<(), &'static str> {
     }
 }
 
-/// Checks that `entries` follow `previous` in the order that [`Entries`] requires.
 fn check_entries(previous: LogId, entries: &[Entry]) -> Result<(), &'static str> {
     check_id(previous)?;
     let mut last = previous;

@@ -57,7 +57,6 @@ impl Path {
         Self(key)
     }
 
-    /// Whether v2 can address a key with this name.
     pub(crate) fn can_name_key(name: &[u8]) -> bool {
         name.len() > 1 && is_clean(name)
     }
@@ -133,7 +132,6 @@ impl Path {
     }
 }
 
-/// Whether `bytes` is a normalized path within the three limits.
 fn is_clean(bytes: &[u8]) -> bool {
     let Some(names) = bytes.strip_prefix(b"/") else {
         return false;

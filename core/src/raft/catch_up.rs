@@ -15,14 +15,12 @@ use crate::store::Command;
 use crate::time::{Duration, Instant};
 
 /// Beyond half of the limit, the write rate falls with the square of the log that may still be
-/// retained. It falls by at most this factor. For example, with a limit of 100 MB, it is the
-/// maximum rate at 50 MB, a quarter of it at 75 MB, and 1/64 of it from about 94 MB on.
+/// retained. It falls by at most this factor.
 const RATE_RANGE: u64 = 64;
 
 /// The most forwarded writes whose slots are remembered. A forgotten one gets a later slot.
 const RESERVED_MAX: usize = 1 << 16;
 
-/// The times at which writes may be appended, given out in the order of arrival.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WriteSlots {
     next: Instant,

@@ -26,7 +26,6 @@ pub(super) struct Durability {
     /// A snapshot that replaced the log in memory, and whose write has not been issued yet.
     install: Option<LogId>,
     sealed: bool,
-    /// Messages of this term that wait for the hard state to become durable.
     messages: VecDeque<HeldMessage>,
 }
 
@@ -38,7 +37,6 @@ type HeldMessage = (NodeId, Term, MessageBody);
 struct InFlight {
     seq: WriteSeq,
     hard_state: HardState,
-    /// The value that `persisted` takes when this write completes.
     through: Index,
     is_seal: bool,
     since: Instant,
@@ -127,7 +125,6 @@ impl Durability {
         }
     }
 
-    /// Queues a message until the hard state that it depends on is durable.
     pub(super) fn queue_message(&mut self, to: NodeId, term: Term, body: MessageBody) {
         if let MessageBody::ProposeRefused { tickets } = &body
             && let Some(waiting) = self.refusal(to, term)

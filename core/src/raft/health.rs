@@ -15,7 +15,6 @@ use crate::time::{Duration, Instant};
 pub(super) struct Health {
     tracked_since: Instant,
     last_response: Option<Instant>,
-    /// Whether it has responded since [`Raft::begin_health_check`].
     passed_check: bool,
     pub(super) disk_full: bool,
     /// The leader priority that the peer has announced, while it is ready to take over.
@@ -60,14 +59,12 @@ impl Health {
         self.last_round.max(now.since(self.round_start))
     }
 
-    /// How long this leader has been waiting for a response.
     pub(super) fn silence(&self, now: Instant) -> Duration {
         now.since(self.last_response.unwrap_or(self.tracked_since))
     }
 }
 
 impl Raft {
-    /// The state of `peer`, if this member leads and replicates to it.
     pub(crate) fn member_progress(&self, now: Instant, peer: NodeId) -> Option<MemberProgress> {
         let progress = self.progress(peer)?;
         let (health, timeout) = (&progress.health, self.config.election_timeout);
@@ -92,7 +89,6 @@ impl Raft {
         })
     }
 
-    /// On a follower, the highest commit index that its leader has reported.
     pub(crate) const fn leader_committed(&self) -> Option<Index> {
         match &self.role {
             RoleState::Follower(Some(following)) => Some(following.committed),

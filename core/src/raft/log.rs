@@ -134,22 +134,18 @@ impl Log {
         self.last_batch.clone()
     }
 
-    /// The ID just before the first entry.
     pub(super) fn start(&self) -> LogId {
         self.start
     }
 
-    /// The first index in memory, or the next index if the log is empty.
     pub(super) fn first(&self) -> Index {
         self.start.index.next()
     }
 
-    /// The last entry, or `start`.
     pub(super) fn last(&self) -> LogId {
         self.entries.back().map_or(self.start, |entry| entry.id)
     }
 
-    /// The stamp of the last entry, or of `start`.
     pub(super) fn last_stamp(&self) -> ClusterTime {
         self.entries
             .back()
@@ -165,7 +161,6 @@ impl Log {
             .then(|| &self.entries[self.start.offset(index)])
     }
 
-    /// The id at `index`: of an entry in memory, or of `start`.
     pub(super) fn id_at(&self, index: Index) -> Option<LogId> {
         if index == self.start.index {
             Some(self.start)
@@ -225,7 +220,6 @@ impl Log {
 }
 
 impl LogId {
-    /// The position of `index` in a list of the entries that follow this ID.
     fn offset(self, index: Index) -> usize {
         assert!(index > self.index, "{index} is not after {self}");
         usize::try_from(index.0 - self.index.0 - 1).expect("as many entries as fit in memory")

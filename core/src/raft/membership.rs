@@ -11,9 +11,7 @@ use crate::raft::Entry;
 /// entry is appended (Raft §6).
 #[derive(Clone, Debug)]
 pub(super) struct Configurations {
-    /// The membership in force at the log's start.
     base: Arc<Membership>,
-    /// The changes in the log, in index order.
     in_log: Vec<(Index, Arc<Membership>)>,
 }
 
@@ -47,7 +45,6 @@ impl Configurations {
         true
     }
 
-    /// Reverts the changes from `from` on, after the log was truncated.
     pub(super) fn truncate(&mut self, from: Index) {
         let kept = self.in_log.partition_point(|&(index, _)| index < from);
         self.in_log.truncate(kept);
@@ -77,7 +74,6 @@ impl Configurations {
             .configuration()
     }
 
-    /// The memberships appended after `index`, oldest first.
     pub(super) fn after(&self, index: Index) -> impl Iterator<Item = &Membership> {
         let first = self.in_log.partition_point(|&(at, _)| at <= index);
         self.in_log[first..].iter().map(|(_, found)| &**found)

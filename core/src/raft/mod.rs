@@ -202,7 +202,6 @@ pub struct Raft {
     last_ttl: Index,
 
     committed: Index,
-    /// The last index emitted in a [`RaftOutput::Commit`].
     delivered: Index,
     /// Committed entries are withheld, because the caller is not ready to apply the next one.
     delivery_paused: bool,
@@ -227,12 +226,10 @@ pub struct Raft {
     allowance: Allowance,
     /// The member is shutting down and must not lead.
     stopping: bool,
-    /// The member accepts no more entries, even as a follower.
     closed: bool,
     seal_due: bool,
     /// The commit index at which leadership was lost, until `LostLeadership` is emitted.
     leadership_lost_at: Option<Index>,
-    /// Queued outputs, other than those that `poll` computes on demand.
     outputs: VecDeque<RaftOutput>,
 }
 
@@ -528,7 +525,6 @@ impl Raft {
             .or_else(|| self.outputs.pop_front())
     }
 
-    /// The earliest deadline among the TTLs granted by the entries after `after`.
     pub(crate) fn earliest_ttl_deadline_after(&self, after: Index) -> Option<ClusterTime> {
         let entries = (after.0 + 1..=self.log.last().index.0).map(Index);
         let deadlines = entries.filter_map(|index| {

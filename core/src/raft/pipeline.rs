@@ -30,9 +30,7 @@ const STALLED_DEPTH_FACTOR: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Window {
     pub(crate) depth: usize,
-    /// No further batch is sent while this many bytes are in flight.
     pub(crate) bytes: usize,
-    /// The mean time between two messages.
     pub(crate) gap: Duration,
 }
 
@@ -68,13 +66,8 @@ impl Window {
 
 /// A token bucket for the messages of a [`Window`]. It is stored as one time: each gap by which
 /// `next` lies in the past is a saved token, and each message moves `next` forward by one gap.
-///
-/// For example, with a gap of 10 and after a long pause, a message at time 1000 raises `next` to
-/// 850 and then adds the gap. 16 messages ([`BURST`]) can start at 1000, and later ones at 1010,
-/// 1020 and so on.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pace {
-    /// When the next message may start, if others are in flight.
     pub(crate) next: Instant,
 }
 
@@ -89,7 +82,6 @@ impl Pace {
     }
 }
 
-/// The network's round-trip time to each peer, as far as the driver has reported it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RoundTrips(BTreeMap<NodeId, Duration>);
 

@@ -33,7 +33,6 @@ pub(super) struct Progress {
     matched: Index,
     next: Index,
     state: State,
-    /// The unacknowledged batches, oldest first.
     in_flight: VecDeque<InFlight>,
     pace: Pace,
     slot_used: Instant,
@@ -50,18 +49,12 @@ pub(super) struct Progress {
     last_contact: Instant,
     /// The latest read round that it has acknowledged (thesis §6.4).
     round: u64,
-    /// The read round and commit index last sent to it.
     sent_round: u64,
     sent_committed: Index,
-    /// An append is due as a heartbeat, even without entries.
     append_due: bool,
-    /// The heartbeat timer has fired, and nothing has been sent since.
     heartbeat_due: bool,
-    /// Whether the last `Heartbeat` told the peer that full disks leave no quorum for writes.
     sent_quorum_full: bool,
-    /// The start of the leader's log in the last `Heartbeat`.
     sent_trimmed: Index,
-    /// The last index that the leader has reported to this peer as synced on the leader's disk.
     sent_synced: Index,
     /// The end of the batch sent with the current probe.
     probed: Index,
@@ -73,8 +66,9 @@ pub(super) struct Progress {
 enum State {
     /// The point where the logs match is unknown. Send one append and wait for the reply; if it is
     /// lost, the next heartbeat probes again.
-    Probe { sent: bool },
-    /// The logs match up to `next`.
+    Probe {
+        sent: bool,
+    },
     Replicate,
     /// The peer needs a trimmed entry. Each heartbeat probes it, and a snapshot is requested only
     /// after it responds, because the transfer would be wasted on a peer that is down.
@@ -86,11 +80,9 @@ enum Sending {
     /// Not yet requested, or the last attempt failed. The peer's next rejection triggers a request.
     Due,
     Requested,
-    /// In transit, with this last index.
     Through(Index),
 }
 
-/// The batch `(previous, through]`, not yet acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct InFlight {
     previous: Index,
@@ -143,7 +135,6 @@ impl Progress {
         self.last_contact = DISTANT_PAST;
     }
 
-    /// Records that the peer durably holds the leader's entries through `through`.
     pub(super) fn on_matched(&mut self, through: Index) {
         self.repairing = false;
         self.matched = self.matched.max(through);
@@ -354,7 +345,6 @@ impl Progress {
         self.slot_used = now;
     }
 
-    /// Records that an append with the entries `batch`, from `next` on, was sent.
     pub(super) fn on_sent(&mut self, due: Due, batch: &[Entry], committed: Index, round: u64) {
         let entries = batch.len() as u64;
         self.append_due = false;
@@ -409,7 +399,6 @@ impl Progress {
         self.replayed_bytes
     }
 
-    /// Whether the peer is connected, and its log is known to match.
     pub(super) fn is_replicating(&self) -> bool {
         self.state == State::Replicate
     }
@@ -468,7 +457,6 @@ impl Progress {
         }
     }
 
-    /// Whether an outstanding append may have `refused` as its previous index.
     fn is_outstanding(&self, refused: Index) -> bool {
         // A probe or an empty append does not advance `next`, so its previous index is `next - 1`.
         let matches_empty_append = refused.next() == self.next;

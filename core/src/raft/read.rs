@@ -13,7 +13,6 @@ use crate::raft::{MessageBody, Raft, RaftOutput, quorum};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadOrigin {
     Own(RequestId),
-    /// A peer, with the nonce of its request.
     Peer(NodeId, u64),
 }
 
@@ -25,7 +24,6 @@ pub(super) struct Reads {
     waiting: Vec<ReadOrigin>,
     /// The unconfirmed rounds, oldest first. The last one has the number `round`.
     in_flight: VecDeque<Round>,
-    /// The number of the latest round, or 0 before the first.
     round: u64,
 }
 
@@ -36,7 +34,6 @@ pub(super) struct Round {
 }
 
 impl Reads {
-    /// Queues a read. A peer's new request replaces its waiting one.
     pub(super) fn push(&mut self, origin: ReadOrigin) {
         if let ReadOrigin::Peer(node, _) = origin {
             let is_same =
@@ -62,8 +59,7 @@ impl Reads {
         true
     }
 
-    /// Returns the oldest round if it is complete, given that a quorum acknowledged `round`. For
-    /// example, if rounds 5 to 7 are in flight, 4 completes none, and 6 completes 5 and then 6.
+    /// Returns the oldest round if it is complete, given that a quorum acknowledged `round`.
     pub(super) fn finish(&mut self, round: u64) -> Option<Round> {
         assert!(round <= self.round, "round {round} never began");
         if self.round - round >= self.in_flight.len() as u64 {

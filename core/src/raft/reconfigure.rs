@@ -27,7 +27,6 @@ impl Raft {
         self.configurations.changed() <= self.committed && self.has_committed_in_term()
     }
 
-    /// Checks that the leader may append `next` now.
     pub(super) fn check_reconfiguration(
         &self,
         now: Instant,

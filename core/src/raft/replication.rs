@@ -405,7 +405,6 @@ impl Raft {
         Ok(Reconciled::Agrees { has_appended: true })
     }
 
-    /// The suffix of `entries` from the first one that the log lacks, if any.
     fn first_new<'a>(&self, entries: &'a [Entry]) -> Option<&'a [Entry]> {
         let start = self.log.start().index;
         let known = entries.iter().take_while(|entry| {
@@ -415,7 +414,6 @@ impl Raft {
         (!new.is_empty()).then_some(new)
     }
 
-    /// Checks that `entry` may be stored at its index.
     fn check_new(&self, entry: &Entry) -> Result<(), &'static str> {
         let RoleState::Follower(Some(following)) = &self.role else {
             unreachable!("only a follower is sent entries");
@@ -477,7 +475,6 @@ impl Raft {
         self.committed = self.committed.max(through);
     }
 
-    /// Tracks progress for exactly the other members whose disk ID is known.
     pub(super) fn update_tracked_peers(&mut self, now: Instant, next: Index) {
         let members: Vec<NodeId> = self
             .configurations

@@ -15,16 +15,13 @@ const LARGE_STORE_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trimming {
-    /// A durable checkpoint covers the entries below this index.
     pub(super) checkpointed_below: Index,
     /// The entries below this index were purged, so they are not kept for peers.
     purged_below: Index,
-    /// The size of the state in the latest snapshot that was sent.
     snapshot_bytes: usize,
     store_bytes: usize,
     /// The last log index at the previous pass.
     last: Index,
-    /// Whether more entries remain to be trimmed.
     is_under_way: bool,
 }
 
@@ -122,7 +119,6 @@ impl Raft {
         }
     }
 
-    /// The first entry that this member needs for itself.
     fn first_needed_here(&self) -> Index {
         let unapplied = self.applied.index.next();
         let unwritten = self.durability.persisted().next();

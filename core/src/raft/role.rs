@@ -21,12 +21,10 @@ pub(super) enum RoleState {
     Leader(Leadership),
 }
 
-/// A follower's view of its leader, in this term.
 #[derive(Clone, Debug)]
 pub(super) struct Following {
     pub(super) leader: NodeId,
     pub(super) last_contact: Instant,
-    /// The highest commit index that the leader has reported.
     pub(super) committed: Index,
     pub(super) announced: Index,
     /// The log is known to match the leader's through this index, so it is never truncated below
@@ -39,7 +37,6 @@ pub(super) struct Following {
     /// The latest read round confirmed to the leader. Zero while this member is under repair.
     pub(super) confirmed_round: u64,
     pub(super) answer: Option<PendingReply>,
-    /// Whether to send a `HeartbeatReply`, to answer a heartbeat or to report disk space.
     pub(super) heartbeat_reply_due: bool,
     /// Until when to trust the leader's report that too many voters' disks are full.
     pub(super) quorum_full_until: Option<Instant>,
@@ -56,14 +53,11 @@ pub(super) enum PendingReply {
     /// The logs match. The acknowledged index is determined when the reply is sent.
     Matched,
     Conflict {
-        /// The previous index of the rejected append.
         refused: Index,
-        /// The last entry at which the logs may match.
         hint: LogId,
     },
 }
 
-/// The replies received in a pre-vote or an election: whether each voter granted its vote.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally(BTreeMap<NodeId, bool>);
 
@@ -78,14 +72,12 @@ pub(super) struct Leadership {
     pub(super) last_transfer_target: NodeId,
     /// While this leader is throttled, its test of whether the peers could do better.
     pub(super) throttle_test: Option<ThrottleTest>,
-    /// Whether full disks leave no quorum that could store a client's write.
     pub(super) quorum_full: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
     pub(super) to: NodeId,
-    /// Whether `TimeoutNow` was sent to the target.
     pub(super) is_notified: bool,
 }
 

@@ -25,7 +25,6 @@ use crate::raft::role::RoleState;
 use crate::raft::{Message, MessageBody, Raft};
 use crate::time::Instant;
 
-/// What a peer has shown to be on its disk since this process started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerDurability {
     term: Term,
@@ -112,7 +111,6 @@ impl Raft {
         })
     }
 
-    /// Begins a repair if this member lacks anything that `witness` remembers.
     pub(crate) fn on_reminder(&mut self, now: Instant, witness: NodeId, reminder: Reminder) {
         let Reminder {
             term,

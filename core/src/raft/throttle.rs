@@ -44,7 +44,6 @@ impl Raft {
         core::mem::replace(&mut self.throttle, throttle)
     }
 
-    /// Whether this member has been throttled for an election timeout without a break.
     pub(crate) fn is_throttle_lasting(&self, now: Instant) -> bool {
         let since = self.throttled_since;
         since.is_some_and(|since| now.since(since) >= self.config.election_timeout)

@@ -13,7 +13,6 @@ pub(super) enum Timer {
     /// A leadership transfer timed out, or the next attempt is due (thesis §3.10).
     Transfer,
     Seal,
-    /// The next pipelined append may be sent.
     Pipeline,
 }
 

@@ -195,8 +195,7 @@ impl Raft {
                     && now.since(progress.last_contact()) < self.config.election_timeout
             })
             .max_by_key(|(node, progress)| {
-                // Ties go to the next ID after the previous target. With IDs 1 to 4 and a previous
-                // target of 3, the order is 4, 1, 2, 3.
+                // Ties go to the next ID after the previous target.
                 let steps = node
                     .0
                     .wrapping_sub(leadership.last_transfer_target.0)

@@ -24,7 +24,6 @@ const CHEAP_WRITE_DIVISOR: u64 = 256;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Budget {
-    /// The clock reading of the current step.
     step: Instant,
     pub(super) reads: Meter,
     /// The work of serving local reads on arrival. Those beyond the budget are queued.

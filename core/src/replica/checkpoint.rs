@@ -18,23 +18,18 @@ const COUNTED_FAILURES_MAX: u32 = 6;
 /// bytes were applied since the last one began, or the oldest unsaved change is too old.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
-    /// The configured number of applied bytes that makes a checkpoint due.
     base_bytes: usize,
     /// The same threshold, scaled to the store's current size.
     bytes_max: usize,
     interval: Duration,
     in_flight: Option<InFlight>,
-    /// Bytes applied since the last checkpoint began.
     bytes: usize,
-    /// When the first of those was applied.
     changed_at: Option<Instant>,
-    /// The end of the backoff after a failed checkpoint.
     not_before: Instant,
     failures: u32,
     /// Live bytes deleted since the last checkpoint began.
     freed: u64,
     is_under_pressure: bool,
-    /// Whether the next checkpoint is due regardless of bytes and age.
     is_expedited: bool,
 }
 
@@ -67,7 +62,6 @@ impl Schedule {
         self.is_under_pressure = is_short;
     }
 
-    /// Sets the threshold in bytes for a store with `row_bytes` of rows.
     pub(super) fn scale_to(&mut self, row_bytes: u64) {
         let bytes = scaled_checkpoint_bytes(self.base_bytes as u64, row_bytes);
         self.bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -163,7 +157,6 @@ impl Schedule {
         self.not_before = now + Duration::from_secs(1 << (self.failures - 1));
     }
 
-    /// Records that a snapshot replaced all applied state.
     pub(super) fn superseded(&mut self) {
         assert!(self.in_flight.is_none(), "superseded in flight");
         self.is_expedited = false;
@@ -193,7 +186,6 @@ impl Schedule {
         self.failures > 0
     }
 
-    /// Whether entries were applied since the last checkpoint began.
     pub(super) const fn is_behind(&self) -> bool {
         self.changed_at.is_some()
     }

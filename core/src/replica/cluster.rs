@@ -26,7 +26,6 @@ pub(super) struct ClusterView {
     /// The highest cluster format that each peer offered in its latest handshake.
     formats: BTreeMap<NodeId, ClusterFormat>,
     is_removed: bool,
-    /// When to next ask the peers whether this member was removed.
     next_query: Instant,
 }
 
@@ -242,7 +241,6 @@ impl Replica {
         }
     }
 
-    /// Whether this member may send a [`MembershipMessage`] to `peer`.
     pub(super) fn supports_membership(&self, peer: NodeId) -> bool {
         // Format 2 implies support by all members, except those removed before its activation.
         let is_active = self.required_format() >= ClusterFormat::V2;

@@ -24,7 +24,6 @@ const ABANDONED_TIMEOUTS: u32 = 3;
 /// In a new or restored cluster, the first leader's first entry has at most this index.
 const FIRST_LEADER_INDEX: Index = Index(2);
 
-/// The requests that a leader has received in one term.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Coordinator {
     term: Term,
@@ -104,7 +103,6 @@ impl Replica {
         }
     }
 
-    /// Raises the cluster format once every member supports a higher one.
     pub(super) fn maybe_activate(&mut self, now: Instant) {
         let (latest, options) = (self.raft.membership(), &self.cluster.options);
         // Data restored from another cluster keeps its format, but has no membership entry yet.

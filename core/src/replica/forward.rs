@@ -35,22 +35,17 @@ const NEVER: Instant = Instant(u64::MAX);
 /// `own` holds the sequence numbers that this member assigned to them.
 #[derive(Clone, Debug)]
 pub(super) struct Forwards {
-    /// This process's unique session ID in the store.
     client: u64,
     sequence: u64,
     own: BTreeSet<u64>,
     open: BTreeMap<RequestId, Open>,
-    /// When each write is to be sent or resent.
     due: BTreeSet<(Instant, RequestId)>,
     /// The pending requests for each request ID. There can be several if a client retries at this
     /// member.
     awaited: BTreeMap<RequestKey, BTreeSet<RequestId>>,
     bytes: usize,
-    /// The term and leader to which writes were last sent.
     leader: Option<(Term, NodeId)>,
-    /// The minimum time before a write is resent to the same leader.
     timeout: Duration,
-    /// See `Thresholds::forward_bytes_per_timeout`.
     pub(super) bytes_per_timeout: usize,
 }
 
@@ -180,7 +175,6 @@ impl Forwards {
         self.open.get(&request).is_some_and(|it| it.is_throttled)
     }
 
-    /// Makes the writes due that have waited for this leader to stop throttling.
     pub(super) fn retry_throttled(&mut self) {
         let waiting = self.due.iter().take_while(|&&(due, _)| due < NEVER);
         let requests: Vec<_> = waiting.map(|&(_, request)| request).collect();

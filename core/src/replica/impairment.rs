@@ -94,15 +94,12 @@ impl fmt::Display for Impairment {
     }
 }
 
-/// The current impairment, and the observations from which the next one is decided.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fitness {
     current: Option<Impairment>,
-    /// Since when this member has not kept up, whatever the causes were.
     impaired_since: Option<Instant>,
     /// The last [`Failover`] class whose clients are sent away. So are those of the earlier ones.
     sent_away: Option<Failover>,
-    /// When the next class is sent away.
     escalation: Option<Instant>,
     /// A commit index that this member has not stored yet, and when it learned of it.
     target: Option<(Index, Instant)>,
@@ -110,9 +107,7 @@ pub(super) struct Fitness {
     is_corrupt: bool,
     is_directory_lost: bool,
     leader_expected: Option<Instant>,
-    /// Whether `leader_expected` is still in the future.
     awaits_leader: bool,
-    /// When each peer last showed that it has no leader either.
     leaderless: BTreeMap<NodeId, Instant>,
     down: BTreeSet<NodeId>,
 }

@@ -36,13 +36,11 @@ impl Leases {
         }
     }
 
-    /// How many keepalives the request counts as in the limits.
     fn weight(&self) -> usize {
         self.ids().len().max(1)
     }
 }
 
-/// The keepalives that share a log entry.
 #[derive(Clone, Debug)]
 struct Batch {
     caller: Caller,
@@ -56,13 +54,10 @@ pub(super) struct Keepalives {
     waiting: BTreeMap<RequestId, (Caller, Leases)>,
     /// A batch is proposed under the ID of its first request.
     batches: BTreeMap<RequestId, Batch>,
-    /// The unanswered requests in batches.
     proposed: BTreeMap<RequestId, Leases>,
-    /// The total weight of `waiting` and `proposed`.
     count: usize,
     /// When the next batch may be proposed, if one is still in flight.
     not_before: Instant,
-    /// When to look for overdue batches, if there are any batches.
     check_at: Option<Instant>,
 }
 

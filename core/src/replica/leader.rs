@@ -14,7 +14,6 @@ use crate::store::{ClientRequest, Command, Refusal, StoreError};
 use crate::time::Instant;
 
 impl Replica {
-    /// Handles a client's write: refuses it, appends it to the log, or queues it for the leader.
     pub(super) fn on_propose(&mut self, now: Instant, request: RequestId, mut command: Command) {
         if self.stopping {
             return self.reply(request, Err(RequestError::Stopping));
@@ -55,7 +54,6 @@ impl Replica {
         // While a peer catches up from a snapshot, the write may have to wait in the queue.
         if is_new_data && let Some(due) = self.raft.delay_write(now, &command) {
             self.forward(request, command);
-            // As after a refusal, the queue holds the write back until `due`.
             return self.forwards.refused(request, due);
         }
         match self.raft.propose(now, payload) {
@@ -192,7 +190,6 @@ impl Replica {
         });
     }
 
-    /// Replies to the forwarded writes that wait for the first entry with this request ID.
     pub(super) fn reply_forwarded(
         &mut self,
         now: Instant,

@@ -125,7 +125,6 @@ impl Replica {
         }
     }
 
-    /// Replies to the requests that have taken full effect.
     pub(super) fn complete_changes(&mut self, now: Instant) {
         let membership = self.membership();
         let own_removal = MembershipChange::Remove { id: self.raft.id() };

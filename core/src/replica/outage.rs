@@ -47,7 +47,6 @@ enum LastApplied {
 
 #[derive(Clone, Copy, Debug)]
 struct Grace {
-    /// When the outage ended.
     start: ClusterTime,
     length: Duration,
 }
@@ -63,7 +62,6 @@ impl Outages {
         }
     }
 
-    /// How far cluster time may run ahead of the last applied entry.
     pub(super) fn clock_lead_max(&self) -> Duration {
         self.tick.saturating_add(self.tick / 2)
     }
@@ -112,8 +110,7 @@ impl Outages {
     /// `ClusterTime::ZERO` if the key gets none.
     ///
     /// The period starts when the outage ends, and lasts at most one TTL. One election timeout is
-    /// added. For example, with a timeout of 1 s, a TTL of 10 s, a deadline at 105 s and an outage
-    /// that ended at 100 s, a grace length of 3 s ends at 104 s, and one of 19 s at 111 s.
+    /// added.
     pub(super) fn grace_end(&self, deadline: ClusterTime, ttl: Duration) -> ClusterTime {
         match self.grace {
             // Only a key that was last renewed before the outage ended gets a grace period.
@@ -127,8 +124,7 @@ impl Outages {
 
     /// How long clients may take to reconnect after `outage`. An exponential back-off waits about
     /// as long again as it has already waited. An outage no longer than an ordinary election gets
-    /// no extra time. With a tick and an election timeout of 1 s, an outage of 4 s gives
-    /// (4 - 1.5 - 1) * 2 = 3 s.
+    /// no extra time.
     fn back_off(&self, outage: Duration) -> Duration {
         let stopped = outage.saturating_sub(self.clock_lead_max());
         stopped.saturating_sub(self.election_timeout) * 2

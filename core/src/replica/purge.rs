@@ -38,7 +38,6 @@ pub enum PurgeStage {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Purger {
-    /// The log index of the last purge that this member has finished.
     finished: Index,
     /// The log index of the purge in progress, and its current stage.
     task: Option<(Index, Step)>,
@@ -59,7 +58,9 @@ enum Step {
     LogRequested,
     /// Trims the log in memory. At the time `grace`, the entries are dropped even if peers need
     /// them.
-    Memory { grace: Option<Instant> },
+    Memory {
+        grace: Option<Instant>,
+    },
     TablesRequested,
 }
 
@@ -194,7 +195,6 @@ impl Replica {
         !self.stopping && self.may_create_files()
     }
 
-    /// Whether the WAL will receive no further entries through `index`.
     fn is_logged(&self, index: Index) -> bool {
         self.raft.persisted_index() >= index && !self.raft.is_installing()
     }

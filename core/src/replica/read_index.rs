@@ -21,15 +21,12 @@ use crate::time::{Duration, Instant};
 #[derive(Clone, Debug)]
 pub(super) struct Rounds {
     waiting: QueueMap<RequestId, Read>,
-    /// The unanswered requests, oldest first.
     in_flight: VecDeque<PendingRound>,
     /// The nonce of the latest request. It starts at a random value, so that a reply to an earlier
     /// process of this member is not mistaken for one to this process.
     nonce: u64,
-    /// The term and leader that the latest request was last sent to.
     sent_to: Option<(Term, NodeId)>,
     term: Term,
-    /// The term in which the latest read index arrived.
     pub(super) confirmed_in: Term,
     due: Instant,
     pace: Pace,

@@ -11,7 +11,6 @@ use crate::protocol::Failover;
 use crate::queue_map::QueueMap;
 use crate::store::Command;
 
-/// A write that this member appended to its log as leader.
 #[derive(Clone, Debug)]
 pub(super) struct Proposal {
     pub(super) request: RequestId,
@@ -27,20 +26,16 @@ pub(super) struct Proposal {
 pub(super) struct Requests {
     records: QueueMap<RequestId, Record>,
     proposals: QueueMap<LogId, Proposal>,
-    /// Reads that wait for a log index to be applied.
     indexes: QueueMap<(Index, RequestId), Read>,
-    /// *Parked* reads, which wait for the store to finish recording history.
     parked: QueueMap<RequestId, Read>,
     /// Reads that wait for a v2 index. Clients choose it, so these arrive in any order.
     v2_indexes: BTreeMap<(V2Index, RequestId), Read>,
-    /// The sum over all records.
     reserved_bytes: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Record {
     failover: Failover,
-    /// The quota that a write has reserved.
     reserved_bytes: u64,
     /// Where the request was last queued. It may have left that queue since.
     place: Option<Place>,
@@ -103,12 +98,10 @@ impl Requests {
         self.take_proposals(|position| position.index <= at)
     }
 
-    /// Whether a proposal still waits for an entry through `applied`.
     pub(super) fn awaits_entry_through(&self, applied: Index) -> bool {
         self.proposals.keys().any(|it| it.index <= applied)
     }
 
-    /// Removes all proposals, whose outcomes this member will not learn.
     pub(super) fn drop_proposals(&mut self) -> Vec<RequestId> {
         let proposals = mem::take(&mut self.proposals).into_entries();
         proposals.map(|(_, proposal)| proposal.request).collect()

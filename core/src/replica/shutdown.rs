@@ -25,8 +25,6 @@ impl Replica {
         self.drop_received_snapshot();
     }
 
-    /// During shutdown, closes the replica once all writes have replies or the drain timeout has
-    /// passed.
     pub(super) fn maybe_close(&mut self, now: Instant) {
         let Some(until) = self.drain_until else {
             return;

@@ -42,7 +42,6 @@ pub(super) fn command(call: Call, admitted: Option<Index>) -> Command {
 }
 
 impl Replica {
-    /// Routes a v3 request to the path for keepalives, writes or reads.
     pub(super) fn on_call(
         &mut self,
         now: Instant,

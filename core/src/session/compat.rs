@@ -4,8 +4,7 @@
 //! An eighth of the total is reserved for root, an eighth for essential requests, and the rest is
 //! shared. A connection or user may hold only a multiple of what is still free (dynamic thresholds,
 //! as in a switch's packet buffer). One client alone can therefore use most of the memory, but
-//! always leaves some for the next. For example, of 6,000 shared bytes, a lone connection can take
-//! 4,000, which is twice the 2,000 that stay free.
+//! always leaves some for the next.
 //!
 //! Memory that is already allocated cannot be refused, so the budget can be overdrawn. It then
 //! selects connections to close.
@@ -20,7 +19,6 @@ use crate::time::{Duration, Instant};
 const CONNECTION_FACTOR: usize = 2;
 /// A user may hold this multiple of the free memory, which is four fifths if it is alone.
 const USER_FACTOR: usize = 4;
-/// A connection that holds at most this fraction of the total is small.
 const SMALL_CONNECTION_DIVISOR: usize = 256;
 /// How long memory may stay scarce before connections are closed.
 const SCARCITY_TIMEOUT: Duration = Duration::from_secs(3);

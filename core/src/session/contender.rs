@@ -29,7 +29,6 @@ pub struct Contender {
     value: Option<Value>,
     /// A contender that is probably ahead in the queue.
     earlier: Option<Ticket>,
-    /// The watches on the predecessor's key and on its own.
     changes: Changes,
     /// Whether an earlier call with this lease already holds the lock. Canceling this call must
     /// then not delete the key.
@@ -57,11 +56,9 @@ pub enum ContenderStep {
 enum State {
     Granting,
     Joining,
-    /// The key existed with another value.
     Updating,
     Checking,
     Waiting,
-    /// Deleting the key, before the call fails with this error.
     Leaving(QueueError),
     Acquired,
     Failed(QueueError),

@@ -4,9 +4,6 @@
 //! many messages, the next delivery therefore pauses for a few times the duration of that one.
 //! Requests run meanwhile, and the events that they cause share one message per watch.
 //!
-//! For example, a delivery of 200 messages starts a pause of 10 ms. If no event has arrived for
-//! 2 ms, the pause ends early, but not within its first 4 ms.
-//!
 //! A pause helps only while further events arrive. It ends early when they stop, but not while the
 //! delivery itself still delays the writers' requests. After a pause that batched no events, the
 //! next few deliveries are immediate.
@@ -60,11 +57,9 @@ impl Credit {
 #[derive(Clone, Debug)]
 pub struct Outbox<T> {
     queued: Vec<T>,
-    /// The credit that the queued items use.
     used: u32,
     /// The receiver's initial credit. Items wait only while they use less than half of it.
     credit: u32,
-    /// Whether this receiver is in the pacer's list of pending receivers.
     is_listed: bool,
 }
 
@@ -107,14 +102,11 @@ pub struct Pacer<K> {
     paused_until: Instant,
     /// Until then, the last delivery may be the reason that no event arrives.
     busy_until: Instant,
-    /// The current pause ends early when no event has arrived for this long.
     quiet: Duration,
     skips: u32,
-    /// The value to which `skips` was last set.
     backoff: u32,
 }
 
-/// Statistics of the events queued since the last delivery.
 #[derive(Clone, Copy, Debug, Default)]
 struct Gathered {
     changes: u32,

@@ -1,9 +1,8 @@
 //! Checks a request's required permission against one version of the users and roles.
 //!
-//! A v2 path holds one of two *kinds of node*, a key or a directory, and a user may be allowed only
-//! one: a v3 grant can cover the key `/a` without the keys below `/a/`, or the reverse. The check
-//! does not see the store, so a permit records the allowed kinds, and they are enforced when the
-//! request runs.
+//! A user may be allowed only one kind of node at a v2 path: a v3 grant can cover the key `/a`
+//! without the keys below `/a/`, or the reverse. The check does not see the store, so a permit
+//! records the allowed kinds, and they are enforced when the request runs.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -181,12 +180,10 @@ impl Need<'_> {
         };
         // In v2, a client that is not a user counts as a guest.
         let allowed = |access| auth.allowed_kinds(user.ok(), access);
-        // v2 passes if the allowed `kinds` are enough for the request, which each arm decides.
         let v2 =
             |kinds, is_enough: bool| is_enough.then_some((None, kinds)).ok_or(Denial::Forbidden);
         match self {
             Self::User => v3(&|_| true),
-            // Only root passes when `is_allowed` is always false.
             Self::Root => v3(&|_| false),
             Self::Call(request) => v3(&|user| user.allows(request)),
             Self::Range(keys) => v3(&|user| user.can_read(&keys.key, &keys.end)),

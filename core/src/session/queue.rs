@@ -86,7 +86,6 @@ impl Queue {
         }
     }
 
-    /// The ticket of a contender whose key does not exist yet.
     pub(super) fn ticket(&self, lease: i64) -> Ticket {
         // The lease ID in hexadecimal, as Go's `%x` prints a signed number.
         let sign = if lease < 0 { "-" } else { "" };
@@ -181,7 +180,6 @@ impl Changes {
         Self(WatchSet::new(limits))
     }
 
-    /// Watches each of `ranges` from the revision after `read_revision`.
     pub(super) fn follow(
         &mut self,
         link: &mut impl WatchLink,

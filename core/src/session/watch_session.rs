@@ -25,7 +25,6 @@ const WATCH_BYTES: usize = 2048;
 pub struct WatchSession {
     set: WatchSet,
     watches: BTreeMap<i64, OpenWatch>,
-    /// The sum of their [`WatchSession::watch_bytes`].
     watches_bytes: usize,
     next_id: i64,
     creating: usize,
@@ -42,7 +41,6 @@ struct OpenWatch {
     keys: KeyRange,
     options: WatchOptions,
     is_created: bool,
-    /// Whether no event was sent since the progress timer last fired.
     is_idle: bool,
 }
 

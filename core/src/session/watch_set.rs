@@ -218,7 +218,6 @@ impl WatchSet {
     }
 }
 
-/// Grants a watch credit, or takes some back if `change` is negative.
 fn adjust(link: &impl WatchLink, watch: WatchId, change: i64) {
     let bytes = u32::try_from(change.unsigned_abs()).unwrap_or(u32::MAX);
     match change {

@@ -5,9 +5,6 @@
 //! by what the watch reads. After each period, a window shrinks to what its watch has read in that
 //! period. A period ends when the stream has read one full window, so all windows together exceed
 //! their minimum sizes by about two full windows, however many watches the stream has.
-//!
-//! For example, with a full window of 1 MiB, a watch starts with 2 KiB. A busy one grows to 1 MiB.
-//! If the stream then reads other watches for a whole period, that window is back at 2 KiB.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::mem;
@@ -85,7 +82,6 @@ impl Windows {
         );
     }
 
-    /// Counts `bytes` as read, and passes the resulting changes of credit to `adjust`.
     pub(super) fn read(
         &mut self,
         watch: WatchId,

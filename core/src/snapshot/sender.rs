@@ -34,11 +34,8 @@ pub enum SendStep {
 pub struct Sender {
     limits: TransferLimits,
     reached: Option<Cursor>,
-    /// Whether the receiver has answered the header on the current stream.
     is_streaming: bool,
-    /// Whether that answer differed from the previous one.
     has_advanced: bool,
-    /// The number of streams in a row that ended without the receiver's position having advanced.
     stalled_streams: u32,
     next_frame_at: Instant,
     sent_bytes: u64,
@@ -106,9 +103,8 @@ impl Sender {
         self.limits.reply_timeout.saturating_add(verifying)
     }
 
-    /// Returns when a frame of `bytes` that is ready at `now` may be sent. At 1 MB/s, a frame of
-    /// 250 kB delays the next by 250 ms. Idle time is not saved up, so a slow read from disk is not
-    /// followed by a burst.
+    /// Returns when a frame of `bytes` that is ready at `now` may be sent. Idle time is not saved
+    /// up, so a slow read from disk is not followed by a burst.
     pub fn schedule_frame(&mut self, now: Instant, bytes: usize) -> Instant {
         self.sent_bytes = self.sent_bytes.saturating_add(bytes as u64);
         let at = self.next_frame_at.max(now);

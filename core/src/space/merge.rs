@@ -46,7 +46,6 @@ pub struct MergePolicy {
     scales_checkpoints: bool,
     is_deferring: bool,
     has_failed: bool,
-    /// The size of the tables when they last had few unmerged checkpoints.
     merged_bytes: u64,
     /// Whether continuous compaction is on for now, because many small checkpoints have accumulated
     /// that are not worth a merge.

@@ -62,15 +62,11 @@ pub struct Reclaimer {
     limits: SpaceLimits,
     evicted: V2Index,
     is_under_pressure: bool,
-    /// A background compaction fits besides the headroom.
     can_compact: bool,
     is_short: bool,
     shortage_bytes: u64,
-    /// The space that the checkpoint of the last `make_room` needs.
     pending_bytes: u64,
-    /// The headroom that the last `make_room` kept.
     headroom_bytes: u64,
-    /// Space has been short since a rewrite was last considered.
     was_short: bool,
     /// The tables were rewritten since the last checkpoint, so they hold no dead rows.
     is_rewritten: bool,
@@ -174,7 +170,6 @@ impl Reclaimer {
         eviction
     }
 
-    /// About how much a checkpoint adds to the tables, without encoding it.
     fn row_bytes(&self, changes: &Changes) -> u64 {
         let events = changes.history.iter().map(|event| event.payload_bytes());
         let mut bytes: usize = events.sum();

@@ -150,7 +150,6 @@ impl Collection {
         let mut stored: u64 = files.iter().map(|file| file.bytes).sum();
         let small = files.iter().filter(|file| ValueFile::is_small(file.bytes));
         let combines = ValueFile::are_combined(small.count());
-        // The key is the live share in 1024ths.
         files.sort_by_key(|file| file.live_bytes.saturating_mul(1024) / file.bytes.max(1));
         // `stored` tracks the size that remains after collecting the files selected so far.
         files.retain(|file| {

@@ -27,7 +27,6 @@ impl Operation {
 }
 
 impl Store {
-    /// The index that `operation` asks for, if [`Operation::advance_index`] made it.
     pub(super) fn requested_index(&self, operation: &Operation) -> Option<V2Index> {
         let Operation::Publish(Publish {
             member: NodeId::ZERO,
@@ -52,7 +51,6 @@ impl Store {
         }
     }
 
-    /// Carries out [`Operation::advance_index`]. The v3 history is cleared too.
     pub(super) fn advance_index(&mut self, to: V2Index) {
         if to > self.v2_index {
             self.finish_backlog();

@@ -63,7 +63,6 @@ pub struct Auth {
     users: BTreeMap<String, Arc<User>>,
     roles: BTreeMap<String, Arc<Role>>,
     v3: V3State,
-    /// The key ranges that each role may access, derived from its patterns and grants.
     coverage: BTreeMap<String, Arc<Coverage>>,
     /// The operator's quotas and rate limits, decoded from their grants; see `rules`.
     rules: Arc<[Rule]>,

@@ -46,7 +46,6 @@ pub(super) struct Backlog {
     /// The units of work that are owed for entries applied while there was a backlog. The next
     /// entry waits while this exceeds one step.
     debt: usize,
-    /// The number of keys and directories before the entry being applied.
     pub(super) nodes_before: usize,
 }
 
@@ -91,8 +90,7 @@ impl Store {
     /// This keeps the backlog bounded and makes it end, however fast clients write. Each entry adds
     /// to `debt` for its events, and in advance for the later removal of the nodes that it creates.
     /// A removal's debt therefore does not depend on its size, and the entries after it are slowed
-    /// down but never stopped. For example, an entry that creates one small key during a backlog
-    /// adds 9 units: `PACE` each for its event, its end and the key's later removal.
+    /// down but never stopped.
     pub(crate) fn is_outpacing_history(&self) -> bool {
         let units_per_step = self.backlog.units_per_step;
         units_per_step.is_some_and(|units| self.backlog.debt > units.get())
@@ -156,7 +154,6 @@ impl Store {
         }
     }
 
-    /// Adds an event to history, behind any deferred work.
     pub(super) fn record(&mut self, event: Arc<Event>) {
         self.work
             .add(row_work(&event) + work::of_parents(&event.path));
@@ -217,7 +214,6 @@ impl Store {
                     action,
                     v3_revision,
                 } => {
-                    // Take one node, and queue the task again for the rest.
                     let Some((path, taken)) = nodes.next() else {
                         continue;
                     };

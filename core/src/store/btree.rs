@@ -81,7 +81,6 @@ impl<K: SortKey, V> Default for BTree<K, V> {
 }
 
 impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
-    /// Builds a tree with full nodes from entries in strictly ascending order.
     pub(super) fn from_sorted(entries: Vec<(K, V)>) -> Self {
         let mut level = Self::pack(entries, Node::leaf);
         while level.len() > 1 {
@@ -91,7 +90,6 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         level.pop().map_or_else(Self::default, tree)
     }
 
-    /// Groups `items` into full nodes, which form one level of the tree.
     fn pack<T>(items: Vec<(K, T)>, node: impl Fn(Vec<(K, T)>) -> Node<K, V>) -> Vec<Child<K, V>> {
         let mut items = items.into_iter();
         let next = || {
@@ -158,7 +156,6 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         }
     }
 
-    /// The total size of the entries with ranks below `rank`.
     pub(super) fn bytes_before(&self, mut rank: usize) -> u64 {
         let (mut node, mut bytes) = (&*self.root.node, 0);
         loop {
@@ -257,7 +254,6 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
         Self { len, bytes, node }
     }
 
-    /// The node for writing, copied first if a clone of the tree shares it.
     fn unshare(&mut self, displaced: &mut u64) -> &mut Node<K, V> {
         if Arc::strong_count(&self.node) > 1 {
             *displaced += (self.node.width() * size_of::<(K, V)>()) as u64;

@@ -25,7 +25,6 @@ pub(super) struct ColdSlices {
     queue: VecDeque<SliceId>,
     /// The slices that must be read again, until that is requested. They keep their slots.
     reloads: BTreeSet<SliceId>,
-    /// A use counter, for evicting the least recently used slot.
     uses: u64,
 }
 
@@ -35,7 +34,6 @@ struct Slot {
     events: Option<SliceEvents>,
     /// The keys whose events have their values, as [`outermost`] orders them; `None` for all.
     keys: Option<Arc<[KeyRange]>>,
-    /// Whether a read is in flight, or about to be requested.
     is_loading: bool,
     used: u64,
 }
@@ -178,7 +176,6 @@ pub(super) fn outermost(mut ranges: Vec<KeyRange>) -> Arc<[KeyRange]> {
     ranges.into()
 }
 
-/// Whether `keys` are within one of the [`outermost`] `ranges`.
 fn covers(ranges: &[KeyRange], keys: &KeyRange) -> bool {
     let begun = &ranges[..ranges.partition_point(|it| it.key <= keys.key)];
     keys.is_empty() || begun.last().is_some_and(|it| it.covers(keys))

@@ -35,7 +35,6 @@ pub struct Event {
     pub previous: Option<NodeState>,
 }
 
-/// An [`Event`] as it is decoded, before its path is checked.
 #[derive(Deserialize)]
 struct RawEvent {
     id: ChangeId,
@@ -106,8 +105,7 @@ impl Event {
         self.path.len() + bytes(&self.node) + self.previous.as_ref().map_or(0, bytes)
     }
 
-    /// The flow-control cost of delivering this event. A client grants its watch *credits* as it
-    /// reads, and an event uses one, plus one per `credit_bytes` of payload.
+    /// The flow-control cost of delivering this event: one, plus one per `credit_bytes` of payload.
     #[must_use]
     pub fn credits(&self, credit_bytes: Option<NonZeroUsize>) -> u32 {
         let extra = credit_bytes.map_or(0, |unit| self.payload_bytes() / unit);

@@ -92,7 +92,6 @@ impl SliceInfo {
         sum.ends == Some((self.id, self.last)) && sum.rows == self.rows && sum.hash == self.hash
     }
 
-    /// Cheaply checks that `events` have the expected first ID, last ID and count.
     pub(super) fn has_expected_bounds(&self, events: &[Arc<Event>]) -> bool {
         events.first().map(|event| event.id) == Some(self.id)
             && events.last().map(|event| event.id) == Some(self.last)
@@ -178,7 +177,6 @@ pub(super) fn first_position(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> 
 #[derive(Clone, Debug)]
 struct Closed {
     info: Arc<SliceInfo>,
-    /// The v3 revision at its end; 0 before cluster format 3.
     revision: V3Revision,
     /// `None` if the events are only on disk. It omits lost rows.
     events: Option<SliceEvents>,
@@ -194,14 +192,12 @@ struct Closed {
 
 #[derive(Clone, Debug, Default)]
 struct Open {
-    /// The rows before `events`, which this member cannot serve.
     lost: LostRows,
     events: Vec<Arc<Event>>,
     /// Immutable copies of the first `rows_in_parts` events, which reads can share.
     parts: Vec<Segment>,
     rows_in_parts: usize,
     bytes: u64,
-    /// The sum of the rows' hashes, as far as they are known.
     hash: u128,
     /// Rows from here on have not been taken by a checkpoint.
     first_unsaved: usize,
@@ -209,12 +205,10 @@ struct Open {
     stored: usize,
 }
 
-/// Where the event of a retained index is stored.
 #[derive(Debug)]
 pub(super) enum EventLocation<'a> {
     /// In memory: the rows from the command of that index to the end of its slice.
     Hot(&'a [Arc<Event>]),
-    /// In this slice, on disk.
     Cold(&'a SliceInfo),
 }
 
@@ -253,7 +247,6 @@ pub(super) struct History {
     closed_bytes: u64,
     open: Open,
     oldest: V2Index,
-    /// The oldest v3 revision that the limits retain.
     pub(super) v3_floor: V3Revision,
     /// This member has deleted the files of the slices through this v2 index. Not replicated.
     pub(super) evicted: V2Index,
@@ -446,7 +439,6 @@ impl History {
         self.oldest.max(after_lost).max(evicted.unwrap_or_default())
     }
 
-    /// The newest slice that this member has neither in memory nor on disk.
     fn last_evicted(&self) -> Option<&Closed> {
         let is_gone = |it: &Closed| it.events.is_none() && it.info.last_index <= self.evicted;
         self.closed
@@ -515,7 +507,6 @@ impl History {
         (closed, rows)
     }
 
-    /// Restores what `take` returned, after the checkpoint failed.
     pub(super) fn merge_back(&mut self, closed: &[ClosedSlice], rows: &[Arc<Event>]) {
         let taken: BTreeSet<_> = closed.iter().map(|slice| slice.info.id).collect();
         for slice in &mut self.closed {
@@ -561,7 +552,6 @@ impl History {
         self.open.bytes
     }
 
-    /// The size of the retained history in canonical encoding.
     pub(super) fn bytes(&self) -> u64 {
         self.closed_bytes + self.open.bytes
     }
@@ -610,7 +600,6 @@ impl History {
         self.closed.push_back(slice);
     }
 
-    /// Drops the oldest closed slice, and advances both floors past it.
     fn drop_first(&mut self, tracker: &mut ChangeTracker) {
         let slice = self
             .closed

@@ -44,7 +44,6 @@ pub(super) struct Key {
 const _: () = assert!(size_of::<Key>() <= 72);
 
 impl Key {
-    /// The key of a row without v3 fields; see [`Origin::Legacy`].
     pub(super) fn legacy(row: KeyRow) -> Self {
         let (created, modified) = (
             row.changed.created().revision,
@@ -117,7 +116,6 @@ impl Key {
         ))
     }
 
-    /// Appends the encoding of a [`KeyRow`], followed by the v3 fields.
     pub(super) fn encode_into(&self, bytes: &mut Vec<u8>) {
         encoding::put(
             bytes,
@@ -173,7 +171,6 @@ impl Key {
         self.has_ttl.then_some(LeaseId(self.lease.cast_unsigned()))
     }
 
-    /// Its v3 lease, or 0.
     pub(super) const fn lease(&self) -> i64 {
         if self.has_ttl { 0 } else { self.lease }
     }
@@ -225,7 +222,6 @@ impl Keys {
         };
     }
 
-    /// The number of keys in `range`, in O(log n).
     pub(super) fn count(&self, range: &KeyRange) -> usize {
         ranks(&self.paths, range).len() + ranks(&self.others, range).len()
     }

@@ -170,7 +170,6 @@ impl ByteSize for DirectoryRow {
     }
 }
 
-/// The nodes that were below a removed directory, in path order.
 #[derive(Clone, Debug)]
 pub(super) struct Descendants {
     keys: Detached<Value, Key>,
@@ -250,7 +249,6 @@ impl Keyspace {
         self.insert_key(tracker, &row.path, is_path, key, Row::Event(row.clone()));
     }
 
-    /// Stores `key`, and queues `saved` as its row for the next checkpoint.
     fn insert_key(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -277,7 +275,6 @@ impl Keyspace {
         }
     }
 
-    /// Removes an existing key, even a shadowed one.
     pub(super) fn take_key(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -379,7 +376,6 @@ impl Keyspace {
         if parent(path).is_some_and(|parent| self.is_directory(parent)) {
             return Err(Refusal::NotFound(path.clone()));
         }
-        // Find the first ancestor, from the root down, that is not a directory.
         let ancestors: Vec<_> = path.ancestors().collect();
         for ancestor in ancestors.into_iter().rev() {
             if !self.is_directory(&ancestor) {
@@ -396,7 +392,6 @@ impl Keyspace {
         self.lease_holder(path, lease).is_some()
     }
 
-    /// The node at `path` that has this v2 TTL. It can be a shadowed key.
     pub(super) fn lease_holder(&self, path: &Path, lease: LeaseId) -> Option<NodeRef<'_>> {
         let holds = |found: &NodeRef<'_>| found.lease() == Some(lease);
         let key = self.keys.paths.get(&**path).map(NodeRef::Key).filter(holds);
@@ -408,7 +403,6 @@ impl Keyspace {
         })
     }
 
-    /// A node as v2 shows it, with its own TTL or that of its v3 lease.
     pub(super) fn state(&self, found: NodeRef<'_>, ttls: &LeaseTable) -> NodeState {
         let mut node = ttls.state(found);
         if let NodeRef::Key(key) = found
@@ -456,7 +450,6 @@ impl Keyspace {
             .map(|(key, row)| (RowKey::Directory(key.clone()), Row::Directory(row.clone())))
     }
 
-    /// All nodes that have a path, keys first.
     pub(super) fn nodes(&self) -> impl Iterator<Item = (&Value, NodeRef<'_>)> {
         let keys = self
             .keys
@@ -470,7 +463,6 @@ impl Keyspace {
         )
     }
 
-    /// Counts a new child in its parent, creating any missing ancestors.
     fn count_new_child(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -529,7 +521,6 @@ impl Keyspace {
     }
 }
 
-/// The ranks of the rows of `table` that are below `directory`, at any depth.
 pub(super) fn ranks_below<R: Clone + ByteSize>(
     table: &BTree<Value, R>,
     directory: &Path,

@@ -86,7 +86,6 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// Adds the lease of the node at `row.path`, which was created by the change `created`.
     pub(super) fn attach(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -102,7 +101,6 @@ impl Leases {
         assert!(self.restore(id, row, created), "lease {id} is in use");
     }
 
-    /// Removes the lease of the node that was created by the change `created`.
     pub(super) fn detach(&mut self, tracker: &mut ChangeTracker, id: LeaseId, created: ChangeId) {
         let row = self
             .rows
@@ -203,7 +201,6 @@ impl Leases {
         }
     }
 
-    /// The deadlines from `since` on with their leases, in expiry order.
     pub(super) fn due_from(
         &self,
         since: ClusterTime,

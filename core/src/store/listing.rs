@@ -35,7 +35,6 @@ pub struct Listed {
     pub node: NodeState,
 }
 
-/// The unvisited part of one directory, as ranks in the two tables.
 #[derive(Clone, Debug)]
 struct Level {
     name_offset: usize,
@@ -118,7 +117,6 @@ impl Level {
             let key = self.keys.clone().next().and_then(|rank| keys.nth(rank));
             let directory = self.directories.clone().next();
             let directory = directory.and_then(|rank| directories.nth(rank));
-            // Merge the two tables: take whichever comes first, and the directory on a tie.
             let (path, found) = match key.filter(|key| directory.is_none_or(|it| key.0 < it.0)) {
                 Some((path, row)) => {
                     self.keys.start += 1;

@@ -120,7 +120,6 @@ pub struct DecodedRow(Decoded);
 
 #[derive(Debug)]
 enum Decoded {
-    /// A client's key: its name, its value and metadata, and the hash and encoded size of its row.
     Key {
         name: Value,
         state: Key,
@@ -244,7 +243,6 @@ struct LoadedRows {
     leases: Vec<(LeaseId, LeaseRow)>,
     slices: Vec<Arc<SliceInfo>>,
     events: Vec<Arc<Event>>,
-    /// The original size of each event that was added without its values.
     lost_sizes: BTreeMap<ChangeId, u64>,
 }
 
@@ -354,7 +352,6 @@ impl LoadedRows {
         Some(())
     }
 
-    /// Assembles the store, then verifies its hash and the invariants between its tables.
     fn into_store(mut self) -> Result<Store, LoadError> {
         let head = self.head.take().ok_or(LoadError::NoHead)?;
         if head.format != FORMAT {
@@ -457,7 +454,6 @@ impl Store {
                 return Err(inconsistent(&row.path, "lease belongs to another key"));
             };
             let created = node.changed().created();
-            // The IDs of v2 TTLs are in a reserved range, which starts at `LeaseId::PRIVATE`.
             if id < LeaseId::PRIVATE || !self.leases.restore(id, row, created) {
                 return Err(inconsistent(id, "duplicate or out-of-range lease ID"));
             }

@@ -139,7 +139,6 @@ pub struct Store {
     tombstones: Tombstones,
     backlog: Backlog,
     pub(crate) thresholds: Thresholds,
-    /// Counts the work of applying entries and of recording history.
     pub(crate) work: Meter,
     v3: v3::State,
     leases: Leases,

@@ -242,7 +242,6 @@ impl Requests {
         progress: &mut Redaction,
         budget: &mut usize,
     ) -> bool {
-        // The numbered responses begin only once the opaque ones are done.
         let opaque = |id: &Value| RowKey::Opaque(id.clone());
         let numbered = |&(client, sequence): &(u64, u64)| RowKey::Numbered(client, sequence);
         (self.opaque).redact(tracker, opaque, &mut progress.opaque, budget)

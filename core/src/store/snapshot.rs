@@ -30,7 +30,6 @@ pub struct Snapshot {
     v2_index: V2Index,
     v3_revision: V3Revision,
     clock: ClusterTime,
-    /// The number of records that a backup reads at a time.
     pub(super) backup_batch: usize,
 }
 

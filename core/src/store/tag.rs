@@ -17,14 +17,12 @@ use crate::ids::V3Revision;
 pub struct RevisionTag {
     pub(super) visibility: Visibility,
     pub(super) effect: Effect,
-    /// Whether the key's last write came through v2.
     pub(super) by_v2: bool,
     /// The store's revision after the row. It never decreases along history.
     pub(super) revision: V3Revision,
     /// The key's metadata before this change; all zero if it did not exist. With `Effect::None`, it
     /// is also the metadata afterwards.
     pub(super) before: Meta,
-    /// The key's lease after a put.
     pub(super) lease: i64,
 }
 
@@ -96,7 +94,6 @@ impl Meta {
         }
     }
 
-    /// Whether a store at `revision` can hold such a key.
     pub(super) fn is_valid_at(self, revision: V3Revision) -> bool {
         (1..=self.mod_revision).contains(&self.create_revision)
             && self.mod_revision <= revision
@@ -135,7 +132,6 @@ impl RevisionTag {
         )
     }
 
-    /// The key after the row, as a watch event shows it.
     pub(super) fn after(&self) -> Meta {
         match self.effect {
             Effect::None => self.before,

@@ -7,7 +7,6 @@ use core::mem;
 use super::key::Key;
 use super::row::{Row, RowKey, hash_and_size, hash_and_size_with};
 
-/// The scratch buffer is freed when it grows beyond this many bytes.
 const SCRATCH_MAX: usize = 1 << 16;
 
 /// Tracks the state hash and the rows changed since the last checkpoint.
@@ -17,7 +16,6 @@ const SCRATCH_MAX: usize = 1 << 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct ChangeTracker {
     hash: u128,
-    /// The encoded size of all rows other than events.
     bytes: u64,
     rows: BTreeMap<RowKey, Option<Row>>,
     scratch: Vec<u8>,
@@ -57,7 +55,6 @@ impl ChangeTracker {
         self.bytes = self.bytes.saturating_sub(length);
     }
 
-    /// Queues a row for the next checkpoint, without changing the hash.
     pub(super) fn save(&mut self, key: RowKey, row: Row) {
         self.rows.insert(key, Some(row));
     }
@@ -70,7 +67,6 @@ impl ChangeTracker {
         length
     }
 
-    /// Computes a row's hash and encoded size, without recording anything.
     pub(super) fn hash_and_size(&mut self, key: &RowKey, row: &Row) -> (u128, u64) {
         let result = hash_and_size(key, row, &mut self.scratch);
         if self.scratch.capacity() > SCRATCH_MAX {
@@ -79,12 +75,10 @@ impl ChangeTracker {
         result
     }
 
-    /// Adds the hash of rows that the caller tracks itself.
     pub(super) fn add(&mut self, hash: u128) {
         self.hash = self.hash.wrapping_add(hash);
     }
 
-    /// Subtracts the hash of rows that the caller tracks itself.
     pub(super) fn subtract(&mut self, hash: u128) {
         self.hash = self.hash.wrapping_sub(hash);
     }

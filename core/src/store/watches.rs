@@ -83,7 +83,6 @@ impl Target {
         }
     }
 
-    /// The oldest position from which this member can serve such a watch.
     fn floor(&self, store: &Store) -> V2Index {
         match self {
             Self::Path(_) => store.oldest_available(),
@@ -100,11 +99,9 @@ struct Cursor {
     /// Negative after an event that cost more than was left.
     credit: i64,
     state: State,
-    /// The slice on disk that it is reading or waiting for.
     slice: Option<SliceId>,
     /// Whether the member made this watch lag to shed load, and it has not caught up since.
     is_demoted: bool,
-    /// How readily its client can be sent to another member; see [`Watches::send_away`].
     failover: Failover,
 }
 
@@ -131,7 +128,6 @@ impl Cursor {
     }
 }
 
-/// The live watches of one path.
 #[derive(Clone, Debug, Default)]
 struct Listeners {
     plain: BTreeSet<WatchId>,
@@ -153,20 +149,15 @@ pub struct Watches {
     cursors: BTreeMap<WatchId, Cursor>,
     live: BTreeMap<Path, Listeners>,
     lagging: BTreeSet<WatchId>,
-    /// The watch that scanned last, for round-robin order.
     last_scanned: WatchId,
     cold: ColdSlices,
     seen: V2Index,
-    /// Indexed by [`Api`].
     fan_outs: [FanOut; 2],
-    /// Counts the work of catching up, and of closing streams.
     scan_work: Meter,
-    /// Indexes of slices by key, which let a lagging watch skip the events of other keys.
     indexes: KeyIndexes,
     /// The last large revision that was copied from its slice, while a watch holds it.
     last_copy: Option<Weak<[Arc<Event>]>>,
     ranges: Ranges,
-    /// The output for v2 watches that `poll` has yet to return.
     ready: VecDeque<WatchOutput>,
     /// Watches that were closed while `ready` may still hold output for them.
     unwatched: BTreeSet<WatchId>,
@@ -420,7 +411,6 @@ impl Watches {
         }
     }
 
-    /// Sets the [`Failover`] class of the next watch to be opened, and whether to refuse it.
     pub(crate) const fn expect_client(&mut self, failover: Failover, is_refused: bool) {
         (self.next_failover, self.stopping) = (failover, is_refused);
     }
@@ -532,7 +522,6 @@ impl Watches {
         }
     }
 
-    /// Recomputes a watch's state from its credit and position.
     fn recompute_state(&mut self, watch: WatchId) {
         let cursor = &self.cursors[&watch];
         let is_offering = self.fan_outs[cursor.filter.api() as usize].offer.is_some();
@@ -555,7 +544,6 @@ impl Watches {
         }
     }
 
-    /// Tells a watch's client why it ends, and removes the watch.
     fn end(&mut self, watch: WatchId, reason: EndReason) {
         if let Target::Range { stream, .. } = self.cursors[&watch].filter {
             let update = if let EndReason::Cleared { oldest } = reason {
@@ -577,7 +565,6 @@ impl Watches {
         self.remove(watch);
     }
 
-    /// The first index that a watch has not been offered.
     fn first_unoffered(&self, cursor: &Cursor) -> V2Index {
         match cursor.state {
             // A live watch is caught up, even if its cursor lags.

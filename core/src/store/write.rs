@@ -26,7 +26,6 @@ struct WriteResult<'a> {
     ttl: Option<Duration>,
     action: Action,
     audience: Audience,
-    /// The v3 metadata of the key that it replaces.
     before: Option<Meta>,
 }
 
@@ -70,7 +69,6 @@ impl Store {
         }
     }
 
-    /// Creates an in-order child, named after the next v2 index.
     pub(super) fn append(&mut self, append: &Append) -> Result<Arc<Event>, Refusal> {
         let name = format!("{:020}", self.v2_index.next().0);
         let child = append.directory.try_child(name.as_bytes());
@@ -125,7 +123,6 @@ impl Store {
         Ok(self.replace(written, None))
     }
 
-    /// Updates an existing node. For a directory, only the TTL can change.
     fn update(&mut self, put: &Put) -> Result<Arc<Event>, Refusal> {
         match self.keyspace.find(&put.path)? {
             NodeRef::Key(_) => Ok(self.update_key(put, Action::Update)),
@@ -150,7 +147,6 @@ impl Store {
         }
     }
 
-    /// Writes a new node at a path that is unused or holds a key.
     fn replace(&mut self, written: WriteResult<'_>, previous: Option<NodeState>) -> Arc<Event> {
         let (path, id) = (written.path, self.next_change());
         match &previous {
@@ -234,7 +230,6 @@ impl Store {
         self.publish_write(written, id, shown, lease, Some(previous))
     }
 
-    /// Builds the event of a write, and stores the node if it is a key.
     fn publish_write(
         &mut self,
         written: WriteResult<'_>,
@@ -283,7 +278,6 @@ impl Store {
         event
     }
 
-    /// Stores a v2 write together with what it means to v3.
     fn publish_versioned(&mut self, event: &Event, before: Option<Meta>) {
         let is_refresh = event.audience == Audience::Nobody;
         let effect = match (event.node.is_directory(), before) {
@@ -341,7 +335,6 @@ impl Store {
 /// Checks a key against `compare`. All conditions that are present must hold.
 pub(super) fn compare_with(row: &Key, compare: &Compare) -> Result<(), Refusal> {
     let found = &row.value;
-    // `value` and `modified` keep an expectation only if it is not met.
     let value = compare.value.as_ref().filter(|expected| *expected != found);
     let index = row.changed().modified().index();
     let modified = compare.modified.filter(|&expected| expected != index);

@@ -16,10 +16,8 @@ const MAGIC: [u8; 4] = *b"qrt1";
 
 pub(super) const HEADER_BYTES: usize = 16;
 
-/// Frames begin at multiples of this, and are padded to it.
 pub(super) const ALIGNMENT: usize = 8;
 
-/// A frame whose checksum is valid for its location.
 #[derive(Clone, Debug)]
 pub(super) struct Frame<'a> {
     pub(super) body: &'a [u8],
@@ -69,7 +67,6 @@ pub(super) fn parse(file: &[u8], owner: u64, at: usize) -> Option<Frame<'_>> {
     parse_in_piece(file, 0, owner, at)
 }
 
-/// Like [`parse`], for the part of a file that starts at offset `start`.
 pub(super) fn parse_in_piece(file: &[u8], start: u64, owner: u64, at: usize) -> Option<Frame<'_>> {
     if !begins(file, owner, at) {
         return None;

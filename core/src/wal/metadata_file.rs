@@ -42,14 +42,12 @@ pub fn load<F: Files>(files: &F, name: &str) -> Result<Vec<u8>, WalError> {
     }
 }
 
-/// Whether `name` is the disposable temporary file of an interrupted replacement.
 pub(super) fn is_leftover(name: &str) -> bool {
     name.ends_with(SUFFIX)
 }
 
 const SUFFIX: &str = ".new";
 
-/// Atomically and durably replaces the file `name` with exactly `bytes`.
 pub(super) fn replace<F: Files>(files: &mut F, name: &str, bytes: &[u8]) -> Result<(), WalError> {
     let new: String = format!("{name}{SUFFIX}");
     let mut put_in_place = || {

@@ -32,7 +32,6 @@ pub(super) struct Pool {
     live: VecDeque<Live>,
     /// Listed segments that follow the live ones and have not been written to yet.
     ready: VecDeque<Listed>,
-    /// Unlisted files of the standard size, kept for recycling.
     spare: Vec<String>,
     generation: u64,
     /// The segments below this generation may hold purged entries, and are never recycled.
@@ -41,7 +40,6 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// Creates the pool. `files` names every file in the directory.
     pub(super) fn new(
         limits: WalLimits,
         live: Vec<Live>,
@@ -90,7 +88,6 @@ impl Pool {
         self.live.iter().map(|live| &live.listed)
     }
 
-    /// Makes the first ready segment the active one, beginning at `start`.
     pub(super) fn enter_next(&mut self, start: Position) {
         let listed = self.ready.pop_front().expect("a segment is preallocated");
         self.live.push_back(Live {
@@ -113,7 +110,6 @@ impl Pool {
         is_short.then_some(self.limits.segment_bytes)
     }
 
-    /// Ensures that the next ready segment has a size of at least `bytes`.
     pub(super) fn prepare_one<F: Files>(
         &mut self,
         disk: &mut Disk<F>,
@@ -188,7 +184,6 @@ impl Pool {
         disk: &mut Disk<F>,
         start: Position,
     ) -> Result<(), WalError> {
-        // A minimum size of 0 asks for a segment of the standard size.
         self.prepare_one(disk, 0)?;
         let dropped = mem::take(&mut self.live);
         let repair_target = self.repair_target;
@@ -268,7 +263,6 @@ impl Pool {
         Ok(())
     }
 
-    /// Allocates or recycles a ready segment, and adds it to the list on disk.
     fn add<F: Files>(&mut self, disk: &mut Disk<F>, bytes: u64) -> Result<(), WalError> {
         let name = segment_name(self.generation);
         // Spare files have the standard size, so only such a segment can take one.
@@ -302,7 +296,6 @@ impl Pool {
         Ok(())
     }
 
-    /// Recycles or removes segments that are no longer listed.
     fn retire<F: Files>(
         &mut self,
         disk: &mut Disk<F>,

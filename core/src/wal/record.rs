@@ -40,9 +40,7 @@ pub(super) struct Position {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The header of a segment, with the position at its start.
     Open,
-    /// Writes that became durable together.
     Batch,
     /// The end of a segment. It is durable before the next segment is written to.
     Close,

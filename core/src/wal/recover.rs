@@ -75,11 +75,8 @@ pub struct Torn {
 #[derive(Debug)]
 pub(super) struct Replayed {
     pub(super) recovered: Recovered,
-    /// The segments that hold the log. Never empty.
     pub(super) live: Vec<Live>,
-    /// The preallocated segments that follow them.
     pub(super) ready: Vec<Listed>,
-    /// Where the log ends in the last of `live`.
     pub(super) offset: u64,
     pub(super) unsynced: UnsyncedRecord,
     /// The position at the end of the log. After corruption, it reflects the newest known write.
@@ -208,7 +205,6 @@ fn read_segments<F: Files>(
 /// Evidence of writes beyond the point where sequential reading stopped.
 #[derive(Debug)]
 struct LaterWrites {
-    /// The newest write that any record shows.
     newest: Option<Position>,
     /// Whether the write after that one would start where the next search begins.
     next_write_starts_here: bool,
@@ -321,7 +317,6 @@ impl Log {
         repair_target: Option<Index>,
     ) -> Result<Option<usize>, WalError> {
         let mut at = 0;
-        // Whether the previous record was the segment's `Open` record.
         let mut opened = false;
         loop {
             if let Some(cut) = cut
@@ -422,14 +417,12 @@ impl Log {
         Ok(())
     }
 
-    /// Drops the entries after `last`, but nothing at or before `start`.
     fn truncate(&mut self, last: Index) {
         let keep = last.0.saturating_sub(self.start.index.0);
         self.entries
             .truncate(usize::try_from(keep).unwrap_or(usize::MAX));
     }
 
-    /// Skips corrupt data that an earlier start abandoned.
     fn skip_abandoned_range(
         &mut self,
         then: Position,

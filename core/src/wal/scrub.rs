@@ -18,7 +18,6 @@ use super::segment::segment_name;
 #[derive(Debug)]
 pub struct Scrub {
     generation: u64,
-    /// The next piece, which starts at a record.
     piece: Range<u64>,
     piece_bytes: u64,
     last_generation: u64,
@@ -95,7 +94,6 @@ impl Scrub {
     }
 }
 
-/// Verifies the segment list, and that the seal file has the newest of `seals`.
 pub(super) fn verify_small_files<F: Files>(files: &F, seals: &Seals) -> Result<(), WalError> {
     List::load(files)?;
     if Seals::load(files).newest != seals.newest {

@@ -15,7 +15,6 @@ use crate::ids::Index;
 
 const PREFIX: &str = "wal.";
 
-/// The size of the pieces in which a segment is reread after a read error.
 const PIECE_BYTES: usize = 512;
 
 /// Derives the generation of a log's first segment from `secret`. Recovery scans torn writes and
@@ -36,7 +35,6 @@ pub(super) fn generation_of(name: &str) -> Option<u64> {
     (segment_name(generation) == name).then_some(generation)
 }
 
-/// An entry of the segment list on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Listed {
     /// Higher than that of any earlier segment, so that stale records in a recycled file never
@@ -59,7 +57,6 @@ pub(super) struct Cut {
 pub(super) struct Live {
     pub(super) listed: Listed,
     pub(super) start: Position,
-    /// The highest entry index in the segment, or zero if it has no entries.
     pub(super) last: Index,
 }
 
@@ -68,7 +65,6 @@ pub(super) struct Live {
 pub(super) struct SegmentImage {
     pub(super) name: String,
     pub(super) generation: u64,
-    /// The file contents, with zeros in place of unreadable pieces.
     pub(super) bytes: Vec<u8>,
     /// The offsets of the unreadable pieces, each [`PIECE_BYTES`] long.
     unread: Vec<usize>,

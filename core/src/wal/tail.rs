@@ -155,7 +155,6 @@ mod tests {
         }
     }
 
-    /// Like [`log`], but the following entries through `last` are unreadable.
     fn corrupt_log(indexes: RangeInclusive<u64>, last: u64) -> Recovered {
         let damage = Damage {
             file: "wal.0000000001".to_string(),

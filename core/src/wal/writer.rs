@@ -71,11 +71,9 @@ pub enum LogPurge {
     Full,
 }
 
-/// The switch to new files for a purge.
 #[derive(Clone, Copy, Debug)]
 struct Rotation {
     index: Index,
-    /// The last entry in the old segments.
     last: Index,
 }
 
@@ -105,11 +103,9 @@ pub struct Wal<F> {
 #[derive(Debug)]
 struct Pending {
     unsynced: UnsyncedRecord,
-    /// A torn write follows the end of the log.
     torn: bool,
     /// Corrupt data follows the end of the log and must be abandoned.
     damaged: bool,
-    /// The list names ready segments that are not intact.
     stale: bool,
 }
 

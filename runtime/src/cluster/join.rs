@@ -20,7 +20,6 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Whether the options name another member to send a join request to.
 pub(crate) fn can_join(options: &Options) -> bool {
     other_urls(options).next().is_some()
 }

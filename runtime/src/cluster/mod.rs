@@ -46,7 +46,6 @@ pub(crate) fn initialize_and_recover(
     state: BootstrapState,
 ) -> Result<Option<(RecoveredState, Peers)>, StartError> {
     let (data_dir, options, extended) = (context.data_dir, context.options, context.extended);
-    // `state.born` is also set after a join.
     let mut peers = None;
     if !state.born && extended.force_new_cluster && data_dir.is_restored()? {
         force_new::force_restored(data_dir, context.configured_self()?)?;

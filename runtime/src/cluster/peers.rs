@@ -168,7 +168,6 @@ impl Peers {
             match output {
                 BootstrapOutput::Send { to, confirmation } => self.confirm(to, confirmation),
                 BootstrapOutput::Error(error) => error!("{error}"),
-                // This reports that the bootstrap is complete, which is already known here.
                 BootstrapOutput::Born(_) => {}
                 BootstrapOutput::Persist(_) => unreachable!("the record is final after bootstrap"),
             }

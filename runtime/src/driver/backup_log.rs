@@ -6,10 +6,8 @@ use quorate_storage::log_batch::unix_millis;
 
 use super::Driver;
 
-/// How far the applied entries have been queued.
 pub(super) struct Cursor {
     queued: backup_log::Cursor,
-    /// The end of the log when this process started.
     recovered: LogId,
 }
 

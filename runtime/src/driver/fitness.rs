@@ -13,7 +13,6 @@ pub(super) struct Logged {
 }
 
 impl Driver {
-    /// Publishes and logs that this member steps aside, or serves again.
     pub(super) fn publish_impairment(&self, impairment: Option<Impairment>) {
         self.shared.impairment.send_replace(impairment);
         let gauge = &self.shared.metrics.raft.stepped_aside;

@@ -20,7 +20,6 @@ pub(super) struct MembershipState {
     /// Proposals in flight by which joining members claim their IDs. The transport limits their
     /// number.
     joins: BTreeMap<RequestId, (NodeId, oneshot::Sender<JoinReply>)>,
-    /// The names and client URLs at the last notification.
     published: BTreeMap<NodeId, Arc<Member>>,
     /// Dropped when shutdown begins.
     changes: Option<watch::Sender<()>>,
@@ -106,7 +105,6 @@ impl Driver {
         }
     }
 
-    /// Responds to the joiner, if `request` is a claim.
     pub(super) fn finish_join(
         &mut self,
         request: RequestId,

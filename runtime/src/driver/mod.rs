@@ -76,7 +76,6 @@ pub(crate) struct Driver {
     /// Half the heartbeat interval. A round ends after this long even if there are more outputs, so
     /// that timers fire on time.
     round_max: Duration,
-    /// Whether the last round ended before the replica ran out of outputs.
     has_outputs: bool,
     peers: Peers,
     snapshots: Snapshots,
@@ -89,7 +88,6 @@ pub(crate) struct Driver {
     backup_cursor: backup_log::Cursor,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
-    /// The leader as of the previous round.
     leader: Option<NodeId>,
     leader_changed_at: Instant,
     /// When shutdown was requested. Core has been finishing its pending work since then.
@@ -175,7 +173,6 @@ impl Driver {
         self.report_rollback();
         self.report_slow_checkpoint(now);
         self.publish_store_stats();
-        // `round_max` is half the heartbeat interval.
         let heartbeat_interval = self
             .replica
             .raft()
@@ -230,7 +227,6 @@ impl Driver {
 
     fn handle_mail(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
         let failover = mail.failover();
-        // The last argument of `pending.add` says whether the request is a read.
         let input = match mail {
             Mail::Propose { command, reply, .. } => Input::Propose {
                 request: self.pending.add(now, reply, false),
@@ -394,7 +390,6 @@ impl Driver {
         }
     }
 
-    /// Starts a snapshot transfer, whose result arrives later as mail.
     fn send_snapshot(&mut self, to: NodeId, source: Result<Arc<SnapshotSource>, String>) -> Input {
         let prepared = source.and_then(|source| {
             let streams = self.peers.transport().map(|it| it.snapshot_streams(to));
@@ -571,7 +566,6 @@ impl Driver {
         }
     }
 
-    /// Takes a [`View`] and refreshes the metrics from it.
     fn view(&self, now: Instant) -> View {
         let since = self.leader_changed_at;
         let metrics = &self.shared.metrics;
@@ -600,7 +594,6 @@ impl Driver {
         view
     }
 
-    /// Logs a checkpoint that takes too long, since the WAL grows meanwhile.
     fn report_slow_checkpoint(&mut self, now: Instant) {
         if let Some(checkpoint) = &mut self.checkpoint
             && checkpoint.warn_at <= now

@@ -31,7 +31,6 @@ pub(super) struct TimesState {
     applied: LogId,
     clock: ClusterTime,
     revision: i64,
-    /// The last span that this member started.
     own_span: Option<Span>,
     /// When each peer was last sent the timeline, unless it is known to need it again.
     sent_at: BTreeMap<NodeId, Instant>,
@@ -88,7 +87,6 @@ impl Driver {
         }
     }
 
-    /// The span that this member starts now, if it is the leader and needs one.
     fn next_span(&self, now: Instant) -> Option<Span> {
         let (raft, store) = (self.replica.raft(), self.replica.store());
         let (state, term) = (&self.times, raft.hard_state().term);

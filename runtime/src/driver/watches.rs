@@ -33,14 +33,15 @@ pub(crate) struct WatchStreams {
     open: HashMap<WatchId, Stream>,
     last: WatchId,
     pacer: Pacer<WatchId>,
-    /// The v3 streams, each of which can carry many watches.
     v3: HashMap<u64, (Outbox<Notification>, V3Channel)>,
     v3_pacer: Pacer<u64>,
 }
 
 enum Stream {
-    /// Core has not accepted or refused it yet.
-    Requested { credit: u32, started: Started },
+    Requested {
+        credit: u32,
+        started: Started,
+    },
     /// Core has accepted it. The channel can hold the credit, a progress report and the end.
     Started(Outbox<WatchItem>, V2Channel),
 }
@@ -115,7 +116,6 @@ impl WatchStreams {
         let _ = started.send(Ok((header, watcher)));
     }
 
-    /// Queues an event, which all of `watches` share.
     pub(crate) fn notify(&mut self, now: Instant, watches: &[WatchId], notice: Notice) {
         // A large event uses up several credits.
         let (credits, index) = (notice.event.credits(CREDIT_BYTES), notice.event.id.index());
@@ -130,7 +130,6 @@ impl WatchStreams {
         self.queue(watch, WatchItem::Progress(next), 0);
     }
 
-    /// Ends a watch at once, after its queued items.
     pub(crate) fn end(&mut self, watch: WatchId, end: WatchEnd) {
         match self.open.remove(&watch) {
             Some(Stream::Requested { started, .. }) => {
@@ -157,7 +156,6 @@ impl WatchStreams {
         }
     }
 
-    /// When [`WatchStreams::deliver`] has work, if that is after the current round.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let deadlines = [self.pacer.deadline(), self.v3_pacer.deadline()];
         deadlines.into_iter().flatten().min()
@@ -195,7 +193,6 @@ impl Dispatch {
                 // Estimate the queue's size as if all its items were as large as this one.
                 if bytes.saturating_mul(queued + 1) > V2_UNRECORDED_BYTES {
                     let backlogs = &self.shared.backlogs;
-                    // A delivery is described by its first and last event, here the same one.
                     let ends = [event; 2];
                     unread = Some(self.deliveries.add(backlogs, backlog, ends, bytes));
                 }

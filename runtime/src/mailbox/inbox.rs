@@ -29,9 +29,7 @@ pub(crate) struct Inbox<T> {
 struct State<T> {
     items: Vec<T>,
     bytes: usize,
-    /// The reader is a thread that waits on `arrived`.
     asleep: bool,
-    /// The reader is a task that waits for this waker.
     waker: Option<Waker>,
     closed: bool,
 }
@@ -119,7 +117,6 @@ impl<T> Inbox<T> {
         Poll::Pending
     }
 
-    /// Refuses new items. Queued ones can still be received.
     pub(crate) fn close(&self) {
         self.lock().closed = true;
         self.arrived.notify_one();

@@ -41,9 +41,7 @@ pub(crate) struct Shared {
     pub(crate) id: NodeId,
     pub(crate) bootstrap: BootstrapRecord,
     pub(crate) metrics: Arc<Metrics>,
-    /// The number of events that a v2 watch may have unread.
     pub(crate) watch_credit: u32,
-    /// The users and roles as of this member's applied index.
     pub(crate) auth: ArcSwap<Auth>,
     /// The users and roles at the end of the log that was recovered at startup. Cleared after
     /// `auth` has caught up with them.
@@ -54,7 +52,6 @@ pub(crate) struct Shared {
     pub(crate) space: space::SpaceState,
     pub(crate) v3: v3::V3Shared,
     pub(crate) times: times::SharedTimes,
-    /// The watches' unread events, whose memory counts against their clients.
     pub(crate) backlogs: unread::Backlogs,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     pub(crate) impairment: watch::Sender<Option<Impairment>>,
@@ -65,14 +62,11 @@ pub(crate) struct Shared {
     pub(crate) storage: Arc<quorate_storage::shared::Shared>,
     pub(crate) backup_ages: BackupAges,
     pub(crate) data_dir: PathBuf,
-    /// When the previous run last wrote the WAL.
     pub(crate) last_write_before_start: std::time::SystemTime,
     pub(crate) misplaced_log: Option<MisplacedLog>,
-    /// Signaled after `auth` is replaced.
     pub(crate) auth_changes: watch::Sender<()>,
 }
 
-/// Receives a new watch, or the reason why it could not start.
 pub(crate) type Started = oneshot::Sender<Result<(Header, Watcher), WatchEnd>>;
 
 type Inspection = Box<dyn FnOnce(&quorate_core::Replica, quorate_core::Instant) + Send>;
@@ -96,30 +90,38 @@ pub(crate) enum Mail {
         failover: Failover,
     },
     V3(v3::V3Mail),
-    /// A watcher consumed events and can take more.
-    Credit { watch: WatchId, events: u32 },
-    Progress { watch: WatchId },
-    Unwatch { watch: WatchId },
-    View { reply: oneshot::Sender<View> },
-    /// Starts a leadership transfer, and reports whether it could.
-    TransferLeadership { to: NodeId, reply: Reply },
+    Credit {
+        watch: WatchId,
+        events: u32,
+    },
+    Progress {
+        watch: WatchId,
+    },
+    Unwatch {
+        watch: WatchId,
+    },
+    View {
+        reply: oneshot::Sender<View>,
+    },
+    TransferLeadership {
+        to: NodeId,
+        reply: Reply,
+    },
     ChangeMembership {
         change: MembershipChange,
         reply: Reply,
     },
-    Diagnostics { reply: oneshot::Sender<Diagnostics> },
+    Diagnostics {
+        reply: oneshot::Sender<Diagnostics>,
+    },
     HashCheck(HashCheckMail),
     Arrival(Arrival),
-    /// The checkpoint pinned for sending to the member `to`, or why that failed.
     SnapshotPinned {
         to: NodeId,
         source: Result<Arc<SnapshotSource>, String>,
     },
-    /// An input that goes to the replica unchanged.
     Input(Input),
-    /// Runs a function with read access to the replica, on the driver.
     Inspect(Inspection),
-    /// A worker thread failed.
     Fatal(Fatal),
     Shutdown,
 }
@@ -188,7 +190,6 @@ pub struct LazyRead {
 
 #[derive(Debug)]
 pub(crate) enum Reply {
-    /// For a v2 write or an administrative request.
     Plain(oneshot::Sender<Result<Response, RequestError>>),
     Read(oneshot::Sender<Result<LazyRead, RequestError>>),
     V3(v3::V3Reply),

@@ -13,7 +13,6 @@ use quorate_core::store::{Auth, Store};
 #[derive(Debug)]
 pub(crate) struct RecoveredAuth {
     pub(crate) auth: Arc<Auth>,
-    /// The entry that changed them last.
     changed: LogId,
 }
 

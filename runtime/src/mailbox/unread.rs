@@ -3,8 +3,7 @@
 //!
 //! A reader that has stalled is not polled, so it cannot do this itself. The driver records what it
 //! queues, and one task reports the sums. An event that several readers wait for is divided between
-//! them (1 MB for four readers counts as 250 KB for each), and one that is read promptly is usually
-//! never counted.
+//! them, and one that is read promptly is usually never counted.
 //!
 //! A *delivery* is a batch of events, which several readers may share. A reader's *backlog* lists
 //! its unread deliveries, and its *meter* is the callback that is told their size.
@@ -19,7 +18,6 @@ use quorate_core::store::Event;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// The time between reports while any event is unread.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The pause after a report is this many times as long as the report took, up to a maximum. Below
@@ -52,7 +50,6 @@ struct BacklogState {
     unread: VecDeque<Arc<Delivery>>,
     /// Weak, so that the driver never runs its destructor.
     meter: Option<Weak<dyn Fn(usize) + Send + Sync>>,
-    /// Whether [`Backlogs`] already has this backlog among those that it reports.
     is_listed: bool,
     progress_at: Option<Instant>,
 }

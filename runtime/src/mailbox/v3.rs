@@ -47,7 +47,6 @@ pub(crate) enum V3Mail {
         reply: V3Reply,
         failover: Failover,
     },
-    /// A view of a past revision that a read has built, for the replica to cache.
     Cache(Box<View>),
     /// Opens the watch stream with this ID. Flow control in its watches bounds the channel.
     OpenStream(u64, mpsc::UnboundedSender<Update>, Arc<Backlog>),
@@ -80,7 +79,6 @@ pub(crate) struct V3Shared {
     pub(crate) scans: FairSemaphore,
     pub(crate) history_scans: FairSemaphore,
     pub(crate) backup_reads: Arc<Semaphore>,
-    /// Limits the reads of the backup log that wait or run.
     pub(crate) queued_scans: Semaphore,
 }
 

@@ -83,7 +83,6 @@ pub(crate) struct DropLabel {
     pub(crate) reason: &'static str,
 }
 
-/// Why a connection was refused, and by whom: `this` member or the `peer`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RefusalLabel {
     pub(crate) reason: &'static str,
@@ -91,7 +90,6 @@ pub(crate) struct RefusalLabel {
 }
 
 impl PeerMetrics {
-    /// Copies the counts by name into etcd's series, which are labeled by ID.
     pub(crate) fn publish(&self, peers: &BTreeMap<NodeId, MemberIdentity>, me: NodeId) {
         let exported = &self.exported;
         for (&node, member) in peers {
@@ -115,7 +113,6 @@ impl PeerMetrics {
         }
     }
 
-    /// Removes the series labeled with the ID of a former member.
     pub(crate) fn remove_member(&self, me: NodeId, node: NodeId, name: &str) {
         let exported = &self.exported;
         let (pair, to) = (pair_labels(me, node, name), labels("To", node, name));
@@ -130,7 +127,6 @@ impl PeerMetrics {
         exported.snapshots_failed.remove(&to);
     }
 
-    /// Removes the series labeled only with a name that no member has any more.
     pub(crate) fn remove_name(&self, name: &str) {
         let label = PeerLabel {
             peer: name.to_owned(),

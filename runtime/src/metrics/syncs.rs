@@ -11,9 +11,7 @@ const SYNCS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct RecentSyncs {
-    /// When the current sync began, and the last write that waits for the disk.
     current: Option<(Instant, WriteSeq)>,
-    /// The start and end of each recent slow sync, oldest first.
     finished: VecDeque<(Instant, Instant)>,
 }
 

@@ -10,7 +10,6 @@ use quorate_storage::metrics;
 
 use super::gauge;
 
-/// The shortest time between two walks over all watches.
 const WATCH_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 metrics! {

@@ -16,7 +16,6 @@ use super::Node;
 use crate::storage::backup_ages::BackupKind;
 use crate::times::timeline::Timeline;
 
-/// The most entries, and the most bytes, that one request takes from the Raft log in memory.
 const RECENT_ENTRIES_MAX: u64 = 32_768;
 const RECENT_BYTES_MAX: usize = 32 << 20;
 

@@ -105,7 +105,6 @@ impl Node {
         time.await.ok()?
     }
 
-    /// Captures the history, once it includes `revision`.
     async fn history_through(&self, revision: i64) -> Result<History, RequestError> {
         loop {
             let shared = Arc::clone(&self.shared);
@@ -204,7 +203,6 @@ impl History {
         Ok(found.max(at_span_start).unwrap_or(0).max(1))
     }
 
-    /// The error for a time before the history, with the oldest time that can be resolved.
     fn too_old(&self) -> UnknownRevision {
         let first = match self.view.oldest_stamp(&mut |slice| self.load(slice)) {
             Ok(first) => first,
@@ -221,7 +219,6 @@ impl History {
         UnknownRevision::TooOld { oldest_ms }
     }
 
-    /// The events of a slice, without their large values.
     fn load(&self, slice: SliceId) -> Result<SliceEvents, HistoryLost> {
         Ok(self.reader().outline(slice)?.rows)
     }

@@ -1,6 +1,6 @@
 //! v3 requests through a [`Node`]. Large reads are evaluated here, outside the driver.
 //!
-//! The driver responds with an [`Outcome`], which holds a snapshot of the store. *Evaluating* it
+//! The driver responds with an [`Outcome`], which holds a snapshot of the store. Evaluating it
 //! builds the reply. A large evaluation runs on a blocking thread, once it has one of a few
 //! *slots*. It stops when its request is dropped or times out, so that its slot becomes free.
 
@@ -19,7 +19,6 @@ use crate::mailbox::v3::{QUEUED_SCANS_MAX, V3Header, V3Mail};
 use crate::mailbox::{Mail, Shared};
 use crate::util::fair_semaphore::{FairSemaphore, Owner};
 
-/// How long a request waits for a leader to activate cluster format 3.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A successful v3 response.
@@ -159,7 +158,6 @@ impl Node {
         Ok(())
     }
 
-    /// Waits for a slot, reserves memory for the reply, and evaluates on a blocking thread.
     async fn evaluate_blocking<C: Send + 'static, F: Future<Output = Option<C>> + Send>(
         &self,
         (owner, reserve): (Owner, impl FnOnce(usize) -> F + Send + 'static),

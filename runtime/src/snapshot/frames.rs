@@ -10,10 +10,8 @@ const FRAME_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
-    /// The stream was interrupted. The transfer can resume on another one.
     #[error("stream interrupted: {0}")]
     Broken(#[from] std::io::Error),
-    /// The bytes are not a valid frame.
     #[error("invalid frame: {0}")]
     Damaged(#[from] DecodeError),
 }

@@ -25,7 +25,6 @@ use crate::mailbox::inbox::Inbox;
 use crate::util::background;
 use crate::util::clock::Clock;
 
-/// The most parts queued for the builder thread.
 const PARTS_AHEAD: usize = 4;
 
 pub(crate) struct Receiver {
@@ -52,7 +51,6 @@ impl StreamError {
     }
 }
 
-/// A reply to the sender, and its cause if it is a refusal.
 type Response = (SnapshotReply, String);
 
 impl Receiver {
@@ -208,7 +206,6 @@ impl Receiver {
         }
     }
 
-    /// Keeps an interrupted snapshot until the receiver's deadline.
     fn suspend(self: &Arc<Self>, job: BuildJob) {
         let now = self.clock.now();
         let wait = self.incoming.on_interrupted(now, Box::new(job)).since(now);
@@ -219,7 +216,6 @@ impl Receiver {
         });
     }
 
-    /// Waits for the builder to verify the snapshot, and gives its store to the replica.
     async fn complete(&self, job: BuildJob) -> Response {
         let built = job.built.await.unwrap_or_else(|_| {
             Err(BuildError {

@@ -22,7 +22,6 @@ use crate::transport::SnapshotStreams;
 use crate::util::background;
 use crate::util::clock::Clock;
 
-/// Frames read ahead of the stream.
 const FRAMES_AHEAD: usize = 4;
 
 /// How long to wait for the reason after the receiver has stopped reading.
@@ -34,7 +33,6 @@ const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 
 const ABORT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Opens a new stream to the peer for each attempt.
 pub(crate) trait Streams: Send + Sync {
     type Read: AsyncRead + Send + Unpin;
     type Write: AsyncWrite + Send + Unpin;
@@ -53,7 +51,6 @@ impl Streams for SnapshotStreams {
 
 enum StreamError {
     Interrupted(String),
-    /// The checkpoint cannot be read here.
     Unreadable(String),
 }
 
@@ -220,7 +217,6 @@ impl Transfer<'_> {
     }
 }
 
-/// Reads and encodes the frames on a background thread.
 fn read_ahead(
     source: Arc<SnapshotSource>,
     lookup: Arc<SharedLookup>,

@@ -113,7 +113,6 @@ fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
     tables
 }
 
-/// Starts the receiving side of a member: its storage, and the server for its streams.
 fn start(data_dir: &DataDir, inbox: &Arc<Inbox<Mail>>) -> (Arc<Incoming>, Arc<super::Receiver>) {
     let generation = data_dir.generation().expect("there");
     let values = Values::open_read_only(data_dir.disk(), &data_dir.tables(generation));
@@ -163,7 +162,6 @@ impl Receiver {
         assert_eq!(lost.expect("readable"), []);
     }
 
-    /// The store that was delivered to the driver, if any.
     fn arrived(&self) -> Option<Box<Store>> {
         if self.inbox.len() == 0 {
             return None;
@@ -189,7 +187,6 @@ impl Receiver {
     }
 }
 
-/// Streams to a receiver, each of which breaks after `after` bytes.
 struct BreakingStreams {
     server: Arc<super::Receiver>,
     after: u64,

@@ -30,7 +30,6 @@ pub struct Follower {
     unacknowledged_since: Option<Instant>,
 }
 
-/// The times and approximate sizes of the latest appends in one direction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flow(VecDeque<(Instant, usize)>);
 

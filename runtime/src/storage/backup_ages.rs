@@ -20,7 +20,6 @@ pub enum BackupKind {
     Snapshot,
 }
 
-/// For each kind, when it was recorded and its age then.
 type Records = [Option<(Instant, Duration)>; 2];
 
 #[derive(Clone, Debug, Default)]

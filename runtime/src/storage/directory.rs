@@ -40,13 +40,10 @@ const LOST_AND_FOUND: &str = "lost+found";
 #[derive(Debug)]
 pub(crate) struct DataDir {
     layout: Layout,
-    /// Unlocked when dropped.
     _lock: File,
-    /// The lock on the WAL's directory, if `--wal-dir` has moved it.
     _log_lock: Option<File>,
 }
 
-/// The state of a directory, judged by its file names alone.
 enum DirectoryContents {
     /// No member data. There may be unrelated files and empty directories.
     Unformatted,
@@ -129,7 +126,6 @@ impl DataDir {
         self.finish_formatting()
     }
 
-    /// Creates all the files of an empty member except `version`.
     fn create_files(
         &self,
         limits: WalLimits,
@@ -257,7 +253,6 @@ fn is_reserved_name(name: &str) -> bool {
     known.contains(&name) || is_storage_name(name)
 }
 
-/// The data directory at `path`, without its lock.
 fn layout(path: &Path) -> Layout {
     Layout::new(path.to_owned(), Os::disk())
 }

@@ -48,7 +48,6 @@ impl Enrollment {
 }
 
 impl DataDir {
-    /// Loads the enrollment of an initialized directory and checks it against `identity`.
     pub(crate) fn enrollment(&self, identity: &Identity) -> Result<Enrollment, StartError> {
         let state: BootstrapState = self.load(BOOTSTRAP)?;
         let enrollment = match state.record {

@@ -101,7 +101,6 @@ pub(crate) fn force_new_cluster(
             }
             return Ok(());
         }
-        // `held` is set if corruption cost the WAL entries that only a leader could send again.
         if is_empty || opening.held.is_some() {
             let problem = if is_empty {
                 "it has no data"

@@ -12,7 +12,6 @@ use crate::storage::enrollment::Enrollment;
 
 pub(crate) struct RecoveredState {
     pub(crate) opening: Opening,
-    /// The latest membership on disk, which may be uncommitted.
     pub(crate) membership: Membership,
     pub(crate) ticket: Option<JoinTicket>,
     pub(crate) files: OpenFiles,

@@ -10,7 +10,6 @@ use quorate_storage::testing::{Corruption, files_below};
 
 const SAMPLED: u64 = 24;
 
-/// An intact data directory, and the keys and events that it holds.
 struct Sample {
     scratch: Scratch,
     contents: Contents,

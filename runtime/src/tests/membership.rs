@@ -47,7 +47,6 @@ impl Host {
         &self.member.as_ref().expect("the member is running").0
     }
 
-    /// Starts the only member of a new cluster, and writes `/first`.
     async fn first(name: &str) -> Self {
         let mut host = Self::new(name);
         host.start().await;
@@ -76,7 +75,6 @@ impl Host {
         running.kill().await;
     }
 
-    /// Adds `host` to this member's cluster and waits until it votes.
     async fn add(&self, mut host: Self) -> Self {
         let id = eventually("member add", async || {
             let _ = self.node().add_member(host.urls(), false).await;

@@ -49,7 +49,6 @@ fn options(directory: &FilePath) -> Options {
     }
 }
 
-/// Starts a single member and waits until it is the leader.
 async fn open(directory: &FilePath) -> (Node, Running) {
     open_on(directory, &DiskSpace::default()).await
 }
@@ -165,7 +164,6 @@ async fn contents(node: &Node) -> Contents {
     all
 }
 
-/// Writes `count` values over a small set of keys, and records the expected state in `contents`.
 async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
     for n in 0..count {
         let key = format!("/d{}/k{}", n % 3, n % 20);
@@ -184,7 +182,6 @@ async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
     }
 }
 
-/// All events from index 1 on, as index, path and value.
 async fn history(node: &Node) -> Vec<(V2Index, String, String)> {
     let revision = node.view().await.expect("the member runs").status.revision;
     let (_, mut watcher) = node

@@ -6,7 +6,6 @@ use quorate_core::store::{Delete, Scope};
 use super::*;
 use crate::WatchError;
 
-/// Writes a value that makes a checkpoint due, and waits for one.
 async fn put_and_checkpoint(node: &Node, key: &str) {
     let (before, _) = node.metrics().checkpoints();
     write(node, key, &"x".repeat(32 << 10)).await;

@@ -25,7 +25,6 @@ pub(crate) struct Span {
     pub(crate) start: ClusterTime,
     /// The stamp of the last entry that is known to be committed in it.
     pub(crate) end: Option<ClusterTime>,
-    /// The Unix time in milliseconds that corresponds to cluster time zero.
     pub(crate) origin_ms: i64,
     /// A v3 revision that the store had reached at `start`. It gives the time of a state whose own
     /// change is no longer in history.
@@ -42,7 +41,6 @@ impl Span {
     }
 }
 
-/// The spans that a member knows, ordered by term and start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Timeline(Vec<Span>);
 
@@ -108,7 +106,6 @@ impl Timeline {
         Some(span.time_of(stamp))
     }
 
-    /// The spans that cover entries, oldest first and without overlaps.
     pub(crate) fn dates(&self) -> Dates {
         let mut spans: Vec<(Span, ClusterTime)> = Vec::new();
         // Go from the newest span to the oldest, so that each can be cut where the next begins.

@@ -146,7 +146,6 @@ impl Network {
     }
 }
 
-/// Proof that the holder of `id`'s key knows the cluster secret.
 pub(super) fn voucher(secret: ClusterSecret, id: &PeerId) -> Vec<u8> {
     hmac::sign(&key(secret), &voucher_input(id))
         .as_ref()

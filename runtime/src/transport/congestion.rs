@@ -5,9 +5,6 @@
 //! window of BBR. It doubles while the path keeps up, and queues at most one round trip of data at
 //! a bottleneck. It is suspended after ECN marks, an outage, or more than about 3% loss.
 //!
-//! For example, a path whose shortest round trip is 30 ms delivers 1 MB in a sample of 60 ms. That
-//! is 500 KB per round trip, so the floor becomes 1 MB.
-//!
 //! Loss is tracked as a *debt*: each lost byte adds one, and 32 acknowledged bytes repay one. At 1%
 //! loss, the debt is repaid faster than it grows. At 5% it passes 32 KiB, and the floor is zero
 //! until the debt is back within that limit.
@@ -129,7 +126,6 @@ struct Floor {
     sample: Sample,
 }
 
-/// The deliveries of about one round trip.
 #[derive(Clone)]
 struct Sample {
     started: Instant,

@@ -68,7 +68,6 @@ impl PeerError {
         Self { kind, message }
     }
 
-    /// Explains a failed dial, probing `address` if the dial timed out.
     pub(super) async fn of_dial(url: &str, address: SocketAddr, failure: &Failure) -> Self {
         let Self { kind, message } = if *failure == no_response() {
             let probe = timeout(TCP_PROBE_TIMEOUT, TcpStream::connect(address)).await;

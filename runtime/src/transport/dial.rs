@@ -20,7 +20,6 @@ use super::peer::Peer;
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, RemoteName};
 use crate::identity;
 
-/// Keeps `peer` connected for as long as it is in the roster.
 pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
     let (min, max) = (network.limits.dial_pause_min, network.limits.dial_pause_max);
     let (mut pause, mut last_failure) = (min, None);

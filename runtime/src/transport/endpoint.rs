@@ -135,7 +135,6 @@ pub(super) async fn accept_loop(network: Arc<Network>, endpoint: Endpoint) {
 
 struct Admitted {
     incoming: Incoming,
-    /// Completes if a later connection takes this one's place.
     evicted: oneshot::Receiver<()>,
     /// `None` if this connection has evicted another, and must wait for that one's permit.
     permit: Option<OwnedSemaphorePermit>,
@@ -168,7 +167,6 @@ fn admit(network: &Network, incoming: Incoming) -> Option<Admitted> {
     })
 }
 
-/// Authenticates a connection unless it is evicted first, and then runs it.
 async fn serve(network: Arc<Network>, admitted: Admitted) {
     let Admitted {
         incoming,

@@ -24,13 +24,10 @@ const PROTOCOL: u8 = 5;
 /// The first version whose members can decode a reminder.
 const PROTOCOL_REMINDERS: u8 = 2;
 
-/// The first version whose members compare state hashes.
 const PROTOCOL_HASHES: u8 = 3;
 
-/// The first version whose members exchange the wall-clock times of log entries.
 const PROTOCOL_TIMES: u8 = 4;
 
-/// The first version whose members can decode a follower's priority to lead.
 const PROTOCOL_PRIORITIES: u8 = 5;
 
 /// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.
@@ -51,7 +48,6 @@ pub(super) struct Hello {
     pub(super) formats: Versions,
     /// A random number that changes when the sender restarts.
     pub(super) run: u64,
-    /// `--initial-cluster-token`.
     pub(super) token: String,
     /// The hash of the sender's bootstrap record. `None` until it has bootstrapped or joined.
     pub(super) cluster: Option<u128>,
@@ -69,7 +65,6 @@ pub(super) struct Hello {
 /// that the sender accepts the separate stream for heartbeats and votes (see `link`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Extension {
-    /// The sender's ID, once it is initialized.
     pub(super) node: Option<NodeId>,
     /// The ID of the member being dialed. Names and URLs can be reused; IDs cannot.
     pub(super) to: Option<NodeId>,
@@ -112,7 +107,6 @@ impl Hello {
     }
 }
 
-/// An inclusive range of versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Versions {
     pub(super) lowest: u8,
@@ -137,7 +131,6 @@ impl Versions {
         }
     }
 
-    /// Fails unless the peer's range, `self`, overlaps this member's `own`.
     pub(super) fn check(self, description: &str, own: Self) -> Result<(), Failure> {
         if self.lowest <= own.highest && own.lowest <= self.highest {
             return Ok(());
@@ -240,7 +233,6 @@ async fn read(
     role: Role,
     stream: &mut RecvStream,
 ) -> Result<Hello, Failure> {
-    // The stream kind (1 byte) and the length (4 bytes).
     let mut header = [0; 5];
     stream.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;

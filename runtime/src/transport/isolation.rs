@@ -49,22 +49,17 @@ pub(super) struct Isolation {
     routing: Mutex<()>,
     /// The endpoints that found `routing` locked.
     paused: Mutex<Vec<Waker>>,
-    /// The earliest time of the next accept.
     next_accept: tokio::sync::Mutex<Instant>,
     filter: Mutex<Filter>,
-    /// Wakes `reset_datagram_count` when a datagram from an unknown address has arrived.
     datagrams_routed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Filter {
-    /// The number of promoted connections from each address.
     known: BTreeMap<SocketAddr, usize>,
-    /// The datagrams from other addresses in this turn.
     routed: usize,
 }
 
-/// The handle with which [`Isolation::promote`] moves one connection to the peer thread.
 pub(super) struct Promotion {
     signal: oneshot::Sender<()>,
     address: SocketAddr,
@@ -119,7 +114,6 @@ impl Isolation {
         Ok((connecting?, promotion))
     }
 
-    /// Moves an authenticated member's connection to the peer thread.
     pub(super) fn promote(self: &Arc<Self>, promotion: Promotion) -> Promoted {
         let Promotion { signal, address } = promotion;
         *lock(&self.filter).known.entry(address).or_default() += 1;
@@ -196,7 +190,6 @@ impl Runtime for ListenerRuntime {
     /// quinn spawns one task for the endpoint, and one for each connection that it accepts.
     fn spawn(&self, mut task: Task) {
         let isolation = Arc::clone(&self.0);
-        // Outside of `Isolation::accept`, the task is the endpoint's.
         let Some(promoted) = ACCEPTING.take() else {
             let endpoint = poll_fn(move |context| isolation.poll_endpoint(&mut task, context));
             self.0.peer_thread.spawn(endpoint);

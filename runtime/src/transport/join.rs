@@ -38,7 +38,6 @@ pub(crate) enum JoinReply {
     Refused(String),
 }
 
-/// Asks the member at `url`, trying each of its addresses.
 pub(super) async fn request(network: &Network, url: &str) -> JoinReply {
     let (host, addresses) = match resolve(network, url).await {
         Ok(found) => found,
@@ -76,7 +75,6 @@ async fn request_at(
     postcard::from_bytes(&bytes).map_err(|_| Failure::malformed("cannot decode the join reply"))
 }
 
-/// Passes the request of `joiner` to the driver and sends the reply.
 pub(super) async fn respond(
     network: &Network,
     connection: &Connection,

@@ -44,7 +44,6 @@ pub(super) const RECEIVE_BYTES: u32 = 32 << 20;
 pub(super) const SEND_BYTES: u64 = 32 << 20;
 /// The limit on unidirectional streams: those of forwarded messages, plus `p` and `r`.
 pub(super) const UNI_STREAMS_MAX: u32 = 515;
-/// The limit on bidirectional streams, which carry the hello and snapshots.
 pub(super) const BIDI_STREAMS_MAX: u32 = 4;
 
 /// The most forwarded messages in flight. On a slow network, that can be one for each client.
@@ -65,11 +64,9 @@ const FORWARD_BYTES_MAX: usize = 16 << 20;
 const PRIORITY_CONTROL: i32 = 2;
 const PRIORITY_RAFT: i32 = 1;
 const PRIORITY_SNAPSHOT: i32 = -1;
-/// The approximate size of the batch of messages in one write.
 const WRITE_BYTES: usize = 1 << 20;
 /// Frames up to this size are coalesced into one buffer. Larger ones are sent without a copy.
 const SMALL_BYTES: usize = 4 << 10;
-/// The most bytes read from a stream at once.
 const READ_BYTES: usize = 1 << 20;
 const FIXED_BYTES: usize = 128;
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,7 +79,6 @@ const _: () = assert!(UNI_STREAMS_MAX as usize > FORWARDS_IN_FLIGHT_MAX);
 const _: () = assert!(3 * (STREAM_BYTES as u64) < SEND_BYTES);
 const _: () = assert!(3 * STREAM_BYTES < RECEIVE_BYTES);
 
-/// A stream's type, sent as its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Hello,
@@ -119,8 +115,9 @@ impl Kind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Control {
     Confirm(Confirmation),
-    /// The sender finished bootstrap after it sent its hello.
-    Initialized { cluster: u128 },
+    Initialized {
+        cluster: u128,
+    },
     /// Lets a member that missed the activation of format 2 verify vouchers.
     Secret(ClusterSecret),
     /// Only for peers that [support it](Link::supports_hashes).
@@ -129,7 +126,6 @@ pub(super) enum Control {
     Times(Timeline),
 }
 
-/// A frame queued for a [`Channel`].
 #[derive(Debug)]
 enum Item {
     Message(PeerMessage),
@@ -148,7 +144,6 @@ pub(super) struct Link {
     pub(super) dialed: bool,
     /// The sequence number of this connection's handshake. A later one has a higher number.
     pub(super) challenge: u64,
-    /// The hash of the peer's bootstrap record, once it is initialized.
     pub(super) cluster: OnceLock<u128>,
     pub(super) format_max: ClusterFormat,
     is_extended: bool,
@@ -165,7 +160,6 @@ pub(super) struct Link {
 #[derive(Debug)]
 struct Channel {
     queue: Queue<Item>,
-    /// An overflow was reported, and the queue has not drained since.
     has_overflowed: AtomicBool,
     /// The peer has opened its stream. It may do so only once.
     has_incoming_stream: AtomicBool,
@@ -650,7 +644,6 @@ async fn forward(connection: Connection, frame: Vec<u8>, permit: OwnedSemaphoreP
     drop(permit);
 }
 
-/// Splits the first frame off `buffer`, if it is complete.
 fn split_frame(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Failure> {
     let length = codec::frame_bytes(buffer).map_err(invalid_frame)?;
     // `length` is `None` until the header is complete, and `None` is less than any `Some`.
@@ -668,7 +661,6 @@ fn invalid_frame(error: codec::DecodeError) -> Failure {
     Failure::malformed(format!("invalid frame: {error}"))
 }
 
-/// The approximate size of a message, both in memory and encoded.
 fn weight(message: &PeerMessage) -> usize {
     FIXED_BYTES + message.payload_bytes()
 }

@@ -83,16 +83,12 @@ pub(crate) enum Arrival {
         message: PeerMessage,
         permit: Permit,
     },
-    /// A peer has authenticated by signing a challenge from this process.
     Handshake {
-        /// The challenge's sequence number. Later challenges have higher numbers.
         challenge: u64,
         initial_member: MemberIdentity,
     },
-    /// A peer confirms a bootstrap record, or requests a confirmation.
     Confirmation {
         from: String,
-        /// The peer's authenticated disk ID.
         disk: DiskId,
         confirmation: Confirmation,
         permit: Permit,
@@ -107,7 +103,6 @@ pub(crate) enum Arrival {
         timeline: Timeline,
         permit: Permit,
     },
-    /// A member has opened a stream to send a snapshot.
     Snapshot {
         from: NodeId,
         read: RecvStream,
@@ -120,15 +115,19 @@ pub(crate) enum Arrival {
         format_max: ClusterFormat,
     },
     /// The shortest round trip on the connection to a member. Sent periodically.
-    RoundTrip { peer: NodeId, time: Duration },
-    /// A member reports that this one was removed from the cluster.
+    RoundTrip {
+        peer: NodeId,
+        time: Duration,
+    },
     Removed,
-    /// A new member asks to claim the ID that was added for its peer URLs.
     Join {
         joiner: MemberIdentity,
         reply: oneshot::Sender<JoinReply>,
     },
-    JoinReply { url: String, reply: JoinReply },
+    JoinReply {
+        url: String,
+        reply: JoinReply,
+    },
     /// Sent once for each lost connection to a member and each failed dial.
     Unreachable {
         peer: NodeId,
@@ -137,9 +136,7 @@ pub(crate) enum Arrival {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lane {
-    /// Small messages that may overtake appends.
     Priority,
-    /// Appends, in order.
     Raft,
     /// A stream of its own, because it may be large.
     Forward,
@@ -233,7 +230,6 @@ impl Transport {
         self.network.confirm(&to, &confirmation);
     }
 
-    /// Whether a member is connected, and of a version that compares state hashes.
     pub(crate) fn supports_hashes(&self, node: NodeId) -> bool {
         self.network
             .link_to(node)
@@ -273,13 +269,11 @@ impl Transport {
         self.network.update(directory);
     }
 
-    /// Sets the state that decides which new connections are admitted.
     pub(crate) fn set_state(&self, format: ClusterFormat, has_leader: bool) {
         self.network.format.store(format.0, Ordering::Relaxed);
         self.network.has_leader.store(has_leader, Ordering::Relaxed);
     }
 
-    /// Sends a join request to `url`. An [`Arrival::JoinReply`] follows.
     pub(crate) fn request_join(&self, url: String, delay: Duration) {
         let network = Arc::clone(&self.network);
         self.network.spawn(async move {
@@ -369,7 +363,6 @@ fn warn_if_peers_unverified(options: &TransportOptions) {
     }
 }
 
-/// Opens snapshot streams to one member, each on the connection that is current at the time.
 pub(crate) struct SnapshotStreams {
     network: Arc<Network>,
     to: NodeId,

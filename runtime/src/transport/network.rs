@@ -37,15 +37,11 @@ pub(super) struct Network {
     pub(super) refusals: RefusalLog,
     pub(super) credentials: Credentials,
     pub(super) names: DnsCache,
-    /// Limits unauthenticated connections.
     pub(super) handshakes: Arc<Semaphore>,
-    /// The same connections, by address.
     pub(super) unauthenticated: Unauthenticated,
     pub(super) isolation: Arc<Isolation>,
-    /// Endpoints for outgoing IPv4 and IPv6 connections, where the host has the family.
     pub(super) dialing: [Option<Endpoint>; 2],
     pub(super) me: MemberIdentity,
-    /// A random number that identifies this process.
     pub(super) run: u64,
     pub(super) cluster: OnceLock<Cluster>,
     /// This member takes no part in a bootstrap, so it admits no peer until `cluster` is set.
@@ -64,7 +60,6 @@ pub(super) struct Network {
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) bootstrap: BootstrapRecord,
-    /// The hash of the bootstrap record, which identifies the cluster in hellos.
     pub(super) hash: u128,
     pub(super) node: NodeId,
 }
@@ -113,7 +108,6 @@ impl Network {
         network
     }
 
-    /// Runs `task` on the peer thread until it finishes or the transport shuts down.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(tasks) = &mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner) {
             while tasks.try_join_next().is_some() {}
@@ -258,7 +252,6 @@ impl Network {
         self.cluster.get().is_none() || link.node().is_some()
     }
 
-    /// Reports the hello of a member's connection to the driver.
     pub(super) fn announce(&self, link: &Link) {
         if let Some(peer) = link.node() {
             self.receiver.receive(Arrival::Connected {
@@ -310,7 +303,6 @@ impl Network {
         peer.lost.notify_one();
     }
 
-    /// Tells the driver that messages to a member may have been lost.
     pub(super) fn unreachable(&self, peer: &Peer) {
         if let Some(peer) = peer.node() {
             self.receiver.receive(Arrival::Unreachable { peer });
@@ -381,7 +373,6 @@ impl Network {
 }
 
 impl Link {
-    /// Closes the connection with a refusal, from outside its own task.
     pub(super) fn refuse(&self, failure: &Failure) {
         let refusal: &Refusal = match failure {
             Failure::Refused(refusal) => refusal,

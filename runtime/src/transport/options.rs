@@ -52,13 +52,11 @@ pub(crate) struct TransportOptions {
     pub(crate) listen: Vec<SocketAddr>,
     pub(crate) tls: PeerTls,
     pub(crate) tls_options: PeerTlsOptions,
-    /// `--initial-cluster-token`.
     pub(crate) token: String,
     /// This member. Its disk ID and key must match its `Identity`.
     pub(crate) me: MemberIdentity,
     /// The other initial members and their peer URLs. Empty unless this member is bootstrapping.
     pub(crate) peers: BTreeMap<String, Vec<String>>,
-    /// The highest cluster format to offer.
     pub(crate) format_max: ClusterFormat,
     pub(crate) limits: Limits,
 }
@@ -86,7 +84,6 @@ impl TransportOptions {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Limits {
-    /// Messages queued per peer and lane. Further messages are dropped.
     pub(crate) queue_messages: usize,
     /// Approximate bytes queued per peer and lane. Further messages are dropped, but an empty queue
     /// accepts a message of any size.
@@ -99,15 +96,12 @@ pub(crate) struct Limits {
     pub(crate) handshakes: usize,
     /// The time from a connection's first packet until it must be authenticated.
     pub(crate) hello_timeout: Duration,
-    /// How long to wait for one address before dialing the next.
     pub(crate) dial_timeout: Duration,
     /// The backoff after the first failed dial. It doubles with each further failure.
     pub(crate) dial_pause_min: Duration,
     /// The maximum backoff, and how long a connection must last for the backoff to be reset.
     pub(crate) dial_pause_max: Duration,
-    /// The idle time after which a keepalive is sent.
     pub(crate) keep_alive: Duration,
-    /// The idle time after which a connection is considered dead.
     pub(crate) idle_max: Duration,
     pub(crate) files_poll: Duration,
     /// Whether to use UDP segmentation offload (GSO). It doubles bulk throughput, but some drivers

@@ -24,7 +24,6 @@ pub(super) struct Peer {
     pub(super) is_listed: AtomicBool,
     urls: Mutex<Vec<String>>,
     slots: Mutex<Slots>,
-    /// Wakes the dial task when a connection ends.
     pub(super) lost: Notify,
     /// Budget, in bytes, for received appends that wait for the driver.
     pub(super) append_budget: Arc<Semaphore>,
@@ -37,7 +36,6 @@ pub(super) struct Peer {
     pub(super) counts: Counts,
 }
 
-/// A peer's connections, and what was learned from them.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     /// The connection with the member's disk ID and key.
@@ -45,7 +43,6 @@ pub(super) struct Slots {
     /// A connection that only has the member's name, typically after its disk was wiped. It gets
     /// bootstrap responses, which explain the problem, and never displaces the member.
     pub(super) unknown: Option<Arc<Link>>,
-    /// Why the last connection or dial failed.
     pub(super) error: Option<PeerError>,
 }
 

@@ -11,11 +11,8 @@ use tracing::warn;
 
 use crate::metrics::{PeerMetrics, RefusalLabel};
 
-/// Close code: the member is stopping.
 pub(super) const CODE_SHUTDOWN: VarInt = VarInt::from_u32(0);
-/// Close code: another connection to the same peer is preferred.
 pub(super) const CODE_DUPLICATE: VarInt = VarInt::from_u32(1);
-/// Stream error code: the receiver does not want this stream.
 pub(super) const CODE_UNWANTED: VarInt = VarInt::from_u32(2);
 
 /// A refusal's close code is this plus the reason's index in [`Reason::ALL`].
@@ -39,7 +36,6 @@ pub(super) enum Reason {
     WrongHost,
     WrongName,
     Tls,
-    /// The peer was removed from the cluster.
     Removed,
 }
 
@@ -160,7 +156,6 @@ impl Refusal {
         }
     }
 
-    /// Closes the connection, sending the refusal to the peer.
     pub(super) fn close(&self, connection: &quinn::Connection) {
         connection.close(self.reason.code(), self.message.as_bytes());
     }
@@ -171,7 +166,6 @@ pub(super) enum Failure {
     Refused(Refusal),
     RefusedByPeer(Refusal),
     Duplicate,
-    /// The connection broke or timed out, or one side is stopping.
     Lost(String),
 }
 
@@ -275,7 +269,6 @@ impl fmt::Display for RemoteName {
     }
 }
 
-/// The key for throttling log messages: the remote side, which side refused, and the reason.
 type Subject = (RemoteName, &'static str, &'static str);
 
 impl fmt::Display for Failure {
@@ -289,7 +282,6 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Counts refusals, and logs each distinct one at most once a minute.
 #[derive(Debug)]
 pub(super) struct RefusalLog {
     metrics: Arc<PeerMetrics>,
@@ -312,7 +304,6 @@ impl RefusalLog {
         }
     }
 
-    /// Counts and logs `failure` if it is a refusal.
     pub(super) fn record(&self, about: RemoteName, failure: &Failure) {
         let (by, refusal) = match failure {
             Failure::Refused(refusal) => ("this", refusal),

@@ -41,7 +41,6 @@ const STATUS_PREFIX: &str = "\0status:";
 /// How long a transfer may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long closing waits for the peer port to become free.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Transfers that wait for [`Rendezvous::receive`]. Further ones are refused.
@@ -68,7 +67,6 @@ struct Shared {
     /// A throwaway identity that signs the hellos. The member later gets its own.
     identity: Identity,
     names: DnsCache,
-    /// The endpoints for outgoing IPv4 and IPv6 connections, where the host has the family.
     dialing: [Option<Endpoint>; 2],
     name: String,
     status: Mutex<String>,
@@ -288,7 +286,6 @@ impl Shared {
         Ok(())
     }
 
-    /// Tries each address of `url`.
     async fn dial(&self, url: &str) -> Result<(Connection, PeerPhase), PeerError> {
         let (host, addresses) = dial::resolve_with(&self.names, &self.limits, url).await?;
         let mut errors = Vec::new();

@@ -36,7 +36,6 @@ impl Roster {
 }
 
 impl Network {
-    /// Adds, updates and drops peers after a change of the roster's state.
     pub(super) fn sync_peers(self: &Arc<Self>, roster: &mut Roster) {
         let is_dropped = |peer: &mut Arc<Peer>| roster.state.entry(peer.handle).is_none();
         for peer in Vec::from_iter(roster.peers.extract_if(.., is_dropped)) {
@@ -57,7 +56,6 @@ impl Network {
         }
     }
 
-    /// Makes this member `node` of the cluster `bootstrap`, and tells the connected peers.
     pub(super) fn initialize(
         self: &Arc<Self>,
         bootstrap: &BootstrapRecord,

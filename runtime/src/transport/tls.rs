@@ -154,7 +154,6 @@ impl TlsFileContents {
     }
 }
 
-/// Generates a self-signed certificate, with configurations that do not verify the peer's.
 fn self_signed_configs() -> Result<TlsConfigs, String> {
     let description = |e: rcgen::Error| format!("cannot generate a certificate: {e}");
     let key = rcgen::KeyPair::generate().map_err(description)?;

@@ -1,6 +1,5 @@
 //! Lowers the priority of background threads, so that client requests run first.
 
-/// Raises the calling thread's nice value by `steps`, if permitted.
 #[cfg(target_os = "linux")]
 pub(crate) fn lower_priority(steps: i32) {
     // On Linux, this affects only the calling thread.

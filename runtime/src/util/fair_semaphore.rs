@@ -4,9 +4,6 @@
 //! The next permit goes to the waiting owner that holds the least. Work that has started cannot be
 //! interrupted, so an owner that holds nothing may also use a few spare permits. Root's first
 //! request never waits.
-//!
-//! For example, with 4 shared permits and 1 spare, an owner with 100 requests runs 4 of them. A
-//! second owner starts at once, on the spare permit. A third waits, but gets the next free permit.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,15 +42,12 @@ pub struct FairPermit {
 #[derive(Debug, Default)]
 struct State {
     shared: usize,
-    /// The further permits for owners that hold none.
     spare: usize,
     used: usize,
     waiting: usize,
-    /// A counter that orders requests and grants.
     sequence: u64,
     /// Only the owners with running or waiting requests.
     owners: BTreeMap<Owner, Share>,
-    /// The owners with waiting requests, by their [`Share::rank`].
     queue: BTreeMap<Rank, Owner>,
 }
 
@@ -140,7 +134,6 @@ impl Drop for FairPermit {
 }
 
 impl State {
-    /// Starts waiting requests for as long as permits allow.
     fn grant(&mut self) {
         while let Some(owner) = self.next_owner() {
             self.sequence += 1;
@@ -156,7 +149,6 @@ impl State {
         }
     }
 
-    /// The owner whose oldest request may start now.
     fn next_owner(&self) -> Option<Owner> {
         let root = self.owners.get(&Owner::Root);
         if root.is_some_and(|it| it.rank.held == 0 && !it.waiting.is_empty()) {

@@ -22,7 +22,6 @@ use crate::mailbox::inbox::Inbox;
 use crate::util::background;
 use crate::util::clock::Clock;
 
-/// How long another thread waits for the driver before it reads values from disk instead.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Added to the checkpoint thread's nice value. Requests go first, but checkpoints must keep up.
@@ -46,7 +45,6 @@ impl Workers {
         }
     }
 
-    /// Connects the storage workers to each other, and to the driver with this inbox.
     pub(crate) fn links(&self, driver: &Arc<Inbox<Mail>>, metrics: Arc<Metrics>) -> Links {
         let (workers, inbox) = (self.clone(), Arc::clone(driver));
         let send = move |report| {
@@ -99,7 +97,6 @@ impl Workers {
     }
 }
 
-/// Reads values from the store of the driver with this inbox.
 pub(crate) fn lookup(driver: &Arc<Inbox<Mail>>) -> Arc<SharedLookup> {
     let inbox = Arc::downgrade(driver);
     Arc::new(move |keys: Vec<Bytes>| {

@@ -36,8 +36,7 @@ const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 /// A read ends with the first batch beyond this size.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// The log takes at most a quarter of the space that would be free without it: with 3 GB free and 1
-/// GB of log, the limit is 1 GB.
+/// The log takes at most a quarter of the space that would be free without it.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
 /// The least time between two batches that carry a hash of the store. Hashes do not compress, so
@@ -46,7 +45,6 @@ const HASH_INTERVAL: Duration = Duration::from_millis(100);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The file whose modification time is that of the last request.
 const REQUESTED: &str = "requested";
 
 /// The retained log.
@@ -119,9 +117,7 @@ struct Segments {
     prefix: String,
     requested_at: Option<SystemTime>,
     list: VecDeque<Segment>,
-    /// The last segment, if this process has created it.
     open: Option<Box<dyn File>>,
-    /// The last entry in the segments.
     end: Option<LogPosition>,
     /// The entry of the latest purge, and when its grace period began.
     purge: Option<(u64, Instant)>,
@@ -130,7 +126,6 @@ struct Segments {
 
 #[derive(Debug)]
 struct Segment {
-    /// The index of the entry before its first.
     after: u64,
     bytes: u64,
     written_at: SystemTime,
@@ -248,7 +243,6 @@ impl BackupLog {
     pub fn read(&self, index: u64, is_low_on_space: bool) -> Option<Vec<u8>> {
         let mut files = lock(&self.files);
         self.write(&mut files, is_low_on_space, false);
-        // The last of the segments that start by `index` holds the wanted entry.
         let started_segments = files.list.partition_point(|it| it.after <= index);
         let (mut page, mut last) = (Vec::new(), index);
         for segment in files.list.range(started_segments.checked_sub(1)?..) {
@@ -350,7 +344,6 @@ impl Segments {
         age.unwrap_or_default()
     }
 
-    /// Lists the segments, and finds the last intact batch.
     fn load(&mut self) -> io::Result<()> {
         for name in self.disk.names(&self.directory)? {
             let path = self.directory.join(&name);
@@ -438,7 +431,6 @@ impl Segments {
         }
     }
 
-    /// Deletes the oldest segments while the log exceeds `limit` bytes, or they have expired.
     fn trim(&mut self, limit: u64) -> io::Result<()> {
         let mut bytes = self.bytes();
         while let Some(first) = self.list.front() {
@@ -470,7 +462,6 @@ impl Segments {
         if self.list.is_empty() {
             (self.open, self.end) = (None, None);
         }
-        // Encode that segment's entries after `index` into `kept`, to become the first segment.
         let (mut unread, mut kept, mut last) = (&bytes[..], Vec::new(), None);
         while let Ok(Some(mut batch)) = LogBatch::read(&mut unread) {
             let purge = batch.entries.iter().find(|(_, it)| it.id.index.0 == index);

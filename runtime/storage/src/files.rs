@@ -69,7 +69,6 @@ impl Directory {
         }
     }
 
-    /// The name of an open file that another program has deleted or replaced.
     pub(crate) fn find_displaced(&self) -> Option<&String> {
         self.open.keys().find(|name| self.is_displaced(name))
     }
@@ -105,7 +104,6 @@ impl Directory {
         self.prefill.as_ref().is_some_and(|it| !it.is_finished())
     }
 
-    /// Frees the disk space of a file that was filled ahead.
     pub(crate) fn discard_prefill(&mut self) {
         self.prefill = None;
     }

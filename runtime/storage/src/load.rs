@@ -14,7 +14,6 @@ use crate::tables::Tables;
 use crate::values::packed::{Kind, Packed};
 use crate::values::{Reader, Values, is_corruption};
 
-/// The scanning thread sends rows in batches of about this size.
 const BATCH_BYTES: usize = 256 << 10;
 /// Values are read by two threads per core, so that some decode while others wait for the disk.
 const THREADS_MAX: usize = 16;
@@ -112,7 +111,6 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, Stri
         .disk_order(&references)
         .map_err(|it| it.to_string())?;
     let decoded = Vec::from_iter(rows.iter().map(|_| OnceLock::new()));
-    // Decodes a part of `order`, whose items are a value's location and a position in `rows`.
     let decode = |part: &[(_, usize)]| -> Result<(), String> {
         // A row has one or two values. Only the first ones are in disk order, so the second ones
         // get a reader of their own.

@@ -111,7 +111,6 @@ fn try_recover(
         let marked = history::mark_lost(&slices, *id, problem);
         marked.map_err(|error| StartError::io("mark a slice as lost in", slices.path(), error))?;
     }
-    // The slice that was still open had a corrupt value.
     if store.lost_slice().is_some() {
         error!(
             through_index = %store.revision(),
@@ -167,8 +166,6 @@ fn rebuild(
     recovered: &Recovered,
     damage: Damage,
 ) -> Result<(Store, Tables, u64), StartError> {
-    // `held` is set if an earlier start found the log corrupt, and the leader has not yet sent the
-    // lost entries again.
     let is_log_complete = recovered.start == LogId::ZERO
         && recovered.damage.is_none()
         && recovered.held.is_none()

@@ -68,7 +68,6 @@ pub enum CheckpointMail {
 /// An operator's request to free disk space.
 #[derive(Clone, Copy, Debug)]
 pub struct Defragmentation {
-    /// Identifies the request in `Shared::defragmented`.
     pub(crate) number: u64,
     /// The defragmentation begins once a checkpoint includes this log entry.
     pub(crate) applied: Index,
@@ -111,7 +110,6 @@ pub(crate) enum Part {
 pub(crate) enum Rewrite {
     #[default]
     Idle,
-    /// The driver is to provide the store with the next checkpoint.
     Requested,
     Ready(Box<Store>),
 }
@@ -132,7 +130,6 @@ pub struct Shared {
     pub row_bytes: AtomicU64,
     /// Whether the WAL thread has yet to do its part of the scrub's current pass.
     pub(crate) is_log_scrub_due: AtomicBool,
-    /// What is wrong with each part that awaits repair.
     corrupt: Mutex<BTreeMap<Part, String>>,
     rewrite: Mutex<Rewrite>,
     /// Why the checkpoint thread's last attempt at a purge failed, until one succeeds.

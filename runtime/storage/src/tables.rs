@@ -134,7 +134,6 @@ impl Tables {
         Ok(last)
     }
 
-    /// Whether `row` contains a value that is large enough for the value files.
     pub(crate) fn can_pack(&self, kind: Kind, row: &[u8]) -> bool {
         kind.can_pack(row, self.values.disk().limits().value_bytes_min)
     }
@@ -284,7 +283,6 @@ impl View {
         &self.values
     }
 
-    /// The stored rows with keys above `after`, or all of them.
     pub(crate) fn rows_after(&self, after: Option<&[u8]>) -> RowIterator {
         self.rows.rows_after(after)
     }

@@ -10,9 +10,8 @@
 //! then verified from the trusted CAs downward, so that no key is used before a trusted CA has
 //! vouched for it.
 //!
-//! For example, with the leaf L, the intermediate I and the trusted CA (*anchor*) R, the search
-//! verifies I with R's key, and only then L with I's. After each valid signature, it tries to build
-//! a path upward from L along the signatures verified so far, and checks the CAs' restrictions.
+//! After each valid signature, it tries to build a path upward from L along the signatures verified
+//! so far, and checks the CAs' restrictions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,9 +40,7 @@ const STEPS_MAX: usize = 100;
 const NAME_COMPARISONS_MAX: usize = 250_000;
 
 pub(super) struct Search<'a> {
-    /// Trusted certificates that may issue others.
     pub(super) anchors: &'a [X509Certificate<'a>],
-    /// The further certificates that the remote side sent, in any order.
     pub(super) intermediates: &'a [X509Certificate<'a>],
     pub(super) crls: &'a Crls,
     pub(super) role: Role,
@@ -80,7 +77,6 @@ struct SearchState<'a> {
 const LEAF: usize = 0;
 
 impl<'a> Search<'a> {
-    /// Succeeds if any chain is valid. The caller has checked `leaf` itself.
     pub(super) fn run(&self, leaf: &'a X509Certificate<'a>) -> Result<(), Error> {
         let mut state = SearchState {
             candidates: self.candidates(leaf),
@@ -131,7 +127,6 @@ impl<'a> Search<'a> {
             names.insert(name);
             unvisited.extend(by_subject.remove(name).unwrap_or_default());
         }
-        // `names` now has every issuer name that is reachable. Pair each CA with `is_trusted`.
         let anchors = self.anchors.iter();
         let mut seen: BTreeSet<_> = anchors.clone().map(|ca| ca.as_raw()).collect();
         let intermediates = self.intermediates.iter();
@@ -286,14 +281,12 @@ impl SearchState<'_> {
     }
 }
 
-/// Counts one unit of work against a limit, and fails the search if none is left.
 fn consume_budget(left: &mut usize) -> Result<(), Error> {
     *left =
         (left.checked_sub(1)).ok_or_else(|| reject("the chain has too many possible issuers"))?;
     Ok(())
 }
 
-/// Whether a presented certificate may issue others at all.
 fn check_intermediate(ca: &X509Certificate<'_>) -> Result<(), &'static str> {
     if ca.version() != X509Version::V3 {
         Err("is an intermediate, which must be version 3")

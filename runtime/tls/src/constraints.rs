@@ -11,7 +11,6 @@ use x509_parser::oid_registry::OID_X509_EXT_NAME_CONSTRAINTS;
 
 use super::x509::{alternative_names, elements};
 
-/// A subject alternative name or a constraint.
 #[derive(Clone, Copy)]
 enum Name<'a> {
     Dns(&'a str),
@@ -33,7 +32,6 @@ impl<'a> Name<'a> {
         }
     }
 
-    /// The form in which a subject alternative name is compared, if it has one.
     fn comparable(self) -> Option<Self> {
         match self {
             Self::Dns(name) => is_domain(name).then_some(self),
@@ -163,7 +161,6 @@ pub(super) fn is_well_formed(cert: &X509Certificate<'_>) -> bool {
         && lists.into_iter().flatten().all(is_valid_subtree)
 }
 
-/// The permitted and the excluded subtrees.
 fn subtrees<'c>(cert: &'c X509Certificate<'_>) -> [&'c [GeneralSubtree<'c>]; 2] {
     let Ok(Some(constraints)) = cert.name_constraints() else {
         return [&[], &[]];

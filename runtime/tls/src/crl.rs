@@ -62,7 +62,6 @@ impl Crls {
         Ok(())
     }
 
-    /// Checks a certificate that `issuer` has signed.
     pub(super) fn check(
         &self,
         cert: &X509Certificate<'_>,

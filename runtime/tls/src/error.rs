@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use rustls::{CertificateError, Error, OtherError};
 
-/// A cause for which rustls has no variant.
 #[derive(thiserror::Error)]
 #[error("{0}")]
 struct Rejection(String);

@@ -21,7 +21,6 @@ const EC_PUBLIC_KEY: u8 = 0xa1;
 pub(super) const UNSUPPORTED: &str = "malformed or unsupported private key; use RSA (2048, 3072 or \
     4096 bits, two primes, an exponent of at least 65537), Ed25519, or ECDSA (P-256, P-384, P-521)";
 
-/// The first usable private key in the PEM `text`, or why there is none.
 pub(super) fn parse(text: &str) -> Result<PrivateKeyDer<'static>, &'static str> {
     let mut cause = "no private key found; expected unencrypted PEM";
     for block in text.split("-----BEGIN ").skip(1) {
@@ -113,7 +112,6 @@ fn ec_key(der: &[u8], curve: Option<&[u8]>) -> Option<PrivateKeyDer<'static>> {
     Some(PrivateKeyDer::Sec1(encode(SEQUENCE, &fields).into()))
 }
 
-/// Encodes a DER value of less than 256 bytes.
 fn encode(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
     let length = u8::try_from(body.len()).expect("a P-521 key, the longest, has 220 bytes");

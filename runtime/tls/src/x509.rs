@@ -20,7 +20,6 @@ thread_local! {
     pub(super) static KEYS_USED: std::cell::RefCell<Vec<Vec<u8>>> = Default::default();
 }
 
-/// Parses a certificate of any version.
 pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     match x509_parser::parse_x509_certificate(der) {
         Ok(([], cert)) => Ok(cert),
@@ -77,7 +76,6 @@ impl<'a> Signed<'a> {
         })
     }
 
-    /// Checks the signature against an encoded `SubjectPublicKeyInfo`.
     pub(super) fn verify(&self, key: &[u8]) -> Result<(), Error> {
         let all = ALGORITHMS.all.iter().copied();
         let mut algorithms = all
@@ -98,7 +96,6 @@ impl<'a> Signed<'a> {
     }
 }
 
-/// Whether `key`, a `SubjectPublicKeyInfo`, signed `message` with one of `algorithms`.
 pub(super) fn is_valid_signature(
     mut algorithms: impl Iterator<Item = &'static dyn SignatureVerificationAlgorithm>,
     key: &[u8],

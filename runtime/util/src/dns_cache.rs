@@ -25,7 +25,6 @@ pub struct DnsCache(Arc<Mutex<BTreeMap<String, Entry>>>);
 
 #[derive(Debug, Default)]
 struct Entry {
-    /// The result of the last successful lookup.
     known: Vec<SocketAddr>,
     query: Option<Lookup>,
 }
@@ -76,7 +75,6 @@ impl DnsCache {
         answer.map_err(io::Error::other)
     }
 
-    /// Starts a lookup, or joins the one in progress.
     fn start_lookup(
         &self,
         authority: &str,

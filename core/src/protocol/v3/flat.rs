@@ -21,7 +21,6 @@ enum Item<'a> {
     },
 }
 
-/// Appends `txn`, then its success operations, then its failure operations.
 fn flatten<'a>(txn: &'a Txn, items: &mut Vec<Item<'a>>) {
     items.push(Item::Txn {
         compare: Cow::Borrowed(&txn.compare),

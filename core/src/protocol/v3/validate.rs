@@ -65,7 +65,6 @@ impl Request {
         has_range(true) && !has_range(false)
     }
 
-    /// The lease IDs in the puts of a transaction, in any branch.
     pub(crate) fn conditional_leases(&self) -> BTreeSet<i64> {
         let mut leases = BTreeSet::new();
         if let Self::Kv(txn @ Op::Txn(_)) = self {
@@ -234,7 +233,6 @@ impl Op {
     }
 }
 
-/// The keys that a branch may put, and the ranges that it may delete.
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeSet<&'a Value>,

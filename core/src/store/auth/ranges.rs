@@ -28,7 +28,6 @@ impl End {
     }
 }
 
-/// Sorted ranges that do not overlap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RangeSet(Vec<(Value, End)>);
 
@@ -64,8 +63,7 @@ pub(super) fn covers<'a>(
     range_end: &[u8],
 ) -> bool {
     // `next` is the first key not yet known to be covered. Advance it to the farthest end of the
-    // ranges that contain it. For `[a, f)` with the sets `[a, c)` and `[b, g)`, it moves from `a`
-    // to `c`, and the second set then reaches past `f`.
+    // ranges that contain it.
     let mut next = key;
     loop {
         match sets.clone().filter_map(|set| set.end_of(next)).max() {

@@ -41,7 +41,6 @@ impl Snapshot {
                         .collect(),
                 );
             }
-            // No keys remain. The iterator ends when no directories remain either.
             let batch: Vec<_> = self
                 .directory_records(next_directory)
                 .take(self.backup_batch)

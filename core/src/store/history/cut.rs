@@ -12,11 +12,9 @@ use crate::store::tracker::ChangeTracker;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct Cut {
-    /// The last revision that is removed.
     pub(in crate::store) through: V3Revision,
     slices: usize,
     lost_rows: usize,
-    /// The number of leading events to remove from it.
     rows: usize,
     /// How many of those events `hash` and `bytes` cover.
     measured: usize,
@@ -34,7 +32,6 @@ impl Cut {
 }
 
 impl History {
-    /// The smallest cut that removes all events through `revision`.
     pub(in crate::store) fn plan_cut(&self, revision: V3Revision) -> Cut {
         let older = self.closed.partition_point(|it| it.revision < revision);
         if let Some(slice) = self.closed.get(older) {

@@ -39,7 +39,6 @@ pub(super) struct LostRow {
     hash: Option<u128>,
 }
 
-/// The leading rows of the open slice, if it was loaded with lost values.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LostRows {
     pub(super) rows: Vec<LostRow>,
@@ -76,7 +75,6 @@ impl Open {
         self.hash.wrapping_add(self.lost.missing_hash)
     }
 
-    /// Removes the first `count` lost rows, and queues their deletion from the tables.
     pub(super) fn cut_lost(&mut self, tracker: &mut ChangeTracker, count: usize) {
         for row in self.lost.rows.drain(..count) {
             tracker.erase(RowKey::Event(row.position.id));

@@ -9,8 +9,8 @@ use crate::store::Value;
 use crate::store::key::Key;
 use crate::store::v3::KeyRange;
 
-/// The events of a slice, in which *locators* may stand in for large values. A locator is an opaque
-/// reference to a value on disk, which only the [`SliceReader`] that made it can resolve.
+/// The events of a slice, in which locators may stand in for large values. Only the [`SliceReader`]
+/// that made a locator can resolve it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Outline {
@@ -44,7 +44,6 @@ pub trait SliceReader {
     fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost>;
 }
 
-/// Adapts a function that loads a slice with all its values.
 pub(in crate::store) struct WholeSlices<F>(pub(in crate::store) F);
 
 impl Outline {
@@ -61,7 +60,6 @@ impl Outline {
         self.omitted.get(position).copied().unwrap_or_default()
     }
 
-    /// The key that the event at `position` has replaced or removed.
     pub(in crate::store) fn key_before(&self, position: usize) -> Option<Key> {
         let mut key = self.rows[position].key_before()?;
         let [_, previous_bytes] = self.omitted_at(position);

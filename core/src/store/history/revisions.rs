@@ -47,7 +47,6 @@ impl Closed {
 }
 
 impl Open {
-    /// The rows after the last of `parts` as a segment, if there are any.
     fn last_part(&self) -> Option<Segment> {
         let rows = &self.events[self.rows_in_parts..];
         Some(Segment {
@@ -107,7 +106,6 @@ impl History {
         evicted.max(after_lost)
     }
 
-    /// The rows from `revision` to the end of their slice.
     pub(in crate::store) fn locate_v3(&self, revision: V3Revision) -> EventLocation<'_> {
         let rows = match self
             .closed
@@ -127,7 +125,6 @@ impl History {
         self.closed[self.closed.partition_point(|it| it.info.id < id)].revision
     }
 
-    /// Segments that include the revisions in `(after, through]`, oldest first.
     pub(in crate::store) fn segments(
         &self,
         after: V3Revision,

@@ -33,7 +33,6 @@ pub(super) struct Progress {
     /// Between two steps: the store's counters within the entry, which readers must not see yet.
     suspended: Option<Position>,
     write: Option<Write>,
-    /// Set once a command is complete, and taken by `apply_v3`.
     result: Option<Result<Applied, StoreError>>,
     /// The number of nodes and leases that the entry has expired so far.
     expired: Option<u32>,
@@ -52,9 +51,7 @@ struct Position {
 #[derive(Clone, Debug, Default)]
 struct Write {
     planner: Planner,
-    /// The operations to run, once the planner has chosen all branches.
     plan: Option<Vec<PlannedOp>>,
-    /// The result of each planned operation that has begun.
     parts: Vec<Part>,
     /// The number of finished operations, or of imported keys.
     done: usize,

@@ -52,11 +52,9 @@ pub enum WatchUpdate {
 pub struct Batch {
     pub(in crate::store) shared: SliceEvents,
     pub(in crate::store) span: Range<usize>,
-    /// The parts of the batches that were appended.
     pub(in crate::store) later: Vec<(SliceEvents, Range<usize>)>,
     pub(in crate::store) filter: Arc<Watch>,
     pub(in crate::store) credit: u32,
-    /// Whether the watch gets nothing more until credit is returned.
     pub(crate) exhausts_credit: bool,
     pub(in crate::store) caught_up_at: Option<V3Revision>,
 }

@@ -3,8 +3,6 @@
 //!
 //! A view shares its memory with the live keys until writes *displace* them: overwrite, remove or
 //! copy them. The growth of the store's count of displaced bytes thus bounds what views keep alive.
-//! For example, if the count was 10 MiB when the oldest view was taken and is 14 MiB now, the views
-//! keep at most 4 MiB of old keys alive, plus what they have restored from history.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -32,7 +30,6 @@ pub struct View {
     pub(super) has_locators: bool,
     /// The store's count of displaced bytes when the underlying snapshot was taken.
     taken_at: u64,
-    /// The size of that snapshot.
     taken_bytes: u64,
 }
 
@@ -72,7 +69,6 @@ impl View {
     }
 }
 
-/// Views with the time of their last use, least recent first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ViewCache {
     views: VecDeque<(Instant, View)>,

@@ -61,7 +61,6 @@ impl Store {
         Ok(())
     }
 
-    /// Requires access to the leases in every branch of a transaction.
     pub(crate) fn check_conditional_leases(&mut self, call: &Call) -> Result<(), Error> {
         let mut leases = call.request.conditional_leases().into_iter();
         leases.try_for_each(|lease| self.check_lease_access(call, lease))

@@ -18,7 +18,6 @@ use crate::time::ClusterTime;
 const PAGE_ROWS_MAX: usize = 1 << 18;
 /// The most slices that a page reads from disk.
 const PAGE_LOADS_MAX: usize = 2;
-/// The size of an event besides its key and values.
 const EVENT_BYTES: usize = 320;
 
 /// A member's history at one moment. Later changes to the store do not affect it.

@@ -117,7 +117,6 @@ impl SharedLeases {
         tracker.change(SharedLease::row_key(id), old, new);
     }
 
-    /// Moves a key between leases; 0 is no lease.
     pub(in crate::store) fn reattach(&mut self, key: &Value, from: i64, to: i64) {
         if from != to && from != 0 {
             self.attached.remove(&(from, key.clone()));
@@ -131,7 +130,6 @@ impl SharedLeases {
         self.reattach(key, id, 0);
     }
 
-    /// Restarts the leases that were granted or renewed at `since` or later.
     pub(in crate::store) fn restart_since(
         &mut self,
         tracker: &mut ChangeTracker,
@@ -146,7 +144,6 @@ impl SharedLeases {
         }
     }
 
-    /// The lease that expires first, if its deadline is at or before `until`.
     pub(super) fn first_due(&self, until: ClusterTime) -> Option<i64> {
         let &((deadline, id), _) = self.due.nth(0)?;
         (deadline <= until).then_some(id)
@@ -200,7 +197,6 @@ impl Store {
             .map(|&((deadline, _), renewed)| (deadline, renewed))
     }
 
-    /// The deadlines of the leases that a batch of keepalives names.
     pub(crate) fn renewed_deadlines(&self, command: &Command) -> impl Iterator<Item = ClusterTime> {
         let ids = if let Operation::V3(call) = &command.operation
             && let Request::Renew(ids) = &call.request

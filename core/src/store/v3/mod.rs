@@ -65,9 +65,7 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Revisions {
     pub(super) current: V3Revision,
-    /// The revision of the last explicit compaction.
     pub(super) compacted: Option<V3Revision>,
-    /// The oldest revision that the history limits retain.
     pub(super) retained: V3Revision,
 }
 

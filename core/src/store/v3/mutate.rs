@@ -171,7 +171,6 @@ impl Store {
         self.record_versioned(Event::removal(id, self.clock, action, audience, path, node));
     }
 
-    /// Adds a row with v3 fields to history, and advances the v2 index and the v3 revision to it.
     pub(in crate::store) fn record_versioned(&mut self, row: Arc<Event>) {
         self.v2_index = row.id.revision;
         self.v3.revision = row.v3_revision();

@@ -40,7 +40,6 @@ pub struct Outcome {
 #[derive(Clone, Debug)]
 enum Body {
     Ready(Result<Reply, Error>),
-    /// A write with ranges that are still to be read.
     Written(Vec<Part>),
     Read(Box<Read>),
 }
@@ -261,7 +260,6 @@ impl Outcome {
         Self::ready(self.revision, ttl.map(|ttl| Reply::Lease { id, ttl }))
     }
 
-    /// Like [`Self::of_keepalive`], for a request that renews `count` leases.
     pub(crate) fn of_renewals(&self, position: usize, count: usize) -> Self {
         let ttls = match &self.body {
             Body::Ready(Ok(Reply::Renewed(ttls))) => ttls
@@ -420,9 +418,7 @@ fn assemble(
 struct Assembler<'a> {
     is_wanted: &'a dyn Fn() -> bool,
     parts: IntoIter<Part>,
-    /// The size of all keys in the largest state that was read.
     store_bytes: u64,
-    /// The size of the keys that ranges have returned, counted in the same way.
     returned_bytes: u64,
 }
 

@@ -23,13 +23,10 @@ pub(super) enum PlannedOp {
 /// transaction from its start, and reuses the results of the finished comparisons.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Planner {
-    /// The results of the finished comparisons, in order.
     verdicts: Vec<bool>,
-    /// The number of verdicts that the current call has used.
     used: usize,
     /// Where the interrupted comparison continues.
     resume: Option<Value>,
-    /// The keys that range comparisons have visited in the last call.
     pub(super) visited: u64,
 }
 

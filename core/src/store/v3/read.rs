@@ -123,7 +123,6 @@ impl Store {
         Outcome::of_read(current, Read::Range(range.clone(), source))
     }
 
-    /// Reads the latest state in the middle of a transaction.
     pub(super) fn read_current(&self, range: &Range) -> Part {
         let (current, live) = (self.v3.revision, self.keyspace.all());
         if range.cost(live) <= self.thresholds.inline_read_keys {
@@ -132,7 +131,6 @@ impl Store {
         Part::deferred(current, range.clone(), Arc::new(self.source(None, current)))
     }
 
-    /// A source for every available revision that `request` reads.
     pub(super) fn source_for(&self, request: &Request) -> Source {
         let oldest = request.oldest_read_from(self.v3_floor());
         self.source(None, oldest.unwrap_or(self.v3.revision))

@@ -16,12 +16,10 @@ use crate::store::{Outline, SliceReader, Value};
 /// The most versions of a key that a read goes back through before it searches forward instead.
 const VERSIONS_FOLLOWED_MAX: usize = 2;
 
-/// The keys at one revision, and the history that leads back to the revisions to be read.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     pub(super) start: View,
     pub(super) floor: V3Revision,
-    /// The most keys that a cheap evaluation visits.
     pub(super) cheap_keys: usize,
     /// Oldest first.
     pub(super) history: Vec<Segment>,
@@ -142,7 +140,6 @@ impl Source {
     }
 }
 
-/// The positions of the rows with revisions in `(after, through]`.
 fn positions(outline: &Outline, after: V3Revision, through: V3Revision) -> ops::Range<usize> {
     let end_of = |revision| (outline.rows).partition_point(|row| row.v3_revision() <= revision);
     end_of(after)..end_of(through)
@@ -172,7 +169,6 @@ impl View {
         Ok(result)
     }
 
-    /// The keys, with each locator in `range` replaced by its value.
     pub(super) fn with_values(
         &self,
         range: &KeyRange,
@@ -198,7 +194,6 @@ impl Segment {
         matches!(self.rows, SegmentRows::Cold(_))
     }
 
-    /// Whether it may have an event in `range`.
     pub(super) fn may_change(&self, range: &KeyRange, reader: &mut dyn SliceReader) -> bool {
         match &self.rows {
             SegmentRows::Hot(_) => true,
@@ -278,7 +273,6 @@ impl Range {
         self.result(revision, count, &found)
     }
 
-    /// The number of keys that [`evaluate`](Self::evaluate) visits, roughly.
     pub(super) fn cost(&self, keys: &Keys) -> usize {
         if self.count_only || self.keys.end.is_empty() {
             1
@@ -298,7 +292,6 @@ impl Range {
         self.cost(keys).min(self.max_keys()) * size_of::<KeyValue>()
     }
 
-    /// Whether the client is likely to request a further page.
     pub(super) fn is_page(&self, keys: &Keys) -> bool {
         self.limit > 0
             && !self.keys.end.is_empty()

@@ -14,9 +14,7 @@ use crate::store::history::{EventLocation, Slice, changes, rows_from_index};
 use crate::store::{Event, SliceEvents, Store, WatchOutput};
 use crate::work;
 
-/// What a key index says about the rows that a watch has yet to scan.
 enum Selection {
-    /// Only these rows can match.
     Rows(Vec<Arc<Event>>),
     All,
     Pending,
@@ -57,7 +55,6 @@ impl Watches {
             Api::V2 => store.locate(next),
             Api::V3 => Some(store.locate_v3(next.0.cast_signed())),
         };
-        // Find the rest of the watch's current slice. One on disk may have to be loaded first.
         let cold;
         let (slice, rows) = match location {
             Some(EventLocation::Hot(rows @ [first, ..])) => (store.history.slice(first.id), rows),
@@ -251,7 +248,6 @@ impl Watches {
         (copy, 0..revision.len())
     }
 
-    /// Moves a v3 watch through `rows`, visiting only the `selected` ones.
     fn skip_to_revisions(
         &mut self,
         watch: WatchId,

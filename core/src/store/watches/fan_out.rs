@@ -17,7 +17,6 @@ use crate::store::history::{Change, EventLocation, changes};
 use crate::store::{Event, Path, SliceEvents, Store, WatchOutput};
 use crate::work::{self, Meter};
 
-/// How many watches are demoted per index lookup.
 const DEMOTED_PER_LOOKUP: usize = 8;
 
 #[derive(Clone, Debug, Default)]
@@ -31,10 +30,11 @@ pub(super) struct FanOut {
 
 #[derive(Clone, Debug)]
 pub(super) enum Offer {
-    /// Direct delivery, with the watches that remain.
     Direct(IntoIter<WatchId>),
     /// Demotion, which continues with the watches that match this row.
-    Demote { row: usize },
+    Demote {
+        row: usize,
+    },
 }
 
 #[derive(Clone, Copy)]
@@ -74,7 +74,6 @@ impl Watches {
 
     /// Returns whether the live v2 watches have caught up.
     fn offer_events(&mut self, store: &Store) -> bool {
-        // Despite the method's name, this is a v2 index.
         let recorded = store.recorded_revision();
         while self.seen < recorded && !self.live.is_empty() {
             let next = self.seen.next();
@@ -152,8 +151,6 @@ impl Watches {
 
     /// Chooses between direct delivery and demotion. It demotes for a revision with many rows, and
     /// if the `later` items would take too many deliveries, assuming that each has as many watches.
-    /// For example, with a limit of 1,000 deliveries and 9 later items, an item that concerns more
-    /// than 100 watches demotes them.
     fn plan(&mut self, store: &Store, item: Item<'_>, later: u64) -> Offer {
         let thresholds = &store.thresholds;
         if item.api() == Api::V3 && item.rows() > thresholds.matched_rows_max {
@@ -202,7 +199,6 @@ impl Watches {
         found.extend(watches.take(limit));
     }
 
-    /// Sends `item` to the next `watches` while the step has budget.
     fn deliver(&mut self, item: Item<'_>, watches: &mut IntoIter<WatchId>) {
         let mut notified = Vec::new();
         // One copy of a revision's rows and their size in bytes, made for the first v3 recipient.

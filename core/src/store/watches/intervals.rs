@@ -15,7 +15,6 @@ use crate::ids::WatchId;
 use crate::store::Value;
 use crate::store::v3::KeyRange;
 
-/// Watches by range. No set in it is empty.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Intervals {
     single_keys: BTreeMap<Value, BTreeSet<WatchId>>,
@@ -30,7 +29,6 @@ struct Node {
     watches: BTreeSet<WatchId>,
     children: [Tree; 2],
     height: u8,
-    /// The highest `range_end` in this subtree.
     highest_end: Value,
 }
 
@@ -129,7 +127,6 @@ fn remove(mut node: Box<Node>, range: &KeyRange, watch: WatchId) -> Tree {
     Some(balance(node))
 }
 
-/// Separates the lowest node from the rest of its tree.
 fn split_first(mut node: Box<Node>) -> (Box<Node>, Tree) {
     let Some(lower) = node.children[0].take() else {
         let higher = node.children[1].take();

@@ -14,7 +14,6 @@ use crate::work::{self, Meter};
 /// Watches that catch up together move through the slices together, so few are in use at once.
 const INDEXES_MAX: usize = 8;
 
-/// The indexes of the slices that were scanned last, least recent first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyIndexes(VecDeque<KeyIndex>);
 

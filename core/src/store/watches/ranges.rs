@@ -16,13 +16,11 @@ use crate::store::v3::{Batch, Notification, Watch, WatchUpdate};
 use crate::store::{Event, SliceEvents, Store};
 use crate::work;
 
-/// The credit that a row uses besides its key and values.
 pub(super) const ROW_BYTES: usize = 256;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
     pub(super) live: Intervals,
-    /// The last revision that was offered to live watches.
     pub(super) seen: V3Revision,
     pub(super) ready: VecDeque<Notification>,
     streams: BTreeMap<u64, BTreeSet<WatchId>>,
@@ -140,7 +138,6 @@ impl Watches {
         self.ranges.awaiting.entry(stream).or_default();
     }
 
-    /// Closes the watches of `stream`, and drops its progress request.
     pub(crate) fn close_stream(&mut self, stream: u64) {
         self.ranges.awaiting.remove(&stream);
         if let Some(mut watches) = self.ranges.streams.remove(&stream) {
@@ -155,7 +152,6 @@ impl Watches {
         self.remove_closed();
     }
 
-    /// Removes the watches of closed streams while the step has budget.
     pub(super) fn remove_closed(&mut self) {
         while self.scan_work.has_budget()
             && let Some(&watch) = self.ranges.closed.streams.values().flatten().next()
@@ -180,7 +176,6 @@ impl Watches {
         self.ranges.ready.pop_front()
     }
 
-    /// Sends the requested progress to each stream whose watches have all caught up.
     fn report_progress(&mut self) {
         let mut awaiting = core::mem::take(&mut self.ranges.awaiting);
         // A stream stays in `awaiting` while a watch is behind. The search begins at the watch that
@@ -230,7 +225,6 @@ impl Watches {
         }
     }
 
-    /// Sends a watch the `span` of `rows`, which takes `bytes` of its credit.
     pub(super) fn send_batch(
         &mut self,
         watch: WatchId,

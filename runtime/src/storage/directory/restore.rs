@@ -5,8 +5,7 @@
 //! - Its cluster token includes the backup's checksum, so it forms a cluster only with members that
 //!   hold the same state.
 //! - The upper half of its disk ID is the v2 index at which it proposes to continue. Bootstrap
-//!   makes all members agree on the disk IDs, and they continue at the highest proposal: with 1000,
-//!   1200 and 1100, all three start at 1200.
+//!   makes all members agree on the disk IDs, and they continue at the highest proposal.
 //!
 //! Until then the file `pending-restore` takes the place of `version`, so that a release without
 //! these rules refuses the directory.
@@ -136,7 +135,6 @@ impl DataDir {
         self.has(RESTORED)
     }
 
-    /// `options` with the bootstrap settings of a restore, if there was one.
     pub(crate) fn bootstrap_options(&self, options: &Options) -> Result<Options, StartError> {
         let mut options = options.clone();
         // Only a restored member's token may contain a NUL, so that no flag can imitate it.

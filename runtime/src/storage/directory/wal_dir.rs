@@ -39,7 +39,6 @@ use crate::error::{Damage, StartError};
 
 const NEW: &str = "wal.new";
 pub(super) const OLD: &str = "wal.old";
-/// A new link, just before it is renamed to `wal`.
 const STAGED: &str = "wal.link";
 /// The inherited `--wal-dir`, or `None` once the flag is known to be the operator's request.
 pub(super) const INHERITED: &str = "inherited-wal-dir";
@@ -135,7 +134,6 @@ impl DataDir {
         Ok(inherited.is_some())
     }
 
-    /// Moves the log to `wal_dir`, or links to it if it is only there.
     fn follow_flag(
         &self,
         wal_dir: &Path,
@@ -347,13 +345,11 @@ impl DataDir {
     }
 }
 
-/// The real path of a directory, unless it is missing or has no log.
 pub(super) fn log_in(path: &Path) -> Option<PathBuf> {
     let is_empty = log_files(path).is_ok_and(|names| names.is_empty());
     path.canonicalize().ok().filter(|_| !is_empty)
 }
 
-/// Reads the log in `directory` without changing it.
 pub(super) fn read_log(directory: &Path) -> Result<Recovered, WalError> {
     let files = Directory::new(directory.to_owned(), Os::disk());
     Ok(Wal::recover(files, WalLimits::default())?.1)
@@ -368,7 +364,6 @@ fn owner_of(log: &Path) -> Option<PathBuf> {
     Some(OsString::from_vec(bytes).into())
 }
 
-/// Whether `link` names a subdirectory that a move has created.
 fn is_placed(link: &Path) -> bool {
     let target = fs::read_link(link).unwrap_or_default();
     let name = target.file_name().and_then(|name| name.to_str());

@@ -58,13 +58,11 @@ const REST_OF_MILLISECOND: Duration = Duration::from_nanos(999_999);
 #[derive(Clone, Debug, Default)]
 pub struct TimeMap(Vec<Stretch>);
 
-/// Consecutive entries of one term that share an offset to the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stretch {
     pub(crate) term: u64,
     pub(crate) start: ClusterTime,
     pub(crate) end: ClusterTime,
-    /// The offset: the wall-clock time that corresponds to cluster time zero.
     pub(crate) origin_ms: i64,
 }
 

@@ -16,14 +16,12 @@ const START: i64 = 1_800_000_000_000;
 #[derive(Default)]
 struct Model {
     term: u64,
-    /// Real milliseconds of cluster time.
     elapsed: i64,
     clock: i64,
     /// The cluster time and the wall-clock time of each change. Their count is the revision.
     changes: Vec<(ClusterTime, i64)>,
     /// The periods that the clock went through, each with the revision during it.
     shown: Vec<(i64, i64, usize)>,
-    /// The term and the cluster time of the last entry.
     last: (u64, ClusterTime),
     span: Option<Span>,
     /// What the members know, and what a backup holds.
@@ -52,7 +50,6 @@ impl Model {
         self.elapsed += ms;
     }
 
-    /// Time passes while cluster time stands still.
     fn advance_during_outage(&mut self, ms: i64) {
         let revision = self.changes.len();
         self.shown.push((self.clock, self.clock + ms, revision));
@@ -117,7 +114,6 @@ impl Model {
         }
     }
 
-    /// The revisions during which the clock really showed a time.
     fn occurrences(&self, time_ms: i64) -> BTreeSet<usize> {
         let periods = self.shown.iter();
         let periods = periods.filter(|(from, to, _)| (*from..*to).contains(&time_ms));

@@ -312,7 +312,6 @@ async fn members_bootstrap_over_one_connection() {
     assert_eq!(b.next_message().await, (to_a, 4));
 }
 
-/// The next confirmation, with its sender's name and disk ID.
 async fn next_confirmation(member: &mut Member) -> (String, DiskId, Confirmation) {
     member
         .next(|arrival| match arrival {

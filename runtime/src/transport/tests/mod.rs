@@ -183,7 +183,6 @@ impl Member {
         next.unwrap_or_else(|_| panic!("{name} received nothing"))
     }
 
-    /// The sender and number of the next message.
     async fn next_message(&mut self) -> (NodeId, u64) {
         self.next(|arrival| match arrival {
             Arrival::Message {
@@ -244,7 +243,6 @@ impl Member {
         }
     }
 
-    /// Whether the metrics report the peer `name` as connected.
     fn shows_connected(&self, name: &str) -> bool {
         let label = PeerLabel {
             peer: name.to_owned(),
@@ -278,7 +276,6 @@ fn initial_member(name: &str, identity: &Identity, url: String) -> MemberIdentit
     }
 }
 
-/// A small Raft message that carries `number` as its term.
 fn message(number: u64) -> Message {
     Message {
         birth: 1,
@@ -305,7 +302,6 @@ fn id(record: &BootstrapRecord, member: &Member) -> NodeId {
         .expect("an initial member")
 }
 
-/// Creates, starts and initializes members with these names, which know each other's addresses.
 fn initialized<const N: usize>(names: [&str; N]) -> ([Member; N], BootstrapRecord) {
     let mut members = names.map(Member::new);
     introduce(&mut members);

@@ -14,7 +14,6 @@ use crate::transport::link::Kind;
 use crate::transport::refusal::Failure;
 use crate::transport::tls::Credentials;
 
-/// A raw QUIC client that sends whatever the test specifies.
 struct RawClient {
     endpoint: Endpoint,
     client: Arc<QuicClientConfig>,
@@ -69,7 +68,6 @@ impl RawClient {
     }
 }
 
-/// Sends `bytes` on a new bidirectional stream, and waits for the connection to close.
 async fn send_and_wait_for_close(connection: &Connection, bytes: &[u8]) {
     let (mut send, _receive) = connection.open_bi().await.expect("a stream opens");
     // The connection may be refused before all is written.

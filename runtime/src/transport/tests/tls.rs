@@ -86,7 +86,6 @@ impl Files {
     }
 }
 
-/// Two members of which B dials A.
 fn pair(of_a: PeerTls, of_b: PeerTls) -> [Member; 2] {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     for (member, tls) in [(&mut a, of_a), (&mut b, of_b)] {

@@ -37,18 +37,15 @@ pub(super) enum Owner {
 }
 
 enum Task {
-    /// Adds the value files to the in-memory index, one per step.
     Files,
     /// Marks the checkpoint's rows, and queues a task for each slice that they list.
     Rows(RowIterator, View),
-    /// Reads the next values in `unverified`.
     Verify,
     Slice(SliceId),
     /// Queues the tasks for the outgoing snapshots. This runs after all `Slice` tasks: a checkpoint
     /// may remove a slice before it is marked, while a snapshot begun meanwhile still has it open.
     Snapshots,
     SnapshotRows(RowIterator, Arc<SnapshotSource>),
-    /// Marks the slice at this position in the snapshot.
     SnapshotSlice(Arc<SnapshotSource>, usize),
 }
 
@@ -168,7 +165,6 @@ impl Marker {
                 };
                 marked.map_err(|error| error.to_string())?;
             }
-            // Among the rows that cannot have values are those that list the slices.
             if kind.is_none()
                 && owner == Owner::Row
                 && let Some(RowKey::Slice(id)) = RowKey::decode(&key)
@@ -195,7 +191,6 @@ impl Marker {
         Ok(())
     }
 
-    /// Reads the last values in `unverified`, which is in descending order.
     fn verify_next(&mut self) -> io::Result<()> {
         let rest = (self.unverified.len()).saturating_sub(self.values.disk().limits().step_rows);
         let next = Vec::from_iter(self.unverified.drain(rest..).rev());
@@ -221,7 +216,6 @@ impl Marker {
         Ok(())
     }
 
-    /// Marks the values of a slice that are not young, and measures it.
     fn mark_old_values(&mut self, id: SliceId) -> io::Result<Option<SliceSize>> {
         let (files, start) = (Arc::clone(&self.plan.history), self.plan.history_start);
         let Some(slice) = history::open(&files.directory, id)? else {

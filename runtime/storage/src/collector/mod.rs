@@ -46,9 +46,7 @@ pub(crate) struct Collected {
     /// The selected files that had to stay, because a checkpoint during the collection referred to
     /// one of their unmarked values.
     pub(crate) kept_files: usize,
-    /// The garbage in the files that remain.
     pub(crate) garbage_bytes: u64,
-    /// The values that only outgoing snapshots need.
     pub(crate) pinned_bytes: u64,
     pub(crate) slice_sizes: BTreeMap<SliceId, SliceSize>,
     pub(crate) repaired_files: u64,
@@ -60,7 +58,6 @@ pub(crate) struct Collected {
 /// The disk space that deleting a history slice frees, once all older slices are gone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SliceSize {
-    /// Its file and its index.
     pub(crate) file_bytes: u64,
     /// The values that no row and no later slice needs. Only a collection frees them.
     pub(crate) value_bytes: u64,
@@ -161,11 +158,8 @@ struct Job {
     corrupt_files: Option<BTreeSet<u32>>,
     /// `None` once all values are marked.
     marker: Option<Marker>,
-    /// The marked values of each file, once marking has ended.
     marks: Marks,
-    /// The files whose live values have yet to be copied.
     selected: VecDeque<ValueFile>,
-    /// The files that are copied but not deleted yet.
     batch: Vec<ValueFile>,
     /// Writer 0 takes the values of rows, and writer 1 young ones and all others.
     /// In separate files, the former can be read in large pieces at startup, and the latter become
@@ -215,7 +209,6 @@ impl Job {
         Ok(Some(mem::take(&mut self.collected)))
     }
 
-    /// Selects the files to copy and delete, once all values are marked.
     fn select(&mut self, marker: Marker) -> io::Result<()> {
         self.marks = marker.finish(&mut self.collected)?;
         for number in self.corrupt_files.iter().flatten() {
@@ -254,12 +247,10 @@ impl Job {
         Ok(())
     }
 
-    /// Whether the file is corrupt, and the repair has copied its live values.
     fn is_repaired(&self, number: u32) -> bool {
         !self.collected.is_unrepaired && self.corrupt_files.iter().any(|it| it.contains(&number))
     }
 
-    /// The young values of a file that have yet to be copied.
     fn young_values(&self, number: u32) -> io::Result<Vec<ValueRef>> {
         let indexes = self.values.describe(number).indexes;
         if indexes.is_none_or(|it| *it.end() < self.history_start) || self.is_repaired(number) {
@@ -274,12 +265,10 @@ impl Job {
         Ok(values)
     }
 
-    /// The size of the copies that are not durable yet.
     fn written(&self) -> u64 {
         self.writers.iter().map(Writer::written).sum()
     }
 
-    /// Copies the next file, or deletes one whose copies are durable.
     fn sweep(&mut self) -> io::Result<()> {
         // Once a batch is durable, all of its files are deleted before the next batch begins.
         let is_copying = self.batch.is_empty() || self.written() > 0;

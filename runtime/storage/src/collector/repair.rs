@@ -20,7 +20,6 @@ pub(super) struct Repair {
     files: BTreeSet<u32>,
     writer: Writer,
     copied: BTreeSet<ValueRef>,
-    /// Whether a value that a row needs is unreadable.
     lacks_values: bool,
     lost_slices: u64,
 }

@@ -66,7 +66,6 @@ impl Member {
         Directory::new(self.path("history"), self.space.disk())
     }
 
-    /// The slices with empty caches, as after a restart.
     fn files(&self) -> SliceFiles {
         SliceFiles::new(self.history(), Arc::clone(self.tables.values()))
     }

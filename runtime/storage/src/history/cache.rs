@@ -12,7 +12,6 @@ use quorate_core::store::SliceId;
 /// An item is dropped once it was not used for this many calls of [`Cache::age`].
 const AGE_MAX: u64 = 20;
 
-/// A slice, and a number that distinguishes its items.
 type Key = (SliceId, u64);
 
 /// The newest item is kept even if it exceeds the limit: a huge revision is a single slice, which a
@@ -36,7 +35,6 @@ struct State<T> {
 struct Item<T> {
     value: T,
     bytes: usize,
-    /// Its key in `State::order`.
     used: u64,
 }
 

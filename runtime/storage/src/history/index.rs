@@ -1,5 +1,5 @@
-//! The *index* of a slice: a file with its keys in order, so that a read can skip the slice, and
-//! with the older values that it refers to, so that a collection need not read it.
+//! The index of a slice: a file with its keys in order, so that a read can skip the slice, and with
+//! the older values that it refers to, so that a collection need not read it.
 //!
 //! ```text
 //! file    = magic "qri1" | pointer to the summary | zeros to 32 bytes | pages | summary
@@ -37,7 +37,6 @@ const MAGIC: [u8; 4] = *b"qri1";
 const HEADER_BYTES: usize = 32;
 /// Identifies the summary in the cache, where a page is identified by its hash.
 const CACHED_SUMMARY: u64 = 0;
-/// The memory of a cached page besides its bytes.
 const CACHED_PAGE_BYTES: usize = 192;
 
 /// The last bytes of a slice's file, which are a hash of the others.
@@ -54,11 +53,9 @@ struct Pointer {
 #[derive(Serialize, Deserialize)]
 struct Summary {
     slice_hash: SliceHash,
-    /// Whether any event [changes a TTL](quorate_core::store::Event::changes_ttl).
     changes_ttl: bool,
     /// The size of the values in value files that the events have overwritten or deleted.
     replaced_bytes: u64,
-    /// The root of the tree of keys.
     keys: Pointer,
     /// The root of the tree of the values that were written before the slice, by big-endian v2
     /// index.
@@ -87,7 +84,6 @@ pub(crate) fn file_name(id: SliceId) -> String {
 
 #[derive(Default)]
 pub(super) struct Builder {
-    /// The key and the size of each event.
     events: Vec<(Value, u64)>,
     references: Vec<ValueRef>,
     changes_ttl: bool,
@@ -196,7 +192,6 @@ fn append(file: &mut Vec<u8>, bytes: &[u8]) -> Pointer {
     }
 }
 
-/// The index file for the `records` of a slice, unless one is not an event.
 pub(crate) fn encode(files: &Directory, id: SliceId, records: &SliceRecords) -> Option<Vec<u8>> {
     let mut builder = Builder::default();
     records.iter().for_each(|record| builder.add(record));
@@ -226,7 +221,6 @@ impl SliceFiles {
         assert!(ranges.is_sorted_by_key(|it| &it.key), "unsorted ranges");
         let found = self.query(id, |index| {
             let root = index.cached_summary()?.keys;
-            // The slice's first key from the start of the current range on.
             let mut next: Option<Vec<u8>> = None;
             for range in ranges {
                 if next.as_deref().is_none_or(|key| *key < *range.key) {

@@ -49,7 +49,6 @@ const INDEX_CACHE_DIVISOR: usize = 8;
 /// Describes a packed slice, which could otherwise be checked only by reading all its values.
 #[derive(Debug, Serialize, Deserialize)]
 struct PackedHeader {
-    /// The length of the unpacked file.
     file_bytes: u64,
     info: SliceInfo,
 }
@@ -59,7 +58,6 @@ impl PackedHeader {
         postcard::from_bytes(record.strip_prefix(&HEADER_MARKER)?).ok()
     }
 
-    /// The encoded header for a slice, if it has a value that is worth packing.
     fn encode(closed: &ClosedSlice, value_bytes_min: usize) -> Option<Vec<u8>> {
         let events = closed.events.iter();
         let nodes = (events.clone()).flat_map(|it| [Some(&it.node), it.previous.as_ref()]);
@@ -82,7 +80,6 @@ pub struct SliceFiles {
     pub directory: Directory,
     /// The value files of the current tables.
     pub values: ArcSwap<Values>,
-    /// Whether the disk has no space to spare for rebuilding indexes.
     pub(crate) is_low_on_space: AtomicBool,
     /// Held while an index is rebuilt, so that none is written after a purge has deleted its slice.
     index_writes: Mutex<()>,
@@ -117,7 +114,6 @@ impl SliceFiles {
         });
     }
 
-    /// Drops what the caches have not been asked for in a while.
     pub(crate) fn age_caches(&self) {
         self.index_pages.age();
         self.outlines.age();
@@ -378,7 +374,6 @@ pub(crate) struct OpenSlice {
     pub(crate) file: Box<dyn File>,
     pub(crate) file_bytes: u64,
     pub(crate) is_packed: bool,
-    /// Its length in a snapshot.
     pub(crate) unpacked_bytes: u64,
 }
 
@@ -392,7 +387,6 @@ impl OpenSlice {
         Ok(records.as_ref().map(references_in).unwrap_or_default())
     }
 
-    /// The unpacked file of a packed slice, in pieces.
     pub(crate) fn unpack(
         &self,
         values: Arc<Values>,

@@ -17,17 +17,13 @@ use crate::values::packed::Packed;
 
 /// The number of values that a request reads between two checks of whether it is still wanted.
 const BATCH_VALUES: usize = 4096;
-/// The memory of a decoded event besides its key and values.
 const EVENT_BYTES: usize = 256;
 
-/// Stands in for a value in an [`Outline`].
 #[derive(Serialize, Deserialize)]
 struct Locator {
     reference: ValueRef,
     slice: SliceId,
-    /// The position of the event in its slice.
     position: usize,
-    /// Whether this is the key's previous value, rather than the one that the event wrote.
     is_previous: bool,
 }
 
@@ -177,7 +173,6 @@ impl SliceFiles {
         let (mut rows, mut omitted, mut row) = (Vec::new(), Vec::new(), Vec::new());
         let events = records.iter().filter(|it| !it.starts_with(&HEADER_MARKER));
         for (position, record) in events.enumerate() {
-            // The lengths of the omitted value and previous value: see `Outline::omitted`.
             let mut lengths = [0; 2];
             let event = match Packed::parse(record) {
                 None => decode(record),
@@ -205,7 +200,6 @@ impl SliceFiles {
         Ok(Outline::new(rows.into(), omitted))
     }
 
-    /// Stores the value of each locator in its target.
     fn read_values(&self, locators: &[Locator], targets: &mut [&mut Value]) -> Result<(), String> {
         let values = self.values.load_full();
         let references = Vec::from_iter(locators.iter().map(|it| it.reference));

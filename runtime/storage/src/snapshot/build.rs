@@ -35,7 +35,6 @@ pub(super) struct Builder<'a> {
 pub struct VerifiedSnapshot {
     pub(super) store: Box<Store>,
     pub(super) tables: Tables,
-    /// The names of its files that wait in `incoming`.
     pub(super) slices: Vec<String>,
 }
 
@@ -120,7 +119,6 @@ impl<'a> Builder<'a> {
         Ok(None)
     }
 
-    /// Writes the rows to new tables in a single ingestion.
     fn write_tables(
         &self,
         first: Option<Part>,
@@ -145,7 +143,6 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Loads the new tables, gathers the slices, and checks both against `header`.
     fn verify(
         &self,
         mut header: SnapshotHeader,
@@ -204,12 +201,10 @@ impl<'a> Builder<'a> {
     }
 }
 
-/// Adapts the parts of a snapshot to the row iterator that ingestion takes.
 struct Rows<'a, 'b> {
     parts: &'a mut Parts<'b>,
     next: Option<Part>,
     batch: std::vec::IntoIter<(Value, Value)>,
-    /// The `End` part has arrived.
     is_complete: bool,
 }
 

@@ -85,9 +85,7 @@ pub struct SnapshotSource {
 /// How far a snapshot has been read. A garbage collection may free the values before this point.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sent {
-    /// The number of slices that were read in full.
     pub(crate) slices: usize,
-    /// The key of the last row that was read.
     pub(crate) key: Option<Value>,
 }
 
@@ -212,11 +210,8 @@ struct Position {
 
 /// A packed slice that is being unpacked, piece by piece.
 struct Unpacking {
-    /// The slice's position in the snapshot.
     position: usize,
-    /// The offset of `bytes` in the unpacked file.
     offset: u64,
-    /// The part that has been unpacked. `pieces` yields what follows it.
     bytes: Vec<u8>,
     pieces: Box<dyn Iterator<Item = Vec<u8>>>,
 }
@@ -276,11 +271,9 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Reads the next rows into `batch`, and looks up the values of the packed ones in memory.
     fn read_batch(&mut self, after: Option<&[u8]>) -> Result<(), String> {
         let (view, Position { rows, batch, .. }) = (&self.source.view, &mut *self.position);
         let rows = rows.get_or_insert_with(|| view.rows_after(after));
-        // `packed` collects the positions in `batch` of the packed rows.
         let (mut bytes, mut packed) = (0, Vec::new());
         while batch.len() < view.values().disk().limits().step_rows
             && bytes < BATCH_BYTES
@@ -325,7 +318,6 @@ impl Reader<'_> {
             },
         };
         loop {
-            // Discard the bytes before `offset`, and unpack more until `length` bytes remain.
             let skipped = usize::try_from(offset - rest.offset).unwrap_or(usize::MAX);
             rest.offset += rest.bytes.drain(..skipped.min(rest.bytes.len())).len() as u64;
             if let Some(chunk) = rest.bytes.get(..length).map(<[u8]>::to_vec) {

@@ -19,7 +19,6 @@ use super::ValueRef;
 use crate::disk::{Disk, File, Mode};
 use crate::error::is_unreadable;
 
-/// The suffix of a file that is being written.
 pub(super) const UNFINISHED: &str = ".new";
 const MAGIC: [u8; 4] = *b"qrv1";
 const TRAILER_BYTES: u64 = 16;
@@ -52,7 +51,6 @@ impl Contents {
         }
     }
 
-    /// Appends everything that follows the values in file `number`.
     pub(super) fn encode(&self, number: u32, out: &mut Vec<u8>) {
         let length = u32::try_from(self.encoded.len());
         out.extend(&self.encoded);
@@ -108,7 +106,6 @@ pub(super) fn read_contents(disk: &Disk, path: &Path, number: u32) -> io::Result
     read().map_err(|error| at(path, &error))
 }
 
-/// Where the list is, and its hash.
 fn read_trailer(file: &dyn File) -> io::Result<(Range<u64>, u64)> {
     let end = file.length()?.checked_sub(TRAILER_BYTES);
     let end = end.ok_or_else(corrupt_list)?;

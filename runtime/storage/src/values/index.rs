@@ -3,9 +3,7 @@
 //! One entry per value would make memory grow with history. But a checkpoint writes values in the
 //! order of their v2 indexes, so one entry can cover a *run*: up to `run_values_max` adjacent
 //! values, whose range of v2 indexes overlaps no other run's. Each value file ends with a list of
-//! its values (see `file`), and a lookup reads the part of that list which describes the run. For
-//! example, a file with 100 values of the v2 indexes 500 to 700 can be one run. To find the value
-//! of index 620, a lookup takes the last run that starts at or before 620, and searches its list.
+//! its values (see `file`), and a lookup reads the part of that list which describes the run.
 //!
 //! A value outside any run has an entry of its own. Most of these come from a snapshot, or were
 //! copied by the garbage collector, so there are about as many of them as there are keys.
@@ -24,30 +22,22 @@ use crate::disk::Limits;
 /// Shorter sequences are indexed value by value.
 const RUN_LENGTH_DIVISOR: usize = 32;
 
-/// A run's values, sorted by ID, each with its offset in the file.
 pub(super) type Entries = Arc<[(ValueId, u32)]>;
 
 #[derive(Default)]
 pub(super) struct Index {
     /// The runs, keyed by the v2 index of their first value.
     runs: BTreeMap<u64, Run>,
-    /// The keys of the runs whose entries are cached, oldest first.
     cached: VecDeque<u64>,
-    /// The values that are in no run.
     others: HashMap<ValueId, Location>,
 }
 
 #[derive(Clone)]
 pub(super) struct Run {
-    /// The v2 index of the run's last value.
     last_index: u64,
-    /// The location of the run's first value.
     pub(super) start: Location,
-    /// The byte range of the file that lists the run's values.
     pub(super) list: Range<u64>,
-    /// The XXH3 of the bytes in `list`.
     hash: u64,
-    /// The decoded `list`, while it is cached.
     pub(super) entries: Option<Entries>,
 }
 

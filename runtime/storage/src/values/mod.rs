@@ -45,7 +45,6 @@ pub const DIRECTORY: &str = "values";
 /// clients cannot make two IDs collide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ValueId {
-    /// The v2 index of the write.
     index: u64,
     /// The XXH3 of the value, which also serves as its checksum.
     #[serde(with = "postcard::fixint::le")]
@@ -88,7 +87,6 @@ pub struct Values {
     disk: Disk,
     directory: PathBuf,
     state: Mutex<State>,
-    /// Whether the tables may have rows that could be packed, but are not.
     has_unpacked_rows: AtomicBool,
 }
 
@@ -104,11 +102,8 @@ struct State {
     referenced: Option<BTreeMap<u32, HashSet<ValueId>>>,
     /// The files in which a read has found corruption. Nothing new refers to their values.
     corrupt_files: BTreeSet<u32>,
-    /// Whether history may be corrupt.
     is_history_suspect: bool,
-    /// Why a file could not be indexed.
     open_error: Option<String>,
-    /// The number of files that were found corrupt since the last report.
     unreported_files: u64,
 }
 
@@ -256,7 +251,6 @@ impl Values {
         }
     }
 
-    /// The values of a run, from the index's cache or else from the run's file.
     fn entries(&self, run: &Run) -> io::Result<Entries> {
         if let Some(entries) = &run.entries {
             return Ok(Entries::clone(entries));
@@ -268,7 +262,6 @@ impl Values {
         Ok(entries)
     }
 
-    /// Adds the file's name to the error of a read, and notes corruption.
     fn failed(&self, number: u32, error: &io::Error) -> io::Error {
         let error = file::at(&self.path(number), error);
         if is_corruption(&error) {
@@ -281,7 +274,6 @@ impl Values {
     /// Returns `false` if all files were already indexed.
     pub(crate) fn index_next(&self, near: u64) -> io::Result<bool> {
         let state = self.lock();
-        // The file that starts last among those that start at or before `near`.
         let before = state.unindexed.range(..=(near, u32::MAX)).next_back();
         let Some(&(first, number)) = before.or(state.unindexed.first()) else {
             return Ok(false);
@@ -326,7 +318,6 @@ impl Values {
         self.has_unpacked_rows.store(true, Ordering::Relaxed);
     }
 
-    /// Whether such a row was noted since the last call.
     pub(crate) fn take_has_unpacked_rows(&self) -> bool {
         self.has_unpacked_rows.swap(false, Ordering::Relaxed)
     }
@@ -482,14 +473,12 @@ impl Values {
 }
 
 impl State {
-    /// Adds a file whose values are not in the index.
     fn add_file(&mut self, number: u32, bytes: u64) {
         let indexes = None;
         self.files.insert(number, FileState { bytes, indexes });
         self.next_file = self.next_file.max(number.wrapping_add(1));
     }
 
-    /// Adds the values of a durable file to the index.
     fn index_file(&mut self, number: u32, contents: &Contents, is_new: bool, limits: &Limits) {
         assert!(!self.is_indexed(number), "a file is indexed twice");
         self.index.add(number, contents, is_new, limits);

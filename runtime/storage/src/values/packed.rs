@@ -1,4 +1,4 @@
-//! The encoding of *packed* rows, whose large values are replaced by references to the value files.
+//! The encoding of packed rows.
 //!
 //! ```text
 //! 0x80 0x00 | list of (position, reference), in postcard | rest: the row without those values
@@ -8,9 +8,6 @@
 //! Unpacking gives the original bytes, so state hashes and snapshots are unaffected. The rows that
 //! can have values all start with a varint, and postcard never encodes one as `0x80 0x00`. (That
 //! would be an overlong encoding of zero.)
-//!
-//! For example, the row `[header][length][value][trailer]` has the rest
-//! `[header][length][trailer]`, and one reference whose position is that of the trailer.
 
 use std::io;
 
@@ -26,7 +23,6 @@ const MARKER: [u8; 2] = [0x80, 0];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Key,
-    /// The cached response to a write, which contains the write's event.
     Response,
     Event,
 }
@@ -78,7 +74,6 @@ impl Kind {
     }
 }
 
-/// A value, and the change that wrote it.
 type Written<'a> = (ChangeId, &'a [u8]);
 
 // These tuples decode like the leading fields of core's `KeyRow`, `NodeState`, `Event` and
@@ -154,7 +149,6 @@ impl<'a> Packed<'a> {
         is_valid.then_some(Self { references, rest })
     }
 
-    /// Like [`parse`](Self::parse), for the table row with the encoded `key`.
     pub(crate) fn of_row(key: &[u8], row: &'a [u8]) -> Option<Self> {
         Kind::of(key).and_then(|_| Self::parse(row))
     }
@@ -163,7 +157,6 @@ impl<'a> Packed<'a> {
         self.references.iter().map(|(_, reference)| *reference)
     }
 
-    /// The length of the original row.
     pub(crate) fn unpacked_bytes(&self) -> u64 {
         let values: u64 = self.references().map(|it| u64::from(it.length)).sum();
         self.rest.len() as u64 + values

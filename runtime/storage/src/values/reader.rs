@@ -9,7 +9,6 @@ use crate::disk::{File, Mode};
 /// Values are read together if at most this many bytes lie between them.
 const GAP_BYTES_MAX: u64 = 256;
 
-/// Reads and verifies values. It keeps one file open.
 pub(crate) struct Reader<'a> {
     values: &'a Values,
     open: Option<(u32, Box<dyn File>)>,
@@ -17,13 +16,11 @@ pub(crate) struct Reader<'a> {
     plan: Vec<(u32, Range<u64>)>,
     /// Whether to drop a file from the kernel's page cache when moving on to the next.
     is_uncached: bool,
-    /// The part of the open file that is in `buffer`.
     buffered: Range<u64>,
     buffer: Vec<u8>,
 }
 
 impl<'a> Reader<'a> {
-    /// Creates a reader that reads each value on its own, in any order.
     pub(crate) fn new(values: &'a Values) -> Self {
         Self::planned(values, [])
     }
@@ -98,7 +95,6 @@ impl<'a> Reader<'a> {
 
     /// Reads a value into the buffer unless it is there, and returns its range in the buffer.
     fn fill(&mut self, location: Location, length: u32) -> io::Result<Range<usize>> {
-        // Narrow the plan to the ranges in this file.
         let plan = &self.plan[self.plan.partition_point(|it| it.0 < location.file)..];
         let plan = &plan[..plan.partition_point(|it| it.0 == location.file)];
         let (_, file) = match &mut self.open {
@@ -153,7 +149,6 @@ impl Values {
         Ok(order)
     }
 
-    /// A reader for a part of the [`disk_order`](Self::disk_order) of `references`.
     pub(crate) fn reader_for(
         &self,
         references: &[ValueRef],

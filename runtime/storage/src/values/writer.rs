@@ -34,11 +34,8 @@ struct OpenFile {
     number: u32,
     path: PathBuf,
     file: Box<dyn File>,
-    /// The bytes that have not been written to `file` yet.
     piece: Vec<u8>,
-    /// The size of the values added, including those in `piece`.
     bytes: u64,
-    /// The value of `bytes` at the last sync.
     synced: u64,
     contents: Vec<ValueRef>,
     ids: HashSet<ValueId>,
@@ -62,7 +59,6 @@ impl Writer {
         packed.unwrap_or(row)
     }
 
-    /// Adds the new large values of `events`.
     pub(crate) fn add_values_of(&mut self, events: &[Arc<Event>]) {
         let bytes_min = self.values.disk.limits().value_bytes_min;
         for node in events.iter().map(|event| &event.node) {

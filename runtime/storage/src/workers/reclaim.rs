@@ -32,14 +32,10 @@ pub(super) struct SpaceManager {
     pub(super) collections: CollectionPolicy,
     /// Whether the garbage in the value files can be expected to be collected soon.
     pub(super) can_collect: bool,
-    /// The size of the tables when they were last open.
     pub(super) table_bytes: u64,
-    /// The time of the current step.
     pub(super) now: Instant,
     saved_at: Instant,
-    /// The garbage that the last collection left.
     garbage_bytes: u64,
-    /// The size of the values that only outgoing snapshots needed at the last collection.
     pinned_bytes: u64,
     /// The space that evicting each slice frees, as the last collection measured it. For a newer
     /// slice, `SliceInfo::bytes` serves as an estimate.
@@ -83,7 +79,6 @@ impl SpaceManager {
         Eviction::marked(slices, |id| id <= last).is_none_or(|it| self.evict(&it))
     }
 
-    /// Reports a checkpoint that lists the slices `after`, while the previous one had `before`.
     pub(super) fn on_checkpoint(&mut self, before: &[Arc<SliceInfo>], after: &[Arc<SliceInfo>]) {
         let trimmed = before
             .iter()
@@ -178,7 +173,6 @@ impl SpaceManager {
             .is_due(self.table_bytes, self.row_bytes(), unmerged)
     }
 
-    /// The collection of the value files to start now, if any. `slices` are the last checkpoint's.
     pub(super) fn poll_collection(&mut self, slices: &[Arc<SliceInfo>]) -> Option<Collection> {
         let usage = self.value_usage(slices);
         if usage.shortage_bytes > 0 && usage.known_garbage_bytes > 0 {
@@ -189,7 +183,6 @@ impl SpaceManager {
         self.collections.poll(usage)
     }
 
-    /// Measures the value files for the collection policy. `slices` are the last checkpoint's.
     pub(super) fn value_usage(&self, slices: &[Arc<SliceInfo>]) -> ValueUsage {
         let mut stored = slices.iter().filter(|slice| !self.policy.is_evicted(slice));
         let history = &self.shared.history;
@@ -257,7 +250,6 @@ impl SpaceManager {
     }
 }
 
-/// The total and free space of the volume that holds `path`, if known.
 fn measure(shared: &Shared, path: &Path) -> Option<Usage> {
     let volume = shared.layout.disk().volume(path)?;
     let mut usage = Usage::default();

@@ -43,9 +43,7 @@ const LOOKUP_BYTES: u64 = 256;
 pub(super) struct Scrubber {
     next_step: Instant,
     next_pass: Option<Instant>,
-    /// Whether a pass has begun, and has not been counted as complete.
     is_in_pass: bool,
-    /// The steps since the directories were last listed.
     steps: u32,
     /// A small file that the next step repairs. Not doing that at once gives a deletion of the
     /// whole directory time to show.
@@ -55,19 +53,15 @@ pub(super) struct Scrubber {
     are_tables_suspect: bool,
     /// That happens at most once per [`first_pause`], because a failure can have other causes.
     next_suspect_scan: Instant,
-    /// The numbers of the value files that this pass has yet to begin.
     files: VecDeque<u32>,
     current_file: u32,
-    /// The values in it that have yet to be verified.
     unverified: VecDeque<ValueRef>,
     slices: VecDeque<SliceId>,
-    /// The segments of the log that is retained for a continuous backup.
     segments: VecDeque<u64>,
 }
 
 #[derive(Default)]
 struct TableScan {
-    /// The files that remain. The first is hashed up to `offset`.
     files: VecDeque<RowFile>,
     offset: u64,
     hasher: Xxh3,
@@ -179,7 +173,6 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Abandons the verification of tables that are being replaced.
     pub(super) fn forget_tables(&mut self) {
         (self.tables, self.are_tables_suspect) = Default::default();
     }

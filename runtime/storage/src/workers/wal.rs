@@ -298,7 +298,6 @@ impl WalWriter {
     /// Readies the next segment between writes, so that a full disk is noticed before a write needs
     /// the space. While the segment is being filled in the background, a later call finishes this.
     fn prepare(&mut self) -> Result<(), String> {
-        // `prefill` starts filling the file in the background, and is `true` until that is done.
         if let Some(bytes) = self.log.next_allocation()
             && self.log.files_mut().prefill(bytes)
         {

@@ -40,7 +40,6 @@ use crate::rows::{
 };
 
 const STATE: &str = "state";
-/// Its directory, which fjall numbers.
 const STATE_DIRECTORY: &str = "1";
 /// The target size of a table. The default of 64 MiB measured four times the write amplification.
 const TABLE_BYTES: u64 = 8 << 20;

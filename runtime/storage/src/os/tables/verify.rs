@@ -43,7 +43,6 @@ const CURRENT_BYTES: usize = 8 + 16 + 1;
 const THREADS_MAX: usize = 8;
 /// Fewer tables than this are not worth another thread.
 const THREAD_TABLES_MIN: usize = 8;
-/// The size of a manifest's trailer, which locates its table of contents.
 const TRAILER_BYTES: usize = 38;
 
 /// Checks every file of the store in `directory` against fjall's own checksums. Repairs the lock
@@ -71,7 +70,6 @@ pub(in crate::os) fn verify(directory: &Path) -> Result<(), StartError> {
     ensure_empty(&directory.join(JOURNAL))
 }
 
-/// Lists the files of the store in `directory`, and checks that they exist.
 pub(in crate::os) fn files(directory: &Path) -> Result<Vec<RowFile>, StartError> {
     let list = || {
         let mut files = checksummed_files(directory)?;
@@ -135,7 +133,6 @@ fn checksummed_files(directory: &Path) -> Result<Vec<RowFile>, StartError> {
     Ok(files.into_iter().map(describe).collect())
 }
 
-/// Compares the files with their checksums on several threads, and reports the first that fails.
 fn verify_sums(files: &[RowFile]) -> Result<(), StartError> {
     let verify_part = |part: &[RowFile]| -> Result<(), StartError> {
         for RowFile { path, sum } in part {

@@ -7,10 +7,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// The approximate limit on a table's unsynced bytes.
 const STEP_BYTES: usize = 2 << 20;
 
-/// Syncs the table that is being written after every [`STEP_BYTES`].
 pub(super) struct Writeback {
     tables: PathBuf,
     waiting: usize,
@@ -42,7 +40,6 @@ impl Writeback {
     }
 }
 
-/// The most recently created table. File names are increasing numbers.
 fn newest(tables: &Path) -> io::Result<Option<PathBuf>> {
     let mut last = None;
     for entry in fs::read_dir(tables)? {

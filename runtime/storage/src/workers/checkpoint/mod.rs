@@ -42,7 +42,6 @@ pub struct Checkpointer {
     /// `None` after reopening failed. It is retried when the tables are next needed.
     tables: Option<Tables>,
     directory: PathBuf,
-    /// Describes the checkpoint that is in the tables.
     summary: Summary,
     history: Directory,
     /// Whether the tables may have events that the store has lost: see [`Store::lost_slice`].
@@ -57,17 +56,13 @@ pub struct Checkpointer {
     lacks_values: bool,
     /// No rewrite is requested before this time.
     next_rewrite: Instant,
-    /// The WAL thread has been notified that a checkpoint lacks disk space.
     is_out_of_space: bool,
     reclaimer: SpaceManager,
     compaction: Compaction,
     merges: usize,
-    /// Whether the files that the last merge replaced are still on disk.
     has_merged_files: bool,
     purge: Option<Purge>,
-    /// The latest request for a defragmentation, until it begins.
     defragmentation: Option<Defragmentation>,
-    /// The members whose snapshots have yet to be pinned.
     pending_pins: Vec<NodeId>,
 }
 
@@ -307,7 +302,6 @@ impl Checkpointer {
         self.shared.notify(input);
     }
 
-    /// Pins the last checkpoint as the source of a snapshot.
     fn pin_snapshot(&mut self) -> Result<Arc<SnapshotSource>, String> {
         if self.summary.last() == LogId::ZERO {
             return Err("there is no checkpoint yet".to_owned());
@@ -325,7 +319,6 @@ impl Checkpointer {
         Ok(source)
     }
 
-    /// The tables, which are opened again if an earlier reopening failed.
     fn tables(&mut self) -> Result<&mut Tables, TablesError> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
@@ -337,7 +330,6 @@ impl Checkpointer {
         Ok(self.tables.insert(tables))
     }
 
-    /// Switches to a snapshot's tables and removes the previous ones.
     fn replace(&mut self, installed: Installed) {
         let Installed {
             tables,

@@ -33,9 +33,7 @@ pub(super) struct Purge {
 
 #[derive(Clone, Copy, Debug)]
 enum Goal {
-    /// The purge that the log entry with this index requested.
     Erase(Index),
-    /// The defragmentation with this number.
     Shrink(u64),
 }
 
@@ -43,7 +41,6 @@ enum Goal {
 enum Step {
     /// Waits for outgoing snapshots to abort, and for an earlier merge to end.
     Draining,
-    /// Rewrites the tables without their overwritten and deleted rows.
     Merging,
     /// Rewrites the value files that have garbage. For a purge, also reads the values of all rows.
     Collecting,
@@ -55,7 +52,9 @@ enum Step {
     Cleaning(Index),
     /// Like `Draining`, but lets outgoing snapshots finish. A retry starts here, because otherwise
     /// a persistent failure would abort every one of them.
-    Waiting { until: Instant },
+    Waiting {
+        until: Instant,
+    },
 }
 
 impl Checkpointer {
@@ -147,7 +146,6 @@ impl Checkpointer {
         if matches!(step, Step::Waiting { until } if now < until) {
             return Ok(Some(step));
         }
-        // `restart` is the stage to return to if the work has to be repeated.
         let (restart, collection) = match goal {
             Goal::Erase(_) => (Step::Draining, Collection::Complete),
             Goal::Shrink(_) => (Step::Waiting { until: now }, Collection::Thorough),

@@ -38,9 +38,7 @@ pub(super) const REPAIR: Collection = Collection::Routine {
 #[derive(Default)]
 pub(super) struct Maintenance {
     collector: Option<Collector>,
-    /// The last attempt failed, and the next one waits until then.
     retry_at: Option<Instant>,
-    /// While rows are being packed, the last key that was examined.
     packed_through: Option<Vec<u8>>,
 }
 
@@ -116,7 +114,6 @@ impl Checkpointer {
         }
     }
 
-    /// Advances the verification, collection and packing, and schedules a retry after a failure.
     pub(super) fn maintain_values(&mut self, now: Instant) {
         if self.purge_needs_tables() {
             return;
