@@ -1,11 +1,6 @@
 //! Deletes and expires keys and directories.
 //!
-//! Each node below a removed directory gets a history record but no v2 event. A watch uses these
-//! records to tell whether its own node was removed.
-//!
-//! A *node* is a key or directory, and the `top` of a removal is the node at the removed path. From
-//! *cluster format* 3 on, which introduced v3, a history row is *versioned*: it also has v3 fields.
-//! A large removal's records are added later, through `Store::defer`.
+//! A watch on a node below a removed directory finds its removal by its descendant record.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -14,10 +9,10 @@ use alloc::vec::Vec;
 use super::Store;
 use super::backlog::{Task, advance};
 use super::event::{Action, Audience, Event, NodeState};
-use super::keyspace::{Descendants, NodeRef};
+use super::keyspace::{Descendants, NodeRef, RemovedNode};
 use super::tag::{Meta, RevisionTag, Visibility};
 use super::write::compare_with;
-use crate::ids::{ChangeId, LeaseId, V2Index};
+use crate::ids::{ChangeId, V2Index};
 use crate::protocol::{Delete, Path, Refusal, Scope};
 use crate::time::ClusterTime;
 
@@ -25,9 +20,13 @@ use crate::time::ClusterTime;
 pub(super) struct Removed {
     path: Path,
     node: NodeState,
-    /// The v3 metadata of a key. `None` for a directory.
-    meta: Option<Meta>,
-    descendants: Option<Box<Descendants>>,
+    kind: RemovedKind,
+}
+
+enum RemovedKind {
+    Key(Meta),
+    EmptyDirectory,
+    Tree(Box<Descendants>),
 }
 
 impl Store {
@@ -53,15 +52,12 @@ impl Store {
                 return Err(Refusal::NotAKey((!path.is_root()).then(|| path.clone())));
             }
         }
-        let top = self.take_node(path);
+        let removed = self.take_node(path);
         if self.has_v3() {
-            return Ok(self.publish_versioned_removal(top, action).to_v2());
+            return Ok(self.publish_tagged_removal(removed, action).to_v2());
         }
-        let events = self.publish_removals(alloc::vec![top], action);
-        Ok(events
-            .into_iter()
-            .next()
-            .expect("one removal makes one event"))
+        let mut events = self.publish_untagged_removals(alloc::vec![removed], action);
+        Ok(events.pop().expect("one removal makes one event"))
     }
 
     /// Before an expiry entry, dequeues a bounded number of the TTLs of already removed nodes,
@@ -81,55 +77,52 @@ impl Store {
     /// Removes up to `limit` nodes that are due. A directory takes all its descendants with it, due
     /// or not, so that it produces a single event.
     pub(super) fn remove_due(&mut self, until: ClusterTime, limit: u32) -> u32 {
-        let mut tops = Vec::new();
-        let mut removed = 0;
-        while removed < limit
+        let (mut untagged, mut count) = (Vec::new(), 0);
+        while count < limit
             && let Some((path, lease)) = self.leases.pop_due(&self.keyspace, until)
         {
-            if self.has_v3() {
-                self.expire_versioned(&path, lease);
+            if !self.has_v3() {
+                untagged.push(self.take_node(&path));
+            } else if let Some(NodeRef::Key(_)) = self.keyspace.lease_holder(&path, lease) {
+                self.delete_v3(path.as_key().clone(), self.v3.revision + 1, Action::Expire);
             } else {
-                tops.push(self.take_node(&path));
+                let directory = self.take_node(&path);
+                self.publish_tagged_removal(directory, Action::Expire);
             }
-            removed += 1;
+            count += 1;
         }
-        self.publish_removals(tops, Action::Expire);
-        removed
-    }
-
-    /// Expires one node from cluster format 3 on, where its history row also has v3 fields.
-    fn expire_versioned(&mut self, path: &Path, lease: LeaseId) {
-        if let Some(NodeRef::Key(_)) = self.keyspace.lease_holder(path, lease) {
-            self.delete_v3(path.as_key().clone(), self.v3.revision + 1, Action::Expire);
-        } else {
-            let top = self.take_node(path);
-            self.publish_versioned_removal(top, Action::Expire);
-        }
+        self.publish_untagged_removals(untagged, Action::Expire);
+        count
     }
 
     /// Records a removal from cluster format 3 on. It takes one v3 revision if it removes any key.
-    fn publish_versioned_removal(&mut self, top: Removed, action: Action) -> Arc<Event> {
-        let (id, at) = (self.next_change(), self.clock);
-        let has_keys = top.meta.is_some() || top.descendants.iter().any(|it| it.has_keys());
-        let revision = self.v3.revision + i64::from(has_keys);
-        let tag = RevisionTag::removal(Visibility::Everyone, revision, top.meta);
-        let row = Event::removal(id, at, action, Audience::Versioned(tag), top.path, top.node);
-        self.record_versioned(row.clone());
-        if let Some(nodes) = top.descendants {
-            self.defer(Task::Records {
-                nodes,
-                next: ChangeId { sub: 1, ..id },
-                at,
-                action,
-                v3_revision: Some(revision),
-            });
+    fn publish_tagged_removal(&mut self, removed: Removed, action: Action) -> Arc<Event> {
+        let Removed { path, node, kind } = removed;
+        let (id, at, current) = (self.next_change(), self.clock, self.v3.revision);
+        let (revision, meta) = match &kind {
+            RemovedKind::Key(meta) => (current + 1, Some(*meta)),
+            RemovedKind::Tree(nodes) if nodes.has_keys() => (current + 1, None),
+            RemovedKind::Tree(_) | RemovedKind::EmptyDirectory => (current, None),
+        };
+        let tag = RevisionTag::removal(Visibility::Everyone, revision, meta);
+        let event = Event::removal(id, at, action, Audience::Versioned(tag), path, node);
+        self.record_versioned(event.clone());
+        match kind {
+            RemovedKind::Key(_) => {}
+            RemovedKind::EmptyDirectory => self.unshadow_key(&event.path),
+            RemovedKind::Tree(nodes) => {
+                self.defer(Task::Records {
+                    nodes,
+                    next: ChangeId { sub: 1, ..id },
+                    at,
+                    action,
+                    v3_revision: Some(revision),
+                });
+                self.unshadow_key(&event.path);
+            }
         }
-        // A directory hides a v3 key of the same path from v2. Such a key now reappears.
-        if top.meta.is_none() {
-            self.unshadow_key(&row.path);
-        }
-        self.prune_parents(&row.path);
-        row
+        self.prune_parents(&event.path);
+        event
     }
 
     /// Takes the node at `path` and its subtree out of the keyspace, and releases its own lease.
@@ -137,29 +130,36 @@ impl Store {
         let (taken, descendants) = self.keyspace.take(&mut self.tracker, path);
         let node = self.state(taken.node_ref());
         self.release(&node);
-        Removed {
-            path: path.clone(),
-            node,
-            meta: taken.node_ref().meta(),
-            descendants,
-        }
+        let kind = match (taken, descendants) {
+            (RemovedNode::Key(key), _) => RemovedKind::Key(key.meta()),
+            (RemovedNode::Directory(_), None) => RemovedKind::EmptyDirectory,
+            (RemovedNode::Directory(_), Some(nodes)) => RemovedKind::Tree(nodes),
+        };
+        let path = path.clone();
+        Removed { path, node, kind }
     }
 
     /// Records removals before cluster format 3: one v2 event for each removed node, followed by
     /// the records of their descendants, all as one command.
-    fn publish_removals(&mut self, removed: Vec<Removed>, action: Action) -> Vec<Arc<Event>> {
-        let (mut id, at) = (self.next_change(), self.clock);
+    fn publish_untagged_removals(
+        &mut self,
+        removed: Vec<Removed>,
+        action: Action,
+    ) -> Vec<Arc<Event>> {
+        let (mut next_id, at) = (self.next_change(), self.clock);
         let mut subtrees = Vec::new();
         let mut events = Vec::with_capacity(removed.len());
-        for top in removed {
-            let id = advance(&mut id, 1);
-            let event = Event::removal(id, at, action, Audience::Everyone, top.path, top.node);
+        for Removed { path, node, kind } in removed {
+            let id = advance(&mut next_id, 1);
+            let event = Event::removal(id, at, action, Audience::Everyone, path, node);
             self.record(event.clone());
             events.push(event);
-            subtrees.extend(top.descendants);
+            if let RemovedKind::Tree(nodes) = kind {
+                subtrees.push(nodes);
+            }
         }
         for nodes in subtrees {
-            let next = advance(&mut id, nodes.len());
+            let next = advance(&mut next_id, nodes.len());
             self.defer(Task::Records {
                 nodes,
                 next,
