@@ -4,7 +4,8 @@ use std::fmt;
 
 use quorate_core::DiskId;
 use quorate_core::membership::ClusterSecret;
-use ring::rand::{SecureRandom, SystemRandom};
+use quorate_util::random;
+use ring::rand::SystemRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde::{Deserialize, Serialize};
 
@@ -18,12 +19,10 @@ pub(crate) struct Identity {
 
 impl Identity {
     pub(crate) fn generate() -> Self {
-        let random = SystemRandom::new();
-        let key = Ed25519KeyPair::generate_pkcs8(&random).expect("the system has randomness");
-        let mut disk = [0; 16];
-        random.fill(&mut disk).expect("the system has randomness");
+        let key = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new());
+        let key = key.expect("the system has randomness");
         Self {
-            disk: DiskId(u128::from_le_bytes(disk)),
+            disk: DiskId(u128::from_le_bytes(random::bytes())),
             pkcs8: key.as_ref().to_vec(),
         }
     }
@@ -49,18 +48,10 @@ impl fmt::Debug for Identity {
 }
 
 pub(crate) fn seed() -> u64 {
-    u64::from_le_bytes(random())
+    u64::from_le_bytes(random::bytes())
 }
 
 /// A candidate for the cluster secret, used if this member activates cluster format 2.
 pub(crate) fn cluster_secret() -> ClusterSecret {
-    ClusterSecret(random())
-}
-
-fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    SystemRandom::new()
-        .fill(&mut bytes)
-        .expect("the system has randomness");
-    bytes
+    ClusterSecret(random::bytes())
 }

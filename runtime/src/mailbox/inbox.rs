@@ -3,11 +3,13 @@
 use std::fmt;
 use std::mem;
 use std::pin::pin;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use tokio::task::yield_now;
+
+use crate::util::lock;
 
 /// The most payload bytes that clients can have waiting. A larger item is accepted on its own.
 const BYTES_MAX: usize = 64 << 20;
@@ -82,7 +84,7 @@ impl<T> Inbox<T> {
     /// Waits for items, at most until `until` if given, and moves them all to the end of `into`.
     /// Returns `false` once the queue is closed and empty.
     pub(crate) fn receive(&self, into: &mut Vec<T>, until: Option<Instant>) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         while state.items.is_empty() && !state.closed {
             state.asleep = true;
             state = match until {
@@ -104,12 +106,12 @@ impl<T> Inbox<T> {
     }
 
     pub(crate) fn take(&self, into: &mut Vec<T>) {
-        self.lock().take(into);
+        lock(&self.state).take(into);
     }
 
     /// Ready once there is an item. Closing the queue does not wake the task.
     pub(crate) fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !state.items.is_empty() {
             return Poll::Ready(());
         }
@@ -118,7 +120,7 @@ impl<T> Inbox<T> {
     }
 
     pub(crate) fn close(&self) {
-        self.lock().closed = true;
+        lock(&self.state).closed = true;
         self.arrived.notify_one();
     }
 
@@ -126,7 +128,7 @@ impl<T> Inbox<T> {
     /// waiting.
     pub(crate) fn abandon(&self) {
         let dropped = {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             state.closed = true;
             mem::take(&mut state.items)
         };
@@ -136,11 +138,11 @@ impl<T> Inbox<T> {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().closed
+        lock(&self.state).closed
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().items.len()
+        lock(&self.state).items.len()
     }
 
     /// Queues an item, and wakes the reader if it is a thread. If it is a task, returns its waker,
@@ -152,7 +154,7 @@ impl<T> Inbox<T> {
         limit: usize,
         get_waker: fn(&mut Option<Waker>) -> Option<Waker>,
     ) -> Result<Option<Waker>, Refused> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.closed {
             return Err(Refused::Closed);
         }
@@ -168,11 +170,6 @@ impl<T> Inbox<T> {
             self.arrived.notify_one();
         }
         Ok(waker)
-    }
-
-    /// Ignores poisoning: no operation under this lock can leave the state half updated.
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

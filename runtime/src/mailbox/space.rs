@@ -1,9 +1,11 @@
 //! The store's sizes, shared between threads. The metrics are only copies of these values.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use quorate_core::space::QuotaAlarm;
+
+use crate::util::lock;
 
 #[derive(Debug, Default)]
 pub(crate) struct SpaceState {
@@ -22,6 +24,6 @@ impl SpaceState {
     }
 
     pub(crate) fn alarm(&self) -> MutexGuard<'_, QuotaAlarm> {
-        self.alarm.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.alarm)
     }
 }

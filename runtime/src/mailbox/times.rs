@@ -1,9 +1,10 @@
 //! Shares the [`Timeline`]. The driver updates it, a worker saves it, and history reads copy it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::inbox::Inbox;
 use crate::times::timeline::Timeline;
+use crate::util::lock;
 
 #[derive(Debug)]
 pub(crate) struct SharedTimes {
@@ -21,7 +22,7 @@ impl SharedTimes {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Timeline> {
-        self.timeline.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.timeline)
     }
 
     pub(crate) fn save_soon(&self) {

@@ -10,13 +10,15 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use quorate_core::ChangeId;
 use quorate_core::store::Event;
 use tokio::sync::Notify;
 use tokio::time::sleep;
+
+use crate::util::lock;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -214,8 +216,4 @@ impl Deliveries {
             delivery: known.clone(),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,7 +13,7 @@ mod v3;
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use prometheus_client::metrics::gauge::Gauge;
@@ -28,6 +28,8 @@ use space::SpaceMetrics;
 use syncs::RecentSyncs;
 pub use text::{CONTENT_TYPE, encode};
 use v3::V3Metrics;
+
+use crate::util::lock;
 
 /// etcd's threshold for a slow apply.
 const SLOW_ROUND: Duration = Duration::from_millis(100);
@@ -83,7 +85,7 @@ impl Metrics {
 
     /// Registers additional metrics in this member's registry.
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
-        add(&mut self.registry.lock().unwrap_or_else(PoisonError::into_inner))
+        add(&mut lock(&self.registry))
     }
 
     /// Encodes all metrics in Prometheus text format 0.0.4 ([`CONTENT_TYPE`]), as etcd does.
@@ -91,7 +93,7 @@ impl Metrics {
     pub fn encode(&self) -> String {
         self.longest_pause_gauge
             .set(self.longest_pause().as_secs_f64());
-        let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let registry = lock(&self.registry);
         encode(&registry)
     }
 
@@ -143,7 +145,7 @@ impl Metrics {
     }
 
     pub(crate) fn syncs(&self) -> MutexGuard<'_, RecentSyncs> {
-        self.syncs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.syncs)
     }
 
     /// Records an iteration of the event loop, and counts it if it was slow enough to delay

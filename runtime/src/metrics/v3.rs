@@ -1,7 +1,7 @@
 //! Metrics of v3 leases and watches that come from the replica.
 
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -9,6 +9,7 @@ use quorate_core::{Duration, Instant, Replica};
 use quorate_storage::metrics;
 
 use super::gauge;
+use crate::util::lock;
 
 const WATCH_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -40,10 +41,7 @@ impl V3Metrics {
             counter.inner().store(count, Ordering::Relaxed);
         }
         self.auth_revision.set(gauge(store.auth().revision()));
-        let mut next_scan = self
-            .next_watch_scan
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut next_scan = lock(&self.next_watch_scan);
         if now >= *next_scan {
             *next_scan = now + WATCH_SCAN_INTERVAL;
             let (watches, revisions) = replica.watches().backlog_v3(store);

@@ -1,7 +1,7 @@
 //! How old the cluster's backups are, as far as this member has seen. It is not kept on disk.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use prometheus_client::collector::Collector;
@@ -9,6 +9,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 
 use crate::metrics::gauge;
+use crate::util::lock;
 
 /// A way to back up a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,16 +28,12 @@ pub(crate) struct BackupAges(Arc<Mutex<Records>>);
 
 impl BackupAges {
     pub(crate) fn set(&self, kind: BackupKind, age: Option<Duration>) {
-        self.lock()[kind as usize] = age.map(|age| (Instant::now(), age));
+        lock(&self.0)[kind as usize] = age.map(|age| (Instant::now(), age));
     }
 
     pub(crate) fn get(&self, kind: BackupKind) -> Option<Duration> {
-        let (recorded, age) = self.lock()[kind as usize]?;
+        let (recorded, age) = lock(&self.0)[kind as usize]?;
         Some(age.saturating_add(recorded.elapsed()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Records> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -15,7 +15,7 @@ use std::future::poll_fn;
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, TryLockError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
@@ -28,6 +28,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::sleep_until;
+
+use crate::util::lock;
 
 /// The most datagrams from unknown addresses (those without a promoted connection) that are routed
 /// in one *turn*, which ends when the handshake thread has run its ready tasks. Further ones are
@@ -254,8 +256,4 @@ impl AsyncUdpSocket for FilteredSocket {
     fn may_fragment(&self) -> bool {
         self.socket.may_fragment()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

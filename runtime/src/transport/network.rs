@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use quinn::{Connection, Endpoint};
 use quorate_core::membership::{self, ClusterFormat, PeerId};
@@ -28,6 +28,7 @@ use super::unproved::Unauthenticated;
 use super::{Arrival, Receiver};
 use crate::identity::{self, Identity};
 use crate::metrics::{DropLabel, PeerMetrics};
+use crate::util::lock;
 
 pub(super) struct Network {
     pub(super) limits: Limits,
@@ -109,7 +110,7 @@ impl Network {
     }
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(tasks) = &mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(tasks) = &mut *lock(&self.tasks) {
             while tasks.try_join_next().is_some() {}
             tasks.spawn_on(task, &self.isolation.peer_thread);
         }
@@ -321,11 +322,7 @@ impl Network {
     /// Aborts all tasks and drops all connections, which hold references back to this `Network` and
     /// would keep it alive.
     pub(super) fn shut_down(&self) {
-        let tasks = self
-            .tasks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let tasks = lock(&self.tasks).take();
         drop(tasks);
         for peer in self.all_peers() {
             *peer.slots() = Slots::default();
@@ -368,7 +365,7 @@ impl Network {
     }
 
     pub(super) fn roster(&self) -> MutexGuard<'_, Roster> {
-        self.roster.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.roster)
     }
 }
 

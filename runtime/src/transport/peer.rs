@@ -1,7 +1,7 @@
 //! One peer's URLs, connections and receive budgets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -13,6 +13,7 @@ use super::diagnosis::PeerError;
 use super::link::{CONTROL_BYTES, Link};
 use super::options::Limits;
 use crate::metrics::{PeerLabel, PeerMetrics};
+use crate::util::lock;
 
 #[derive(Debug)]
 pub(super) struct Peer {
@@ -96,10 +97,7 @@ impl Peer {
     }
 
     pub(super) fn urls(&self) -> Vec<String> {
-        self.urls
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.urls).clone()
     }
 
     /// Copies the roster's entry. New URLs take effect at the next dial; an open connection stays.
@@ -108,7 +106,7 @@ impl Peer {
             self.id.get_or_init(|| id);
         }
         self.is_listed.store(entry.is_listed, Ordering::Relaxed);
-        let mut urls = self.urls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut urls = lock(&self.urls);
         urls.clone_from(&entry.urls);
     }
 
@@ -131,7 +129,7 @@ impl Peer {
     }
 
     pub(super) fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.slots)
     }
 }
 

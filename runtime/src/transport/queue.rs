@@ -1,9 +1,11 @@
 //! A bounded send queue that is drained in batches.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Notify;
+
+use crate::util::lock;
 
 /// A single-consumer queue with limits on items and bytes. Pushing never blocks.
 #[derive(Debug)]
@@ -79,9 +81,8 @@ impl<T> Queue<T> {
         state.items.drain(..count).map(|(item, _)| item).collect()
     }
 
-    /// Ignores poisoning: no operation under this lock can leave the state half updated.
     fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

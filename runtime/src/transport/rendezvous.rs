@@ -11,7 +11,7 @@
 
 use std::io::{self, Read};
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quinn::{
@@ -33,6 +33,7 @@ use super::tls::Credentials;
 use super::{dial, endpoint, socket};
 use crate::error::StartError;
 use crate::identity::Identity;
+use crate::util::lock;
 
 /// Precedes the status in a hello's token. A real token comes from a command-line flag, which
 /// cannot contain a zero byte.
@@ -141,8 +142,7 @@ impl Rendezvous {
 
     /// Replaces the status that peers see.
     pub fn publish(&self, status: String) {
-        let current = self.dialer.0.status.lock();
-        *current.unwrap_or_else(PoisonError::into_inner) = status;
+        *lock(&self.dialer.0.status) = status;
     }
 
     /// The handle for outgoing connections.
@@ -233,7 +233,7 @@ pub(super) fn status_in(hello: &Hello) -> Option<&str> {
 
 impl Shared {
     fn hello(&self) -> Hello {
-        let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let status = lock(&self.status);
         Hello {
             protocol: Versions::PROTOCOL,
             formats: Versions::FORMATS,

@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::oneshot;
+
+use crate::util::lock;
 
 /// Oldest first. A connection that has ended has closed its channel.
 type Connections = BTreeMap<IpAddr, VecDeque<oneshot::Sender<()>>>;
@@ -33,7 +35,7 @@ impl Unauthenticated {
     }
 
     fn lock_open(&self) -> MutexGuard<'_, Connections> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.0);
         open.retain(|_, connections| {
             connections.retain(|it| !it.is_closed());
             !connections.is_empty()

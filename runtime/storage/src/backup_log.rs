@@ -16,8 +16,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::mem;
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use quorate_core::{Instant, Replica};
@@ -26,6 +26,7 @@ use tracing::{info, warn};
 use crate::disk::{Disk, File, Mode, unless_missing};
 use crate::error::is_unreadable;
 use crate::log_batch::{Frame, LogBatch, LogPosition};
+use crate::sync::lock;
 
 /// How long one request keeps the retention on, and the greatest age of a segment.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -516,10 +517,6 @@ impl Segments {
         }
         let _ = self.disk.sync_directory(&self.directory);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

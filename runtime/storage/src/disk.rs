@@ -5,11 +5,12 @@ use std::io::{self, ErrorKind};
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use crate::error::StartError;
 use crate::rows::{Changes, Compaction, RowFile, Rows, TablesError};
+use crate::sync::lock;
 
 /// WAL files are filled in pieces of this size. Linux sizes page cache folios by the write that
 /// creates them, and every later write and sync walks all blocks of its folio.
@@ -240,20 +241,12 @@ impl Disk {
     pub(crate) fn anchor(&self, paths: impl IntoIterator<Item = PathBuf>) {
         let open = |path: PathBuf| Some((path.clone(), self.open(&path, Mode::Read).ok()?));
         let anchors = paths.into_iter().filter_map(open).collect();
-        *self
-            .0
-            .anchors
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = anchors;
+        *lock(&self.0.anchors) = anchors;
     }
 
     /// Whether the data directory or the log's was emptied, deleted or replaced. That is final.
     pub(crate) fn is_lost(&self) -> bool {
-        let anchors = self
-            .0
-            .anchors
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let anchors = lock(&self.0.anchors);
         if !anchors.is_empty() && anchors.iter().all(|(path, it)| is_displaced(&**it, path)) {
             self.set_lost();
         }

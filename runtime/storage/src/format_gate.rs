@@ -2,13 +2,14 @@
 //!
 //! Until then the directory keeps its format, so the member can be rolled back.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use quorate_core::membership::ClusterFormat;
 
 use crate::error::StartError;
 use crate::layout::Layout;
+use crate::sync::lock;
 
 /// Shared by the driver, which knows what is required, and the threads that write.
 #[derive(Debug)]
@@ -33,12 +34,12 @@ impl FormatGate {
     }
 
     pub(crate) fn allows_value_files(&self) -> bool {
-        *self.durable.lock().unwrap_or_else(PoisonError::into_inner) >= ClusterFormat::V5
+        *lock(&self.durable) >= ClusterFormat::V5
     }
 
     /// Makes the required format durable. Call this before each write; it may be retried.
     pub(crate) fn ensure(&self) -> Result<(), StartError> {
-        let mut durable = self.durable.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut durable = lock(&self.durable);
         let required = ClusterFormat(self.required.load(Ordering::Acquire));
         if required > *durable {
             self.layout.upgrade_format(required)?;

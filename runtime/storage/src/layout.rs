@@ -24,7 +24,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_core::Index;
 use quorate_core::membership::ClusterFormat;
@@ -34,6 +34,7 @@ use serde::{Deserialize, Serialize};
 use crate::disk::{Disk, Mode, unless_missing};
 use crate::error::{Damage, StartError};
 use crate::files::Directory;
+use crate::sync::lock;
 use crate::tables::Tables;
 
 /// The format of a new directory, kept as long as it holds only data of cluster format 1.
@@ -126,7 +127,7 @@ impl Layout {
     }
 
     fn copies(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
-        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.copies)
     }
 
     /// The current generation of tables.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::replica::Input;
@@ -18,6 +18,7 @@ use crate::history::SliceFiles;
 use crate::layout::Layout;
 use crate::metrics::{Metrics, gauge};
 use crate::snapshot::{Installed, SnapshotSource};
+use crate::sync::lock;
 use crate::tables::Tables;
 
 const REPAIRING: &str = "do not restart this member until it has repaired that from memory";
@@ -243,11 +244,11 @@ impl Shared {
     }
 
     fn corrupt(&self) -> MutexGuard<'_, BTreeMap<Part, String>> {
-        self.corrupt.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.corrupt)
     }
 
     pub(crate) fn rewrite(&self) -> MutexGuard<'_, Rewrite> {
-        self.rewrite.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.rewrite)
     }
 
     pub(crate) fn send(&self, report: Report) {

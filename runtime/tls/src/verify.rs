@@ -145,34 +145,6 @@ fn may_issue(cert: &X509Certificate<'_>) -> bool {
     cert.is_ca() || cert.version() == X509Version::V1 && is_self_issued(cert)
 }
 
-/// Verifies a handshake signature. rustls's own function would refuse certificates that webpki
-/// cannot parse.
-fn verify_tls12_signature(
-    message: &[u8],
-    cert: &CertificateDer<'_>,
-    dss: &DigitallySignedStruct,
-) -> Result<HandshakeSignatureValid, Error> {
-    let mut schemes = ALGORITHMS.mapping.iter();
-    let (_, algorithms) = schemes
-        .find(|(scheme, _)| *scheme == dss.scheme)
-        .ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
-    let key = parse(cert)?.tbs_certificate.subject_pki.raw;
-    if is_valid_signature(algorithms.iter().copied(), key, message, dss.signature()) {
-        Ok(HandshakeSignatureValid::assertion())
-    } else {
-        Err(CertificateError::BadSignature.into())
-    }
-}
-
-fn verify_tls13_signature(
-    message: &[u8],
-    cert: &CertificateDer<'_>,
-    dss: &DigitallySignedStruct,
-) -> Result<HandshakeSignatureValid, Error> {
-    let key = parse(cert)?.tbs_certificate.subject_pki.raw;
-    verify_tls13_signature_with_raw_key(message, &key.into(), dss, &ALGORITHMS)
-}
-
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
@@ -193,7 +165,17 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, cert, dss)
+        // rustls's own function would refuse certificates that webpki cannot parse.
+        let mut schemes = ALGORITHMS.mapping.iter();
+        let (_, algorithms) = schemes
+            .find(|(scheme, _)| *scheme == dss.scheme)
+            .ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
+        let key = parse(cert)?.tbs_certificate.subject_pki.raw;
+        if is_valid_signature(algorithms.iter().copied(), key, message, dss.signature()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
+        }
     }
 
     fn verify_tls13_signature(
@@ -202,13 +184,42 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, cert, dss)
+        let key = parse(cert)?.tbs_certificate.subject_pki.raw;
+        verify_tls13_signature_with_raw_key(message, &key.into(), dss, &ALGORITHMS)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         ALGORITHMS.supported_schemes()
     }
 }
+
+/// Implements a verifier's checks of handshake signatures with those of `$inner`, a `$trait`.
+macro_rules! delegate_signatures {
+    ($trait:path, $self:ident => $inner:expr) => {
+        fn verify_tls12_signature(
+            &$self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &rustls::DigitallySignedStruct,
+        ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
+            <_ as $trait>::verify_tls12_signature($inner, message, cert, dss)
+        }
+
+        fn verify_tls13_signature(
+            &$self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &rustls::DigitallySignedStruct,
+        ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
+            <_ as $trait>::verify_tls13_signature($inner, message, cert, dss)
+        }
+
+        fn supported_verify_schemes(&$self) -> Vec<rustls::SignatureScheme> {
+            <_ as $trait>::supported_verify_schemes($inner)
+        }
+    };
+}
+pub(super) use delegate_signatures;
 
 impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -225,25 +236,5 @@ impl ClientCertVerifier for Verifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ALGORITHMS.supported_schemes()
-    }
+    delegate_signatures!(ServerCertVerifier, self => self);
 }

@@ -5,9 +5,11 @@
 //! replaces the files.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use quorate_core::store::SliceId;
+
+use crate::sync::lock;
 
 /// An item is dropped once it was not used for this many calls of [`Cache::age`].
 const AGE_MAX: u64 = 20;
@@ -50,7 +52,7 @@ impl<T: Clone> Cache<T> {
     }
 
     pub(super) fn get(&self, key: Key) -> Option<T> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let item = state.remove(key)?;
         state.push(key, item.value.clone(), item.bytes);
         Some(item.value)
@@ -58,7 +60,7 @@ impl<T: Clone> Cache<T> {
 
     /// Adds a value that takes `bytes` of memory, and drops the least recently used ones for it.
     pub(super) fn insert(&self, key: Key, value: T, bytes: usize) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let mut evicted = Vec::from_iter(state.remove(key));
         while state.bytes + bytes > self.bytes_max
             && let Some(&(oldest, _)) = state.order.values().next()
@@ -71,7 +73,7 @@ impl<T: Clone> Cache<T> {
     }
 
     pub(super) fn age(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.clock += 1;
         let order = state.order.values();
         let expired = order.take_while(|(_, used_at)| used_at + AGE_MAX < state.clock);
@@ -81,7 +83,7 @@ impl<T: Clone> Cache<T> {
 
     /// Forgets the slices before `first`, or all if it is `None`.
     pub(super) fn trim(&self, first: Option<SliceId>) {
-        let state = self.lock();
+        let state = lock(&self.state);
         let keys = state.items.keys().copied();
         let trimmed = Vec::from_iter(keys.take_while(|(id, _)| first.is_none_or(|it| *id < it)));
         Self::evict(state, trimmed);
@@ -89,7 +91,7 @@ impl<T: Clone> Cache<T> {
 
     /// `bytes_min` is a lower bound on the memory of a value.
     pub(super) fn check_invariants(&self, bytes_min: impl Fn(&T) -> usize) {
-        let state = self.lock();
+        let state = lock(&self.state);
         let bytes: usize = state.items.values().map(|item| item.bytes).sum();
         assert_eq!(bytes, state.bytes, "the cache miscounts its bytes");
         assert!(
@@ -119,10 +121,6 @@ impl<T: Clone> Cache<T> {
         let evicted = Vec::from_iter(keys.into_iter().map(|key| state.remove(key)));
         drop(state);
         drop(evicted);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -15,8 +15,8 @@
 //! target. A query that finds a mismatch reads the slice instead, and writes the index again.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{SliceId, Value};
@@ -29,6 +29,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{HEADER_MARKER, SliceFiles, decode, read_records};
 use crate::disk::{File, Mode};
 use crate::files::Directory;
+use crate::sync::lock;
 use crate::values::ValueRef;
 use crate::values::packed::Packed;
 
@@ -278,8 +279,7 @@ impl SliceFiles {
             encode(files, id, records)?,
             files.path().join(file_name(id)),
         );
-        let lock = self.index_writes.lock();
-        let _guard = lock.unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.index_writes);
         let stored = files.disk().read(&path);
         let is_wanted = !self.is_low_on_space.load(Ordering::Relaxed)
             && files.len(&slice::file_name(id)).is_ok();

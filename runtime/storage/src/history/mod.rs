@@ -15,7 +15,7 @@ mod reader;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use cache::Cache;
@@ -31,6 +31,7 @@ use crate::disk::{File, Mode, read_all, unless_missing};
 use crate::error::{StartError, is_unreadable};
 use crate::files::Directory;
 use crate::layout::{INCOMING, wal_error};
+use crate::sync::lock;
 use crate::values::packed::{Kind, Packed};
 use crate::values::{Reader, ValueRef, Values, Writer};
 
@@ -127,8 +128,7 @@ impl SliceFiles {
     /// Like [`remove_others`], but fails unless those slices and their indexes are durably gone.
     /// That includes the ones whose removal an earlier call could not sync.
     pub(crate) fn erase_others(&self, kept: &[Arc<SliceInfo>]) -> Result<(), WalError> {
-        let lock = self.index_writes.lock();
-        let _guard = lock.unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.index_writes);
         let (path, disk) = (self.directory.path(), self.directory.disk());
         let mut files = Directory::new(path.to_owned(), disk.clone());
         try_remove_others(&mut files, kept)?;

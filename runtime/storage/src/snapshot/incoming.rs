@@ -9,7 +9,7 @@ use std::any::Any;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, TryLockError};
 
 use quorate_core::snapshot::{
     Part, Receiver, SnapshotFrame, SnapshotHeader, SnapshotReply, TransferLimits,
@@ -25,6 +25,7 @@ use crate::disk::unless_missing;
 use crate::error::StartError;
 use crate::history::{self, SliceFiles};
 use crate::layout::Layout;
+use crate::sync::lock;
 use crate::tables::Tables;
 
 /// The receiving side of snapshot transfers.
@@ -106,7 +107,7 @@ impl Incoming {
 
     /// Reports the first slice that a checkpoint writes, and `None` once the checkpoint is durable.
     pub(crate) fn set_unlisted(&self, first: Option<SliceId>) {
-        self.lock().unlisted = first;
+        lock(&self.state).unlisted = first;
     }
 
     /// Handles the header of a new stream. Blocks.
@@ -119,7 +120,11 @@ impl Incoming {
             let Ok(Some(slice)) = history::open(history, file.id) else {
                 continue;
             };
-            if slice.is_packed && self.lock().unlisted.is_some_and(|first| file.id >= first) {
+            if slice.is_packed
+                && lock(&self.state)
+                    .unlisted
+                    .is_some_and(|first| file.id >= first)
+            {
                 continue;
             }
             // Reusing a packed slice copies its values. Slices may use only half of the free space,
@@ -132,7 +137,7 @@ impl Incoming {
                 (available, *length) = (rest, Some(slice.unpacked_bytes));
             }
         }
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let available = volume.map(|_| available);
         let offer = state.receiver.on_header(header, &local, available);
         if !matches!(offer.reply, SnapshotReply::From { .. }) {
@@ -146,18 +151,18 @@ impl Incoming {
 
     /// See [`Receiver::on_frame`].
     pub fn on_frame(&self, frame: SnapshotFrame) -> Result<Part, &'static str> {
-        self.lock().receiver.on_frame(frame)
+        lock(&self.state).receiver.on_frame(frame)
     }
 
     /// See [`Receiver::on_aborted`].
     pub fn on_aborted(&self) {
-        self.lock().receiver.on_aborted();
+        lock(&self.state).receiver.on_aborted();
     }
 
     /// Keeps the builder of a snapshot whose stream has broken. Returns when to call
     /// [`on_deadline`](Self::on_deadline).
     pub fn on_interrupted(&self, now: Instant, builder: Suspended) -> Instant {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.receiver.on_interrupted(now);
         state.interrupted = Some(builder);
         state.receiver.deadline().unwrap_or(now)
@@ -165,7 +170,7 @@ impl Incoming {
 
     /// Drops an interrupted snapshot whose time is up.
     pub fn on_deadline(&self, now: Instant) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.receiver.on_deadline(now) {
             info!("discarding an interrupted snapshot");
             state.interrupted = None;
@@ -174,7 +179,7 @@ impl Incoming {
 
     /// Drops an interrupted snapshot, because the member stops.
     pub fn end(&self) {
-        self.lock().interrupted = None;
+        lock(&self.state).interrupted = None;
     }
 
     /// Writes and verifies the snapshot `header` as its parts arrive, and passes the result to
@@ -189,7 +194,7 @@ impl Incoming {
         parts: impl FnOnce() -> Option<P>,
         finish: impl FnOnce(Result<VerifiedSnapshot, BuildError>) -> bool,
     ) {
-        let _guard = self.building.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.building);
         let Some(mut parts) = parts() else {
             return;
         };
@@ -207,7 +212,7 @@ impl Incoming {
         &self,
         built: Result<VerifiedSnapshot, BuildError>,
     ) -> (SnapshotReply, Result<Box<Store>, String>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         match built {
             Ok(built) => {
                 state.verified = Some(Verified {
@@ -228,7 +233,7 @@ impl Incoming {
     /// Takes the verified snapshot as of `last`. The receiver refuses other snapshots until this
     /// one is reported as installed or discarded.
     fn take_verified(&self, last: LogId) -> Option<Verified> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let is_ready = state.receiver.ready() == Some(last);
         if is_ready {
             state.verified.take()
@@ -251,7 +256,7 @@ impl Incoming {
         let Some(snapshot) = self.take_verified(last) else {
             panic!("{last} never arrived");
         };
-        let (builder, previous_generation) = (self.builder(), self.lock().generation);
+        let (builder, previous_generation) = (self.builder(), lock(&self.state).generation);
         let generation = previous_generation + 1;
         let switched = self.switch(&builder, &snapshot.slices, generation);
         if switched.is_ok() {
@@ -259,7 +264,7 @@ impl Incoming {
             // is safe because no checkpoint runs during an installation.
             history::remove_others(&mut self.layout.history(), snapshot.summary.slices());
         }
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let Err(error) = switched {
             state.verified = Some(snapshot);
             return Err(error);
@@ -312,7 +317,7 @@ impl Incoming {
         // Close the snapshot's tables before their files are removed.
         drop(snapshot);
         self.builder().clear();
-        self.lock().receiver.on_discarded();
+        lock(&self.state).receiver.on_discarded();
     }
 
     /// Prepares for the purge at `index`: refuses older snapshots, and drops an interrupted one.
@@ -330,7 +335,7 @@ impl Incoming {
             Err(TryLockError::Poisoned(guard)) => Some(guard.into_inner()),
             Err(TryLockError::WouldBlock) => None,
         };
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !state.receiver.on_purge(index) {
             return None;
         }
@@ -342,7 +347,7 @@ impl Incoming {
 
     /// `tables` and `summary` are those that the checkpoint worker uses.
     pub(crate) fn check_invariants(&self, tables: &Path, summary: &Summary) {
-        let state = self.lock();
+        let state = lock(&self.state);
         assert_eq!(
             state.verified.as_ref().map(|it| it.summary.last()),
             state.receiver.ready(),
@@ -366,17 +371,12 @@ impl Incoming {
     }
 
     fn builder(&self) -> Builder<'_> {
-        Builder::new(&self.layout, self.lock().generation + 1)
-    }
-
-    /// Ignores poisoning: no operation under this lock can leave the state half updated.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        Builder::new(&self.layout, lock(&self.state).generation + 1)
     }
 }
 
 impl fmt::Debug for Incoming {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Incoming({})", self.lock().generation)
+        write!(f, "Incoming({})", lock(&self.state).generation)
     }
 }

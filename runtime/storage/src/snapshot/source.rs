@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use quorate_core::LogId;
 use quorate_core::snapshot::{CheckpointReader, Framer, SliceFile, SnapshotFrame, SnapshotHeader};
@@ -15,6 +15,7 @@ use quorate_core::store::{Changes, SliceInfo, Store, Value};
 use crate::files::Directory;
 use crate::history::{self, OpenSlice};
 use crate::rows::{Bytes, RowIterator};
+use crate::sync::lock;
 use crate::tables::View;
 use crate::values;
 use crate::values::packed::Packed;
@@ -369,8 +370,4 @@ impl CheckpointReader for Reader<'_> {
         unpacked.map_err(|error| error.to_string())?;
         Ok(Some((Value::new(&key), Value::new(&self.position.row))))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -25,7 +25,7 @@ use std::mem;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use file::Contents;
 use index::{Entries, Index, Run};
@@ -37,6 +37,7 @@ pub use writer::Writer;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::disk::{Disk, Limits, Mode, unless_missing};
+use crate::sync::lock;
 
 /// The subdirectory of the tables that has the value files. It is created with the first of them.
 pub const DIRECTORY: &str = "values";
@@ -466,9 +467,8 @@ impl Values {
         self.directory.join(file::name(number))
     }
 
-    /// Ignores poisoning: nothing under this lock panics.
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
