@@ -26,7 +26,7 @@
 //! | Term | Meaning |
 //! |---|---|
 //! | Driver | The code that does a replica's I/O: the runtime or the simulator |
-//! | Step | The handling of one input by a state machine. Its work has a budget; see `work` |
+//! | Step | The handling of one input by a state machine. A replica's step has a budget of work |
 //! | Bootstrap record | The initial members, which identify a cluster; `birth` in fields |
 //! | Initialized | A member has finished its bootstrap or has joined; `born` in fields |
 //! | Disk ID | A random number that identifies a data directory |

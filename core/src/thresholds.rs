@@ -41,9 +41,9 @@ pub struct Thresholds {
     /// If delivering the pending events to up-to-date watches would take more deliveries than this,
     /// the watches of busy keys catch up from history instead.
     pub offer_backlog_max: u64,
-    /// The most rows that are matched against a watch one by one. Beyond it, a revision goes to the
-    /// watch's reader unfiltered, a scan consults the slice's index, and reads share the
-    /// newest rows instead of copying them.
+    /// The most records that are matched against a watch one by one. Beyond it, a revision goes to
+    /// the watch's reader unfiltered, a scan consults the slice's index, and reads share the newest
+    /// records instead of copying them.
     pub matched_rows_max: usize,
     /// A history slice gets an index by key once watches have scanned it this many times.
     pub scans_per_index: u64,

@@ -11,11 +11,11 @@
 
 use core::fmt;
 
-/// Comparing one key, or visiting one row or watch.
+/// Comparing one key, or visiting one record or watch.
 pub(crate) const VISIT: u64 = 1;
 pub(crate) const LOOKUP: u64 = 2;
 pub(crate) const DELIVERY: u64 = 4;
-/// Changing one key, recording one row in history, or serving one small read.
+/// Changing one key, adding one record to history, or serving one small read.
 pub(crate) const ROW: u64 = 8;
 
 pub(crate) const fn of_bytes(bytes: usize) -> u64 {

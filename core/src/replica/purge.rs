@@ -40,13 +40,13 @@ pub enum PurgeStage {
 pub(super) struct Purger {
     finished: Index,
     /// The log index of the purge in progress, and its current stage.
-    task: Option<(Index, Step)>,
+    task: Option<(Index, Stage)>,
     is_disk_full: bool,
     pub(super) is_log_corrupt: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum Stage {
     /// Waits to emit `PurgeLog`, which asks the I/O layer to delete the old WAL segments. If an
     /// earlier attempt found entries in them that no checkpoint covers, `awaits` is the last of
     /// those, and the next attempt follows its checkpoint. A new leader may truncate that entry, so
@@ -72,8 +72,8 @@ impl Replica {
             return PurgeStage::Done;
         };
         match self.purger.task.filter(|&(begun, _)| begun == index) {
-            Some((_, Step::Memory { .. })) => PurgeStage::Memory,
-            Some((_, Step::TablesRequested)) => PurgeStage::Tables,
+            Some((_, Stage::Memory { .. })) => PurgeStage::Memory,
+            Some((_, Stage::TablesRequested)) => PurgeStage::Tables,
             Some(_) if self.purger.is_disk_full => PurgeStage::DiskFull,
             Some(_) | None => PurgeStage::Log,
         }
@@ -93,35 +93,35 @@ impl Replica {
         let Some(index) = repair.or_else(|| self.unfinished_purge()) else {
             return;
         };
-        let step = match self.purger.task {
-            Some((begun, step)) if begun == index => step,
-            Some(_) | None => Step::Log {
+        let stage = match self.purger.task {
+            Some((begun, stage)) if begun == index => stage,
+            Some(_) | None => Stage::Log {
                 awaits: None,
                 retry_at: now,
             },
         };
-        let step = match step {
-            Step::Log { awaits, retry_at } => {
+        let stage = match stage {
+            Stage::Log { awaits, retry_at } => {
                 self.expedite_checkpoint(awaits.unwrap_or(index));
                 let saved = self.checkpointed.index.min(self.raft.persisted_index());
                 let is_due = retry_at <= now || awaits.is_some_and(|last| last <= saved);
                 if is_due && self.is_logged(index) {
                     let below = saved.next();
                     self.outbox.push_back(Output::PurgeLog { index, below });
-                    Step::LogRequested
+                    Stage::LogRequested
                 } else {
-                    step
+                    stage
                 }
             }
-            Step::Memory { grace } => self.purge_memory(now, index, grace),
-            Step::LogRequested | Step::TablesRequested => step,
+            Stage::Memory { grace } => self.purge_memory(now, index, grace),
+            Stage::LogRequested | Stage::TablesRequested => stage,
         };
-        self.purger.task = Some((index, step));
+        self.purger.task = Some((index, stage));
     }
 
     /// Trims the log in memory through `index`, and requests the rewrite of the tables once that is
     /// done. `grace` is when peers stop being waited for, or `None` if that time has passed.
-    fn purge_memory(&mut self, now: Instant, index: Index, grace: Option<Instant>) -> Step {
+    fn purge_memory(&mut self, now: Instant, index: Index, grace: Option<Instant>) -> Stage {
         let grace = grace.filter(|&end| now < end);
         if !self.raft.is_trimming() {
             match grace {
@@ -130,10 +130,10 @@ impl Replica {
             }
         }
         if self.raft.log_start().index < index {
-            return Step::Memory { grace };
+            return Stage::Memory { grace };
         }
         self.outbox.push_back(Output::PurgeTables { index });
-        Step::TablesRequested
+        Stage::TablesRequested
     }
 
     fn expedite_checkpoint(&mut self, through: Index) {
@@ -144,19 +144,19 @@ impl Replica {
     }
 
     pub(super) fn on_log_purged(&mut self, now: Instant, index: Index, result: LogPurge) {
-        let Some((begun, step @ Step::LogRequested)) = &mut self.purger.task else {
+        let Some((begun, stage @ Stage::LogRequested)) = &mut self.purger.task else {
             return;
         };
         if *begun != index {
             return;
         }
         let timeout = self.config.election_timeout;
-        let again = |awaits| Step::Log {
+        let again = |awaits| Stage::Log {
             awaits,
             retry_at: now + timeout,
         };
         self.purger.is_disk_full = result == LogPurge::Full;
-        *step = match result {
+        *stage = match result {
             LogPurge::Awaits(last) => again(Some(last)),
             LogPurge::Full => again(None),
             LogPurge::Done if index == REPAIR => {
@@ -166,7 +166,7 @@ impl Replica {
             LogPurge::Done => {
                 // After a restart, Raft does not know yet what the checkpoint covers.
                 self.raft.trim(self.checkpointed.index.next());
-                Step::Memory {
+                Stage::Memory {
                     grace: Some(now + timeout * GRACE_TIMEOUTS),
                 }
             }
@@ -181,13 +181,15 @@ impl Replica {
     }
 
     pub(super) fn purge_deadline(&self) -> Option<Instant> {
-        let (index, step) = self.purger.task.filter(|_| self.may_purge())?;
-        match step {
-            Step::Log { retry_at, .. } => self.is_logged(index).then_some(retry_at),
+        let (index, stage) = self.purger.task.filter(|_| self.may_purge())?;
+        match stage {
+            Stage::Log { retry_at, .. } => self.is_logged(index).then_some(retry_at),
             // The log is trimmed, so the next stage is due at once.
-            Step::Memory { .. } if self.raft.log_start().index >= index => Some(Instant::default()),
-            Step::Memory { grace } => grace,
-            Step::LogRequested | Step::TablesRequested => None,
+            Stage::Memory { .. } if self.raft.log_start().index >= index => {
+                Some(Instant::default())
+            }
+            Stage::Memory { grace } => grace,
+            Stage::LogRequested | Stage::TablesRequested => None,
         }
     }
 

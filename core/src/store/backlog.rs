@@ -143,12 +143,13 @@ impl Store {
         self.recorded_part(self.history.locate_v3(revision))
     }
 
-    /// Leaves out the rows of a partly recorded entry.
+    /// Leaves out the records of a partly recorded entry.
     fn recorded_part<'a>(&self, location: EventLocation<'a>) -> EventLocation<'a> {
         match location {
-            EventLocation::Hot(rows) if self.has_backlog() => {
-                let end = rows.partition_point(|row| row.id.revision <= self.backlog.recorded);
-                EventLocation::Hot(&rows[..end])
+            EventLocation::Hot(records) if self.has_backlog() => {
+                let end =
+                    records.partition_point(|record| record.id.revision <= self.backlog.recorded);
+                EventLocation::Hot(&records[..end])
             }
             EventLocation::Hot(_) | EventLocation::Cold(_) => location,
         }
@@ -156,7 +157,7 @@ impl Store {
 
     pub(super) fn record(&mut self, event: Arc<Event>) {
         self.work
-            .add(row_work(&event) + work::of_parents(&event.path));
+            .add(record_work(&event) + work::of_parents(&event.path));
         if self.has_backlog() {
             self.backlog.debt += PACE * units(&event);
             self.defer(Task::Event(event));
@@ -268,7 +269,7 @@ impl Store {
     }
 
     fn record_now(&mut self, event: Arc<Event>) {
-        self.work.add(row_work(&event));
+        self.work.add(record_work(&event));
         self.tombstones.update(&mut self.tracker, &event);
         self.history.push(&mut self.tracker, event);
         self.history.end_part(self.thresholds.matched_rows_max);
@@ -280,7 +281,7 @@ fn units(event: &Event) -> usize {
 }
 
 /// The cost of recording `event` in the finer units of `work`, which meter the whole step.
-fn row_work(event: &Event) -> u64 {
+fn record_work(event: &Event) -> u64 {
     work::ROW + work::of_bytes(event.path.len() + event.payload_bytes())
 }
 

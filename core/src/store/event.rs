@@ -26,7 +26,7 @@ pub struct Event {
     pub action: Action,
     /// Which watches can see it.
     pub audience: Audience,
-    /// The node's path. In a history row that v2 does not see, it can be any v3 key.
+    /// The node's path. In a history record that v2 does not see, it can be any v3 key.
     pub path: Path,
     /// The node after the change. After a removal, only `created`, `modified` and whether it was a
     /// directory are meaningful.
@@ -50,8 +50,8 @@ impl TryFrom<RawEvent> for Event {
     type Error = &'static str;
 
     fn try_from(row: RawEvent) -> Result<Self, Self::Error> {
-        // A v3 key need not be a valid v2 path. Skip the check only for a row that has v3 data and
-        // that v2 does not deliver.
+        // A v3 key need not be a valid v2 path. Skip the check only for a record that has v3 data
+        // and that v2 does not deliver.
         let is_v3_only = matches!(
             (row.audience, row.audience.v2()),
             (Audience::Versioned(_), Audience::Nobody)
@@ -158,7 +158,7 @@ pub enum Audience {
     /// The record of a node that was removed with its directory. It is not a v2 event and takes no
     /// index, but determines which watches inside the directory see the removal.
     Records,
-    /// A history row that also has v3 data, which exists from cluster format 3 on. The tag holds
+    /// A history record that also has v3 data, which exists from cluster format 3 on. The tag holds
     /// that data, and which of the other three audiences applies in v2. Responses and watch events
     /// never have this audience.
     Versioned(RevisionTag),

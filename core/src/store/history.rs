@@ -65,11 +65,11 @@ pub struct SliceInfo {
     pub last: ChangeId,
     /// The v2 index of its last v2 event. The first one's is `id.index()`.
     pub last_index: V2Index,
-    /// The number of rows, including the records of removed descendants.
+    /// The number of records, including descendant records.
     pub rows: u64,
-    /// The size of the rows in canonical encoding.
+    /// The size of the records in canonical encoding.
     pub bytes: u64,
-    /// The wrapping sum of its rows' contributions to the state hash.
+    /// The wrapping sum of its records' contributions to the state hash.
     pub hash: u128,
     /// The cluster time (the replicated clock) of its last change.
     pub at: ClusterTime,
@@ -99,7 +99,7 @@ impl SliceInfo {
     }
 }
 
-/// A digest of a slice's rows, for verifying them against a `SliceInfo`.
+/// A digest of a slice's records, for verifying them against a `SliceInfo`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SliceSum {
     ends: Option<(ChangeId, ChangeId)>,
@@ -108,14 +108,14 @@ pub struct SliceSum {
 }
 
 impl SliceSum {
-    /// Computes the digest of canonically encoded rows, or returns `None` if one does not start
+    /// Computes the digest of canonically encoded records, or returns `None` if one does not start
     /// with an event ID. Only the IDs are decoded, because the hash verifies the rest.
     #[must_use]
     pub fn of<'a>(records: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         Self::of_owned(records)
     }
 
-    /// Like [`of`](Self::of), for rows that are produced one at a time.
+    /// Like [`of`](Self::of), for records that are produced one at a time.
     #[must_use]
     pub fn of_owned(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Option<Self> {
         let mut scratch = Vec::new();
@@ -167,8 +167,8 @@ pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
     })
 }
 
-/// Returns the first position where the monotonic `predicate` holds. It checks two rows before the
-/// binary search, because most commands have only one.
+/// Returns the first position where the monotonic `predicate` holds. It checks two records before
+/// the binary search, because most commands have only one.
 pub(super) fn first_position(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
     let near = rows.iter().take(2).position(|row| predicate(row));
     near.unwrap_or_else(|| rows.partition_point(|row| !predicate(row)))
@@ -178,9 +178,9 @@ pub(super) fn first_position(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> 
 struct Closed {
     info: Arc<SliceInfo>,
     revision: V3Revision,
-    /// `None` if the events are only on disk. It omits lost rows.
+    /// `None` if the events are only on disk. It omits lost records.
     events: Option<SliceEvents>,
-    /// How many of its first rows a checkpoint may have saved as table rows while it was open.
+    /// How many of its first records a checkpoint may have saved as table rows while it was open.
     /// Those must be deleted when its file is written, or when it is dropped.
     stored: usize,
     /// The entry that closed the slice. The first checkpoint that includes it writes the file.
@@ -199,15 +199,15 @@ struct Open {
     rows_in_parts: usize,
     bytes: u64,
     hash: u128,
-    /// Rows from here on have not been taken by a checkpoint.
+    /// Records from here on have not been taken by a checkpoint.
     first_unsaved: usize,
-    /// Rows below here may be in the tables on disk.
+    /// Records below here may be in the tables on disk.
     stored: usize,
 }
 
 #[derive(Debug)]
 pub(super) enum EventLocation<'a> {
-    /// In memory: the rows from the command of that index to the end of its slice.
+    /// In memory: the records from the command of that index to the end of its slice.
     Hot(&'a [Arc<Event>]),
     Cold(&'a SliceInfo),
 }
@@ -215,7 +215,7 @@ pub(super) enum EventLocation<'a> {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Slice<'a> {
     pub(super) rows: &'a [Arc<Event>],
-    /// The same rows, unless the slice is still open.
+    /// The same records, unless the slice is still open.
     pub(super) shared: Option<&'a SliceEvents>,
     bytes: u64,
 }
@@ -250,7 +250,7 @@ pub(super) struct History {
     pub(super) v3_floor: V3Revision,
     /// This member has deleted the files of the slices through this v2 index. Not replicated.
     pub(super) evicted: V2Index,
-    /// The first v2 index and v3 revision after the lost rows, or zeros. Not replicated.
+    /// The first v2 index and v3 revision after the lost records, or zeros. Not replicated.
     after_lost: (V2Index, V3Revision),
     /// The newest closed slice that was unhashed; see `lost`.
     last_unhashed: Option<SliceId>,
@@ -273,8 +273,8 @@ impl History {
         }
     }
 
-    /// Rebuilds history from the saved metadata of closed slices and the rows of the open one. The
-    /// caller must [`check`](Self::check) the result.
+    /// Rebuilds history from the saved metadata of closed slices and the records of the open one.
+    /// The caller must [`check`](Self::check) the result.
     pub(super) fn restore(
         tracker: &mut ChangeTracker,
         oldest: V2Index,
@@ -338,7 +338,7 @@ impl History {
             }
             let command =
                 &rows[..first_position(rows, |other| other.id.revision != row.id.revision)];
-            // A command's rows are numbered from 0, and its events (at least one) come first.
+            // A command's records are numbered from 0, and its events (at least one) come first.
             let dense = command.iter().zip(0..).all(|(row, sub)| row.id.sub == sub);
             let events = command
                 .iter()
@@ -471,7 +471,7 @@ impl History {
         rows_from_index(rows, index).map(EventLocation::Hot)
     }
 
-    /// The slice of the row `id`, which must be in memory.
+    /// The slice of the record `id`, which must be in memory.
     pub(super) fn slice(&self, id: ChangeId) -> Slice<'_> {
         let at = self.closed.partition_point(|slice| slice.info.last < id);
         match self.closed.get(at) {
@@ -486,7 +486,8 @@ impl History {
         }
     }
 
-    /// Takes what the next checkpoint must write: newly closed slices and new rows of the open one.
+    /// Takes what the next checkpoint must write: newly closed slices and new records of the open
+    /// one.
     pub(super) fn take(&mut self) -> (Vec<ClosedSlice>, Vec<Arc<Event>>) {
         let mut closed = Vec::new();
         for slice in self.closed.iter_mut().filter(|slice| slice.is_unsaved) {
@@ -556,7 +557,7 @@ impl History {
         self.closed_bytes + self.open.bytes
     }
 
-    /// Closes the open slice, if it has rows. It ends at the v2 index `last_index`, in the entry
+    /// Closes the open slice, if it has records. It ends at the v2 index `last_index`, in the entry
     /// `at`.
     fn close(&mut self, tracker: &mut ChangeTracker, last_index: V2Index, at: Index) {
         let Some((first, last)) = self.open.first().zip(self.open.last()) else {
@@ -577,7 +578,7 @@ impl History {
         if open.lost.is_unhashed {
             self.last_unhashed = Some(info.id);
         }
-        // A slice with lost rows gets no file, so the next checkpoint only deletes its rows.
+        // A slice with lost records gets no file, so the next checkpoint only deletes its rows.
         let is_complete = open.lost.rows.is_empty();
         if !is_complete {
             open.cut_lost(tracker, open.lost.rows.len());
@@ -626,8 +627,8 @@ impl History {
     }
 }
 
-/// Returns the rows from the last command that starts at or before `index`, or `None` if there is
-/// no such command.
+/// Returns the records from the last command that starts at or before `index`, or `None` if there
+/// is no such command.
 pub(super) fn rows_from_index(rows: &[Arc<Event>], index: V2Index) -> Option<&[Arc<Event>]> {
     // A command can have several events, so `index` may lie between the starts of two commands.
     let end = rows.partition_point(|row| row.id.revision <= index);

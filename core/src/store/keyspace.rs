@@ -238,7 +238,7 @@ impl Keyspace {
         self.insert_key(tracker, path, true, Key::legacy(row.clone()), Row::Key(row));
     }
 
-    /// Writes the key that a history row with v3 fields describes, creating its missing parents.
+    /// Writes the key that a history record with v3 fields describes, creating its missing parents.
     pub(super) fn put_versioned(
         &mut self,
         tracker: &mut ChangeTracker,

@@ -12,13 +12,13 @@ use super::v3::KeyValue;
 use super::{Audience, Event, Value};
 use crate::ids::V3Revision;
 
-/// What a history row means to the v3 API.
+/// What a history record means to the v3 API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionTag {
     pub(super) visibility: Visibility,
     pub(super) effect: Effect,
     pub(super) by_v2: bool,
-    /// The store's revision after the row. It never decreases along history.
+    /// The store's revision after the record. It never decreases along history.
     pub(super) revision: V3Revision,
     /// The key's metadata before this change; all zero if it did not exist. With `Effect::None`, it
     /// is also the metadata afterwards.
@@ -26,7 +26,7 @@ pub struct RevisionTag {
     pub(super) lease: i64,
 }
 
-/// Which v2 watchers see a tagged row. [`Audience`] has the same variants for untagged rows.
+/// Which v2 watchers see a tagged record. [`Audience`] has the same variants for untagged records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Visibility {
     Everyone,
@@ -168,7 +168,7 @@ impl Audience {
 }
 
 impl Event {
-    /// This history row without its v3 fields, as responses and v2 watches carry it.
+    /// This history record without its v3 fields, as responses and v2 watches carry it.
     #[must_use]
     pub fn to_v2(self: &Arc<Self>) -> Arc<Self> {
         match self.tag() {
@@ -191,7 +191,7 @@ impl Event {
         }
     }
 
-    /// The store's v3 revision after this row; 0 before cluster format 3.
+    /// The store's v3 revision after this record; 0 before cluster format 3.
     pub(super) fn v3_revision(&self) -> V3Revision {
         self.tag().map_or(0, |tag| tag.revision)
     }

@@ -64,7 +64,7 @@ impl Target {
         matches!(self, Self::Range { filter, .. } if filter.matches(row))
     }
 
-    /// A range that includes the keys of all history rows that decide what this watch gets.
+    /// A range that includes the keys of all history records that decide what this watch gets.
     fn keys(&self) -> KeyRange {
         match self {
             Self::Path(Filter { path, recursive }) => {

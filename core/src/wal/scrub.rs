@@ -33,7 +33,7 @@ impl Scrub {
         }
     }
 
-    /// The file and the range that the next step reads.
+    /// The file and the range that are read next.
     #[must_use]
     pub fn next_piece(&self) -> (String, Range<u64>) {
         (segment_name(self.generation), self.piece.clone())

@@ -68,7 +68,7 @@ pub enum Reply {
 pub enum OpResult {
     /// The keys that were read.
     Range {
-        /// The store's revision at this step.
+        /// The store's revision at this operation.
         revision: V3Revision,
         /// The keys after filtering, sorting and limiting.
         kvs: Vec<KeyValue>,
@@ -79,14 +79,14 @@ pub enum OpResult {
     },
     /// A key was written.
     Put {
-        /// The store's revision after this step.
+        /// The store's revision after this operation.
         revision: V3Revision,
         /// The previous state, if requested.
         prev_kv: Option<KeyValue>,
     },
     /// Keys were deleted.
     Delete {
-        /// The store's revision after this step.
+        /// The store's revision after this operation.
         revision: V3Revision,
         /// Their number.
         deleted: i64,

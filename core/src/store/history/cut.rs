@@ -51,7 +51,7 @@ impl History {
         }
     }
 
-    /// Sums the hashes and sizes of the rows that `cut` removes from the open slice, and queues
+    /// Sums the hashes and sizes of the records that `cut` removes from the open slice, and queues
     /// their deletion from the tables. Returns `false` if `budget` (in the units of `backlog`) ran
     /// out first, in which case the next call continues.
     pub(in crate::store) fn measure_cut(
@@ -116,7 +116,7 @@ fn rows_through<T>(
     let Some(last) = rows[..count].last().map(&position) else {
         return (0, revision);
     };
-    // A slice must begin with the first row of a command.
+    // A slice must begin with the first record of a command.
     let count = rows.partition_point(|row| position(row).id.revision <= last.id.revision);
     (count, revision.max(position(&rows[count - 1]).revision))
 }

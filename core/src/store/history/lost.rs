@@ -1,12 +1,12 @@
 //! Keeps the replicated state right at a member that has lost values of the open slice.
 //!
-//! The open slice is part of the replicated state: its size decides when it closes, and its rows
-//! count toward the state hash. So the member cannot just drop its rows. It keeps a [`LostRow`] for
-//! each, which has no key and no value, and which no reader of events can reach. When the slice
+//! The open slice is part of the replicated state: its size decides when it closes, and its records
+//! count toward the state hash. So the member cannot just drop its records. It keeps a [`LostRow`]
+//! for each, which has no key and no value, and which no reader of events can reach. When the slice
 //! closes, it gets the same [`SliceInfo`](super::SliceInfo) as on the other members, but no file.
 //!
-//! The hash of a row with a lost value is unknown, but the saved state hash gives the sum of all
-//! such hashes. That is not enough if a purge removes only some of those rows. The slice is then
+//! The hash of a record with a lost value is unknown, but the saved state hash gives the sum of all
+//! such hashes. That is not enough if a purge removes only some of those records. The slice is then
 //! *unhashed*: it counts as 0 in the state hash, which differs from the other members' until the
 //! slice is dropped. Checkpoints and snapshots record that 0, so the fact is not forgotten.
 
@@ -30,7 +30,7 @@ pub(super) struct RowPosition {
     pub(super) revision: V3Revision,
 }
 
-/// What remains of a row that was in the open slice when lost values were found there.
+/// What remains of a record that was in the open slice when lost values were found there.
 #[derive(Clone, Debug)]
 pub(super) struct LostRow {
     pub(super) position: RowPosition,
@@ -89,9 +89,9 @@ impl Open {
 }
 
 impl History {
-    /// Turns all rows of the open slice, which was just loaded, into lost rows. `sizes` has the
-    /// original size of each row that was loaded without its values. `saved_hash` is what the slice
-    /// added to the saved state hash, and `index` is the store's v2 index.
+    /// Turns all records of the open slice, which was just loaded, into lost records. `sizes` has
+    /// the original size of each record that was loaded without its values. `saved_hash` is what
+    /// the slice added to the saved state hash, and `index` is the store's v2 index.
     pub(in crate::store) fn lose(
         &mut self,
         tracker: &mut ChangeTracker,

@@ -57,8 +57,8 @@ impl Open {
 }
 
 impl History {
-    /// Copies the newest rows of the open slice into a new immutable part, if there are more than
-    /// `rows_min`. Reads share the parts, so that none has to copy the slice.
+    /// Copies the newest records of the open slice into a new immutable part, if there are more
+    /// than `rows_min`. Reads share the parts, so that none has to copy the slice.
     pub(in crate::store) fn end_part(&mut self, rows_min: usize) {
         let open = &mut self.open;
         if open.events.len() - open.rows_in_parts > rows_min {

@@ -46,7 +46,7 @@ pub enum WatchUpdate {
     Ended(EndReason),
 }
 
-/// The events of one or more whole revisions. It shares history rows with other watches, and
+/// The events of one or more whole revisions. It shares history records with other watches, and
 /// applies its watch's filter only when it is read.
 #[derive(Clone, Debug)]
 pub struct Batch {
@@ -130,7 +130,7 @@ impl Batch {
         self.credit
     }
 
-    /// The first and the last row, if this batch has used up its watch's credit. Revisions are
+    /// The first and the last record, if this batch has used up its watch's credit. Revisions are
     /// never split, so such a batch may be far larger than the credit. A watch has at most one
     /// unread.
     #[must_use]

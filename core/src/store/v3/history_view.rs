@@ -14,7 +14,7 @@ use crate::store::{
 };
 use crate::time::ClusterTime;
 
-/// A page ends at the next revision once it has visited this many rows.
+/// A page ends at the next revision once it has visited this many records.
 const PAGE_ROWS_MAX: usize = 1 << 18;
 /// The most slices that a page reads from disk.
 const PAGE_LOADS_MAX: usize = 2;
@@ -360,11 +360,12 @@ impl HistoryView {
 }
 
 impl HistoryEvent {
-    /// `omitted` has the lengths of the row's value and previous value if a locator stands in their
-    /// place, and otherwise 0. Returns `None` for a row without v3 fields.
+    /// `omitted` has the lengths of the record's value and previous value if a locator stands in
+    /// their place, and otherwise 0. Returns `None` for a record without v3 fields.
     fn of(row: &Arc<Event>, omitted: [u32; 2]) -> Option<Self> {
         let tag = row.tag()?;
-        // A row shows a v3 lease to v2 as a TTL. Only a node without a lease has a TTL of its own.
+        // A record shows a v3 lease to v2 as a TTL. Only a node without a lease has a TTL of its
+        // own.
         let deadline = |node: Option<&NodeState>, lease: i64| {
             Some(node?.lease.filter(|_| lease == 0)?.deadline)
         };

@@ -143,7 +143,7 @@ impl Store {
         }
     }
 
-    /// Stores a key and records its row. `is_path` is whether v2 can address its name.
+    /// Stores a key and adds its record to history. `is_path` is whether v2 can address its name.
     fn set_key(
         &mut self,
         path: Path,

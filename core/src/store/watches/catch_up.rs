@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::{Bound, Range};
 
-use super::ranges::{ROW_BYTES, cost, first_revision, position};
+use super::ranges::{RECORD_BYTES, cost, first_revision, position};
 use super::{Api, State, Target, Watches};
 use crate::ids::WatchId;
 use crate::protocol::EndReason;
@@ -15,14 +15,14 @@ use crate::store::{Event, SliceEvents, Store, WatchOutput};
 use crate::work;
 
 enum Selection {
-    Rows(Vec<Arc<Event>>),
+    Records(Vec<Arc<Event>>),
     All,
     Pending,
 }
 
 impl Watches {
-    /// Scans until there is v2 output, about `scan_max` rows were visited, or the step's budget is
-    /// spent.
+    /// Scans until there is v2 output, about `scan_max` records were visited, or the step's budget
+    /// is spent.
     pub(super) fn scan(&mut self, store: &Store) {
         let mut budget = self.scan_max;
         while budget > 0 && self.ready.is_empty() && self.scan_work.has_budget() {
@@ -38,8 +38,8 @@ impl Watches {
         }
     }
 
-    /// Scans history for one watch, until `budget` rows, its credit or its slice ends. Returns the
-    /// number of rows visited, or 1 for the attempt if it could not scan.
+    /// Scans history for one watch, until `budget` records, its credit or its slice ends. Returns
+    /// the number of records visited, or 1 for the attempt if it could not scan.
     fn scan_one(&mut self, store: &Store, watch: WatchId, budget: usize) -> usize {
         let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
         let (api, next) = (cursor.filter.api(), cursor.next);
@@ -56,8 +56,10 @@ impl Watches {
             Api::V3 => Some(store.locate_v3(next.0.cast_signed())),
         };
         let cold;
-        let (slice, rows) = match location {
-            Some(EventLocation::Hot(rows @ [first, ..])) => (store.history.slice(first.id), rows),
+        let (slice, records) = match location {
+            Some(EventLocation::Hot(records @ [first, ..])) => {
+                (store.history.slice(first.id), records)
+            }
             Some(EventLocation::Cold(info)) => {
                 if let Some(slice) = cursor.slice.filter(|&slice| slice != info.id) {
                     self.cold.leave(slice, watch);
@@ -81,52 +83,57 @@ impl Watches {
                     return 1;
                 }
                 cold = events;
-                let rows = match api {
+                let records = match api {
                     Api::V2 => rows_from_index(&cold, next).unwrap_or_default(),
                     Api::V3 => {
                         &cold[cold.partition_point(|it| position(it.v3_revision()) < next)..]
                     }
                 };
-                (Slice::closed(&cold, info), rows)
+                (Slice::closed(&cold, info), records)
             }
             Some(EventLocation::Hot([])) | None => (Slice::default(), &[][..]),
         };
         let queued = self.ranges.ready.len();
-        let visited = match (self.select(store, watch, slice, rows), api) {
+        let visited = match (self.select(store, watch, slice, records), api) {
             (Selection::Pending, _) => return 1,
             (Selection::All, Api::V2) => {
-                let (visited, _is_past) = self.scan_events(watch, rows, budget);
+                let (visited, _is_past) = self.scan_events(watch, records, budget);
                 visited
             }
-            (Selection::All, Api::V3) => self.scan_revisions(store, watch, slice, rows, budget),
-            (Selection::Rows(selected), Api::V2) => self.skip_to_events(watch, rows, &selected),
-            (Selection::Rows(selected), Api::V3) => self.skip_to_revisions(watch, rows, &selected),
+            (Selection::All, Api::V3) => self.scan_revisions(store, watch, slice, records, budget),
+            (Selection::Records(selected), Api::V2) => {
+                self.skip_to_events(watch, records, &selected)
+            }
+            (Selection::Records(selected), Api::V3) => {
+                self.skip_to_revisions(watch, records, &selected)
+            }
         };
         self.recompute_state(watch);
         self.mark_caught_up(watch, queued);
         visited
     }
 
-    /// Uses the key index of `slice` to narrow down `rows`, the part that remains to be scanned, if
-    /// they are many.
+    /// Uses the key index of `slice` to narrow down `records`, the part that remains to be scanned,
+    /// if they are many.
     fn select(
         &mut self,
         store: &Store,
         watch: WatchId,
         slice: Slice<'_>,
-        rows: &[Arc<Event>],
+        records: &[Arc<Event>],
     ) -> Selection {
         let limit = store.thresholds.matched_rows_max;
-        if rows.len() <= limit {
+        if records.len() <= limit {
             return Selection::All;
         }
         let index = self.indexes.of(slice.rows[0].id);
         if !index.is_worthwhile(slice.rows, store.thresholds.scans_per_index) {
-            // Count the rows that this scan may visit without an index. Enough of them justify one.
-            index.wasted += rows
+            // Count the records that this scan may visit without an index. Enough of them justify
+            // one.
+            index.wasted += records
                 .len()
                 .min(self.scan_max)
-                .max(first_revision(rows).len()) as u64;
+                .max(first_revision(records).len()) as u64;
             return Selection::All;
         }
         if !index.complete(slice.rows, &mut self.scan_work) {
@@ -135,26 +142,31 @@ impl Watches {
         let selected = match &self.cursors[&watch].filter {
             Target::Range { filter, .. } => {
                 let keys = &filter.keys;
-                index.select(rows, &keys.key, |key| keys.reaches(key), limit)
+                index.select(records, &keys.key, |key| keys.reaches(key), limit)
             }
             // A directory's removal reaches a watch through a record with the watch's own path.
             Target::Path(filter) => {
                 let path = filter.path.as_key();
                 let is_within =
                     |key: &[u8]| *key == **path || (filter.recursive && key.starts_with(path));
-                index.select(rows, path, is_within, limit)
+                index.select(records, path, is_within, limit)
             }
         };
         let found = selected.as_ref().map_or(limit, Vec::len);
         self.scan_work.add(found as u64 * work::VISIT);
-        selected.map_or(Selection::All, Selection::Rows)
+        selected.map_or(Selection::All, Selection::Records)
     }
 
-    /// Sends a v2 watch its events among `rows`. Returns the number visited, and whether the watch
-    /// got past all of them.
-    fn scan_events(&mut self, watch: WatchId, rows: &[Arc<Event>], budget: usize) -> (usize, bool) {
+    /// Sends a v2 watch its events among `records`. Returns the number visited, and whether the
+    /// watch got past all of them.
+    fn scan_events(
+        &mut self,
+        watch: WatchId,
+        records: &[Arc<Event>],
+        budget: usize,
+    ) -> (usize, bool) {
         let mut visited = 0;
-        for change in changes(rows) {
+        for change in changes(records) {
             let index = change.event.id.index();
             let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
             if index < cursor.next {
@@ -176,21 +188,25 @@ impl Watches {
         (visited, true)
     }
 
-    /// Moves a v2 watch through `rows`, visiting only the commands of the `selected` rows and the
-    /// last command, which shows where `rows` end.
+    /// Moves a v2 watch through `records`, visiting only the commands of the `selected` records and
+    /// the last command, which shows where `records` end.
     fn skip_to_events(
         &mut self,
         watch: WatchId,
-        rows: &[Arc<Event>],
+        records: &[Arc<Event>],
         selected: &[Arc<Event>],
     ) -> usize {
         let mut visited = 0;
-        for command in selected.iter().chain(rows.last()).map(|it| it.id.revision) {
+        for command in selected
+            .iter()
+            .chain(records.last())
+            .map(|it| it.id.revision)
+        {
             let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
             cursor.next = cursor.next.max(command);
-            let start = rows.partition_point(|row| row.id.revision < command);
-            let end = rows.partition_point(|row| row.id.revision <= command);
-            let (count, is_past) = self.scan_events(watch, &rows[start..end], self.scan_max);
+            let start = records.partition_point(|record| record.id.revision < command);
+            let end = records.partition_point(|record| record.id.revision <= command);
+            let (count, is_past) = self.scan_events(watch, &records[start..end], self.scan_max);
             visited += count;
             if !is_past || visited >= self.scan_max {
                 break;
@@ -199,41 +215,41 @@ impl Watches {
         visited
     }
 
-    /// Sends a v3 watch its events among `rows`. Returns the number of rows visited.
+    /// Sends a v3 watch its events among `records`. Returns the number of records visited.
     fn scan_revisions(
         &mut self,
         store: &Store,
         watch: WatchId,
         slice: Slice<'_>,
-        rows: &[Arc<Event>],
+        records: &[Arc<Event>],
         budget: usize,
     ) -> usize {
         let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
-        if rows.is_empty() {
-            // The revision at which v3 starts has no rows.
+        if records.is_empty() {
+            // The revision at which v3 starts has no records.
             cursor.next = cursor.next.max(position(self.ranges.seen + 1));
             return 0;
         }
-        let (revision, rows_max) = (first_revision(rows), store.thresholds.matched_rows_max);
-        if revision.len() <= rows_max {
-            return self.match_revisions(watch, rows, budget, rows_max);
+        let (revision, records_max) = (first_revision(records), store.thresholds.matched_rows_max);
+        if revision.len() <= records_max {
+            return self.match_revisions(watch, records, budget, records_max);
         }
         // A revision must be delivered as a whole, and filtering a large one here would take too
         // long. So it is sent unfiltered, and whoever reads the batch applies the watch's filter.
         cursor.next = position(revision[0].v3_revision()).next();
-        let bytes = revision.len() * (ROW_BYTES + slice.mean_row_bytes());
+        let bytes = revision.len() * (RECORD_BYTES + slice.mean_row_bytes());
         let (shared, span) = self.share(slice, revision);
         self.send_batch(watch, shared, span, bytes);
         1
     }
 
-    /// The rows of `revision` as a span of an array that batches can share: the slice itself, or
+    /// The records of `revision` as a span of an array that batches can share: the slice itself, or
     /// else a copy that the watches of this revision reuse.
     fn share(&mut self, slice: Slice<'_>, revision: &[Arc<Event>]) -> (SliceEvents, Range<usize>) {
         let first = revision[0].id;
         // An unread batch keeps its array alive, so that must not be much larger than the revision.
         if let Some(shared) = slice.shared.filter(|it| it.len() <= 2 * revision.len()) {
-            let start = shared.partition_point(|row| row.id < first);
+            let start = shared.partition_point(|record| record.id < first);
             return (shared.clone(), start..start + revision.len());
         }
         // Copying is cheap enough: a huge revision closes its slice and makes up most of it, so it
@@ -251,13 +267,14 @@ impl Watches {
     fn skip_to_revisions(
         &mut self,
         watch: WatchId,
-        rows: &[Arc<Event>],
+        records: &[Arc<Event>],
         selected: &[Arc<Event>],
     ) -> usize {
         let visited = self.match_revisions(watch, selected, usize::MAX, usize::MAX);
-        // If the credit sufficed for all selected rows, the rest of `rows` has nothing to send.
+        // If the credit sufficed for all selected records, the rest of `records` has nothing to
+        // send.
         if visited == selected.len()
-            && let Some(last) = rows.last()
+            && let Some(last) = records.last()
         {
             let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
             cursor.next = position(last.v3_revision()).next();
@@ -265,25 +282,29 @@ impl Watches {
         visited
     }
 
-    /// Sends a v3 watch its events from whole revisions of `rows`, until the budget or its credit
-    /// ends or a revision has more than `rows_max` rows. Returns the number of rows visited.
+    /// Sends a v3 watch its events from whole revisions of `records`, until the budget or its
+    /// credit ends or a revision has more than `records_max` records. Returns the number of records
+    /// visited.
     fn match_revisions(
         &mut self,
         watch: WatchId,
-        rows: &[Arc<Event>],
+        records: &[Arc<Event>],
         budget: usize,
-        rows_max: usize,
+        records_max: usize,
     ) -> usize {
         let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
         let (mut matched, mut bytes, mut visited) = (Vec::new(), 0, 0);
-        while visited < budget.min(rows.len()) && (bytes as i64) < cursor.credit {
-            let revision = first_revision(&rows[visited..]);
-            if revision.len() > rows_max {
+        while visited < budget.min(records.len()) && (bytes as i64) < cursor.credit {
+            let revision = first_revision(&records[visited..]);
+            if revision.len() > records_max {
                 break;
             }
-            for row in revision.iter().filter(|row| cursor.filter.matches_v3(row)) {
-                bytes += cost(row);
-                matched.push(row.clone());
+            for record in revision
+                .iter()
+                .filter(|record| cursor.filter.matches_v3(record))
+            {
+                bytes += cost(record);
+                matched.push(record.clone());
             }
             cursor.next = position(revision[0].v3_revision()).next();
             visited += revision.len();

@@ -31,9 +31,9 @@ pub(super) struct FanOut {
 #[derive(Clone, Debug)]
 pub(super) enum Offer {
     Direct(IntoIter<WatchId>),
-    /// Demotion, which continues with the watches that match this row.
+    /// Demotion, which continues with the watches that match this record.
     Demote {
-        row: usize,
+        record: usize,
     },
 }
 
@@ -51,10 +51,10 @@ impl Item<'_> {
         }
     }
 
-    const fn rows(self) -> usize {
+    const fn records(self) -> usize {
         match self {
             Self::Event(_) => 1,
-            Self::Revision(rows) => rows.len(),
+            Self::Revision(records) => records.len(),
         }
     }
 }
@@ -81,11 +81,11 @@ impl Watches {
                 .then(|| store.locate(next))
                 .flatten();
             // If the event is no longer in memory, all watches must find theirs by scanning.
-            let Some(EventLocation::Hot(rows)) = location else {
+            let Some(EventLocation::Hot(records)) = location else {
                 self.rescan(store);
                 break;
             };
-            for change in changes(rows) {
+            for change in changes(records) {
                 let index = change.event.id.index();
                 if index > self.seen {
                     if !self.offer(store, Item::Event(&change), recorded.0 - index.0) {
@@ -105,19 +105,20 @@ impl Watches {
         let recorded = store.recorded_v3_revision();
         while self.ranges.seen < recorded && !self.ranges.live.is_empty() {
             let next = self.ranges.seen + 1;
-            // The rows must be in memory and retained, or else all watches must scan. An explicit
-            // compaction is not checked: it only hides rows, and must not end a live watch.
-            let (EventLocation::Hot(rows), true) =
+            // The records must be in memory and retained, or else all watches must scan. An
+            // explicit compaction is not checked: it only hides records, and must not end a live
+            // watch.
+            let (EventLocation::Hot(records), true) =
                 (store.locate_v3(next), next >= store.history.v3_floor)
             else {
                 self.rescan(store);
                 break;
             };
-            let Some(revision) = rows.first().map(|row| row.v3_revision()) else {
+            let Some(revision) = records.first().map(|record| record.v3_revision()) else {
                 break;
             };
             let later = (recorded - revision).cast_unsigned();
-            if !self.offer(store, Item::Revision(first_revision(rows)), later) {
+            if !self.offer(store, Item::Revision(first_revision(records)), later) {
                 return false;
             }
             self.ranges.seen = revision;
@@ -139,9 +140,9 @@ impl Watches {
                 self.deliver(item, &mut watches);
                 (watches.len() > 0).then_some(Offer::Direct(watches))
             }
-            Offer::Demote { mut row } => {
-                self.demote(item, &mut row);
-                (row < item.rows()).then_some(Offer::Demote { row })
+            Offer::Demote { mut record } => {
+                self.demote(item, &mut record);
+                (record < item.records()).then_some(Offer::Demote { record })
             }
         };
         let fan_out = self.fan_out(item.api());
@@ -149,39 +150,42 @@ impl Watches {
         fan_out.offer.is_none()
     }
 
-    /// Chooses between direct delivery and demotion. It demotes for a revision with many rows, and
-    /// if the `later` items would take too many deliveries, assuming that each has as many watches.
+    /// Chooses between direct delivery and demotion. It demotes for a revision with many records,
+    /// and if the `later` items would take too many deliveries, assuming that each has as many
+    /// watches.
     fn plan(&mut self, store: &Store, item: Item<'_>, later: u64) -> Offer {
         let thresholds = &store.thresholds;
-        if item.api() == Api::V3 && item.rows() > thresholds.matched_rows_max {
-            return Offer::Demote { row: 0 };
+        if item.api() == Api::V3 && item.records() > thresholds.matched_rows_max {
+            return Offer::Demote { record: 0 };
         }
-        // A single row with nothing behind it delays no other event.
-        let watches_max = match (item.rows(), later) {
+        // A single record with nothing behind it delays no other event.
+        let watches_max = match (item.records(), later) {
             (1, 0) => usize::MAX,
             _ => usize::try_from(thresholds.offer_backlog_max / (later + 1)).unwrap_or(usize::MAX),
         };
         let mut found = Vec::new();
-        for row in 0..item.rows() {
-            self.find(item, row, watches_max.saturating_add(1), &mut found);
+        for record in 0..item.records() {
+            self.find(item, record, watches_max.saturating_add(1), &mut found);
         }
         // Listing watches is cheap, so sixteen of them count as one unit of work.
-        let cost = item.rows() as u64 * work::LOOKUP + found.len() as u64 / 16;
+        let cost = item.records() as u64 * work::LOOKUP + found.len() as u64 / 16;
         self.fan_out(item.api()).work.add(cost);
         if found.len() > watches_max {
-            return Offer::Demote { row: 0 };
+            return Offer::Demote { record: 0 };
         }
-        if item.rows() > 1 {
+        if item.records() > 1 {
             found.sort_unstable();
             found.dedup();
         }
         Offer::Direct(found.into_iter())
     }
 
-    /// Appends the live watches that one row of `item` may concern to `found`, up to `limit`.
-    fn find(&self, item: Item<'_>, row: usize, limit: usize, found: &mut Vec<WatchId>) {
+    /// Appends the live watches that one record of `item` may concern to `found`, up to `limit`.
+    fn find(&self, item: Item<'_>, record: usize, limit: usize, found: &mut Vec<WatchId>) {
         let change = match item {
-            Item::Revision(rows) => return self.ranges.live.find(&rows[row].path, limit, found),
+            Item::Revision(records) => {
+                return self.ranges.live.find(&records[record].path, limit, found);
+            }
             Item::Event(change) => change,
         };
         // A v2 event concerns the watches of its path, the recursive watches of its ancestors and,
@@ -201,12 +205,13 @@ impl Watches {
 
     fn deliver(&mut self, item: Item<'_>, watches: &mut IntoIter<WatchId>) {
         let mut notified = Vec::new();
-        // One copy of a revision's rows and their size in bytes, made for the first v3 recipient.
+        // One copy of a revision's records and their size in bytes, made for the first v3
+        // recipient.
         let mut shared = None;
         while self.fan_out(item.api()).work.has_budget()
             && let Some(watch) = watches.next()
         {
-            let cost_of_watch = work::DELIVERY + item.rows() as u64 / 4;
+            let cost_of_watch = work::DELIVERY + item.records() as u64 / 4;
             self.fan_out(item.api()).work.add(cost_of_watch);
             let cursor = self.cursors.get_mut(&watch);
             let Some(cursor) = cursor.filter(|it| it.state == State::Live) else {
@@ -219,16 +224,16 @@ impl Watches {
                         self.charge_credit(watch, change.event);
                     }
                 }
-                Item::Revision(rows) => {
-                    let revision = position(rows[0].v3_revision());
-                    let matches = |row: &Arc<Event>| cursor.filter.matches_v3(row);
-                    if cursor.next <= revision && rows.iter().any(matches) {
+                Item::Revision(records) => {
+                    let revision = position(records[0].v3_revision());
+                    let matches = |record: &Arc<Event>| cursor.filter.matches_v3(record);
+                    if cursor.next <= revision && records.iter().any(matches) {
                         cursor.next = revision.next();
-                        let (rows, bytes) = shared.get_or_insert_with(|| {
-                            let bytes: usize = rows.iter().map(|row| cost(row)).sum();
-                            (SliceEvents::from(rows), bytes)
+                        let (records, bytes) = shared.get_or_insert_with(|| {
+                            let bytes: usize = records.iter().map(|record| cost(record)).sum();
+                            (SliceEvents::from(records), bytes)
                         });
-                        self.send_batch(watch, rows.clone(), 0..rows.len(), *bytes);
+                        self.send_batch(watch, records.clone(), 0..records.len(), *bytes);
                     }
                 }
             }
@@ -243,17 +248,17 @@ impl Watches {
         }
     }
 
-    /// Makes the watches of `item` lagging, from `row` on and while the step has budget. Each
-    /// leaves the index of live watches, so a row is looked up repeatedly until it has no more.
-    fn demote(&mut self, item: Item<'_>, row: &mut usize) {
+    /// Makes the watches of `item` lagging, from `record` on and while the step has budget. Each
+    /// leaves the index of live watches, so a record is looked up repeatedly until it has no more.
+    fn demote(&mut self, item: Item<'_>, record: &mut usize) {
         let mut found = Vec::new();
-        while *row < item.rows() && self.fan_out(item.api()).work.has_budget() {
-            self.find(item, *row, DEMOTED_PER_LOOKUP, &mut found);
+        while *record < item.records() && self.fan_out(item.api()).work.has_budget() {
+            self.find(item, *record, DEMOTED_PER_LOOKUP, &mut found);
             // The lookup itself, plus the cost of two more for moving each watch that it found.
             let cost = work::LOOKUP * (1 + 2 * found.len() as u64);
             self.fan_out(item.api()).work.add(cost);
             if found.len() < DEMOTED_PER_LOOKUP {
-                *row += 1;
+                *record += 1;
             }
             for watch in found.drain(..) {
                 let next = self.first_unoffered(&self.cursors[&watch]);

@@ -20,8 +20,8 @@ pub(super) struct KeyIndexes(VecDeque<KeyIndex>);
 #[derive(Clone, Debug)]
 pub(super) struct KeyIndex {
     slice: SliceId,
-    rows: BTreeSet<(Value, ChangeId)>,
-    /// The rows that watches have visited without a match since the index was last complete.
+    records: BTreeSet<(Value, ChangeId)>,
+    /// The records that watches have visited without a match since the index was last complete.
     pub(super) wasted: u64,
 }
 
@@ -39,7 +39,7 @@ impl KeyIndexes {
         }
         self.0.push_back(index.unwrap_or(KeyIndex {
             slice,
-            rows: BTreeSet::new(),
+            records: BTreeSet::new(),
             wasted: 0,
         }));
         self.0.back_mut().expect("it was just added")
@@ -48,46 +48,49 @@ impl KeyIndexes {
 
 impl KeyIndex {
     /// Whether to use this index: it is complete, or scans of `slice` have visited `ratio` times as
-    /// many rows as it would take to complete it.
+    /// many records as it would take to complete it.
     pub(super) fn is_worthwhile(&self, slice: &[Arc<Event>], ratio: u64) -> bool {
-        let missing = slice.len().saturating_sub(self.rows.len());
+        let missing = slice.len().saturating_sub(self.records.len());
         self.wasted >= missing as u64 * ratio
     }
 
-    /// Adds the missing rows of `slice` while there is budget. Returns whether it covers them all.
+    /// Adds the missing records of `slice` while there is budget. Returns whether it covers them
+    /// all.
     pub(super) fn complete(&mut self, slice: &[Arc<Event>], work: &mut Meter) -> bool {
-        for row in slice.iter().skip(self.rows.len()) {
+        for record in slice.iter().skip(self.records.len()) {
             if !work.has_budget() {
                 return false;
             }
             work.add(work::LOOKUP);
-            self.rows.insert((row.path.as_key().clone(), row.id));
+            self.records
+                .insert((record.path.as_key().clone(), record.id));
         }
         self.wasted = 0;
         true
     }
 
-    /// Selects the `rows` whose key is `first` or a later one that `is_within` accepts, in order.
-    /// `None` if the index has more than `limit` matches, which can include rows before `rows`.
+    /// Selects the `records` whose key is `first` or a later one that `is_within` accepts, in
+    /// order. `None` if the index has more than `limit` matches, which can include records before
+    /// `records`.
     pub(super) fn select(
         &self,
-        rows: &[Arc<Event>],
+        records: &[Arc<Event>],
         first: &Value,
         is_within: impl Fn(&[u8]) -> bool,
         limit: usize,
     ) -> Option<Vec<Arc<Event>>> {
-        let entries = self.rows.range((first.clone(), rows.first()?.id)..);
+        let entries = self.records.range((first.clone(), records.first()?.id)..);
         let entries = entries.take_while(|(key, _)| is_within(key));
         let mut ids: Vec<_> = entries.take(limit + 1).map(|&(_, id)| id).collect();
         if ids.len() > limit {
             return None;
         }
         ids.sort_unstable();
-        let found = |id| rows.binary_search_by_key(id, |row| row.id).ok();
+        let found = |id| records.binary_search_by_key(id, |record| record.id).ok();
         Some(
             ids.iter()
                 .filter_map(found)
-                .map(|at| rows[at].clone())
+                .map(|at| records[at].clone())
                 .collect(),
         )
     }

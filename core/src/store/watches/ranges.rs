@@ -16,7 +16,7 @@ use crate::store::v3::{Batch, Notification, Watch, WatchUpdate};
 use crate::store::{Event, SliceEvents, Store};
 use crate::work;
 
-pub(super) const ROW_BYTES: usize = 256;
+pub(super) const RECORD_BYTES: usize = 256;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
@@ -228,7 +228,7 @@ impl Watches {
     pub(super) fn send_batch(
         &mut self,
         watch: WatchId,
-        rows: SliceEvents,
+        records: SliceEvents,
         span: Range<usize>,
         bytes: usize,
     ) {
@@ -238,7 +238,7 @@ impl Watches {
         if let Target::Range { stream, filter } = &cursor.filter {
             let is_live = cursor.state == State::Live && cursor.credit > 0;
             let batch = Batch {
-                shared: rows,
+                shared: records,
                 span,
                 later: Vec::new(),
                 filter: filter.clone(),
@@ -267,11 +267,11 @@ fn remove(streams: &mut BTreeMap<u64, BTreeSet<WatchId>>, stream: u64, watch: Wa
     was_there
 }
 
-pub(super) fn first_revision(rows: &[Arc<Event>]) -> &[Arc<Event>] {
-    let revision = rows.first().map(|row| row.v3_revision());
-    &rows[..first_position(rows, |row| Some(row.v3_revision()) != revision)]
+pub(super) fn first_revision(records: &[Arc<Event>]) -> &[Arc<Event>] {
+    let revision = records.first().map(|record| record.v3_revision());
+    &records[..first_position(records, |record| Some(record.v3_revision()) != revision)]
 }
 
-pub(super) fn cost(row: &Event) -> usize {
-    ROW_BYTES + row.payload_bytes()
+pub(super) fn cost(record: &Event) -> usize {
+    RECORD_BYTES + record.payload_bytes()
 }

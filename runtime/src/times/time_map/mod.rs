@@ -47,7 +47,7 @@ use quorate_core::ClusterTime;
 use quorate_core::time::{certain, until_certain};
 
 /// A smaller change of the offset between the clocks is drift, not a jump.
-const STEP_MIN_MS: u64 = 250;
+const JUMP_MIN_MS: u64 = 250;
 
 /// One nanosecond less than a millisecond. Times are rounded down to milliseconds, so a time stands
 /// for every instant up to this much later.
@@ -185,7 +185,7 @@ impl TimeMap {
             // Drift can make the times of neighboring stretches overlap: one ends at 110.0 s, and
             // the next begins at 109.9 s. Counting both occurrences could make a time ambiguous
             // without a jump, so a stretch that has no change to add leaves it to its neighbor.
-            let is_shared = |other: &&Stretch| !this.has_step_to(other) && other.contains(time_ms);
+            let is_shared = |other: &&Stretch| !this.has_jump_to(other) && other.contains(time_ms);
             // At 110.0 s, all changes of this stretch are done, so the next one decides.
             if time_ms == this.last_ms() && next.filter(is_shared).is_some() {
                 return Ok(None);
@@ -210,7 +210,7 @@ impl TimeMap {
         }
         // The same leader continued, and no entry is missing between the two stretches.
         let is_adjacent = next.term == this.term && next.start == next_stamp(this.end);
-        let is_step = this.has_step_to(next);
+        let is_step = this.has_jump_to(next);
         if is_adjacent && is_step {
             // The clock jumped at some point before the next change. Until that change, the old
             // reading still counts. In the module's example, 115 is stamp 15, where the state is
@@ -304,8 +304,8 @@ impl Stretch {
         (self.first_ms()..=self.last_ms()).contains(&time_ms)
     }
 
-    const fn has_step_to(&self, other: &Self) -> bool {
-        self.origin_ms.abs_diff(other.origin_ms) > STEP_MIN_MS
+    const fn has_jump_to(&self, other: &Self) -> bool {
+        self.origin_ms.abs_diff(other.origin_ms) > JUMP_MIN_MS
     }
 }
 

@@ -1,7 +1,7 @@
 //! Verifies a member's files in the background. The WAL thread verifies the WAL when asked to.
 //!
 //! A member reads most of its files only when it starts. Corruption must be found before that,
-//! while the data is still in memory and the files can be repaired from it. Each *step* verifies a
+//! while the data is still in memory and the files can be repaired from it. Each step verifies a
 //! limited number of bytes, and a *pass* covers all files. It reads them from the disk, because the
 //! page cache would hide corruption there.
 

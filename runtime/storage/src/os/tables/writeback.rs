@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-const STEP_BYTES: usize = 2 << 20;
+const BATCH_BYTES: usize = 2 << 20;
 
 pub(super) struct Writeback {
     tables: PathBuf,
@@ -25,7 +25,7 @@ impl Writeback {
     /// Counts `bytes` more as written, and syncs if a batch is complete.
     pub(super) fn wrote(&mut self, bytes: usize) -> io::Result<()> {
         self.waiting += bytes;
-        if self.waiting < STEP_BYTES {
+        if self.waiting < BATCH_BYTES {
             return Ok(());
         }
         self.waiting = 0;

@@ -28,7 +28,7 @@ const CORRUPT: &str = "corrupt files must first be repaired from memory";
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Purge {
     goal: Goal,
-    step: Step,
+    stage: Stage,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +38,7 @@ enum Goal {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum Stage {
     /// Waits for outgoing snapshots to abort, and for an earlier merge to end.
     Draining,
     Merging,
@@ -60,8 +60,8 @@ enum Step {
 impl Checkpointer {
     pub(super) fn begin_purge(&mut self, index: Index) {
         info!(%index, "rewriting the tables for a purge");
-        let (goal, step) = (Goal::Erase(index), Step::Draining);
-        let before = self.purge.replace(Purge { goal, step });
+        let (goal, stage) = (Goal::Erase(index), Stage::Draining);
+        let before = self.purge.replace(Purge { goal, stage });
         // Repeat an interrupted defragmentation after the purge, without another checkpoint. The
         // failure of a later request may have ended it already.
         if let Some(Goal::Shrink(number)) = before.map(|it| it.goal)
@@ -82,8 +82,8 @@ impl Checkpointer {
             return;
         };
         info!("defragmenting");
-        let (goal, step) = (Goal::Shrink(request.number), Step::Waiting { until: now });
-        self.purge = Some(Purge { goal, step });
+        let (goal, stage) = (Goal::Shrink(request.number), Stage::Waiting { until: now });
+        self.purge = Some(Purge { goal, stage });
     }
 
     pub(super) fn end_defragmentation(&self, number: u64, result: Result<(), String>) {
@@ -109,22 +109,22 @@ impl Checkpointer {
     /// start.
     pub(super) fn purge_needs_tables(&self) -> bool {
         self.purge
-            .is_some_and(|it| !matches!(it.step, Step::Waiting { .. } | Step::Cleaning(_)))
+            .is_some_and(|it| !matches!(it.stage, Stage::Waiting { .. } | Stage::Cleaning(_)))
     }
 
     pub(super) fn advance_purge(&mut self, now: Instant) {
-        let Some(Purge { goal, step }) = self.purge else {
+        let Some(Purge { goal, stage }) = self.purge else {
             return;
         };
-        let next = self.run_step(now, goal, step);
-        if next.is_err() && matches!(step, Step::Draining | Step::Merging) {
+        let next = self.run_stage(now, goal, stage);
+        if next.is_err() && matches!(stage, Stage::Draining | Stage::Merging) {
             self.scrubber.suspect_tables();
             // This allows views again, and removes the output of a failed merge.
             self.reopen_uncounted();
         }
         self.purge = None;
         match (next, goal) {
-            (Ok(Some(step)), _) => self.purge = Some(Purge { goal, step }),
+            (Ok(Some(stage)), _) => self.purge = Some(Purge { goal, stage }),
             (ended, Goal::Shrink(number)) => self.end_defragmentation(number, ended.map(drop)),
             (Ok(None), Goal::Erase(index)) => {
                 info!(%index, "finished the purge");
@@ -135,45 +135,52 @@ impl Checkpointer {
                 warn!(%index, what, "cannot finish the purge; will retry");
                 self.shared.purge_error.store(Some(Arc::new(what)));
                 let until = now + self.shared.layout.disk().limits().retry_interval;
-                let step = Step::Waiting { until };
-                self.purge = Some(Purge { goal, step });
+                let stage = Stage::Waiting { until };
+                self.purge = Some(Purge { goal, stage });
             }
         }
     }
 
     /// Runs one stage. Returns the next, which is the same while it waits, or `None` at the end.
-    fn run_step(&mut self, now: Instant, goal: Goal, step: Step) -> Result<Option<Step>, String> {
-        if matches!(step, Step::Waiting { until } if now < until) {
-            return Ok(Some(step));
+    fn run_stage(
+        &mut self,
+        now: Instant,
+        goal: Goal,
+        stage: Stage,
+    ) -> Result<Option<Stage>, String> {
+        if matches!(stage, Stage::Waiting { until } if now < until) {
+            return Ok(Some(stage));
         }
         let (restart, collection) = match goal {
-            Goal::Erase(_) => (Step::Draining, Collection::Complete),
-            Goal::Shrink(_) => (Step::Waiting { until: now }, Collection::Thorough),
+            Goal::Erase(_) => (Stage::Draining, Collection::Complete),
+            Goal::Shrink(_) => (Stage::Waiting { until: now }, Collection::Thorough),
         };
-        if step == Step::Draining {
+        if stage == Stage::Draining {
             self.maintenance.cancel();
             self.finish_merge();
         }
         let tables = self.tables().map_err(|error| error.what)?;
-        let next = match step {
-            Step::Draining | Step::Waiting { .. } if tables.has_views() || tables.is_merging() => {
-                if step == Step::Draining {
+        let next = match stage {
+            Stage::Draining | Stage::Waiting { .. }
+                if tables.has_views() || tables.is_merging() =>
+            {
+                if stage == Stage::Draining {
                     tables.close_views();
                 }
-                step
+                stage
             }
-            Step::Draining | Step::Waiting { .. } => {
+            Stage::Draining | Stage::Waiting { .. } => {
                 self.check_space_for_merge()?;
                 let started = self
                     .tables()
                     .and_then(|tables| tables.start_merge(MergeKind::Purge));
                 started.map_err(|error| error.what)?;
-                Step::Merging
+                Stage::Merging
             }
             // The tables were reopened or replaced meanwhile.
-            Step::Merging if !tables.is_merging() => restart,
-            Step::Merging => match tables.take_merged() {
-                None => step,
+            Stage::Merging if !tables.is_merging() => restart,
+            Stage::Merging => match tables.take_merged() {
+                None => stage,
                 Some(merged) => {
                     if let Err(error) = merged {
                         self.on_tables_error(&error);
@@ -187,34 +194,34 @@ impl Checkpointer {
                     let removed = self.shared.history.values.load().remove_unfinished();
                     removed.map_err(|error| format!("cannot remove a value file: {error}"))?;
                     self.start_collection(collection)?;
-                    Step::Collecting
+                    Stage::Collecting
                 }
             },
             // The tables were reopened or replaced meanwhile.
-            Step::Collecting if !self.maintenance.is_collecting() => restart,
-            Step::Collecting => match (self.take_collected()?, goal) {
-                (None, _) => step,
+            Stage::Collecting if !self.maintenance.is_collecting() => restart,
+            Stage::Collecting => match (self.take_collected()?, goal) {
+                (None, _) => stage,
                 (Some(_), _) if self.lacks_values => return Err(CORRUPT.to_owned()),
                 (Some(_), Goal::Shrink(_)) => return Ok(None),
                 (Some(0), Goal::Erase(index)) => {
                     self.scrubber.suspect_tables();
-                    Step::Verifying(index)
+                    Stage::Verifying(index)
                 }
                 // The count is of the files that the collection had to keep, which may still hold
                 // purged values.
                 (Some(_), Goal::Erase(_)) => restart,
             },
-            Step::Verifying(index) => {
+            Stage::Verifying(index) => {
                 let are_values_suspect = self.shared.history.values.load().needs_repair();
                 if !self.scrubber.verify_suspect(&self.shared, &self.directory) {
-                    step
+                    stage
                 } else if are_values_suspect || self.needs_rewrite() {
                     return Err(CORRUPT.to_owned());
                 } else {
-                    Step::Cleaning(index)
+                    Stage::Cleaning(index)
                 }
             }
-            Step::Cleaning(index) => return Ok((!self.clean(now, index)?).then_some(step)),
+            Stage::Cleaning(index) => return Ok((!self.clean(now, index)?).then_some(stage)),
         };
         Ok(Some(next))
     }
