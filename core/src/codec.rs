@@ -253,7 +253,7 @@ mod tests {
     use alloc::vec;
 
     use super::*;
-    use crate::ids::{DiskId, Index, Term};
+    use crate::ids::{DiskId, Index, Term, id};
     use crate::protocol::Payload;
     use crate::store::{Command, Content, Operation, Path, Put, When};
     use crate::time::{ClusterTime, Duration};
@@ -272,10 +272,7 @@ mod tests {
         };
         let entries: Vec<_> = (1..50)
             .map(|index| Entry {
-                id: LogId {
-                    term: Term(u64::MAX),
-                    index: Index(index),
-                },
+                id: id(u64::MAX, index),
                 stamp: ClusterTime(u64::MAX),
                 payload: Payload::Command(Arc::new(command.clone())),
             })
@@ -286,10 +283,7 @@ mod tests {
             to_disk: DiskId(u128::MAX),
             term: Term(u64::MAX),
             body: MessageBody::Append {
-                previous: LogId {
-                    term: Term(u64::MAX),
-                    index: Index(0),
-                },
+                previous: id(u64::MAX, 0),
                 entries: entries.into(),
                 committed: Index(u64::MAX),
                 round: u64::MAX,

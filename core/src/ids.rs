@@ -163,3 +163,12 @@ impl fmt::Display for DiskId {
         write!(f, "{:032x}", self.0)
     }
 }
+
+/// Shorthand for unit tests.
+#[cfg(test)]
+pub(crate) const fn id(term: u64, index: u64) -> LogId {
+    LogId {
+        term: Term(term),
+        index: Index(index),
+    }
+}

@@ -215,7 +215,7 @@ impl Durability {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::LogId;
+    use crate::ids::id;
     use crate::raft::{Entry, Payload};
     use crate::time::{ClusterTime, Instant};
 
@@ -233,10 +233,7 @@ mod tests {
     fn entries(range: core::ops::RangeInclusive<u64>, term: u64) -> Entries {
         range
             .map(|index| Entry {
-                id: LogId {
-                    term: Term(term),
-                    index: Index(index),
-                },
+                id: id(term, index),
                 stamp: ClusterTime::ZERO,
                 payload: Payload::Empty,
             })
@@ -355,10 +352,7 @@ mod tests {
     fn a_snapshot_is_written_before_later_entries() {
         let mut disk = Durability::new(WriteSeq(0), hard_state(1), Index(3));
         disk.begin(Instant(0), hard_state(1), entries(4..=9, 1));
-        let last = LogId {
-            term: Term(1),
-            index: Index(20),
-        };
+        let last = id(1, 20);
         disk.install(last, Index(2));
         assert!(disk.must_install());
         disk.complete(WriteSeq(1));

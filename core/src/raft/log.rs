@@ -229,6 +229,7 @@ impl LogId {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::id;
     use crate::raft::Payload;
     use crate::rng::Rng;
 
@@ -239,19 +240,9 @@ mod tests {
 
     fn entry(index: u64, term: u64) -> Entry {
         Entry {
-            id: LogId {
-                term: Term(term),
-                index: Index(index),
-            },
+            id: id(term, index),
             stamp: ClusterTime(index),
             payload: Payload::Empty,
-        }
-    }
-
-    fn id(index: u64, term: u64) -> LogId {
-        LogId {
-            term: Term(term),
-            index: Index(index),
         }
     }
 
@@ -315,7 +306,8 @@ mod tests {
                 .eq(expected.iter().copied())
         );
 
-        let limit = id(rng.below(last as u64 + 3), rng.below(20));
+        let index = rng.below(last as u64 + 3);
+        let limit = id(rng.below(20), index);
         let expected = model[trimmed..]
             .iter()
             .rfind(|id| id.index <= limit.index && id.term <= limit.term);

@@ -215,15 +215,8 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Term;
+    use crate::ids::id;
     use crate::store::{Delete, Operation, Path, Scope};
-
-    fn id(index: u64, term: u64) -> LogId {
-        LogId {
-            term: Term(term),
-            index: Index(index),
-        }
-    }
 
     /// Creates requests 1, 2, … as proposals at these entries.
     fn requests(positions: &[LogId]) -> Requests {
@@ -251,22 +244,22 @@ mod tests {
 
     #[test]
     fn proposals_overtaken_by_a_later_term_are_dropped() {
-        let positions = [id(5, 2), id(6, 2), id(6, 4), id(9, 4)];
+        let positions = [id(2, 5), id(2, 6), id(4, 6), id(4, 9)];
         let mut waiting = requests(&positions);
-        assert_eq!(request_ids(waiting.superseded(id(4, 2))), [] as [u64; 0]);
+        assert_eq!(request_ids(waiting.superseded(id(2, 4))), [] as [u64; 0]);
         assert_eq!(
-            waiting.committed(id(5, 2)).map(|p| p.request),
+            waiting.committed(id(2, 5)).map(|p| p.request),
             Some(RequestId(1))
         );
-        assert_eq!(request_ids(waiting.superseded(id(5, 2))), [] as [u64; 0]);
-        assert_eq!(request_ids(waiting.superseded(id(6, 3))), [2, 3]);
-        assert_eq!(request_ids(waiting.superseded(id(7, 5))), [4]);
+        assert_eq!(request_ids(waiting.superseded(id(2, 5))), [] as [u64; 0]);
+        assert_eq!(request_ids(waiting.superseded(id(3, 6))), [2, 3]);
+        assert_eq!(request_ids(waiting.superseded(id(5, 7))), [4]);
         assert_eq!(waiting.proposals(), 0);
     }
 
     #[test]
     fn a_snapshot_hides_the_outcomes_of_its_entries() {
-        let mut waiting = requests(&[id(5, 2), id(6, 2), id(7, 2)]);
+        let mut waiting = requests(&[id(2, 5), id(2, 6), id(2, 7)]);
         assert_eq!(
             request_ids(waiting.take_covered_by_snapshot(Index(6))),
             [1, 2]

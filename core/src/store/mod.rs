@@ -4,13 +4,12 @@
 //! |---|---|---|
 //! | `cur`, `dir` | Keys and directories | `keyspace`, `tombstones`, `snapshot`, `listing` |
 //! | `lease` | v2 TTLs | `lease` |
-//! | `hist` | Events, in runs called slices | `history`, written through `backlog` |
+//! | `hist` | History | `history`, written through `backlog` |
 //! | `req` | Stored responses for retries | `request` |
 //! | `meta` | Settings, members, users and roles | This module and `auth` |
 //! | System rows | v3 revisions and leases | [`v3`]; `tag` has the v3 fields of history |
 //!
-//! `row` defines the tables' rows; `tracker`, `changes` and `load` save and restore them. Where a
-//! public `revision` has the type `V2Index`, it is the v2 index, under the name that was released.
+//! `row` defines the tables' rows; `tracker`, `changes` and `load` save and restore them.
 //!
 //! Every log entry goes through [`Store::apply`], [`Store::expire`], [`Store::reconfigure`],
 //! [`Store::set_membership`], [`Store::grant_anew`] or [`Store::skip`], in order. The result

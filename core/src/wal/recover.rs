@@ -516,7 +516,7 @@ mod tests {
     use alloc::vec;
 
     use super::*;
-    use crate::ids::Term;
+    use crate::ids::{Term, id};
     use crate::protocol::Payload;
     use crate::rng::Rng;
     use crate::time::ClusterTime;
@@ -528,13 +528,6 @@ mod tests {
         ready_segments: 1,
         spare_segments: 0,
     };
-
-    fn id(term: u64, index: u64) -> LogId {
-        LogId {
-            term: Term(term),
-            index: Index(index),
-        }
-    }
 
     fn position(seq: u64, term: u64, last: LogId, chain: u64) -> Position {
         Position {

@@ -122,20 +122,13 @@ mod tests {
     use core::ops::RangeInclusive;
 
     use super::*;
-    use crate::ids::{Term, WriteSeq};
+    use crate::ids::{WriteSeq, id};
     use crate::protocol::HardState;
     use crate::protocol::Payload;
     use crate::time::ClusterTime;
     use crate::wal::Damage;
 
     use Peers::{Absent, Present};
-
-    fn id(term: u64, index: u64) -> LogId {
-        LogId {
-            term: Term(term),
-            index: Index(index),
-        }
-    }
 
     fn log(indexes: RangeInclusive<u64>) -> Recovered {
         let start = id(2, indexes.start() - 1);

@@ -120,7 +120,7 @@ impl Driver {
         self.replica.handle_input(now, Input::Corrupt(is_corrupt));
         self.has_outputs = true;
         if is_corrupt {
-            // Publish right now that this member must refuse clients (its *impairment*). The event
+            // Publish right now that this member must refuse clients. The event
             // loop would do so only in its next round. The check at startup could end before that,
             // and let clients in.
             self.shared

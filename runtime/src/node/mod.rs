@@ -61,16 +61,14 @@ impl Node {
     /// After `Dropped` (leadership was lost, the request timed out, or the member failed), the
     /// outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Response, RequestError> {
-        let (reply, response_receiver) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let reply = Reply::Plain(reply);
         self.offer(Mail::Propose {
             command,
             reply,
             failover: self.failover,
         })?;
-        response_receiver
-            .await
-            .unwrap_or(Err(RequestError::Dropped))
+        response.await.unwrap_or(Err(RequestError::Dropped))
     }
 
     /// Reads with the consistency that the query specifies.
@@ -113,16 +111,14 @@ impl Node {
     /// # Errors
     /// As [`Node::read`].
     pub async fn read_lazy(&self, query: Query) -> Result<LazyRead, RequestError> {
-        let (reply, response_receiver) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let reply = Reply::Read(reply);
         self.offer(Mail::Read {
             query,
             reply,
             failover: self.failover,
         })?;
-        response_receiver
-            .await
-            .unwrap_or(Err(RequestError::Dropped))
+        response.await.unwrap_or(Err(RequestError::Dropped))
     }
 
     /// A snapshot of what this member has applied. It is linearizable after [`Node::catch_up`].
@@ -214,13 +210,13 @@ impl Node {
     ///
     /// [`RequestError::Stopping`] once the member has stopped.
     pub async fn view(&self) -> Result<View, RequestError> {
-        let (reply, response_receiver) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         // Exempt from the inbox's limit, so that it works under overload.
         self.shared
             .inbox
             .send(Mail::View { reply })
             .map_err(request_error)?;
-        response_receiver.await.map_err(|_| RequestError::Stopping)
+        response.await.map_err(|_| RequestError::Stopping)
     }
 
     /// Asks this leader to transfer leadership to `to`, without waiting. [`Node::view`] shows
@@ -292,7 +288,7 @@ impl Node {
         since: Option<V2Index>,
         credit: u32,
     ) -> Result<(Header, Watcher), WatchError> {
-        let (started, response_receiver) = oneshot::channel();
+        let (started, response) = oneshot::channel();
         let mail = Mail::Watch {
             filter,
             since,
@@ -301,7 +297,7 @@ impl Node {
             failover: self.failover,
         };
         self.offer(mail).map_err(WatchError::Refused)?;
-        match response_receiver.await {
+        match response.await {
             Ok(Ok(established)) => Ok(established),
             Ok(Err(end)) => Err(WatchError::Ended(end)),
             Err(_) => Err(WatchError::Refused(RequestError::Stopping)),

@@ -115,12 +115,9 @@ impl Host {
         eventually(key, async || get(self.node(), key).await.ok()).await;
     }
 
-    fn files(&self) -> Directory {
-        Directory::new(self.scratch.path().to_owned(), DiskSpace::default().disk())
-    }
-
     fn directory_format(&self) -> Vec<u8> {
-        metadata_file::load(&self.files(), "version").expect("readable")
+        let files = Directory::new(self.scratch.path().to_owned(), DiskSpace::default().disk());
+        metadata_file::load(&files, "version").expect("readable")
     }
 
     async fn peer_error(&self, peer: NodeId) -> Option<PeerError> {

@@ -1,7 +1,7 @@
 //! v3 reads and watches that need history from disk.
 
 use quorate_core::store::v3::{
-    HistoryPosition, HistoryQuery, KeyRange, Op, OpResult, Range, Reply, Request, Watch,
+    HistoryPosition, HistoryQuery, KeyRange, KeyValue, Op, OpResult, Range, Reply, Request, Watch,
     WatchUpdate,
 };
 
@@ -11,6 +11,16 @@ use crate::WatchStream;
 /// A value that gets a slice, a checkpoint and a value file of its own.
 fn large(text: &str) -> String {
     text.repeat(10_000)
+}
+
+/// Returns the store's revision and the keys.
+async fn read_range(node: &Node, range: Range) -> (i64, Vec<KeyValue>) {
+    let response = node.v3(Request::Kv(Op::Range(range)).into(), None).await;
+    let response = response.expect("read");
+    let Reply::Kv(OpResult::Range { kvs, .. }) = response.reply else {
+        panic!("not a range")
+    };
+    (response.header.revision, kvs)
 }
 
 #[tokio::test]
@@ -45,10 +55,7 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
             limit: 1,
             ..KeyRange::new(start, &keys.end).into()
         };
-        let response = node.v3(Request::Kv(Op::Range(page)).into(), None).await;
-        let Reply::Kv(OpResult::Range { kvs, .. }) = response.expect("read").reply else {
-            panic!("not a range")
-        };
+        let (_, kvs) = read_range(&node, page).await;
         assert_eq!(&*kvs[0].value, large(text).as_bytes());
     }
     let query = HistoryQuery::new(keys.clone(), HistoryPosition::new(5, 0));
@@ -106,10 +113,7 @@ async fn compacting_and_defragmenting_keep_history_and_a_purge_frees_it() {
         revision,
         ..KeyRange::all().into()
     };
-    let response = node.v3(Request::Kv(Op::Range(range)).into(), None).await;
-    let Reply::Kv(OpResult::Range { kvs, .. }) = response.expect("read").reply else {
-        panic!("not a range")
-    };
+    let (_, kvs) = read_range(&node, range).await;
     assert_eq!(kvs.len(), before.len());
     // `undo` reads these pages.
     let query = HistoryQuery::new(KeyRange::all(), HistoryPosition::new(2, 0));
@@ -143,17 +147,8 @@ async fn past_revisions_are_read_and_watched_after_a_restart() {
         revision: 5,
         ..KeyRange::all().into()
     };
-    let response = node
-        .v3(Request::Kv(Op::Range(range)).into(), None)
-        .await
-        .expect("read");
-    let Reply::Kv(OpResult::Range { kvs, .. }) = response.reply else {
-        panic!("not a range")
-    };
-    assert_eq!(
-        (response.header.revision, &*kvs[0].value),
-        (20, value(5).as_bytes())
-    );
+    let (revision, kvs) = read_range(&node, range).await;
+    assert_eq!((revision, &*kvs[0].value), (20, value(5).as_bytes()));
 
     let mut stream = node.watch_stream();
     let watch = Watch {

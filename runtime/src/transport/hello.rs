@@ -1,4 +1,4 @@
-//! The handshake in which each side of a connection proves its identity with a signed *hello*.
+//! The handshake in which each side of a connection proves its identity with a signed hello.
 //!
 //! ```text
 //! stream kind: u8 | length of the hello: u32 | hello, extension: postcard | signature: 64 bytes

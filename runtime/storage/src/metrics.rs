@@ -34,12 +34,14 @@ macro_rules! metrics {
         }
 
         impl $table {
+            /// Creates the metrics in `registry`.
             $vis fn registered(registry: &mut $crate::metrics::Registry) -> Self {
                 let all = Self::default();
                 all.register(registry);
                 all
             }
 
+            /// Exports the metrics through `registry`.
             $vis fn register(&self, registry: &mut $crate::metrics::Registry) {
                 $($(registry.register($name, $help, self.$field.clone());)*)*
             }

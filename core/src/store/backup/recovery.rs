@@ -115,7 +115,7 @@ mod tests {
     use alloc::vec;
 
     use super::*;
-    use crate::ids::{LogId, Term};
+    use crate::ids::id;
     use crate::store::{Command, User};
     use crate::time::ClusterTime;
 
@@ -139,10 +139,7 @@ mod tests {
     #[test]
     fn the_users_after_a_log_are_those_of_a_full_replay() {
         let entry = |index, admitted, edit| Entry {
-            id: LogId {
-                term: Term(1),
-                index: Index(index),
-            },
+            id: id(1, index),
             stamp: ClusterTime::ZERO,
             payload: Payload::Command(Arc::new(Command {
                 client: None,

@@ -12,10 +12,8 @@ use crate::transport::refusal::Failure;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_arrive_in_order_both_ways() {
-    let ([mut a, mut b], record) = pair();
+    let ([mut a, mut b], record) = pair().await;
     let (to_a, to_b) = (id(&record, &a), id(&record, &b));
-    a.wait_connected("b").await;
-    b.wait_connected("a").await;
     for round in 0..20 {
         for number in 1..=500 {
             a.send(to_b, round * 500 + number);
@@ -32,10 +30,8 @@ async fn messages_arrive_in_order_both_ways() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_message_arrives_intact() {
-    let ([a, mut b], record) = pair();
+    let ([a, mut b], record) = pair().await;
     let to_b = id(&record, &b);
-    a.wait_connected("b").await;
-    b.wait_connected("a").await;
     // About 2 MiB, which exceeds the receive window before authentication.
     let large = append(7, 200_000);
     a.transport().send(to_b, large.clone());
@@ -152,9 +148,11 @@ async fn a_restarted_process_replaces_its_old_connection() {
 }
 
 /// Two members with a single connection. Replacing a duplicate connection could lose messages.
-fn pair() -> ([Member; 2], BootstrapRecord) {
+async fn pair() -> ([Member; 2], BootstrapRecord) {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     let record = start_cluster([&mut a, &mut b]);
+    a.wait_connected("b").await;
+    b.wait_connected("a").await;
     ([a, b], record)
 }
 
@@ -241,10 +239,8 @@ async fn a_peer_that_does_not_read_delays_no_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_messages_travel_beside_the_others() {
-    let ([a, mut b], record) = pair();
+    let ([a, mut b], record) = pair().await;
     let to_a = id(&record, &a);
-    a.wait_connected("b").await;
-    b.wait_connected("a").await;
     let link = a.first_peer().member().expect("connected");
     for number in 1..=500 {
         link.send_by(Lane::Forward, message(number).into());

@@ -1,4 +1,4 @@
-//! Runs a merge, which is a full compaction of the tables, on its own thread.
+//! Runs a merge on its own thread.
 
 use std::io;
 use std::thread::{self, Builder, JoinHandle};
