@@ -100,11 +100,31 @@ gate_dependencies() {
     cargo check --manifest-path "$scratch/quorate/Cargo.toml" --target-dir target
 }
 
-# Builds everything that `cargo test` runs, and links the programs for `ignored_tests`.
+# Selects the tests that a plain `cargo test` leaves out.
+other_tests=(--workspace --exclude=quorate{,-core,-core-testing,-storage,-sim})
+
+# test_units ARGUMENT...: lists what `cargo test ARGUMENT...` compiles, without compiling it.
+test_units() {
+    RUSTC_BOOTSTRAP=1 cargo test --locked -Zunstable-options --unit-graph "$@" |
+        jq -c '.units as $all | $all[] | [.pkg_id, .target.src_path, .mode, .features, .profile,
+            ([$all[.dependencies[].index] | [.pkg_id, .features]] | sort)]'
+}
+
+# The two commands of the gate `tests` must add up to `cargo test --workspace`, with equal features
+# and profiles. Otherwise a crate would be compiled twice, or a test would not run.
+gate_test_tiers() {
+    need jq jq
+    (test_units && test_units "${other_tests[@]}") | sort -u >"$scratch/tiers"
+    test_units --workspace | sort -u | diff - "$scratch/tiers" | cut -d '{' -f 1 ||
+        fail "the tiers differ from the workspace; see server/testing/harness/Cargo.toml"
+}
+
+# Builds everything that `cargo test --workspace` runs, and links the programs for `ignored_tests`.
 gate_build() {
     need jq jq
     local source program
-    cargo test --locked --no-run --message-format json-render-diagnostics >"$scratch/artifacts"
+    cargo test --locked --workspace --no-run --message-format json-render-diagnostics \
+        >"$scratch/artifacts"
     jq -r 'select(.target.kind == ["test"]) | "\(.target.src_path)\t\(.executable)"' \
         "$scratch/artifacts" | while IFS=$'\t' read -r source program; do
         case $source in
@@ -117,14 +137,18 @@ gate_build() {
 gate_tests() {
     cargo fetch --locked
     isolate
-    cargo test --locked --no-fail-fast
+    local status=0
+    cargo test --locked --no-fail-fast || status=1
+    cargo test --locked --no-fail-fast "${other_tests[@]}"
+    return "$status"
 }
 
 # The floods and soaks: every ignored test of the server that no other gate runs.
+stress_tests=(--skip upgrade:: --skip ctl::doctor --skip ctl::health --skip restores_from_s3)
+
 gate_stress() {
     isolate
-    ignored_tests server it --skip upgrade:: --skip ctl::doctor --skip ctl::health \
-        --skip restores_from_s3
+    ignored_tests server it "${stress_tests[@]}"
 }
 
 # Not run by default: the rest of the table of health states, and 20 forced recoveries.

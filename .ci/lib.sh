@@ -54,7 +54,7 @@ isolate() {
 ignored_tests() {
     local program=$PWD/target/debug/test-$1-$2
     [ -e "$program" ] || fail "$program is missing; run the gate build first"
-    (cd "$1" && "$program" --ignored "${@:3}") | tee "$scratch/ignored"
+    (cd "$1" && QUORATE_BINARY=$quorate "$program" --ignored "${@:3}") | tee "$scratch/ignored"
     grep -qE ' [1-9][0-9]* passed;' "$scratch/ignored" || fail "no test matches ${*:3}"
 }
 

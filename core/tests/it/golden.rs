@@ -1,15 +1,15 @@
-//! Compares results with the files in `testdata`. `UPDATE_EXPECT=1 cargo test -p quorate-core`
+//! Compares results with the files in `testdata`. `UPDATE_EXPECT=1 cargo test --test it`
 //! rewrites the files instead; review the diff.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use crate::tidy::root;
+
 /// The path of a file or folder in `testdata`.
 pub(crate) fn testdata(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("testdata")
-        .join(name)
+    root().join("core/testdata").join(name)
 }
 
 /// Asserts that `file` contains exactly `actual`.

@@ -7,8 +7,9 @@ use std::process::Command;
 
 pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .expect("core is in the project")
+        .ancestors()
+        .nth(2)
+        .expect("core/testing is in the project")
         .to_owned()
 }
 

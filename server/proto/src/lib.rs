@@ -1,6 +1,6 @@
 //! The protobuf messages of the etcd v3 API, generated from this crate's `.proto` files.
 //!
-//! To regenerate them, run `UPDATE_EXPECT=1 cargo test generated_messages_are_current`.
+//! To regenerate them, run `UPDATE_EXPECT=1 cargo test --workspace generated_messages_are_current`.
 //!
 //! This crate is internal to quorate, and promises nothing: any release may change its API.
 

@@ -9,7 +9,7 @@ use crate::support::cluster::{Cluster, free_port, wait_for_value, write};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::{Process, check_refused, command};
 use crate::support::tls_files::{BOTH, TlsFiles};
-use crate::v3::{connect, delete, enable_auth, get, put, range_request};
+use crate::support::v3::{connect, delete, enable_auth, get, put, range_request};
 
 const WAITING: &str = "waiting for other members to register";
 

@@ -22,33 +22,28 @@ use crate::auth::{as_root, create_users_and_roles};
 use crate::support::authority::{Authority, revocation_list};
 use crate::support::caller::{HttpConnection, TlsClient};
 use crate::support::cluster::{Cluster, write};
+use crate::support::files::tls_fixture;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
 use crate::support::tls_files::{BOTH, TlsFiles, borrowed};
 
-/// A file made by testdata/tls/generate.
-fn path(name: &str) -> String {
-    let extension = if name.contains('.') { "" } else { ".pem" };
-    format!(
-        "{}/testdata/tls/{name}{extension}",
-        env!("CARGO_MANIFEST_DIR")
-    )
-}
-
 fn file(name: &str) -> PemFile {
-    PemFile::read(path(name).as_ref()).expect("a fixture")
+    PemFile::read(tls_fixture(name).as_ref()).expect("a fixture")
 }
 
 fn pair_flags(prefix: &str, name: &str) -> Vec<String> {
     ["cert", "key"]
-        .map(|part| format!("--{prefix}{part}-file={}", path(name)))
+        .map(|part| format!("--{prefix}{part}-file={}", tls_fixture(name)))
         .to_vec()
 }
 
 /// The flags for the certificate `name` and the CA `trusted`. `prefix` is empty or `peer-`.
 fn flags(prefix: &str, name: &str, trusted: &str, more: &[&str]) -> Vec<String> {
     let mut flags = pair_flags(prefix, name);
-    flags.push(format!("--{prefix}trusted-ca-file={}", path(trusted)));
+    flags.push(format!(
+        "--{prefix}trusted-ca-file={}",
+        tls_fixture(trusted)
+    ));
     flags.extend(more.iter().map(|&flag| flag.to_owned()));
     flags
 }
@@ -279,7 +274,7 @@ async fn certificates_stay_revoked_after_their_cas_key_is_replaced() {
 #[test]
 fn a_crl_that_matches_no_ca_is_logged() {
     for (list, is_logged) in [("ca.crl", false), ("ca-same-name.crl", true)] {
-        let crl = format!("--client-crl-file={}", path(list));
+        let crl = format!("--client-crl-file={}", tls_fixture(list));
         let scratch = Scratch::new();
         let flags = flags("", "leaf", "ca", &[BOTH, &crl]);
         let (_server, log) = Process::start_capturing_log(&scratch.join("data"), &borrowed(&flags));
@@ -356,7 +351,7 @@ fn chain_building_terminates_if_all_cas_sign_each_other() {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.self_signed(&key).expect("a CA").der().clone()
     });
-    let trusted = std::fs::read_to_string(path("ca")).expect("a fixture");
+    let trusted = std::fs::read_to_string(tls_fixture("ca")).expect("a fixture");
     let result = chain_verdict(&chain.collect::<Vec<_>>(), &trusted);
     assert!(result.contains("not itself trusted"), "{result}");
 }
@@ -433,7 +428,7 @@ fn host_names_match_as_in_go() {
 
 #[tokio::test]
 async fn handshakes_work_with_version_1_and_p521_and_need_the_private_key() {
-    let crl = format!("--client-crl-file={}", path("ca.crl"));
+    let crl = format!("--client-crl-file={}", tls_fixture("ca.crl"));
     let scratch = Scratch::new();
     let flags = flags("", "p521", "ca", &[BOTH, &crl]);
     let mut server = Process::start(&scratch.join("data"), &borrowed(&flags));
@@ -498,7 +493,7 @@ fn two_members(flags: &[String]) -> Cluster {
 
 #[tokio::test]
 async fn peers_with_acceptable_certificates_form_a_cluster() {
-    let crl = format!("--peer-crl-file={}", path("ca.crl"));
+    let crl = format!("--peer-crl-file={}", tls_fixture("ca.crl"));
     let restrictions = [
         &*crl,
         "--peer-cert-allowed-cn=alice",
@@ -518,7 +513,7 @@ async fn peers_with_acceptable_certificates_form_a_cluster() {
 
 #[tokio::test]
 async fn refused_peers_are_logged_with_the_cause() {
-    let crl = format!("--peer-crl-file={}", path("ca.crl"));
+    let crl = format!("--peer-crl-file={}", tls_fixture("ca.crl"));
     for (cert, flag, cause) in [
         (
             "two-names",
@@ -569,7 +564,7 @@ fn a_key_is_read_by_its_content_and_needs_no_public_part() {
         ("rsa", alg_id::RSA_ENCRYPTION, 0),
         ("ed25519", alg_id::ED25519, 0),
     ] {
-        let public = std::fs::read(path(&format!("../jwt/{name}.pub"))).expect("a fixture");
+        let public = std::fs::read(tls_fixture(&format!("../jwt/{name}.pub"))).expect("a fixture");
         let (_, public) = x509_parser::pem::parse_x509_pem(&public).expect("PEM");
         let usual = file(&format!("../jwt/{name}.key")).key().expect("a key");
         let usual = usual.secret_der();

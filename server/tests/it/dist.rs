@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -13,7 +12,8 @@ use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 use crate::support::harness::Scratch;
-use crate::v3::post;
+use crate::support::programs::{ctl_program, server_directory, server_program};
+use crate::support::v3::post;
 
 /// Labels that Prometheus adds to every series.
 const TARGET_LABELS: [&str; 2] = ["instance", "job"];
@@ -22,9 +22,7 @@ const TARGET_LABELS: [&str; 2] = ["instance", "job"];
 const KEYWORDS: [&str; 8] = ["and", "count", "group", "max", "min", "or", "sum", "unless"];
 
 fn read(name: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("dist")
-        .join(name);
+    let path = server_directory().join("dist").join(name);
     fs::read_to_string(path).expect("a file for operators")
 }
 
@@ -83,7 +81,7 @@ fn the_entry_point_runs_the_program_that_its_first_argument_names() {
     let bin = scratch.join("bin");
     fs::create_dir(&bin).expect("a directory");
     for name in ["etcdctl", "quoratectl"] {
-        symlink(env!("CARGO_BIN_EXE_quoratectl"), bin.join(name)).expect("a link");
+        symlink(ctl_program(), bin.join(name)).expect("a link");
     }
     let server = "--listen-client-urls";
     for (line, status, expected) in [
@@ -100,7 +98,7 @@ fn the_entry_point_runs_the_program_that_its_first_argument_names() {
         ("etcd etcdctl", 1, "unexpected argument"),
         ("not-etcd", 1, "unexpected argument"),
     ] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        let mut command = Command::new(server_program());
         command.env_clear().env("PATH", &bin).current_dir(&bin);
         let output = command.args(line.split(' ')).output().expect("it runs");
         let printed = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");

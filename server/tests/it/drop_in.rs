@@ -23,6 +23,7 @@ use crate::support::cluster::Cluster;
 use crate::support::files::{copy, testdata, unpack};
 use crate::support::harness::{SMALL, Scratch, TestServer};
 use crate::support::process::{Process, check_refused, spawn};
+use crate::support::programs::server_program;
 
 /// Runs a member in `directory` until it serves, or returns its output if it exits first.
 fn try_start(
@@ -30,7 +31,7 @@ fn try_start(
     flags: &[&str],
     variables: &[(&str, &str)],
 ) -> Result<(), String> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    let mut command = Command::new(server_program());
     command
         .args(SMALL)
         .args(flags)

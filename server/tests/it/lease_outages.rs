@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
-use crate::v3::post;
+use crate::support::v3::post;
 
 const TTL: Duration = Duration::from_secs(4);
 

@@ -1,20 +1,17 @@
-//! Tests of log output and systemd notifications.
+//! Tests of log output.
 
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::os::unix::net::UnixDatagram;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
-use quorate_harness::Signal;
 use serde_json::{Map, Value};
 
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::Scratch;
-use crate::support::process::{Process, command, quoratectl, run, spawn};
-use crate::v3::{connect, put, range_request};
+use crate::support::process::{Process, command, quoratectl, run};
+use crate::support::v3::{connect, put, range_request};
 
 type Line = Map<String, Value>;
 
@@ -118,29 +115,6 @@ async fn the_log_level_can_be_changed_at_runtime() {
     let log = stop_and_read_log(server);
     assert!(!has_message(&log, "stopping"), "{log:?}");
     assert!(!has_message(&log, SLOW), "{log:?}");
-}
-
-#[test]
-fn systemd_is_notified_of_readiness_and_shutdown() {
-    let scratch = Scratch::new();
-    let path = scratch.join("notify");
-    let socket = UnixDatagram::bind(&path).expect("a socket");
-    let timeout = Some(Duration::from_secs(20));
-    socket.set_read_timeout(timeout).expect("a read timeout");
-    let next_notification = || {
-        let mut text = [0; 256];
-        let length = socket
-            .recv(&mut text)
-            .expect("a notification arrives in time");
-        String::from_utf8(text[..length].to_vec()).expect("UTF-8")
-    };
-    let mut command = command(&scratch.join("data"), &[]);
-    command.env("NOTIFY_SOCKET", &path).stderr(Stdio::null());
-    let mut server = spawn(&mut command);
-    assert!(next_notification().starts_with("READY=1\n"));
-    server.signal(Signal::TERM).expect("the process runs");
-    assert!(next_notification().starts_with("STOPPING=1\n"));
-    assert!(server.wait().expect("it ends").success());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Black-box tests of the server, over real connections and on real data directories.
 //!
-//! The ignored tests run in CI jobs ("gates"), which the scripts in `.ci` define.
+//! `cargo test --workspace --test it` runs them. The gates in `.ci` run the ignored ones.
 
 mod auth;
 mod backup;
@@ -8,7 +8,6 @@ mod bootstrap;
 mod capacity;
 mod certificates;
 mod client_tls;
-mod cluster;
 mod cross_site;
 mod ctl;
 mod dist;
@@ -28,14 +27,12 @@ mod older_copy;
 mod outages;
 mod peer_tls;
 mod probes;
-mod process;
 mod proxy;
 mod released_data;
 mod repeated_kills;
 mod scenarios;
 mod step_aside;
 mod support;
-mod transcripts;
 mod unknown_peers;
 mod v2_improvements;
 mod v3;

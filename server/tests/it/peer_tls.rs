@@ -141,19 +141,3 @@ async fn an_unverified_peer_is_refused_and_logged() {
     assert_eq!(cluster.wait_for_exit(suspect).await, Some(1));
     write(&cluster, "on").await;
 }
-
-#[tokio::test]
-async fn members_generate_certificates_without_peer_verification() {
-    let mut cluster = Cluster::new(3, &["--peer-auto-tls"]).with_https_peers();
-    cluster.run_all();
-    cluster.leader().await;
-    write(&cluster, "k").await;
-    for member in 0..3 {
-        wait_for_value(&cluster, member, "k").await;
-        assert!(
-            cluster.log(member).contains("--peer-auto-tls"),
-            "{}",
-            cluster.log(member)
-        );
-    }
-}

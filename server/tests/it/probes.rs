@@ -1,7 +1,6 @@
 //! Tests of metrics and health probes.
 
 use crate::support::client::Client;
-use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 use crate::support::harness::TestServer;
 
@@ -213,52 +212,6 @@ async fn only_listed_origins_and_hosts_are_allowed() {
         "{}",
         response.body
     );
-}
-
-#[tokio::test]
-async fn a_member_without_peers_is_live_but_not_ready() {
-    let mut cluster = Cluster::new(3, &[]);
-    cluster.run(0);
-    let alone = [("/livez", 200), ("/readyz", 503), ("/health", 503)];
-    for (probe, status) in alone {
-        assert_eq!(
-            cluster.ask(0, "GET", probe, "").await.status,
-            status,
-            "{probe}"
-        );
-    }
-    cluster.run(1);
-    cluster.run(2);
-    let ready = || async {
-        let response = cluster.ask(0, "GET", "/readyz?verbose", "").await;
-        (response.status == 200).then_some(response.body)
-    };
-    let all = "[+]member ok\n[+]leader ok\n[+]read ok\n[+]log ok\n[+]state ok\n[+]disk ok\n\
-         readyz check passed\n";
-    assert_eq!(cluster.until("a member is ready", ready).await, all);
-
-    cluster.kill(1);
-    cluster.kill(2);
-    let lost = || async {
-        let response = cluster.ask(0, "GET", "/readyz", "").await;
-        let is_lost = response.body.contains("[-]leader failed: no leader\n");
-        is_lost.then_some(response.status)
-    };
-    assert_eq!(
-        cluster.until("the member reports no leader", lost).await,
-        503
-    );
-    for (probe, status) in alone {
-        assert_eq!(
-            cluster.ask(0, "GET", probe, "").await.status,
-            status,
-            "{probe}"
-        );
-    }
-    let disk = cluster
-        .ask(0, "GET", "/readyz?exclude=leader&exclude=read", "")
-        .await;
-    assert_eq!((disk.status, &*disk.body), (200, "ok"));
 }
 
 #[tokio::test]

@@ -196,25 +196,6 @@ async fn a_write_whose_member_dies_is_applied_once() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn saved_members_are_used_when_the_flags_name_none() {
-    let cluster = Cluster::start(1, &[]).await;
-    write(&cluster, "one").await;
-    let scratch = Scratch::new();
-    let data = scratch.join("data");
-    let first = Process::start(&data, &["--proxy=on", &cluster.initial_cluster_flag()]);
-    first.shut_down();
-    let saved = std::fs::read_to_string(data.join("proxy/cluster")).expect("the saved member list");
-    let peers = format!("{{\"PeerURLs\":[\"http://{}\"]", cluster.peer_address(0));
-    assert!(saved.starts_with(&peers), "etcd's form: {saved}");
-    let second = Process::start(
-        &data,
-        &["--proxy=on", "--initial-cluster=a=http://127.0.0.1:1"],
-    );
-    let read = second.ask("GET", "/v2/keys/k", "").await;
-    assert!(read.body.contains("\"one\""), "{}", read.body);
-}
-
 /// The number of watches on the only member.
 async fn watchers(cluster: &Cluster) -> u64 {
     let stats = cluster

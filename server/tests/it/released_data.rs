@@ -15,8 +15,8 @@ use crate::support::client::Client;
 use crate::support::files::unpack;
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
+use crate::support::v3;
 use crate::support::wait::eventually;
-use crate::v3;
 
 /// `root:secret`.
 const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];

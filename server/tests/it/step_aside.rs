@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, write_via_member};
-use crate::v3::{Watches, connect, get, post, put, put_request, range_request, watch_request};
+use crate::support::v3::{
+    Watches, connect, get, post, put, put_request, range_request, watch_request,
+};
 
 const STEPPED_ASIDE_GAUGE: &str = "quorate_stepped_aside";
 /// The header by which a client declares that it fails over to another member at once.

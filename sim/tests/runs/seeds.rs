@@ -1,71 +1,21 @@
-//! Fixed seeds and saved plans pass, and runs are deterministic.
+//! Fixed seeds pass, and runs are deterministic.
 //!
 //! The ignored tests take minutes. The `sweep` gate runs them.
 
+use std::env;
 use std::process::Command;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::{env, fs, thread};
 
 use quorate_sim::check::{determinism, ttl};
 use quorate_sim::faults::kind::Fault;
 use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;
 use quorate_sim::run::{Instrumentation, Report, run, run_and_record, run_plan, run_with};
-use quorate_sim::search::sweep::{default_run, with_last_events};
+use quorate_sim::search::sweep::default_run;
 use quorate_sim::trace::coverage::{Marks, Reach};
 use quorate_sim::trace::timeline::Span;
 
-fn for_each_run(runs: &[Run], check: impl Fn(Run) -> Result<(), String> + Sync) {
-    let next = AtomicUsize::new(0);
-    let failures = Mutex::new(Vec::new());
-    let threads = thread::available_parallelism().map_or(1, usize::from);
-    thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                while let Some(&run) = runs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if let Err(failure) = check(run) {
-                        failures
-                            .lock()
-                            .expect("the lock is not poisoned")
-                            .push(failure);
-                    }
-                }
-            });
-        }
-    });
-    let failures = failures.into_inner().expect("the lock is not poisoned");
-    assert!(
-        failures.is_empty(),
-        "{} failed:\n{}",
-        failures.len(),
-        failures.join("\n\n")
-    );
-}
-
-/// Fails if the run has a violation. `rerun` repeats the run, to add its last events to the error.
-fn check_passed(
-    report: &Report,
-    rerun: impl FnOnce(Instrumentation) -> Report,
-) -> Result<(), String> {
-    match &report.failure {
-        None => Ok(()),
-        Some(failure) => Err(with_last_events(failure, rerun).to_string()),
-    }
-}
-
-/// Checks that a run passes, and has the same hash when repeated (X1) with the checks off (X5).
-fn check_deterministic(name: Run) -> Result<(), String> {
-    let first = run(name, Instrumentation::default());
-    check_passed(&first, |instrumentation| run(name, instrumentation))?;
-    let unchecked = Instrumentation {
-        checks: false,
-        ..Instrumentation::default()
-    };
-    let second = run(name, unchecked);
-    determinism::check_hashes_equal(first.hash, second.hash)
-        .map_err(|violation| format!("{name}: {violation}"))
-}
+use crate::support::{check_deterministic, check_passed, for_each_run};
 
 /// Runs a seed, then replays its plan with the checks off and compares the traces.
 fn check_replay(name: Run) -> Result<Report, String> {
@@ -164,34 +114,6 @@ fn mixed_v2_and_v3_runs_pass_and_reach_every_v3_mark() {
             .missing_v3(),
         [] as [&str; 0]
     );
-}
-
-#[test]
-fn seeds_that_once_failed_pass() {
-    let saved = include_str!("../../testdata/seeds.txt");
-    let runs: Vec<Run> = saved
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| line.split_whitespace().next())
-        .map(|name| name.parse().expect("a name of a run"))
-        .collect();
-    for_each_run(&runs, check_deterministic);
-}
-
-#[test]
-fn saved_plans_pass() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/plans");
-    let files = fs::read_dir(folder).expect("a folder of plans");
-    let mut paths: Vec<_> = files.map(|file| file.expect("a file").path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty());
-    for path in paths {
-        let text = fs::read_to_string(&path).expect("a plan");
-        let plan = Plan::parse(&text).unwrap_or_else(|error| panic!("{path:?}: {error}"));
-        let report = run_plan(&plan, Instrumentation::default());
-        check_passed(&report, |instrumentation| run_plan(&plan, instrumentation))
-            .unwrap_or_else(|failure| panic!("{path:?}: {failure}"));
-    }
 }
 
 /// Checks that `program`, a simulator, gives `name` the same trace hash as this process does.

@@ -1,4 +1,4 @@
-//! Tests of the v2 store and its watches, without a replica. `sim/tests/runs/store` compares them
+//! Tests of the v2 store and its watches, without a replica. `sim/tests/long/store` compares them
 //! with the reference model.
 
 mod rows;

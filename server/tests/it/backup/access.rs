@@ -8,8 +8,8 @@ use super::follow::Importer;
 use super::{Ctl, keys, on, put, status_as};
 use crate::support::files::testdata;
 use crate::support::process::{Process, run};
+use crate::support::v3::{self, connect, post};
 use crate::support::wait::TIMEOUT;
-use crate::v3::{self, connect, post};
 
 const ROOT: &str = "--username=root:secret";
 

@@ -16,6 +16,7 @@ use time::format_description::well_known::Rfc3339;
 use super::{Ctl, keys, status_as};
 use crate::support::files::{copy, files, testdata};
 use crate::support::process::run;
+use crate::support::programs::ctl_program;
 
 const WAL: &str = "member/wal/0000000000000000-0000000000000000.wal";
 
@@ -200,7 +201,7 @@ fn the_commands_in_the_servers_refusal_work() {
         .output()
         .expect("the process runs");
     let refusal = String::from_utf8(refusal.stderr).expect("UTF-8");
-    let programs = Path::new(env!("CARGO_BIN_EXE_quoratectl")).with_file_name("");
+    let programs = Path::new(ctl_program()).with_file_name("");
     for line in refusal
         .split('`')
         .filter(|part| part.starts_with("quoratectl "))

@@ -21,7 +21,7 @@ use super::outage::snapshot;
 use super::{Ctl, on, put};
 use crate::support::files::{copy, files, testdata};
 use crate::support::process::{Process, check_refused};
-use crate::v3::{self, Watches, b64, connect, connect_as_user, post, watch_request};
+use crate::support::v3::{self, Watches, b64, connect, connect_as_user, post, watch_request};
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const SWAP: &str = "--import-etcd-data";

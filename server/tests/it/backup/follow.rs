@@ -11,7 +11,7 @@ use super::import_v3::contents;
 use super::{Ctl, on};
 use crate::support::cluster::Cluster;
 use crate::support::process::{Process, spawn};
-use crate::v3::{connect, delete, enable_auth, get, grant, put, put_leased, put_request};
+use crate::support::v3::{connect, delete, enable_auth, get, grant, put, put_leased, put_request};
 
 /// A running `import --follow`, and its standard error.
 pub(super) struct Importer {

@@ -59,9 +59,9 @@ fn an_export_imports_to_the_same_subtree() {
 async fn an_export_lists_the_keys_that_only_v3_can_see_separately() {
     let ctl = Ctl::new();
     let server = ctl.serve("data");
-    let client = crate::v3::connect(server.address);
+    let client = crate::support::v3::connect(server.address);
     for key in ["plain", "/app/", "/app/a", "/app/a/b", "/apple//", "/ok/x"] {
-        crate::v3::put(&client, key, "value").await;
+        crate::support::v3::put(&client, key, "value").await;
     }
     for (root, count) in [("/", Some(4)), ("/app", Some(2)), ("/ok", None)] {
         let export = ctl.json(&on(&server, &format!("export {root}")));

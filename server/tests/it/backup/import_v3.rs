@@ -9,7 +9,7 @@ use tonic::Code;
 use super::{Ctl, keys, on};
 use crate::support::exit;
 use crate::support::process::{Process, quoratectl};
-use crate::v3::{
+use crate::support::v3::{
     connect, enable_auth, get, grant, op, put, put_request, range_request, txn_request,
 };
 

@@ -16,8 +16,8 @@ use super::{Ctl, keys, on, put};
 use crate::support::cluster::{Cluster, TIMEOUT};
 use crate::support::files::files;
 use crate::support::process::Process;
+use crate::support::v3::{self, Watches, connect, watch_request};
 use crate::support::wait::ok_unless_unavailable;
-use crate::v3::{self, Watches, connect, watch_request};
 
 /// Downloads a snapshot over gRPC, as `etcdctl snapshot save` does.
 pub(super) async fn snapshot(

@@ -2,7 +2,7 @@
 
 use super::{Ctl, keys, on};
 use crate::support::process::Process;
-use crate::v3::{connect, get, put};
+use crate::support::v3::{connect, get, put};
 
 /// The flags, and the amount by which they raise the revision. `None` is the default amount.
 const CASES: [(&[&str], Option<i64>); 3] = [

@@ -17,7 +17,7 @@ use super::{Ctl, keys, on, put};
 use crate::support::exposition::metric;
 use crate::support::files::{copy, files, testdata, unpack};
 use crate::support::process::{Process, check_refused, run};
-use crate::v3::{self, connect};
+use crate::support::v3::{self, connect};
 
 const SWAP: &str = "--import-etcd-data";
 

@@ -11,7 +11,7 @@ use super::{Ctl, TIMEOUT, with_server};
 use crate::support::exit;
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
-use crate::v3::connect;
+use crate::support::v3::connect;
 
 #[tokio::test]
 async fn check_gives_a_verdict_and_deletes_only_its_own_keys() {

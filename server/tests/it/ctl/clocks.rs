@@ -12,6 +12,7 @@ use super::{Ctl, Finished, with_server};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::exit;
+use crate::support::programs::ctl_program;
 
 /// Starts members whose wall clocks are `seconds` ahead. Member 0 is a follower if there are
 /// several, and serves the backup.
@@ -76,7 +77,7 @@ async fn a_boot_with_every_clock_a_month_ahead_expires_no_backup() {
         assert!(cluster.path(file).exists(), "{file}");
         ahead.arg(format!("{name}={}", cluster.path(file).display()));
     }
-    ahead.arg(env!("CARGO_BIN_EXE_quoratectl"));
+    ahead.arg(ctl_program());
     let runner = Runner::start_with(ahead, &cluster, "--to archive --full-interval=100ms");
     // A deletion is attempted after each full backup.
     let has_run = || (runner.log().matches("stored a full backup").count() > 3).then_some(());

@@ -1,15 +1,14 @@
-//! Tests of quoratectl's global options, and of `tree`, `exec-watch`, `dev` and `completion`.
-
-use std::path::Path;
+//! Tests of quoratectl's global options, and of `tree`, `exec-watch` and `completion`.
 
 use rustix::process::Signal;
-use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Ctl, PROGRAM, Running, with_cluster, with_server};
+use super::{Ctl, Running, with_cluster, with_server};
 use crate::support::cluster::Cluster;
 use crate::support::exit;
+use crate::support::files::tls_fixture;
 use crate::support::harness::TestServer;
+use crate::support::programs::ctl_program;
 
 #[tokio::test]
 async fn options_can_come_from_scripts() {
@@ -28,44 +27,16 @@ async fn options_can_come_from_scripts() {
 }
 
 #[tokio::test]
-async fn backup_scripts_for_etcdctl_v3_work() {
-    let (cluster, ctl) = with_cluster(1, &[]).await;
-    ctl.ok("user add root:secret").await;
-    ctl.ok("auth enable").await;
-    let backup = cluster.path("backup");
-    let save = format!("snapshot save {}", backup.display());
-    ctl.fails(&save, exit::FAILURE, "root role").await;
-    let flags = "--user root --password secret --dial-timeout 9s --command-timeout 30s";
-    ctl.ok(&format!("{save} {flags}")).await;
-    let status = format!("--write-out=json snapshot status {}", backup.display());
-    assert!(ctl.ok(&status).await.contains(r#""authEnabled":true"#));
-    let tls = format!("{save} --cacert=/dev/null --cert=a");
-    ctl.fails(&tls, exit::FAILURE, "must be given together")
-        .await;
-
-    let etcdctl = |arguments: &str| {
-        let mut command = ctl.command(arguments);
-        command.arg0("etcdctl").env("ETCDCTL_API", "3");
-        Running::start(command.env("ETCDCTL_USER", "root:secret"))
-    };
-    etcdctl(&save).exits(0).await;
-    assert!(ctl.ok(&status).await.contains(r#""format":"etcd""#));
-    etcdctl("get /a").exits(0).await;
-    etcdctl("ls").exits(exit::FAILURE).await;
-}
-
-#[tokio::test]
 async fn tls_mistakes_are_explained() {
-    let file = |name| format!("{}/testdata/tls/{name}.pem", env!("CARGO_MANIFEST_DIR"));
-    let pair = |name| format!("--cert-file={0} --key-file={0}", file(name));
+    let pair = |name| format!("--cert-file={0} --key-file={0}", tls_fixture(name));
     let flags = format!(
         "--listen-client-urls=https://127.0.0.1:0 --trusted-ca-file={} {}",
-        file("ca"),
+        tls_fixture("ca"),
         pair("leaf")
     );
     let secure = TestServer::start(&flags.split(' ').collect::<Vec<_>>()).await;
     let plain = TestServer::start(&[]).await;
-    let trusting = |name| format!("--ca-file={} ls", file(name));
+    let trusting = |name| format!("--ca-file={} ls", tls_fixture(name));
     let presenting = |name| format!("{} {}", pair(name), trusting("ca"));
     for (scheme, server, arguments, advice) in [
         ("http", &secure, "ls".to_owned(), "use an https:// endpoint"),
@@ -125,21 +96,10 @@ async fn a_unix_socket_is_an_endpoint() {
 }
 
 #[tokio::test]
-async fn dev_runs_a_cluster_and_cleans_up() {
-    let mut dev = Running::start(Command::new(PROGRAM).args(["dev", "--port=0", "--json"]));
-    let cluster: Value = serde_json::from_str(&dev.line().await).expect("JSON");
-    let ctl = Ctl(cluster["endpoints"].as_str().expect("URLs").to_owned());
-    ctl.set("/key").await;
-    assert_eq!(ctl.ok("member list").await.lines().count(), 3);
-    dev.signal(Signal::INT);
-    dev.exits(0).await;
-    assert!(!Path::new(cluster["members"][0]["log"].as_str().expect("a path")).exists());
-}
-
-#[tokio::test]
 async fn completion_scripts_know_the_flags() {
     for shell in ["bash", "zsh", "fish"] {
-        let mut completion = Running::start(Command::new(PROGRAM).args(["completion", shell]));
+        let mut completion =
+            Running::start(Command::new(ctl_program()).args(["completion", shell]));
         assert!(completion.exits(0).await.stdout.contains("swap-with-index"));
     }
 }
@@ -165,7 +125,7 @@ async fn the_first_process_of_a_container_ends_on_a_signal() {
     ] {
         for (signal, code) in [Signal::INT, Signal::TERM].into_iter().zip(codes) {
             let mut command = Command::new("unshare");
-            command.args(["-rpf", "--kill-child", PROGRAM, "--endpoints", &ctl.0]);
+            command.args(["-rpf", "--kill-child", ctl_program(), "--endpoints", &ctl.0]);
             let mut running = Running::start(command.args(line.split(' ')));
             running.line().await;
             let id = running.child.id().expect("it runs");

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Ctl, PROGRAM, Running, TIMEOUT, with_cluster};
+use super::{Ctl, Running, TIMEOUT, with_cluster};
 use crate::support::cluster::Cluster;
 use crate::support::exit;
 use crate::support::harness::Scratch;
+use crate::support::programs::ctl_program;
 use crate::support::tls_files::TlsFiles;
 
 /// Independent of the free space on the test machine.
@@ -145,7 +146,7 @@ async fn a_nearly_full_volume_is_named() {
             --wal-segment-bytes=1MiB --disk-reserve-bytes=1MiB"#;
     let mut unshare = Command::new("unshare");
     unshare
-        .args(["-rm", "sh", "-c", script, PROGRAM])
+        .args(["-rm", "sh", "-c", script, ctl_program()])
         .env("TMPDIR", scratch.join(""));
     let mut dev = Running::start(&mut unshare);
     let cluster: Value = serde_json::from_str(&dev.line().await).expect("JSON");

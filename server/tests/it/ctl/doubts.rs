@@ -2,9 +2,10 @@
 
 use std::process::Command;
 
-use super::{PROGRAM, Running, with_cluster, with_server};
+use super::{Running, with_cluster, with_server};
 use crate::support::backup::Runner;
 use crate::support::harness::Scratch;
+use crate::support::programs::ctl_program;
 
 #[tokio::test]
 async fn doctor_reports_the_doubts_of_members_rules_and_the_backup() {
@@ -13,7 +14,7 @@ async fn doctor_reports_the_doubts_of_members_rules_and_the_backup() {
     ctl.warns("limit set /events/* --keys 1", "\"/events/\"")
         .await;
     let mut command = Command::new("/usr/bin/env");
-    command.args(["QUORATECTL_BACKUP_RECIPIENTS=age1", PROGRAM]);
+    command.args(["QUORATECTL_BACKUP_RECIPIENTS=age1", ctl_program()]);
     let runner = Runner::start_with(command, &cluster, "--to user@nas:/path --retention 6");
     let of_backup = ["_RECIPIENTS", "not encrypted", "local path", "6h for hours"];
     let reported = async || ctl.spawn("doctor").finish().await.stdout;
@@ -65,7 +66,7 @@ async fn a_pattern_in_place_of_a_prefix_warns() {
 async fn a_lone_etcdctl_names_its_api_only_on_a_terminal() {
     let ((_server, ctl), scratch) = (with_server(&[]).await, Scratch::new());
     ctl.ok("set /a 1").await;
-    std::os::unix::fs::symlink(PROGRAM, scratch.join("etcdctl")).expect("linked");
+    std::os::unix::fs::symlink(ctl_program(), scratch.join("etcdctl")).expect("linked");
     for (line, has_note) in [
         ("./etcdctl get /a", true),
         ("./etcdctl get /a 2>&1 | cat", false),

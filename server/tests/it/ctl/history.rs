@@ -13,7 +13,7 @@ use crate::support::cluster::Cluster;
 use crate::support::exit;
 use crate::support::exposition::metric;
 use crate::support::harness::TestServer;
-use crate::v3::{b64, connect, put, put_leased, put_op, txn_request};
+use crate::support::v3::{b64, connect, put, put_leased, put_op, txn_request};
 
 /// The history of all keys: the key and the range end are a zero byte, in base64.
 const ALL: &str = "history?key=AA%3D%3D&range_end=AA%3D%3D";

@@ -13,11 +13,11 @@ use super::Ctl;
 use crate::support::cluster::Cluster;
 use crate::support::exit;
 use crate::support::exposition::Exposition;
-use crate::support::wait::eventually;
-use crate::v3::{
+use crate::support::v3::{
     assert_fails, b64, bytes, connect, delete, get, grant, op, post, put, put_op, put_request,
     range_request, txn_request,
 };
+use crate::support::wait::eventually;
 
 const NO_SPACE: &str = "mvcc: database space exceeded";
 

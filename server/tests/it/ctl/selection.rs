@@ -8,54 +8,13 @@ use std::os::unix::fs::symlink;
 use quorate_proto as pb;
 use tokio::process::Command;
 
-use super::{Ctl, PROGRAM, Running, with_cluster, with_server};
+use super::{Ctl, Running, with_cluster, with_server};
 use crate::support::cluster::Cluster;
 use crate::support::exit;
+use crate::support::files::tls_fixture;
 use crate::support::harness::{Scratch, TestServer};
-use crate::v3::connect;
-
-#[tokio::test]
-async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
-    let (cluster, ctl) = with_cluster(1, &[]).await;
-    assert_eq!(ctl.ok("put /a 1").await, "OK\n");
-    assert_eq!(ctl.ok("get /a").await, "1\n");
-    assert_eq!(ctl.ok("get --prefix /a").await, "/a\n1\n");
-    assert_eq!(ctl.ok("get /a --api v3").await, "/a\n1\n");
-    assert_eq!(ctl.ok("--limit 1 g /a").await, "/a\n1\n");
-    assert_eq!(ctl.ok("compact 2").await, "compacted revision 2\n");
-    assert_eq!(ctl.ok("set /b --hex").await, "--hex\n");
-    assert_eq!(ctl.ok("set /b --api=v2").await, "--api=v2\n");
-    assert!(ctl.ok("member list").await.contains("isLeader=true"));
-    assert!(ctl.ok("member list -w table").await.contains("| started |"));
-    ctl.fails("--api v2 put a b", exit::UNKNOWN_COMMAND, "selects v2")
-        .await;
-    ctl.fails("--api v3 ls", exit::FAILURE, "unrecognized subcommand")
-        .await;
-    ctl.fails("frob", exit::UNKNOWN_COMMAND, "unrecognized subcommand")
-        .await;
-    ctl.fails("put", exit::v3::BAD_ARGUMENTS, "<KEY>").await;
-    ctl.fails(
-        "downgrade enable 3.6",
-        exit::v3::UNSUPPORTED,
-        "quoratectl status",
-    )
-    .await;
-    ctl.ok("--api v3 status").await;
-
-    let with_variable = async |arguments: &str| {
-        let mut running = Running::start(ctl.command(arguments).env("ETCDCTL_API", "3"));
-        running.exits(0).await.stdout
-    };
-    assert_eq!(with_variable("get /a").await, "/a\n1\n");
-    assert_eq!(with_variable("set /a 2").await, "2\n");
-    assert!(with_variable("--json member list").await.contains("leader"));
-    let file = cluster.path("backup").display().to_string();
-    with_variable(&format!("snapshot save {file}")).await;
-    let status = format!("snapshot status {file}");
-    assert_eq!(ctl.json(&status).await["format"], "quorate");
-    ctl.ok(&format!("--api v3 snapshot save {file}")).await;
-    assert_eq!(ctl.json(&status).await["format"], "etcd");
-}
+use crate::support::programs::ctl_program;
+use crate::support::v3::connect;
 
 #[tokio::test]
 async fn the_flags_that_etcdctl_gained_after_3_5_work() {
@@ -110,10 +69,10 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
     ctl.ok("put /a 1").await;
     let scratch = Scratch::new();
     for (link, target) in [
-        ("pair/etcdctl", PROGRAM),
-        ("pair/etcdutl", PROGRAM),
-        ("lone/etcdctl", PROGRAM),
-        ("foreign/etcdctl", PROGRAM),
+        ("pair/etcdctl", ctl_program()),
+        ("pair/etcdutl", ctl_program()),
+        ("lone/etcdctl", ctl_program()),
+        ("foreign/etcdctl", ctl_program()),
         ("foreign/etcdutl", "/bin/sh"),
         ("linked/etcdctl", "../pair/etcdctl"),
     ] {
@@ -218,32 +177,34 @@ async fn shared_commands_use_v3_if_v2_is_off() {
 
     // The password is read once, although both clients need it.
     let script = format!("echo secret | \"$0\" --endpoints {} -u root get a", ctl.0);
-    let mut piped = Running::start(
-        Command::new("sh")
-            .env_clear()
-            .args(["-c", &script, PROGRAM]),
-    );
+    let mut piped =
+        Running::start(
+            Command::new("sh")
+                .env_clear()
+                .args(["-c", &script, ctl_program()]),
+        );
     assert_eq!(piped.exits(0).await.stdout, "Password: \na\n1\n");
 }
 
 #[tokio::test]
 async fn tls_flags_imply_https_as_in_etcdctl_v3() {
-    let file = |name| format!("{}/testdata/tls/{name}.pem", env!("CARGO_MANIFEST_DIR"));
     let flags = [
         "--listen-client-urls=https://127.0.0.1:0",
-        &format!("--cert-file={}", file("leaf")),
-        &format!("--key-file={}", file("leaf")),
+        &format!("--cert-file={}", tls_fixture("leaf")),
+        &format!("--key-file={}", tls_fixture("leaf")),
     ];
     let server = TestServer::start(&flags).await;
     let ctl = Ctl(server.address.to_string());
     let members = ctl
-        .ok(&format!("member list --cacert {}", file("ca")))
+        .ok(&format!("member list --cacert {}", tls_fixture("ca")))
         .await;
     assert!(members.contains(", started, "), "{members}");
-    let untrusted = format!("put a 1 --cacert {}", file("p521"));
+    let untrusted = format!("put a 1 --cacert {}", tls_fixture("p521"));
     ctl.fails(&untrusted, exit::FAILURE, "pass that CA").await;
     ctl.ok("put a 1 --insecure-skip-tls-verify").await;
-    let export = ctl.ok(&format!("export / --cacert {}", file("ca"))).await;
+    let export = ctl
+        .ok(&format!("export / --cacert {}", tls_fixture("ca")))
+        .await;
     assert!(export.contains("\"a\""), "{export}");
 }
 
@@ -302,12 +263,16 @@ async fn help_and_completion_cover_both_apis() {
             ["grant-permission", "--print-value-only"],
         ),
     ] {
-        let mut help = Running::start(Command::new(PROGRAM).env_clear().args(arguments.split(' ')));
+        let mut help = Running::start(
+            Command::new(ctl_program())
+                .env_clear()
+                .args(arguments.split(' ')),
+        );
         let text = help.exits(0).await.stdout;
         assert!(expected.iter().all(|it| text.contains(it)), "{text}");
     }
     for arguments in [&["--help"][..], &["help"], &[]] {
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(ctl_program());
         command.env_clear().env("ETCDCTL_API", "3").args(arguments);
         let text = Running::start(&mut command).exits(0).await.stdout;
         for name in ["put", "status", "doctor", "undo", "backup"] {

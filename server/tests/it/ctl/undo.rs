@@ -17,8 +17,10 @@ use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::exit;
 use crate::support::harness::{Scratch, TestServer};
+use crate::support::v3::{
+    connect, delete, get, grant, put, put_leased, put_op, range_request, txn_request,
+};
 use crate::support::wait::{eventually, ok_unless_unavailable};
-use crate::v3::{connect, delete, get, grant, put, put_leased, put_op, range_request, txn_request};
 
 /// Each key's value and lease ID.
 type Contents = BTreeMap<Bytes, (Bytes, i64)>;

@@ -14,8 +14,8 @@ use super::Ctl;
 use super::undo::{contents, preview, respond};
 use crate::support::exit;
 use crate::support::harness::TestServer;
+use crate::support::v3::{bytes, connect, get, grant, put, put_request};
 use crate::support::wait::eventually;
-use crate::v3::{bytes, connect, get, grant, put, put_request};
 
 /// `/app/short` gets a TTL that expires during the test, and `/app/long` one that does not.
 const KEYS: [&str; 9] = [

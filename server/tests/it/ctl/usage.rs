@@ -16,7 +16,7 @@ use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
 use crate::support::exit;
 use crate::support::harness::TestServer;
-use crate::v3::{Watches, connect, op, put, put_request, range_request, watch_request};
+use crate::support::v3::{Watches, connect, op, put, put_request, range_request, watch_request};
 
 /// A key that, if printed raw, would clear the screen, start a line and reverse the text.
 const HOSTILE: &str = "/\x1b[2J\n\u{202e}<b>/key";
@@ -71,7 +71,7 @@ async fn du_equals_a_full_listing() {
             request.key = key.into();
             op(pb::request_op::Request::RequestPut(request))
         });
-        let written = client.txn(crate::v3::txn_request(puts)).await;
+        let written = client.txn(crate::support::v3::txn_request(puts)).await;
         written.expect("a transaction");
         let listing = client.range(range_request("\0", "\0")).await;
         let listing = listing.expect("a range").kvs;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{Ctl, with_server};
 use crate::support::exit;
 use crate::support::harness::{Scratch, TestServer};
-use crate::v3::{connect, grant, put_leased, range_request};
+use crate::support::v3::{connect, grant, put_leased, range_request};
 
 /// Keys and values. In v2, `/a` cannot be both a key and a directory, and every key is a path.
 const KEYS: [(&[u8], &[u8]); 7] = [

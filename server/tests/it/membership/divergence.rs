@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use super::SHORT_LOG;
 use crate::support::cluster::{Cluster, wait_for_value, write};
 use crate::support::exposition::Exposition;
+use crate::support::v3::{b64, post};
 use crate::support::workload::Workload;
-use crate::v3::{b64, post};
 
 /// Makes a member compare state hashes every 100 ms.
 pub(super) const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";

@@ -4,7 +4,7 @@
 //! format once all members support it, and cannot be rolled back after that.
 //!
 //! ```sh
-//! QUORATE_OLD_BINARY=/path/to/quorate cargo test -p quorate --test it -- --ignored upgrade::
+//! QUORATE_OLD_BINARY=/path/to/quorate cargo test --workspace --test it -- --ignored upgrade::
 //! ```
 
 use std::path::PathBuf;

@@ -12,6 +12,7 @@ use crate::support::blocking;
 use crate::support::cluster::{Cluster, free_port};
 use crate::support::exposition::Exposition;
 use crate::support::process::spawn;
+use crate::support::programs::ctl_program;
 
 /// Long enough for an S3 store to restart on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,11 +33,7 @@ pub(crate) struct Runner {
 impl Runner {
     /// Backs up `cluster`. Paths in `flags` are relative to the cluster's scratch directory.
     pub(crate) fn start(cluster: &Cluster, flags: &str) -> Self {
-        Self::start_with(
-            Command::new(env!("CARGO_BIN_EXE_quoratectl")),
-            cluster,
-            flags,
-        )
+        Self::start_with(Command::new(ctl_program()), cluster, flags)
     }
 
     /// Like [`Self::start`], for a command that runs quoratectl with the arguments that it gets.

@@ -14,10 +14,9 @@ use quorate_runtime::{RestoreOptions, restore};
 use crate::support::client::{Client, Response};
 use crate::support::harness::Scratch;
 use crate::support::process::run;
+use crate::support::programs::{server_directory, server_program};
 pub(crate) use crate::support::wait::TIMEOUT;
 use crate::support::wait::unless_unavailable;
-
-const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 
 /// Flags for fast elections and little disk usage.
 const FLAGS: [&str; 4] = [
@@ -39,8 +38,9 @@ impl Cluster {
     /// Prepares `size` members with the additional `flags`, without starting them.
     pub(crate) fn new(size: usize, flags: &[&str]) -> Self {
         let (scratch, flags) = (Scratch::new(), [&FLAGS, flags].concat());
+        let program = Path::new(server_program());
         let mut cluster = Self {
-            processes: quorate_harness::Cluster::new(Path::new(PROGRAM), &scratch.join(""), &flags),
+            processes: quorate_harness::Cluster::new(program, &scratch.join(""), &flags),
             scheme: "http",
             scratch,
         };
@@ -68,7 +68,7 @@ impl Cluster {
 
     /// Selects the binary for a member's next start. `None` is the one under test.
     pub(crate) fn set_program(&mut self, index: usize, program: Option<PathBuf>) {
-        self.processes[index].program = program.unwrap_or_else(|| PROGRAM.into());
+        self.processes[index].program = program.unwrap_or_else(|| server_program().into());
     }
 
     /// Gives a member another peer port for its next start.
@@ -135,12 +135,12 @@ impl Cluster {
 
     /// Compiles `support/NAME.c` to `NAME.so`, which a member loads at its next start.
     pub(crate) fn preload(&mut self, index: usize, name: &str) {
-        let source = format!("{}/tests/it/support/{name}.c", env!("CARGO_MANIFEST_DIR"));
+        let source = server_directory().join(format!("tests/it/support/{name}.c"));
         let library = self.path(&format!("{name}.so"));
         if !library.exists() {
             run(Command::new("cc")
-                .args(["-shared", "-fPIC", &source, "-o"])
-                .arg(&library));
+                .args(["-shared", "-fPIC", "-o"])
+                .args([&library, &source]));
         }
         self.set_variable(index, "LD_PRELOAD", library);
     }

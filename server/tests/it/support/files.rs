@@ -6,11 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::process::run;
+use crate::support::programs::server_directory;
 
 pub(crate) fn testdata(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("testdata")
-        .join(name)
+    server_directory().join("testdata").join(name)
+}
+
+/// The path of a file made by `testdata/tls/generate`. The default extension is `pem`.
+pub(crate) fn tls_fixture(name: &str) -> String {
+    let extension = if name.contains('.') { "" } else { ".pem" };
+    format!("{}/{name}{extension}", testdata("tls").display())
 }
 
 /// Unpacks an archive of `testdata/data-dirs`.

@@ -9,6 +9,7 @@ use quorate_harness::Signal;
 
 use crate::support::client::{Client, Response};
 use crate::support::harness::SMALL;
+use crate::support::programs::{ctl_program, server_program};
 
 /// A server process, which is killed on drop.
 pub(crate) struct Process {
@@ -110,14 +111,14 @@ pub(crate) fn run(command: &mut Command) {
 
 /// A command that runs quoratectl in `directory` with an empty environment.
 pub(crate) fn quoratectl(directory: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quoratectl"));
+    let mut command = Command::new(ctl_program());
     command.env_clear().current_dir(directory);
     command
 }
 
 /// A command that runs the server with an empty environment.
 pub(crate) fn command(data_dir: &Path, flags: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    let mut command = Command::new(server_program());
     command
         .args(SMALL)
         .arg("--data-dir")

@@ -2,15 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::stream;
-use quorate::proto as pb;
 use serde_json::json;
 
-use super::session::{Session, expand};
-use super::{b64, connect, connect_as_user, put};
+use super::b64;
 use crate::support::cluster::Cluster;
-use crate::support::harness::{Scratch, TestServer};
-use crate::support::process::{Process, quoratectl, run};
+use crate::support::harness::TestServer;
+use crate::support::session::{Session, expand};
 
 #[tokio::test]
 async fn responses_match_those_recorded_from_etcd() {
@@ -170,67 +167,4 @@ async fn the_quota_raises_nospace_until_it_is_disarmed_or_keys_are_deleted() {
     }
     admin.ok("kv/put", large("<b>")).await;
     assert!(alarm().await.is_null());
-}
-
-#[tokio::test]
-async fn a_snapshot_restores_keys_leases_and_grants() {
-    let (server, scratch) = (TestServer::start(&[]).await, Scratch::new());
-    let client = connect(server.address);
-    for key in ["/a", "/a", "/a/b", "\0auth/no-guests"] {
-        put(&client, key, &"x".repeat(100_000)).await;
-    }
-    let root = Session::anonymous(server.address).enable_auth().await;
-    root.v2_ok(
-        "PUT",
-        "auth/roles/guest",
-        r#"{"role":"guest","permissions":{"kv":{"read":["*"]}}}"#,
-    )
-    .await;
-    root.add_user("user", &[["READWRITE", "l", "m"]]).await;
-    root.ok("lease/grant", r#"{"ID":-7,"TTL":900}"#).await;
-    root.ok("kv/put", r#"{"key":"<leased>","lease":-7}"#).await;
-
-    let client = connect_as_user(server.address, "root").await;
-    let request = stream::iter([pb::SnapshotRequest {}]);
-    let messages = client.streaming::<_, quorate_proto::SnapshotResponse>(
-        "/etcdserverpb.Maintenance/Snapshot",
-        request,
-    );
-    let (mut messages, mut file) = (messages.await.expect("a stream"), Vec::new());
-    loop {
-        let message = messages
-            .message()
-            .await
-            .expect("no error")
-            .expect("more data");
-        assert_eq!(message.version, "3.7.0");
-        file.extend(message.blob);
-        if message.remaining_bytes == 0 {
-            break;
-        }
-    }
-    assert_eq!(file.len() % 512, 32);
-    std::fs::write(scratch.join("file"), file).expect("a file");
-    let restore = ["snapshot", "restore", "file", "--data-dir=data"];
-    run(quoratectl(&scratch.join("")).args(restore));
-
-    let restored = Process::start(&scratch.join("data"), &[]);
-    let guest = Session::anonymous(restored.address);
-    assert_eq!(guest.v2("GET", "keys/a/b", "").await.status, 401);
-    assert!(guest.login("root").await.dump().await == root.dump().await);
-    let user = guest.login("user").await;
-    user.fails("kv/range", r#"{"key":"</a>"}"#, "permission denied")
-        .await;
-    let lease = user
-        .ok("lease/timetolive", r#"{"ID":-7,"keys":true}"#)
-        .await;
-    assert_eq!(lease["grantedTTL"], "900");
-    assert_eq!(lease["keys"], json!([b64("leased")]));
-    // A backup must not hold the secret with which the live cluster's tokens can be forged.
-    Session {
-        token: root.token,
-        ..guest
-    }
-    .fails("lease/leases", "{}", "invalid auth token")
-    .await;
 }

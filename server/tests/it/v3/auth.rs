@@ -6,11 +6,11 @@ use quorate::client::GrpcClient;
 use serde_json::json;
 use tonic::Code;
 
-use super::session::{Session, expand};
 use super::{b64, range_request};
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
+use crate::support::session::{Session, expand};
 use crate::support::tls_files::{BOTH, TlsFiles};
 
 const KEY: &str = r#"{"key":"</a>"}"#;

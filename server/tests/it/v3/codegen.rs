@@ -1,14 +1,15 @@
 //! Checks that `proto/src/generated` matches `proto/*.proto`. `UPDATE_EXPECT=1` rewrites it.
 
 use std::fs;
-use std::path::Path;
 
 use prost::Message as _;
 use prost_build::{Config, Module};
 
+use crate::support::programs::server_directory;
+
 #[test]
 fn generated_messages_are_current() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = server_directory();
     let sources = fs::read_dir(root.join("proto")).unwrap();
     let mut sources: Vec<_> = sources.map(|entry| entry.unwrap().path()).collect();
     sources.retain(|path| path.extension().is_some_and(|it| it == "proto"));

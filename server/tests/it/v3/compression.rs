@@ -9,10 +9,10 @@ use http::HeaderMap;
 use http_body_util::{BodyExt as _, Full};
 use prost::Message;
 
-use super::session::Session;
 use super::*;
 use crate::support::harness::TestServer;
 use crate::support::http2;
+use crate::support::session::Session;
 
 /// A gRPC message with its five-byte prefix. `flag` is 1 if the payload is compressed, or else 0.
 fn frame(flag: u8, payload: &[u8]) -> Vec<u8> {

@@ -12,9 +12,9 @@ use quorate::proto::request_op::Request;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::session::Session;
 use super::*;
 use crate::support::cluster::Cluster;
+use crate::support::session::Session;
 
 const BUDGET: &str = "--client-memory-bytes=64MiB";
 const VALUE_BYTES: usize = 1 << 20;

@@ -4,31 +4,7 @@ use super::*;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::http2::opening;
 use crate::support::process::Process;
-use crate::support::tls_files::{TlsFiles, borrowed};
 use crate::support::wait::eventually;
-
-#[tokio::test]
-async fn kubeadms_flags_serve_grpc_over_mutual_tls() {
-    let files = TlsFiles::new();
-    let mut flags =
-        "--name=node --advertise-client-urls=https://127.0.0.1:1 --client-cert-auth=true
-        --experimental-initial-corrupt-check=true --feature-gates=InitialCorruptCheck=true
-        --experimental-watch-progress-notify-interval=5s --snapshot-count=10000
-        --initial-advertise-peer-urls=https://127.0.0.1:2 --initial-cluster=node=https://127.0.0.1:2
-        --listen-client-urls=https://127.0.0.1:0 --listen-metrics-urls=http://127.0.0.1:0
-        --listen-peer-urls=https://127.0.0.1:0 --peer-client-cert-auth=true"
-            .split_whitespace()
-            .map(str::to_owned)
-            .collect::<Vec<_>>();
-    for (flag, name) in [("cert", "cert"), ("key", "key"), ("trusted-ca", "ca")] {
-        flags.extend(["", "peer-"].map(|side| files.flag(&format!("{side}{flag}-file"), name)));
-    }
-    let server = Process::start(&files.path("data"), &borrowed(&flags));
-    let with = |pair| files.grpc_client(server.address, pair);
-    assert!(with(None).put(put_request("a", "")).await.is_err());
-    let client = with(Some((files.path("cert"), files.path("key"))));
-    assert_eq!(put(&client, "a", "").await, 2);
-}
 
 #[tokio::test]
 async fn v2_can_be_disabled() {

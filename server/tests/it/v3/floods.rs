@@ -7,12 +7,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::raw_http2::call_headers;
-use super::session::Session;
 use super::*;
 use crate::support::exposition::metric;
 use crate::support::harness::Scratch;
 use crate::support::http2::{END_HEADERS, opening};
 use crate::support::process::Process;
+use crate::support::session::Session;
 
 const BUDGET_BYTES: u64 = 16 << 20;
 const DISPLACED: &str = "quorate_client_connections_displaced_total";

@@ -6,14 +6,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 
-use super::session::Session;
 use super::*;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
+use crate::support::files::testdata;
 use crate::support::harness::TestServer;
+use crate::support::session::Session;
 use crate::support::wait::eventually;
 
-const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/jwt");
 const ETCD_TOKENS: &str = include_str!("../../../testdata/jwt/etcd-tokens.txt");
 const PUT: &str = r#"{"key":"<a>"}"#;
 const INVALID: &str = "invalid auth token";
@@ -22,7 +22,10 @@ const OUTDATED: &str = "revision of auth store is old";
 
 /// The `--auth-token` flag for a signing method. `option` is `priv-key` or `pub-key`.
 fn flag(method: &str, option: &str, file: &str) -> String {
-    format!("--auth-token=jwt,sign-method={method},{option}={KEYS}/{file}")
+    format!(
+        "--auth-token=jwt,sign-method={method},{option}={}",
+        testdata("jwt").join(file).display()
+    )
 }
 
 /// The method, the name of the key, and the token of each fixture.
@@ -42,7 +45,7 @@ fn with_token(session: &Session, token: &str) -> Session {
 
 /// Signs claims with HS256 and the bytes of a file, whatever `method` says.
 fn sign(method: &str, file: &str, claims: &Value) -> String {
-    let secret = fs::read(format!("{KEYS}/{file}")).expect("a key");
+    let secret = fs::read(testdata("jwt").join(file)).expect("a key");
     let parts = [&json!({"alg": method}), claims].map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
     let message = parts.join(".");
     let signature = hmac::sign(
@@ -99,7 +102,7 @@ async fn each_method_signs_and_accepts_only_its_own_tokens_of_etcd() {
     for [method, key, token] in etcd_tokens() {
         let mut flag = flag(method, "priv-key", &format!("{key}.key"));
         if key != "secret" {
-            flag += &format!(",pub-key={KEYS}/{key}.pub");
+            flag += &format!(",pub-key={}/{key}.pub", testdata("jwt").display());
         }
         let server = TestServer::start(&[&flag]).await;
         let start = now();

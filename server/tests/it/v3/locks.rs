@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::b64;
-use super::session::Session;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
+use crate::support::session::Session;
 
 /// One member, and contenders for the name `q` with the leases 1, 2 and so on.
 struct Queue {

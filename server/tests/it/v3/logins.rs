@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use futures_util::stream;
 use tokio::time::sleep;
 
-use super::session::Session;
 use super::*;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
+use crate::support::session::Session;
 use crate::support::tls_files::{BOTH, TlsFiles};
 
 const TTL: Duration = Duration::from_secs(4);

@@ -10,10 +10,10 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate::proto::request_op::Request;
 
-use super::session::Session;
 use super::*;
 use crate::support::exposition::metric;
 use crate::support::harness::TestServer;
+use crate::support::session::Session;
 use crate::support::wait::eventually;
 
 const SMALL_BUDGET: &str = "--client-memory-bytes=16MiB";

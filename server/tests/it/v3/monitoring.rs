@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use super::session::Session;
 use super::*;
 use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 use crate::support::harness::TestServer;
+use crate::support::session::Session;
 use crate::support::wait::eventually;
 
 async fn metrics(server: &TestServer) -> Exposition {

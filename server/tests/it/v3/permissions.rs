@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::session::Session;
 use crate::support::files::unpack;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
+use crate::support::session::Session;
 
 const TABLE: &str = include_str!("../../../testdata/v3/permissions.txt");
 

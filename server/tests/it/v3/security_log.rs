@@ -4,10 +4,10 @@ use std::path::Path;
 
 use quorate_harness::Signal;
 
-use super::session::Session;
 use super::*;
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, check_refused};
+use crate::support::session::Session;
 
 const VALUE: &str = "confidential";
 

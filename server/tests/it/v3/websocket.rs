@@ -3,9 +3,9 @@
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use super::session::{Session, expand};
 use super::*;
 use crate::support::harness::TestServer;
+use crate::support::session::{Session, expand};
 
 // The first byte of a frame: the FIN bit and an opcode (RFC 6455 §5.2).
 const TEXT: u8 = 0x81;

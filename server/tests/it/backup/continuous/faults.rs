@@ -13,8 +13,8 @@ use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
+use crate::support::v3::b64;
 use crate::support::workload::{Kind, PAUSE, Workload};
-use crate::v3::b64;
 
 const RESTORES: usize = 20;
 

@@ -30,8 +30,8 @@ use crate::support::blocking;
 use crate::support::client::Response;
 use crate::support::cluster::{Cluster, TIMEOUT};
 use crate::support::process::quoratectl;
+use crate::support::v3::b64;
 use crate::support::wait::unless_unavailable;
-use crate::v3::b64;
 
 /// Makes members trim their Raft log soon. After an outage, the backup can then resume only from
 /// the separate log that they retain for it.

@@ -24,7 +24,7 @@ use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::files::files;
 use crate::support::tls_files::TlsFiles;
-use crate::v3::b64;
+use crate::support::v3::b64;
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     memchr::memmem::find(bytes, part).is_some()

@@ -18,6 +18,7 @@ use crate::support::cluster::{Cluster, free_port};
 use crate::support::files::files;
 use crate::support::harness::Scratch;
 use crate::support::process::spawn;
+use crate::support::programs::ctl_program;
 
 #[tokio::test]
 async fn a_shorter_retention_frees_a_destination_that_refuses_writes() {
@@ -33,7 +34,7 @@ async fn a_shorter_retention_frees_a_destination_that_refuses_writes() {
     // No file may grow, as on a full disk.
     let mut limited = Command::new("/bin/sh");
     let script = "trap '' XFSZ; ulimit -f 0; exec \"$0\" \"$@\"";
-    limited.args(["-c", script, env!("CARGO_BIN_EXE_quoratectl")]);
+    limited.args(["-c", script, ctl_program()]);
     let runner = Runner::start_with(limited, &cluster, "--to archive --retention=1ms");
     let is_freed = || (objects(&cluster, "full").len() == 1).then_some(());
     runner.until("old objects are deleted", is_freed);

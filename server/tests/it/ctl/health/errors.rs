@@ -6,13 +6,12 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 
 use tokio::process::Command;
 
-use super::super::{PROGRAM, Running};
+use super::super::Running;
 use super::{Lab, Service};
 use crate::support::authority::Authority;
 use crate::support::cluster::Cluster;
-
-const SERVER: &str = env!("CARGO_BIN_EXE_quorate");
-const TESTDATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata");
+use crate::support::files::testdata;
+use crate::support::programs::{ctl_program, server_directory, server_program};
 
 /// The line that a server logs once it takes requests.
 const READY: &str = "ready to serve";
@@ -32,7 +31,7 @@ impl Operator {
         let (lab, other) = (Lab::start(1, &[]).await, Cluster::new(1, &[]));
         fs::create_dir(lab.path("bin")).expect("a directory");
         for name in ["quoratectl", "etcdctl", "etcdutl"] {
-            symlink(PROGRAM, lab.path(&format!("bin/{name}"))).expect("a link");
+            symlink(ctl_program(), lab.path(&format!("bin/{name}"))).expect("a link");
         }
         let authority = Authority::new("CA");
         let (cert, key) = authority.sign("app", |_| {});
@@ -43,10 +42,12 @@ impl Operator {
         ] {
             fs::write(lab.path(name), pem).expect("a file");
         }
+        let server = server_program();
+        let fixtures = server_directory().join("testdata").display().to_string();
         let prelude = format!(
-            "cd {}; PATH=$PWD/bin:$PATH TESTDATA={TESTDATA} MAIN={} MAIN_PEER={} OTHER={} \
+            "cd {}; PATH=$PWD/bin:$PATH TESTDATA={fixtures} MAIN={} MAIN_PEER={} OTHER={} \
              OTHER_PEER={}; \
-             SERVER={SERVER} HTTPS=\"--listen-client-urls https://$OTHER --advertise-client-urls \
+             SERVER={server} HTTPS=\"--listen-client-urls https://$OTHER --advertise-client-urls \
              https://$OTHER\" PEER_HTTPS=\"--listen-peer-urls https://$OTHER_PEER \
              --initial-advertise-peer-urls https://$OTHER_PEER \
              --initial-cluster m0=https://$OTHER_PEER\"; \
@@ -152,7 +153,7 @@ impl Lab {
 #[tokio::test]
 #[ignore = "the `health` gate runs it"]
 async fn the_advice_in_errors_works() {
-    let table = fs::read_to_string(format!("{TESTDATA}/advice.txt")).expect("the table");
+    let table = fs::read_to_string(testdata("advice.txt")).expect("the table");
     let lines: Vec<_> = table.lines().filter(|it| !it.starts_with('#')).collect();
     let (mut operator, mut failures) = (Operator::start().await, Vec::new());
     for row in lines.split(|it| it.is_empty()).filter(|it| !it.is_empty()) {

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::super::Ctl;
 use crate::support::cluster::Cluster;
-use crate::v3::{Watches, connect, put, put_request, range_request, watch_request};
+use crate::support::v3::{Watches, connect, put, put_request, range_request, watch_request};
 
 #[derive(Clone, Copy, Debug)]
 enum Incident {

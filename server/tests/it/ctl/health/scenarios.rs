@@ -18,6 +18,7 @@ use super::{Ctl, DATA, Findings, Lab};
 use crate::support::authority::{Authority, replace};
 use crate::support::cluster::Cluster;
 use crate::support::exit;
+use crate::support::programs::server_program;
 
 const JOIN: &str = "--initial-cluster-state=existing";
 
@@ -527,7 +528,7 @@ async fn fill_volume(flag: &str) -> (Lab, String) {
     let script = format!(
         "#!/bin/sh\nmkdir {volume}; echo $$ >{pid}\nexec unshare -rm sh -ec \
          'mount -t tmpfs -o size=48m tmpfs {volume}; exec \"$@\"' sh {} \"$@\"\n",
-        env!("CARGO_BIN_EXE_quorate")
+        server_program()
     );
     fs::write(&wrapper, script).expect("a file");
     fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).expect("a file");

@@ -15,9 +15,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::path::Path;
 
 use crate::support::client::{Client, Response};
+use crate::support::files::testdata;
 use crate::support::harness::TestServer;
 
 /// The response headers that a transcript records.
@@ -32,7 +32,7 @@ const SHOWN: &[&str] = &[
 
 #[tokio::test]
 async fn responses_match_the_transcripts() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/v2");
+    let directory = testdata("v2");
     let entries = std::fs::read_dir(&directory).expect("testdata");
     let mut files: Vec<_> = entries.map(|e| e.expect("an entry").path()).collect();
     files.sort();

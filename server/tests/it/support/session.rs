@@ -5,23 +5,23 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use super::b64;
 use crate::support::client::{Client, Response};
+use crate::support::v3::b64;
 
 /// The password of every user.
 const PASSWORD: &str = "secret";
 
 #[derive(Clone)]
-pub(super) struct Session {
-    pub(super) address: SocketAddr,
+pub(crate) struct Session {
+    pub(crate) address: SocketAddr,
     /// The `Authorization` header for v3. Empty for an anonymous session.
-    pub(super) token: String,
+    pub(crate) token: String,
     /// The `Authorization` header for v2. Empty for an anonymous session.
-    pub(super) basic: String,
+    pub(crate) basic: String,
 }
 
 /// Parses JSON after encoding each `<text>`.
-pub(super) fn expand(text: &str) -> Value {
+pub(crate) fn expand(text: &str) -> Value {
     let pieces = text.split(['<', '>']).enumerate();
     let json: String = pieces
         .map(|(n, piece)| {
@@ -36,7 +36,7 @@ pub(super) fn expand(text: &str) -> Value {
 }
 
 impl Session {
-    pub(super) fn anonymous(address: SocketAddr) -> Self {
+    pub(crate) fn anonymous(address: SocketAddr) -> Self {
         Self {
             address,
             token: String::new(),
@@ -44,7 +44,7 @@ impl Session {
         }
     }
 
-    pub(super) async fn login(&self, name: &str) -> Self {
+    pub(crate) async fn login(&self, name: &str) -> Self {
         let response = self
             .ok(
                 "auth/authenticate",
@@ -59,7 +59,7 @@ impl Session {
     }
 
     /// Adds a user with a role of the same name and these grants: type, key and range end.
-    pub(super) async fn add_user(&self, name: &str, grants: &[[&str; 3]]) {
+    pub(crate) async fn add_user(&self, name: &str, grants: &[[&str; 3]]) {
         // The lowest cost keeps the tests fast.
         let hash = bcrypt::hash_with_salt(PASSWORD, 4, [0; 16])
             .expect("a hash")
@@ -80,14 +80,14 @@ impl Session {
     }
 
     /// Enables authentication through v3, and logs in as root.
-    pub(super) async fn enable_auth(&self) -> Self {
+    pub(crate) async fn enable_auth(&self) -> Self {
         self.add_user("root", &[]).await;
         self.ok("auth/enable", "{}").await;
         self.login("root").await
     }
 
     /// Sends a v3 request without waiting for the response.
-    pub(super) async fn send(&self, path: &str, body: impl ToString) -> Client {
+    pub(crate) async fn send(&self, path: &str, body: impl ToString) -> Client {
         let mut client = Client::connect(self.address).await;
         let (target, body) = (format!("/v3/{path}"), expand(&body.to_string()).to_string());
         client
@@ -97,7 +97,7 @@ impl Session {
     }
 
     /// The response to a v3 request, or the first message of a stream.
-    pub(super) async fn call(&self, path: &str, body: impl ToString) -> Value {
+    pub(crate) async fn call(&self, path: &str, body: impl ToString) -> Value {
         let mut client = self.send(path, body).await;
         let text = if matches!(path, "watch" | "election/observe") {
             let head = client.head().await;
@@ -111,13 +111,13 @@ impl Session {
         serde_json::from_str(text.lines().next().expect("a response")).expect(&text)
     }
 
-    pub(super) async fn ok(&self, path: &str, body: impl ToString) -> Value {
+    pub(crate) async fn ok(&self, path: &str, body: impl ToString) -> Value {
         let response = self.call(path, body).await;
         assert!(response["error"].is_null(), "{path}: {response}");
         response
     }
 
-    pub(super) async fn fails(&self, path: &str, body: impl ToString, message: &str) {
+    pub(crate) async fn fails(&self, path: &str, body: impl ToString, message: &str) {
         let response = self.call(path, body).await;
         assert_eq!(
             response["message"],
@@ -126,7 +126,7 @@ impl Session {
         );
     }
 
-    pub(super) async fn v2(&self, method: &str, path: &str, body: &str) -> Response {
+    pub(crate) async fn v2(&self, method: &str, path: &str, body: &str) -> Response {
         let mut client = Client::connect(self.address).await;
         client
             .ask_with(
@@ -138,13 +138,13 @@ impl Session {
             .await
     }
 
-    pub(super) async fn v2_ok(&self, method: &str, path: &str, body: &str) {
+    pub(crate) async fn v2_ok(&self, method: &str, path: &str, body: &str) {
         let response = self.v2(method, path, body).await;
         assert!(response.status < 300, "{path}: {response:?}");
     }
 
     /// Every key with its revisions and lease.
-    pub(super) async fn dump(&self) -> Value {
+    pub(crate) async fn dump(&self) -> Value {
         self.ok("kv/range", r#"{"key":"AA==","range_end":"AA=="}"#)
             .await["kvs"]
             .take()

@@ -5,14 +5,17 @@
 use std::fs;
 use std::io::Read as _;
 use std::net::TcpListener;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use quorate_harness::Signal;
 
 use crate::support::client::Client;
 use crate::support::harness::Scratch;
-use crate::support::process::{Process, check_refused};
+use crate::support::process::{Process, check_refused, command, spawn};
+use crate::support::programs::server_program;
 
 #[tokio::test]
 async fn writes_survive_a_shutdown_and_a_kill() {
@@ -170,8 +173,8 @@ fn only_a_new_cluster_formats_a_directory() {
 fn version_and_help_are_printed_under_the_name_of_etcd_too() {
     let scratch = Scratch::new();
     let etcd = scratch.join("etcd");
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_quorate"), &etcd).expect("a link");
-    let quorate = Path::new(env!("CARGO_BIN_EXE_quorate"));
+    std::os::unix::fs::symlink(server_program(), &etcd).expect("a link");
+    let quorate = Path::new(server_program());
     let printed = |program: &Path, args: &[&str]| {
         let output = Command::new(program).args(args).output();
         let output = output.expect("the program runs");
@@ -184,4 +187,27 @@ fn version_and_help_are_printed_under_the_name_of_etcd_too() {
     assert_eq!(printed(quorate, &["etcd", "--version"]), as_etcd);
     assert!(printed(quorate, &["--version"]).starts_with("quorate "));
     assert!(printed(&etcd, &["-help"]).contains("--listen-client-urls"));
+}
+
+#[test]
+fn systemd_is_notified_of_readiness_and_shutdown() {
+    let scratch = Scratch::new();
+    let path = scratch.join("notify");
+    let socket = UnixDatagram::bind(&path).expect("a socket");
+    let timeout = Some(Duration::from_secs(20));
+    socket.set_read_timeout(timeout).expect("a read timeout");
+    let next_notification = || {
+        let mut text = [0; 256];
+        let length = socket
+            .recv(&mut text)
+            .expect("a notification arrives in time");
+        String::from_utf8(text[..length].to_vec()).expect("UTF-8")
+    };
+    let mut command = command(&scratch.join("data"), &[]);
+    command.env("NOTIFY_SOCKET", &path).stderr(Stdio::null());
+    let mut server = spawn(&mut command);
+    assert!(next_notification().starts_with("READY=1\n"));
+    server.signal(Signal::TERM).expect("the process runs");
+    assert!(next_notification().starts_with("STOPPING=1\n"));
+    assert!(server.wait().expect("it ends").success());
 }

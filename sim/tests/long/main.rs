@@ -1,0 +1,7 @@
+//! The simulator's tests that are too slow for a plain `cargo test`.
+
+mod exhaust;
+mod regressions;
+mod store;
+#[path = "../runs/support.rs"]
+mod support;

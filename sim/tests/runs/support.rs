@@ -1,0 +1,62 @@
+//! Checks of whole runs, which `../long` uses too.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
+use quorate_sim::check::determinism;
+use quorate_sim::options::Run;
+use quorate_sim::run::{Instrumentation, Report, run};
+use quorate_sim::search::sweep::with_last_events;
+
+/// Runs `check` for all `runs` in parallel, and fails with all its errors.
+pub(crate) fn for_each_run(runs: &[Run], check: impl Fn(Run) -> Result<(), String> + Sync) {
+    let next = AtomicUsize::new(0);
+    let failures = Mutex::new(Vec::new());
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                while let Some(&run) = runs.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    if let Err(failure) = check(run) {
+                        failures
+                            .lock()
+                            .expect("the lock is not poisoned")
+                            .push(failure);
+                    }
+                }
+            });
+        }
+    });
+    let failures = failures.into_inner().expect("the lock is not poisoned");
+    assert!(
+        failures.is_empty(),
+        "{} failed:\n{}",
+        failures.len(),
+        failures.join("\n\n")
+    );
+}
+
+/// Fails if the run has a violation. `rerun` repeats the run, to add its last events to the error.
+pub(crate) fn check_passed(
+    report: &Report,
+    rerun: impl FnOnce(Instrumentation) -> Report,
+) -> Result<(), String> {
+    match &report.failure {
+        None => Ok(()),
+        Some(failure) => Err(with_last_events(failure, rerun).to_string()),
+    }
+}
+
+/// Checks that a run passes, and has the same hash when repeated (X1) with the checks off (X5).
+pub(crate) fn check_deterministic(name: Run) -> Result<(), String> {
+    let first = run(name, Instrumentation::default());
+    check_passed(&first, |instrumentation| run(name, instrumentation))?;
+    let unchecked = Instrumentation {
+        checks: false,
+        ..Instrumentation::default()
+    };
+    let second = run(name, unchecked);
+    determinism::check_hashes_equal(first.hash, second.hash)
+        .map_err(|violation| format!("{name}: {violation}"))
+}
