@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Gates that follow the manual in a QEMU guest. None runs by default.
+# Gates that follow the manual in a QEMU VM. None runs by default.
 
 # from_mmdebstrap DIRECTORY SUITE OPTION...: its mounts must not outlive an interrupted run.
 from_mmdebstrap() {

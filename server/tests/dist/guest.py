@@ -84,7 +84,7 @@ class Guest:
         options += ["-oBatchMode=yes", f"-oConnectionAttempts={TIMEOUT}", "-L2379:127.0.0.1:2379"]
         (self.directory / "socket").unlink(missing_ok=True)
         self.connection = Process(*self.ssh, "-M", "-N", *options)
-        self.qemu.until("the guest's boot", (self.directory / "socket").exists, TIMEOUT)
+        self.qemu.until("the VM's boot", (self.directory / "socket").exists, TIMEOUT)
 
     def sh(self, script, succeeds=True):
         """Runs a script as root in /root, until a command fails. Returns its output."""
@@ -98,7 +98,7 @@ class Guest:
         self.cut_power()
 
     def cut_power(self):
-        """Boots again. A guest that still runs loses its page cache."""
+        """Boots again. A VM that still runs loses its page cache."""
         self.qemu.stop()
         self.connection.stop()
         self.qemu.start()
@@ -124,7 +124,7 @@ def select(cases, pattern):
 def parse_arguments(description, *directories):
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("artifacts", type=Path, help="the output of server/dist/build")
-    parser.add_argument("tree", type=Path, help="the guest's files")
+    parser.add_argument("tree", type=Path, help="the VM's files")
     for name in directories:
         parser.add_argument(name, type=Path)
     parser.add_argument("--only", default="", help="a pattern for the names of the cases to run")

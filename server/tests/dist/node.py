@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Follows the manual's instructions for kubeadm and the chart, with containerd and a kubelet.
 
-Those two run in the guest. The control plane and the registry run outside it, because an emulated
+Those two run in the VM. The control plane and the registry run outside it, because an emulated
 CPU that also runs kube-apiserver misses its deadlines, and `kubeadm init` does not finish.
 """
 
@@ -115,7 +115,7 @@ class Site(Release):
         self.sh(f"{copy}; {copy}-next; {manual('kubernetes', 'kubeadm')}")
 
     def start_node(self, tree):
-        """The guest reaches the API server at its Service's address."""
+        """The VM reaches the API server at its Service's address."""
         forward = f"ip daddr {API_ADDRESS} tcp dport 443 dnat to :{self.kubernetes.api_port}"
         chain = f"chain api {{ type nat hook prerouting priority -100; {forward}; }}"
         run("nft", "-f", "-", input=f"table ip nat {{\n{chain}\n}}\n")

@@ -52,7 +52,7 @@ class Machine(Guest):
         self.sh(f"{OPERATOR}cd new\n{manual(*block)}")
 
     def mount(self, disk, path):
-        # `nofail` is the harder case, since the boot does not wait. The guest has no udev, which
+        # `nofail` is the harder case, since the boot does not wait. The VM has no udev, which
         # is slow to start, so systemd would wait in vain for a device in /dev.
         options = "nofail,x-systemd.after=systemd-modules-load.service"
         self.sh(f"""
@@ -129,7 +129,7 @@ def fatal_errors_have_their_priority(machine):
 
 
 def cluster_with_tls(machine):
-    """The guest runs the member a, and the test runs b and c."""
+    """The VM runs the member a, and the test runs b and c."""
     machine.reset("new")
     issue, start, check = (manual("security", "On three machines", it) for it in range(3))
     directory = new_directory()
