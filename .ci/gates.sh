@@ -239,6 +239,14 @@ gate_instructions() {
     benches/instructions.py target/release/quorate --check
 }
 
+# Not a default gate: it needs a release build of the server, and an idle machine.
+gate_greedy() {
+    cargo build --release --locked --bin quorate
+    cargo bench --locked --bench greedy --no-run
+    isolate
+    BENCH_QUORATE=$PWD/target/release/quorate cargo bench --locked --bench greedy
+}
+
 run_cases() {
     timeout 300 "$conformance/run" --url "$url" "$conformance/$1"
 }

@@ -31,6 +31,7 @@ async fn opens_the_cleanly_stopped_and_killed_directories_of_every_release() {
         "0c427947",
         "b0e18c17",
         "31e47ec0",
+        "5c324b6d",
     ];
     for release in releases {
         for ending in ["stopped", "killed"] {
