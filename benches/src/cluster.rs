@@ -105,9 +105,6 @@ impl Cluster {
     }
 
     /// Processor time that all members have used so far, user and system.
-    ///
-    /// # Errors
-    /// Fails if a member has exited.
     pub fn processor_time(&self) -> io::Result<Duration> {
         self.members.iter().map(Server::processor_time).sum()
     }

@@ -107,9 +107,6 @@ impl Applier {
     }
 
     /// Applies a command.
-    ///
-    /// # Panics
-    /// Panics if the store rejects the command.
     pub fn apply(&mut self, command: &Command) {
         let id = self.next();
         let applied = self.store.apply(id, self.now, command);
@@ -177,9 +174,6 @@ impl Cluster {
     }
 
     /// Proposes `commands` at once and runs until each has a response.
-    ///
-    /// # Panics
-    /// Panics if a response is missing.
     pub fn run(&mut self, commands: Vec<Command>) {
         let expected = self.replies + commands.len();
         for command in commands {

@@ -27,9 +27,6 @@ pub const fn puts(clients: usize, keys: usize, value_bytes: usize) -> Plan {
 }
 
 /// Writes `keys` keys through the v2 API.
-///
-/// # Errors
-/// A put fails.
 pub fn fill(address: SocketAddr, keys: usize, value_bytes: usize) -> io::Result<Report> {
     let mut plan = puts(128, keys, value_bytes);
     plan.requests = plan.keys;
@@ -80,17 +77,11 @@ impl Load {
     }
 
     /// Waits for the end of the plan.
-    ///
-    /// # Errors
-    /// As for [`Generator::run`].
     pub fn wait(self) -> io::Result<Report> {
         self.thread.join().expect("the load does not panic")
     }
 
     /// Ends the load after the requests in flight.
-    ///
-    /// # Errors
-    /// As for [`Generator::run`].
     pub fn stop(self) -> io::Result<Report> {
         self.is_stopped.0.store(true, Ordering::Relaxed);
         self.wait()

@@ -32,9 +32,6 @@ impl Server {
 
     /// Kills the server with SIGKILL, restarts it on the same data, and returns the time until it
     /// is healthy.
-    ///
-    /// # Errors
-    /// If the server does not come up again.
     pub fn restart(&mut self) -> io::Result<Duration> {
         self.kill()?;
         let began = Instant::now();
@@ -58,42 +55,27 @@ impl Server {
     }
 
     /// Kills the server with SIGKILL.
-    ///
-    /// # Errors
-    /// Fails if the process cannot be killed.
     pub fn kill(&mut self) -> io::Result<()> {
         let process = self.member.process.take();
         process.map_or(Ok(()), |mut process| process.kill())
     }
 
     /// Restarts the server after [`Server::kill`], without waiting until it is healthy.
-    ///
-    /// # Errors
-    /// If the server cannot be started.
     pub fn revive(&mut self) -> io::Result<()> {
         self.member.start(&[])
     }
 
     /// Resident memory, in bytes.
-    ///
-    /// # Errors
-    /// If the process is gone.
     pub fn resident(&self) -> io::Result<u64> {
         memory(self.process(), "VmRSS:")
     }
 
     /// Peak resident memory since the start or [`Server::reset_peak`], in bytes.
-    ///
-    /// # Errors
-    /// If the process is gone.
     pub fn peak(&self) -> io::Result<u64> {
         memory(self.process(), "VmHWM:")
     }
 
     /// Lowers the peak to the current resident memory, and returns that.
-    ///
-    /// # Errors
-    /// If the process is gone.
     pub fn reset_peak(&self) -> io::Result<u64> {
         // proc(5): writing 5 resets the peak resident set size.
         fs::write(format!("/proc/{}/clear_refs", self.process()), "5")?;
@@ -101,9 +83,6 @@ impl Server {
     }
 
     /// The bytes that the process has written to files.
-    ///
-    /// # Errors
-    /// If the process is gone.
     pub fn written(&self) -> io::Result<u64> {
         io_counter(self.process(), "write_bytes: ")
     }
@@ -115,9 +94,6 @@ impl Server {
     }
 
     /// Processor time used so far, user and system.
-    ///
-    /// # Errors
-    /// If the process is gone.
     pub fn processor_time(&self) -> io::Result<Duration> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.process()))?;
         let after = stat.rsplit(')').next().unwrap_or_default();
@@ -138,9 +114,6 @@ impl Server {
     }
 
     /// Calls the v3 JSON gateway at `path`, such as `kv/range`.
-    ///
-    /// # Errors
-    /// The server does not respond, or refuses the request.
     pub fn call(&self, path: &str, json: &str) -> io::Result<Response> {
         let response = blocking::ask(self.address, "POST", &format!("/v3/{path}"), json)?;
         if !response.is_done() {
@@ -181,9 +154,6 @@ impl Server {
 }
 
 /// The counter `name` of a process's `io` file in `/proc`, such as `rchar: `.
-///
-/// # Errors
-/// If the process is gone.
 pub fn io_counter(process: u32, name: &str) -> io::Result<u64> {
     let counters = fs::read_to_string(format!("/proc/{process}/io"))?;
     let mut lines = counters.lines();
@@ -192,9 +162,6 @@ pub fn io_counter(process: u32, name: &str) -> io::Result<u64> {
 }
 
 /// The metric of this name, from `/metrics` at `address`.
-///
-/// # Errors
-/// If there is no response, or no such metric.
 pub fn metric(address: SocketAddr, name: &str) -> io::Result<f64> {
     let metrics = blocking::ask(address, "GET", "/metrics", "")?;
     let value = metrics.metric(name).and_then(|value| value.parse().ok());
@@ -202,9 +169,6 @@ pub fn metric(address: SocketAddr, name: &str) -> io::Result<f64> {
 }
 
 /// The server named by `BENCH_QUORATE`, or else a release build, which this function runs.
-///
-/// # Errors
-/// If the build fails.
 pub fn quorate_binary() -> io::Result<PathBuf> {
     if let Some(prebuilt) = std::env::var_os("BENCH_QUORATE") {
         return Ok(prebuilt.into());

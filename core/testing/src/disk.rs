@@ -110,9 +110,6 @@ impl Checkpoint {
     }
 
     /// Loads the store, unless nothing has been written.
-    ///
-    /// # Panics
-    /// Panics if the rows are invalid.
     #[must_use]
     pub fn load(&self) -> Option<Store> {
         if self.rows.is_empty() {

@@ -1,8 +1,7 @@
-//! Tests which peer connections a member admits, and how its *roster* of known peers follows the
+//! Tests which peer connections a member admits, and how its roster of known peers follows the
 //! membership.
 //!
-//! A *hello* is the message that opens a connection. Its *voucher* proves that the sender knows the
-//! cluster secret. The roster belongs to m1, and the initial members are m1 to m3.
+//! The roster belongs to m1, and the initial members are m1 to m3.
 
 use std::collections::BTreeMap;
 

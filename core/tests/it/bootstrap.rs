@@ -1,10 +1,5 @@
 //! Model-checks the bootstrap protocol: in every order of events for two members, and in many
 //! orders for three. The simulator runs long random schedules of crashes and wiped disks.
-//!
-//! In that protocol, each initial member learns the disk ID of every peer through a handshake (a
-//! *challenge* and its response). It then stores a *record* of all members and their disks, and
-//! sends the record's hash to its peers as a *confirmation*. It is initialized once all of them
-//! have confirmed the same record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};

@@ -1,7 +1,5 @@
 //! Tests the wire format of peer messages: golden bytes for every variant, and robustness against
 //! arbitrary input.
-//!
-//! The *cluster format* is the version of the log and peer protocol that the whole cluster uses.
 
 use std::fmt::Write as _;
 use std::ops::Range;

@@ -1,4 +1,7 @@
 //! Core's integration tests, and checks of the repository's rules.
+//!
+//! The glossary of `quorate_core` defines the terms. `harness` and `raft::cluster` explain the
+//! helpers, such as `deliver` and `inject`.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,7 +1,4 @@
 //! Tests the decisions of a snapshot's sender and receiver.
-//!
-//! A transfer sends a header, then the *slices* (files of watch history), and then the store's
-//! rows. If its stream breaks, a new stream resumes at the *cursor* that the receiver requests.
 
 use quorate_core::snapshot::{
     CheckpointReader, Cursor, Framer, Part, Receiver, SendStep, Sender, SliceFile, SnapshotFrame,

@@ -1,7 +1,4 @@
 //! Tests when a disk counts as full, the quota alarm, and the space that is kept for the log.
-//!
-//! The *reserve* is a file that a member releases when its disk is full, so that deletes still
-//! work.
 
 use std::sync::Arc;
 

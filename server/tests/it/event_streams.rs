@@ -1,6 +1,4 @@
 //! Tests of server-sent events, and of keepalives on every form of watch.
-//!
-//! A new cluster has the v2 index 2, so the first write gets index 3.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! Tests of the HTTP server with oversized, malformed, slow and unusual requests. Bad input must
 //! get a clear error and lose no data.
-//!
-//! A new cluster has the v2 index 2, so the first write gets index 3.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;

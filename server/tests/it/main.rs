@@ -1,6 +1,8 @@
 //! Black-box tests of the server, over real connections and on real data directories.
 //!
 //! `cargo test --workspace --test it` runs them. The gates in `.ci` run the ignored ones.
+//!
+//! A new cluster has the v2 index 2, so the first write gets index 3.
 
 mod auth;
 mod backup;

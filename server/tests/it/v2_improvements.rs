@@ -1,6 +1,4 @@
 //! Tests of deliberate improvements on etcd's v2 behavior.
-//!
-//! A new cluster has the v2 index 2, so the first write gets index 3.
 
 use crate::support::client::Client;
 use crate::support::harness::TestServer;

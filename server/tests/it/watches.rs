@@ -1,6 +1,4 @@
 //! Tests of v2 watches from the client's side.
-//!
-//! A new cluster has the v2 index 2, so the first write gets index 3.
 
 use crate::support::client::Client;
 use crate::support::harness::TestServer;

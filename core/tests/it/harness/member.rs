@@ -1,7 +1,4 @@
 //! One replica with its driver and an in-memory disk.
-//!
-//! A *replica* is a member's state machine, which does no I/O. Its *driver* passes it inputs and
-//! carries out its outputs.
 
 use std::ops::{Deref, DerefMut};
 

@@ -1,7 +1,4 @@
-//! Tests cluster time, and the *age* (staleness) of a member's state.
-//!
-//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it.
-//! Between entries, each member estimates it from its own clock.
+//! Tests cluster time, and the age (staleness) of a member's state.
 
 use quorate_core::{ClusterTime, Duration, NodeId};
 

@@ -1,7 +1,4 @@
 //! Messages that no correct peer would send. Raft reports each as a fault and ignores it.
-//!
-//! `inject(from, to, term, body)` delivers a message, and `with_log(term, terms)` starts n1 with
-//! one log entry for each of `terms`. `id(index, term)` and `entry(index, term)` name log entries.
 
 use quorate_core::raft::{AppendOutcome, Configuration, MessageBody, Payload, RaftOutput};
 use quorate_core::{ClusterTime, Index, LogId, NodeId, PeerFault, Term};

@@ -1,9 +1,5 @@
 //! The rules of the Raft paper and of Ongaro's thesis. Each test's name starts with its section:
 //! `s5_3` is §5.3 of the paper, and `thesis_3_10` is §3.10 of the thesis.
-//!
-//! `inject(from, to, term, body)` delivers a message, and `with_log(term, terms)` starts n1 with
-//! one log entry for each of `terms`. `id(index, term)` and `entry(index, term)` name log entries.
-//! A *round* is one exchange of heartbeats that confirms the leader for reads.
 
 use quorate_core::membership::MembershipError;
 use quorate_core::raft::{Configuration, Entry, MessageBody, Payload, RaftOutput, Role};

@@ -1,8 +1,5 @@
-//! Tests *repair*: a member whose log was corrupted must not vote or count toward a quorum until
-//! the leader has restored the log to its former length.
-//!
-//! A *read round* is one exchange of messages that confirms the leader for linearizable reads.
-//! `inject(from, to, term, body)` delivers a message.
+//! Tests repair: a member whose log was corrupted must not vote or count toward a quorum until the
+//! leader has restored the log to its former length.
 
 use quorate_core::raft::{AppendOutcome, MessageBody, Role};
 use quorate_core::{Config, Index, NodeId};

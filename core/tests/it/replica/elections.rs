@@ -1,7 +1,4 @@
 //! Tests how a member handles unexpected votes and terms, and when a leader gives up leadership.
-//!
-//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it. `receive` does the
-//! same without polling.
 
 use quorate_core::raft::MessageBody;
 use quorate_core::replica::Input;

@@ -1,8 +1,5 @@
 //! Tests when a leader expires keys with a TTL. A key must never expire early, as counted from the
 //! moment at which the client got its response.
-//!
-//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it.
-//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it.
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::replica::Input;

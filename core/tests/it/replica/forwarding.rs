@@ -1,7 +1,4 @@
 //! Tests how a follower forwards its clients' requests to the leader, and retries them.
-//!
-//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it. `id(index, term)`
-//! and `entry(index, term)` name log entries.
 
 use quorate_core::raft::{Entry, Forwarded, MessageBody, Payload};
 use quorate_core::replica::Input;

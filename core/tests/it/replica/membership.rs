@@ -1,8 +1,4 @@
 //! Tests membership changes, and upgrades of the cluster format, in clusters of complete replicas.
-//!
-//! The *cluster format* is the version of the log and peer protocol that the whole cluster uses.
-//! The leader *activates* a higher one once all members support it. An added member is *unstarted*
-//! until a process *claims* its ID.
 
 use quorate_core::membership::MembershipChange::{Add, Claim, Promote, Remove, UpdateUrls};
 use quorate_core::membership::{ClusterFormat, MembershipError as Error};

@@ -1,8 +1,4 @@
 //! Tests TTLs across outages and leader changes, and the remaining times that members report.
-//!
-//! *Cluster time* is the replicated clock that TTLs use: the leader *stamps* each entry with it. It
-//! stops during an outage. Afterwards, clients get a *grace period* to reconnect, in which no key
-//! expires.
 
 use quorate_core::raft::MessageBody;
 use quorate_core::replica::Input;

@@ -1,9 +1,6 @@
 //! Tests the settings in a member's local `Policy`: dividing large removals into steps, the storage
 //! quota, watch credit, the eviction of history when disk space is short, and reserving the first
 //! v2 indexes.
-//!
-//! A large removal takes effect at once, but leaves a *backlog* of work to record it in the watch
-//! history. A watch's *credit* is the number of events that its client is ready to receive.
 
 use std::num::NonZeroUsize;
 

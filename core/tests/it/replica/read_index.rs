@@ -1,8 +1,5 @@
 //! Linearizable reads at a follower: it requests a read index from the leader, and serves the read
 //! once it has applied that index (thesis §6.4).
-//!
-//! The leader first confirms its leadership with a *read round*: a numbered heartbeat that a quorum
-//! acknowledges. `deliver(from, term, body)` passes a peer's message to member 1 and polls it.
 
 use quorate_core::Index;
 use quorate_core::raft::MessageBody;

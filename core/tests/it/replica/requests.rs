@@ -1,6 +1,4 @@
 //! Tests when writes and reads get their replies.
-//!
-//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it.
 
 use quorate_core::replica::{Input, ReplyBody};
 use quorate_core::store::Consistency;

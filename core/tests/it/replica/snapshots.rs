@@ -1,7 +1,4 @@
 //! Snapshots as seen by one member: first as the receiving follower, then as the sending leader.
-//!
-//! `deliver(from, term, body)` passes a peer's message to member 1 and polls it. `id(index, term)`
-//! and `entry(index, term)` name log entries.
 
 use std::time::Duration;
 

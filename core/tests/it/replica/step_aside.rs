@@ -1,7 +1,4 @@
 //! Tests how a member with a stalled disk treats each class of clients, and their leases.
-//!
-//! Such a member *steps aside*: it refuses requests, so that clients try another member. A client's
-//! class (`Failover`) decides how soon it is sent away.
 
 use quorate_core::replica::{Impairment, ReplyBody};
 use quorate_core::store::v3::{Reply, Request};

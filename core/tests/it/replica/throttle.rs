@@ -1,6 +1,4 @@
 //! Tests members whose checkpoint hangs, so that they throttle writes until it ends.
-//!
-//! A member *steps aside* by refusing requests, so that clients try another member.
 
 use quorate_core::replica::{Impairment, Input};
 use quorate_core::store::v3::Request;

@@ -1,6 +1,4 @@
 //! Tests how v2 watches read past events from history.
-//!
-//! A *slice* is a run of consecutive watch events, stored in one file once it is closed.
 
 use quorate_core::replica::Input;
 use quorate_core::store::{Filter, Operation, Settings};

@@ -1,7 +1,5 @@
 //! Runs the store's scenarios in `testdata/store`. Each write is one log entry, and `sleep`
 //! advances the store's clock before the next one.
-//!
-//! A *slice* is a run of consecutive watch events, stored in one file once it is closed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

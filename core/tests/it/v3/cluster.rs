@@ -1,9 +1,6 @@
 //! Tests v3 requests in a cluster: keepalives, long deletes, paged reads and compaction.
 //!
-//! A replica replies with an *outcome*, which the caller *evaluates* to get the result. It is
-//! *cheap* if that takes only microseconds. A *view* holds the keys of one range at one revision,
-//! and the replica caches it for later pages. Keys are written as
-//! `key=value@create_revision/mod_revision/version`.
+//! Keys are written as `key=value@create_revision/mod_revision/version`.
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Input, ReplyBody};

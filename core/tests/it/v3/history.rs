@@ -1,10 +1,7 @@
 //! Tests v3 history: revisions of older v2 keys, compaction, retention, and the flow control of
 //! watches.
 //!
-//! Keys are written as `key=value@create_revision/mod_revision/version`. A *slice* is a run of
-//! consecutive watch events, stored in one file once it is closed. The *floor* is the oldest
-//! revision that the store serves. `watch` takes an ID, a range, a start revision and a *credit*:
-//! the bytes that the client is ready to receive.
+//! Keys are written as `key=value@create_revision/mod_revision/version`.
 
 use quorate_core::WatchId;
 use quorate_core::raft::Payload;

@@ -1,7 +1,4 @@
 //! Tests one member under the production policy, whose clients write faster than it can apply.
-//!
-//! The member works in *steps*, each with a limited budget. A large removal leaves a *backlog*:
-//! changes that are applied, but not yet recorded in the watch history.
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;

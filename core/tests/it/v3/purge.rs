@@ -1,9 +1,7 @@
-//! Tests *purges*, which erase history through a revision so that no copy of an old value remains,
+//! Tests purges, which erase history through a revision so that no copy of an old value remains,
 //! and the activation of cluster format 4, which purges need.
 //!
-//! The *cluster format* is the version of the log and peer protocol that the whole cluster uses.
-//! History is stored in *slices* of consecutive events. The newest one is *open*, and the others
-//! are *closed* files. Keys are written as `key=value@create_revision/mod_revision/version`.
+//! Keys are written as `key=value@create_revision/mod_revision/version`.
 
 use quorate_core::codec::encode_frame;
 use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};

@@ -1,7 +1,4 @@
 //! A store with its watches and an in-memory disk, for tests that need no replica.
-//!
-//! A *slice* is a run of consecutive watch events, stored in one file once it is closed. A watch's
-//! *credit* is how much its client is ready to receive.
 
 use std::fmt::Write as _;
 use std::iter::from_fn;

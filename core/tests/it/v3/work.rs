@@ -1,7 +1,6 @@
 //! Tests how the work of requests grows with the data, and that costly transactions are refused.
 //!
-//! A replica counts its *work* in units of roughly 200 ns, so these tests need no clock. A *slice*
-//! is a run of consecutive watch events, stored in one file once it is closed.
+//! A replica counts its work, so these tests need no clock.
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Input, ReplyBody};

@@ -1,10 +1,5 @@
 //! Tests that recovery of the write-ahead log survives or detects corruption: flipped bits, bad
 //! sectors, and truncated, misdirected or lost writes. `docs/simulation.md` defines the fault IDs.
-//!
-//! A *seal* is an empty write that marks the end of an idle log, so that recovery can tell the loss
-//! of the last write from a torn one. When recovery finds corruption, it *abandons* the rest of the
-//! log. It reports the *repair target* in `Recovered::held`: the index through which the leader
-//! must send the entries again.
 
 use std::ops::Range;
 

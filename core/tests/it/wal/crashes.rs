@@ -1,10 +1,8 @@
 //! Tests the write-ahead log under a power loss at any file operation, and on full disks.
 //! `docs/simulation.md` defines the fault IDs.
 //!
-//! A *seal* is an empty write that marks the end of an idle log, so that recovery can tell the loss
-//! of the last write from a torn one. A segment ends with a *closing record*. `Recovered::held` is
-//! set if the log has lost entries to corruption. `fail_after(n)` makes the disk fail after `n`
-//! more changes, and `crash` drops the unsynced data that its closure does not keep.
+//! `fail_after(n)` makes the disk fail after `n` more changes, and `crash` drops the unsynced data
+//! that its closure does not keep.
 
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Wal, WalError};

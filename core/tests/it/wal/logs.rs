@@ -1,7 +1,4 @@
 //! Random writes and logs for the tests to start from.
-//!
-//! A *seal* is an empty write that marks the end of an idle log, so that recovery can tell the loss
-//! of the last write from a torn one.
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::rng::Rng;

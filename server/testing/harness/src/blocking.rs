@@ -35,9 +35,6 @@ pub enum NoResponse {
 }
 
 /// Sends one request on a new connection, and reads its response.
-///
-/// # Errors
-/// There is no complete response.
 pub fn ask(
     address: SocketAddr,
     method: &str,
@@ -48,9 +45,6 @@ pub fn ask(
 }
 
 /// Like [`ask`], with headers and a timeout for each read.
-///
-/// # Errors
-/// There is no complete response.
 pub fn ask_with(
     address: SocketAddr,
     method: &str,
@@ -72,9 +66,6 @@ pub fn ask_with(
 
 impl Client {
     /// Connects. `timeout` limits that, and each later read.
-    ///
-    /// # Errors
-    /// The connection fails.
     pub fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -82,9 +73,6 @@ impl Client {
     }
 
     /// Sends a request, and reads the head of its response.
-    ///
-    /// # Errors
-    /// The connection closes or times out.
     pub fn open(
         &mut self,
         method: &str,
@@ -97,9 +85,6 @@ impl Client {
     }
 
     /// Passes the body that follows `head` to `consume`, in parts.
-    ///
-    /// # Errors
-    /// The connection closes or times out.
     pub fn body(&mut self, head: &Response, consume: impl FnMut(&[u8])) -> io::Result<()> {
         complete(self.0.try_body(head, consume))
     }
@@ -115,9 +100,6 @@ impl Client {
 
 impl Lines {
     /// Sends a GET without waiting for its response. `timeout` limits each later read.
-    ///
-    /// # Errors
-    /// The connection fails.
     pub fn get(address: SocketAddr, target: &str, timeout: Duration) -> io::Result<Self> {
         let mut client = Client::connect(address, timeout)?;
         let request = request("GET", target, &[("Connection", "close")], "");

@@ -35,9 +35,6 @@ impl Cluster {
     }
 
     /// Prepares a member without starting it.
-    ///
-    /// # Errors
-    /// No port is free.
     pub fn add(&mut self, number: usize) -> io::Result<&mut Member> {
         let member = Member::new(&self.program, &format!("m{number}"), &self.directory)?;
         Ok(self.members.entry(number).or_insert(member))

@@ -149,9 +149,6 @@ impl Client {
     }
 
     /// Sends raw bytes.
-    ///
-    /// # Errors
-    /// The connection has closed.
     pub async fn try_send(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.stream {
             Stream::Async(stream) => timeout(TIMEOUT, stream.write_all(bytes))

@@ -42,9 +42,6 @@ pub struct Member {
 
 impl Member {
     /// Prepares a member with free ports, and with its data and its log in `directory`.
-    ///
-    /// # Errors
-    /// No port is free.
     pub fn new(program: &Path, name: &str, directory: &Path) -> io::Result<Self> {
         Ok(Self {
             name: name.to_owned(),

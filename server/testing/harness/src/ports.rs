@@ -11,9 +11,6 @@ const COUNT: u32 = 22_000;
 
 /// A port on 127.0.0.1 that is free for TCP and UDP. Ports are used in turn and lie below the
 /// ephemeral range, so that no other socket gets one while its server is stopped.
-///
-/// # Errors
-/// All ports are taken.
 pub fn free_address() -> io::Result<SocketAddr> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // Multiplying by a prime spreads out the first ports of programs with neighboring process IDs.

@@ -24,17 +24,11 @@ impl Process {
     }
 
     /// Sends a signal. The process must not have been waited for, or its ID may be another's.
-    ///
-    /// # Errors
-    /// The process is gone.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(kill_process(Pid::from_child(&self.0), signal)?)
     }
 
     /// Whether all its threads have stopped. SIGSTOP takes effect asynchronously.
-    ///
-    /// # Errors
-    /// The process is gone.
     pub fn is_stopped(&self) -> io::Result<bool> {
         for thread in fs::read_dir(format!("/proc/{}/task", self.id()))? {
             // A thread that has just exited has no status; the caller polls again.
@@ -69,9 +63,6 @@ impl Drop for Process {
 }
 
 /// The memory field `name` of a process's status in `/proc`, such as `VmRSS:`, in bytes.
-///
-/// # Errors
-/// The process is gone.
 pub fn memory(process: u32, name: &str) -> io::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(name));

@@ -35,9 +35,6 @@ impl Wait {
     }
 
     /// Repeats `probe` until it returns a value.
-    ///
-    /// # Errors
-    /// The timeout has passed.
     pub async fn until<T, F: Future<Output = Option<T>>>(
         self,
         description: &str,
@@ -53,9 +50,6 @@ impl Wait {
     }
 
     /// Like [`Wait::until`], but blocks the thread.
-    ///
-    /// # Errors
-    /// The timeout has passed.
     pub fn blocking<T>(
         self,
         description: &str,

@@ -191,8 +191,7 @@ async fn the_state_of_a_long_idle_period_keeps_its_time() {
     let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
     put(&client, "/a", "old").await;
     sleep(Duration::from_millis(1200)).await;
-    // History is dropped in slices (runs of consecutive events). An entry that changes no key
-    // closes the current slice, so that the next change drops it.
+    // An entry that changes no key closes the current slice, so that the next change drops it.
     ctl.ok("lease grant 600").await;
     sleep(Duration::from_millis(3 * TOLERANCE_MS.unsigned_abs())).await;
     let before = now_ms() - TOLERANCE_MS;

@@ -1,8 +1,5 @@
 //! Tests of rolling upgrades from, and rollbacks to, any release.
 //!
-//! The cluster format is the version of the replicated data and protocol. A cluster activates a new
-//! format once all members support it, and cannot be rolled back after that.
-//!
 //! ```sh
 //! QUORATE_OLD_BINARY=/path/to/quorate cargo test --workspace --test it -- --ignored upgrade::
 //! ```

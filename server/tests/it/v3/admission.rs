@@ -1,8 +1,5 @@
 //! Tests of the limits on clients. A well-behaved client is at most delayed by them, and a limit
 //! that ends a stream or a connection is named in the error or in a metric.
-//!
-//! "The budget" is `--client-memory-bytes`, the memory that all clients together may make a member
-//! hold. Memory that counts against it is "charged".
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
 //! Tests that one user's unread watches and large reads do not starve other users of memory or of
 //! read slots.
 //!
-//! "The budget" is `--client-memory-bytes`. A read slot is one of the limited number of large reads
-//! that a member runs at once.
+//! A read slot is one of the limited number of large reads that a member runs at once.
 
 use std::fmt::Debug;
 use std::iter::repeat_n;

@@ -1,8 +1,5 @@
 //! Tests of the client memory budget (`--client-memory-bytes`), of large requests and responses,
 //! and of many concurrent changes.
-//!
-//! The budget limits the memory that all clients together may make a member hold. Memory that
-//! counts against it is "charged".
 
 use std::iter::{once, repeat_n};
 

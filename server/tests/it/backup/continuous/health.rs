@@ -1,7 +1,5 @@
 //! Tests that the latest state can be restored whenever a continuous backup reports health or
 //! success.
-//!
-//! `mod.rs` explains destinations, objects and timelines.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,7 +1,5 @@
 //! Tests of continuous backup in operation: restores by time, encryption, access control,
 //! retention, and destinations that several processes or clusters share.
-//!
-//! `mod.rs` explains destinations, objects and timelines.
 
 use std::fs;
 use std::io::Read as _;
