@@ -219,7 +219,7 @@ async fn a_lagging_member_admits_no_revoked_user() {
     create_users_and_roles(&mut at_leader).await;
     let mut writer = cluster.client(follower).await;
     let mut reader = cluster.client(follower).await;
-    let before = writer.ask("PUT", "/v2/keys/k", "value=1").await;
+    let before = writer.put("/v2/keys/k", "value=1").await;
     assert_eq!(
         before.status, 201,
         "no credentials are needed yet: {before:?}"
@@ -247,7 +247,7 @@ async fn write_until_stopped(mut client: Client, stop: Arc<AtomicBool>) -> Write
     let mut write_log = WriteLog::new();
     while !stop.load(Ordering::Relaxed) {
         let sent_at = Instant::now();
-        let response = client.ask("PUT", "/v2/keys/k", "value=x").await;
+        let response = client.put("/v2/keys/k", "value=x").await;
         write_log.push((sent_at, Instant::now(), response.status));
     }
     write_log
@@ -282,7 +282,7 @@ async fn switching_auth_under_load_takes_effect_at_once() {
         switch_auth(&mut root, "DELETE").await;
         let since = Instant::now();
         for _ in 0..20 {
-            root.ask("PUT", "/v2/keys/other", "value=y").await;
+            root.put("/v2/keys/other", "value=y").await;
         }
         auth_off.push((since, Instant::now()));
     }

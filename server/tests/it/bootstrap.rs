@@ -15,7 +15,7 @@ const WAITING: &str = "waiting for other members to register";
 
 /// Creates a token on `service` for `size` members.
 async fn token(service: &TestServer, size: usize) -> String {
-    let token = service.ask("GET", &format!("/new?size={size}"), "").await;
+    let token = service.get(&format!("/new?size={size}")).await;
     // The URL has the host from the request, and this client sends `test`.
     let path = token.body.strip_prefix("http://test").expect("a URL");
     format!("http://{}{path}", service.address)
@@ -49,14 +49,14 @@ async fn members_find_each_other_by_a_discovery_service() {
     // With the default fallback, a member that finds the cluster full becomes a proxy.
     let data = scratch.join("proxy");
     let proxy = Process::start(&data, &[&flag, "--name=later"]);
-    let read = proxy.ask("GET", "/v2/keys/k", "").await;
+    let read = proxy.get("/v2/keys/k").await;
     assert!(read.body.contains("\"together\""), "{}", read.body);
     drop(proxy);
 
     // Neither an initialized member nor a proxy needs the service to restart.
     service.stop().await;
     let proxy = Process::start(&data, &[&flag, "--name=later"]);
-    assert_eq!(proxy.ask("GET", "/v2/keys/k", "").await.status, 200);
+    assert_eq!(proxy.get("/v2/keys/k").await.status, 200);
     cluster.kill(1);
     cluster.run(1);
     wait_for_value(&cluster, 1, "together").await;
@@ -73,15 +73,11 @@ async fn an_invalid_token_stops_the_member_at_once() {
     let base = format!("http://{}/v2/keys/made", service.address);
     refused(&base, &[&base, "_config/size does not exist"]);
     service
-        .ask("PUT", "/v2/keys/made/_config/size", "value=three")
+        .put("/v2/keys/made/_config/size", "value=three")
         .await;
     refused(&base, &[&base, "\"three\"; expected a positive number"]);
-    service
-        .ask("PUT", "/v2/keys/made/_config/size", "value=2")
-        .await;
-    service
-        .ask("PUT", "/v2/keys/made/1", "value=nonsense")
-        .await;
+    service.put("/v2/keys/made/_config/size", "value=2").await;
+    service.put("/v2/keys/made/1", "value=nonsense").await;
     refused(&base, &["\"nonsense\"; expected NAME=URL"]);
     let page = format!("http://{}/version", service.address);
     refused(&page, &[&page, "not a discovery token"]);
@@ -132,7 +128,7 @@ async fn a_member_waits_for_an_unreachable_discovery_service() {
     let data = scratch.join("service");
     let service = Process::start(&data, &[]);
     let address = service.address;
-    let created = service.ask("GET", "/new?size=1", "").await;
+    let created = service.get("/new?size=1").await;
     let path = created.body.strip_prefix("http://test").expect("a URL");
     let token = format!("http://{address}{path}");
     service.signal_and_wait(Signal::TERM);
@@ -205,7 +201,7 @@ async fn members_find_each_other_by_v3_discovery() {
     check_refused(&scratch.join("late"), &late, &["/_etcd/registry/t", "full"]);
     let fallback = [V3_TOKEN, &*endpoints, "--discovery-fallback=proxy"];
     let proxy = Process::start(&scratch.join("proxy"), &fallback);
-    let read = proxy.ask("GET", "/v2/keys/k", "").await;
+    let read = proxy.get("/v2/keys/k").await;
     assert!(read.body.contains("\"together\""), "{}", read.body);
 
     service.stop().await;
@@ -356,7 +352,7 @@ async fn v3_discovery_uses_tls_and_a_login() {
     cluster.wait_for_log(0, WAITING).await;
     cluster.run_with(1, &["--discovery-insecure-skip-tls-verify"]);
     cluster.leader().await;
-    let variables = cluster.ask(0, "GET", "/debug/vars", "").await.body;
+    let variables = cluster.get(0, "/debug/vars").await.body;
     assert!(
         variables.contains("--discovery-password=***"),
         "{variables}"

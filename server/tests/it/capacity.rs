@@ -20,13 +20,13 @@ fn value(bytes: usize) -> String {
 #[tokio::test]
 async fn a_watch_after_index_1_sees_the_first_write() {
     let server = TestServer::start(&[]).await;
-    let empty = server.ask("GET", "/v2/keys/?recursive=true", "").await;
+    let empty = server.get("/v2/keys/?recursive=true").await;
     assert_eq!(empty.body, "{\"action\":\"get\",\"node\":{\"dir\":true}}\n");
     assert!(empty.index() > 0, "clients treat index 0 as unset");
-    let first = server.ask("PUT", "/v2/keys/a", "value=1").await;
+    let first = server.put("/v2/keys/a", "value=1").await;
     for index in 1..=3 {
         let target = format!("/v2/keys/?wait=true&recursive=true&waitIndex={index}");
-        assert_eq!(server.ask("GET", &target, "").await.body, first.body);
+        assert_eq!(server.get(&target).await.body, first.body);
     }
 }
 
@@ -37,7 +37,7 @@ async fn a_large_listing_is_streamed_from_a_snapshot() {
     let deep = "/x".repeat(500);
     for key in 0..21 {
         let written = server
-            .ask("PUT", &format!("/v2/keys/d/{key}{deep}"), "value=end")
+            .put(&format!("/v2/keys/d/{key}{deep}"), "value=end")
             .await;
         assert_eq!(written.status, 201);
     }
@@ -55,16 +55,16 @@ async fn a_large_listing_is_streamed_from_a_snapshot() {
     }
     assert_eq!(body.matches(r#""value":"end""#).count(), 21);
     assert_eq!(body.matches("createdIndex").count(), 1 + 21 * 501);
-    assert_eq!(slow.ask("GET", "/v2/keys/d", "").await.status, 404);
+    assert_eq!(slow.get("/v2/keys/d").await.status, 404);
 }
 
 #[tokio::test]
 async fn streaming_works_with_head_and_half_closed_connections() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
-    client.ask("PUT", "/v2/keys/a", &value(500_000)).await;
+    client.put("/v2/keys/a", &value(500_000)).await;
     assert_eq!(client.ask("HEAD", "/v2/keys/a", "").await.status, 200);
-    let expected = client.ask("GET", "/v2/keys/a", "").await.body;
+    let expected = client.get("/v2/keys/a").await.body;
 
     let response = send_and_half_close(&server, "GET /v2/keys/a HTTP/1.0\r\n\r\n").await;
     assert!(expected.len() > 500_000 && response.ends_with(&expected));
@@ -76,18 +76,12 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
     let data = scratch.join("data");
     let server = Process::start(&data, &["--quota-backend-bytes=-1"]);
     let mut client = Client::connect(server.address).await;
-    assert_eq!(
-        client
-            .ask("PUT", "/v2/keys/big", &value(20_000))
-            .await
-            .status,
-        201
-    );
+    assert_eq!(client.put("/v2/keys/big", &value(20_000)).await.status, 201);
     server.signal_and_wait(Signal::KILL);
 
     let server = Process::start(&data, &["--quota-backend-bytes=10000"]);
     let mut client = Client::connect(server.address).await;
-    assert_eq!(client.ask("GET", "/v2/keys/big", "").await.status, 200);
+    assert_eq!(client.get("/v2/keys/big").await.status, 200);
     for method in ["PUT", "POST"] {
         let refused = client.ask(method, "/v2/keys/more", "value=1").await;
         assert_eq!(refused.status, 503);
@@ -97,12 +91,12 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
             refused.body
         );
     }
-    let metrics = client.ask("GET", "/metrics", "").await.body;
+    let metrics = client.get("/metrics").await.body;
     assert!(metrics.contains("etcd_server_quota_backend_bytes 10000\n"));
     assert!(metrics.contains("quorate_quota_refusals_total 2\n"));
     assert_eq!(
         client
-            .ask("PUT", "/v2/keys/big", "refresh=true&ttl=900")
+            .put("/v2/keys/big", "refresh=true&ttl=900")
             .await
             .status,
         200
@@ -110,13 +104,7 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
     assert_eq!(client.ask("DELETE", "/v2/keys/big", "").await.status, 200);
     // History does not count.
     for _ in 0..5 {
-        assert!(
-            client
-                .ask("PUT", "/v2/keys/more", &value(9000))
-                .await
-                .status
-                < 300
-        );
+        assert!(client.put("/v2/keys/more", &value(9000)).await.status < 300);
     }
 }
 
@@ -157,7 +145,7 @@ async fn a_directory_keeps_the_default_quota_that_it_began_with() {
     let start = async |name: &str, flags: &[&str]| -> (u64, bool) {
         let (server, log) = Process::start_capturing_log(&scratch.join(name), flags);
         // This waits for the start, and for the newest cluster format.
-        server.ask("GET", "/v2/keys/", "").await;
+        server.get("/v2/keys/").await;
         let quota = metric(server.address, QUOTA).await;
         let log = log + &server.signal_and_wait(Signal::TERM).1;
         (quota, log.contains("does not fit in memory"))

@@ -24,7 +24,7 @@ async fn http_and_https_share_a_port() {
     let files = TlsFiles::new();
     let server = files.serve(&[BOTH]).await;
     assert_eq!(server.addresses.len(), 1, "one URL in two schemes");
-    let plain = server.ask("PUT", "/v2/keys/a", "value=plain").await;
+    let plain = server.put("/v2/keys/a", "value=plain").await;
     assert_eq!(plain.status, 201);
     let mut connection = files.tls_client().http(server.address).await;
     let (status, body) = connection.ask("GET", "").await.expect("an answer");
@@ -51,7 +51,7 @@ async fn a_port_serves_only_the_scheme_of_its_urls() {
     let plain = files.serve(&[]).await;
     let handshake = files.tls_client().connect(plain.address).await;
     assert!(handshake.is_err(), "TLS works on a plaintext port");
-    assert_eq!(plain.ask("GET", "/v2/keys/a", "").await.status, 404);
+    assert_eq!(plain.get("/v2/keys/a").await.status, 404);
 }
 
 #[tokio::test]
@@ -156,7 +156,7 @@ async fn the_common_name_is_the_user_without_other_credentials() {
             .expect("an answer");
         assert_eq!(status, 401, "{name}: {body}");
     }
-    let plain = root.ask("PUT", "/v2/keys/a", "value=x").await;
+    let plain = root.put("/v2/keys/a", "value=x").await;
     assert_eq!(plain.status, 401, "without a certificate");
 }
 
@@ -422,6 +422,6 @@ async fn unusable_tls_files_are_reported_at_startup() {
         let flags = [&flags[..], &[advertise]].concat();
         let (server, logged) = Process::start_capturing_log(&data, &flags);
         assert!(logged.contains(expected_text), "{logged}");
-        assert_eq!(server.ask("GET", "/v2/keys/a", "").await.status, 400);
+        assert_eq!(server.get("/v2/keys/a").await.status, 400);
     }
 }

@@ -143,10 +143,10 @@ async fn alerts_and_dashboard_use_only_existing_metrics() {
     let backup = Runner::start(&cluster, "--to archive");
     let mut members = Vec::new();
     for member in 0..3 {
-        cluster.ask(member, "GET", "/v2/keys/missing", "").await;
+        cluster.get(member, "/v2/keys/missing").await;
         // The round-trip time is sampled only once a second, and the backup has to report first.
         let scrape = || async {
-            let response = cluster.ask(member, "GET", "/metrics", "").await;
+            let response = cluster.get(member, "/metrics").await;
             let metrics = Exposition::parse(&response.body);
             let round_trip = metrics.labels("etcd_network_peer_round_trip_time_seconds_count");
             let age = metrics.labels("quorate_backup_age_seconds");

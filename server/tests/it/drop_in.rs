@@ -185,7 +185,7 @@ async fn a_wildcard_address_covers_both_families() {
         }
         for listener in [server.address, server.metrics.expect("configured")] {
             let mut client = Client::connect((ip, listener.port()).into()).await;
-            assert_eq!(client.ask("GET", "/livez", "").await.status, 200, "{ip}");
+            assert_eq!(client.get("/livez").await.status, 200, "{ip}");
         }
     }
 }
@@ -219,9 +219,7 @@ fn a_unix_socket_serves_clients_and_replaces_only_a_stale_socket() {
 #[tokio::test]
 async fn discovery_follows_relative_and_absolute_redirects() {
     let service = TestServer::start(&[]).await;
-    service
-        .ask("PUT", "/v2/keys/token/_config/size", "value=1")
-        .await;
+    service.put("/v2/keys/token/_config/size", "value=1").await;
     let target = service.address;
     let redirect = move |request: Request<Incoming>| {
         let uri = request.uri().to_string();
@@ -249,10 +247,10 @@ async fn discovery_follows_relative_and_absolute_redirects() {
         }
     });
     let member = TestServer::start(&[&flag, "--name=redirected"]).await;
-    assert_eq!(member.ask("PUT", "/v2/keys/a", "value=1").await.status, 201);
+    assert_eq!(member.put("/v2/keys/a", "value=1").await.status, 201);
     assert!(
         service
-            .ask("GET", "/v2/keys/token", "")
+            .get("/v2/keys/token")
             .await
             .body
             .contains("redirected=")
@@ -264,14 +262,8 @@ async fn version_and_metrics_respond_while_initial_members_are_missing() {
     let mut cluster = Cluster::new(3, &[]);
     cluster.run(0);
     let mut client = cluster.client(0).await;
-    assert!(
-        client
-            .ask("GET", "/version", "")
-            .await
-            .body
-            .contains("etcdserver")
-    );
-    let metrics = client.ask("GET", "/metrics", "").await.body;
+    assert!(client.get("/version").await.body.contains("etcdserver"));
+    let metrics = client.get("/metrics").await.body;
     for line in [
         "\netcd_server_has_leader 0\n",
         "\nquorate_build_info{",
@@ -279,7 +271,7 @@ async fn version_and_metrics_respond_while_initial_members_are_missing() {
     ] {
         assert!(metrics.contains(line), "{metrics}");
     }
-    assert_eq!(client.ask("GET", "/readyz", "").await.status, 503);
+    assert_eq!(client.get("/readyz").await.status, 503);
 }
 
 #[cfg(target_os = "linux")]

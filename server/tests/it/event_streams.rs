@@ -56,13 +56,13 @@ impl Browser {
 async fn put(address: SocketAddr, key: &str) -> Response {
     let mut client = Client::connect(address).await;
     let target = format!("/v2/keys/{key}");
-    client.ask("PUT", &target, "value=1").await
+    client.put(&target, "value=1").await
 }
 
 #[tokio::test]
 async fn each_event_is_a_block_with_its_index_as_id() {
     let server = TestServer::start(&[]).await;
-    server.ask("PUT", "/v2/keys/a", "value=1").await;
+    server.put("/v2/keys/a", "value=1").await;
     let mut client = server.client().await;
     let head = client.open_with(ALL, &[EVENTS]).await;
     assert_eq!((head.status, head.index()), (200, 3));
@@ -70,7 +70,7 @@ async fn each_event_is_a_block_with_its_index_as_id() {
     assert_eq!(head.header("Cache-Control"), Some("no-cache"));
     let begin = client.piece().await;
     assert_eq!(begin.as_deref(), Some("retry: 1000\nid: 3\n\n"));
-    server.ask("PUT", "/v2/keys/d/b", "value=x%0Ay").await;
+    server.put("/v2/keys/d/b", "value=x%0Ay").await;
     let event = concat!(
         "id: 4\n",
         r#"data: {"action":"set","node":{"key":"/d/b","value":"x\ny","#,

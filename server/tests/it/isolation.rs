@@ -56,9 +56,9 @@ impl Member {
 
     /// This member's term, and whether it leads.
     async fn role(&self) -> (u64, bool) {
-        let vars = self.server.ask("GET", "/debug/vars", "").await.body;
+        let vars = self.server.get("/debug/vars").await.body;
         let vars: serde_json::Value = serde_json::from_str(&vars).expect("JSON");
-        let metrics = self.server.ask("GET", "/metrics", "").await.body;
+        let metrics = self.server.get("/metrics").await.body;
         let term = vars["quorate"]["raft"]["term"].as_u64().expect("a term");
         (term, metrics.contains("\netcd_server_is_leader 1\n"))
     }
@@ -84,7 +84,7 @@ impl Member {
 
 async fn status(address: SocketAddr, target: &str) -> u16 {
     let mut client = Client::connect(address).await;
-    client.ask("GET", target, "").await.status
+    client.get(target).await.status
 }
 
 /// Blocks all client threads of the leader for five seconds, and checks that it still answers
@@ -118,7 +118,7 @@ fn block_the_leader(workers: usize) {
         let mut waiting = leader.server.client().await;
         waiting.send_request("GET", "/version", &[], "").await;
         let mut probed = leader.server.client().await;
-        assert_eq!(probed.ask("GET", "/livez", "").await.body, "ok");
+        assert_eq!(probed.get("/livez").await.body, "ok");
         while Instant::now() < end {
             for probe in LIVENESS {
                 assert_eq!(status(metrics, probe).await, 200, "{probe}");
@@ -129,7 +129,7 @@ fn block_the_leader(workers: usize) {
                 assert!(client.is_closed().await);
             }
             assert_eq!(status(metrics, "/metrics").await, 200);
-            let written = follower.server.ask("PUT", "/v2/keys/k", "value=v").await;
+            let written = follower.server.put("/v2/keys/k", "value=v").await;
             assert!(written.status < 300, "{written:?}");
         }
         assert!(waiting.is_quiet().await, "a client thread was running");
@@ -139,7 +139,7 @@ fn block_the_leader(workers: usize) {
 
     test.block_on(async {
         assert_eq!(waiting.answer(true).await.status, 200);
-        assert_eq!(probed.ask("GET", "/v2/keys/k", "").await.status, 200);
+        assert_eq!(probed.get("/v2/keys/k").await.status, 200);
         assert_eq!(roles().await, before, "there was an election");
     });
     for Member { server, clients } in members {
@@ -178,7 +178,7 @@ async fn a_probe_evicts_idle_connections_to_the_metrics_port() {
                     .send(b"GET /livez HTTP/1.1\r\nHost: unfinished")
                     .await
             }
-            _ => assert_eq!(client.ask("GET", "/livez", "").await.status, 200),
+            _ => assert_eq!(client.get("/livez").await.status, 200),
         }
         idle.push(client);
     }
@@ -186,7 +186,7 @@ async fn a_probe_evicts_idle_connections_to_the_metrics_port() {
         assert_eq!(status(address, probe).await, 200, "{probe}");
     }
     assert!(idle[0].is_closed().await, "the oldest is still open");
-    assert_eq!(idle[149].ask("GET", "/livez", "").await.status, 200);
+    assert_eq!(idle[149].get("/livez").await.status, 200);
 }
 
 /// Sends HTTP/2 requests for `/metrics` with no window for their responses, whatever the server's
@@ -239,7 +239,7 @@ async fn unread_metrics_on_a_client_port_fit_the_budget() {
     const BUDGET: usize = 16 << 20;
 
     let member = Cluster::start(1, &[&format!("--client-memory-bytes={BUDGET}")]).await;
-    let length = member.ask(0, "GET", "/metrics", "").await.body.len();
+    let length = member.get(0, "/metrics").await.body.len();
     let stream = TcpStream::connect(member.addresses()[0]).await;
     let mut stream = stream.expect("a connection");
     // The responses would exceed the budget. Far more requests get the connection closed at once.

@@ -84,7 +84,7 @@ async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
 
     // This event came from the snapshot's history, not from the member's own log.
     let past = "/v2/keys/k?wait=true&waitIndex=1";
-    let event = cluster.ask(lagging_follower, "GET", past, "").await;
+    let event = cluster.get(lagging_follower, past).await;
     assert!(event.body.contains("\"value\":\"old\""), "{}", event.body);
     let has_only_new_tables = async || tables(&cluster, lagging_follower) == ["tables.2"];
     cluster

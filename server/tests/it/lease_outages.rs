@@ -28,7 +28,7 @@ async fn grant(cluster: &Cluster, member: usize, id: u64) {
     let address = cluster.addresses()[member];
     assert_eq!(post(address, "lease/grant", &[], request).await.0, 200);
     let form = format!("value=x&ttl={}", TTL.as_secs());
-    let created = cluster.ask(member, "PUT", &key(id), &form).await;
+    let created = cluster.put(member, &key(id), &form).await;
     assert_eq!(created.status, 201, "{created:?}");
 }
 
@@ -40,7 +40,7 @@ fn key(id: u64) -> String {
 async fn exist(cluster: &Cluster, member: usize, id: u64) -> Option<(bool, bool)> {
     let address = cluster.addresses()[member];
     let (status, lease) = post(address, "lease/timetolive", &[], json!({"ID": id})).await;
-    let key = cluster.ask(member, "GET", &key(id), "").await.status;
+    let key = cluster.get(member, &key(id)).await.status;
     let has_lease = lease["grantedTTL"] != Value::Null;
     (status == 200 && key < 500).then_some((has_lease, key == 200))
 }

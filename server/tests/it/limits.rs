@@ -18,14 +18,14 @@ use crate::support::http2;
 async fn large_values_and_bodies_are_refused_with_a_message() {
     let server = TestServer::start(&[]).await;
     let largest = format!("value={}", "x".repeat(1_572_864));
-    let response = server.ask("PUT", "/v2/keys/a", &largest).await;
+    let response = server.put("/v2/keys/a", &largest).await;
     assert_eq!(response.status, 201);
     for (bytes, cause) in [
         (1_572_865, "the value has 1572865 bytes, above 1572864"),
         (11 << 20, "http: POST too large"),
     ] {
         let form = format!("value={}", "x".repeat(bytes));
-        let response = server.ask("PUT", "/v2/keys/a", &form).await;
+        let response = server.put("/v2/keys/a", &form).await;
         assert_eq!(response.status, 400, "{bytes}");
         assert!(
             response.body.starts_with("{\"errorCode\":210"),
@@ -34,7 +34,7 @@ async fn large_values_and_bodies_are_refused_with_a_message() {
         );
         assert!(response.body.contains(cause), "{}", response.body);
     }
-    let kept = server.ask("GET", "/v2/keys/a", "").await;
+    let kept = server.get("/v2/keys/a").await;
     assert!(kept.body.contains("\"modifiedIndex\":3,"));
     assert_eq!(kept.index(), 3, "nothing was written");
 }
@@ -76,7 +76,7 @@ async fn malformed_request_heads_are_refused() {
         let shown = &request[..request.len().min(40)];
         assert_eq!(client.head().await.status, status, "{shown}");
     }
-    assert_eq!(server.ask("GET", "/v2/keys/", "").await.status, 200);
+    assert_eq!(server.get("/v2/keys/").await.status, 200);
 }
 
 #[tokio::test]
@@ -94,22 +94,20 @@ async fn slow_and_idle_clients_block_no_other() {
                             Content-Type: application/x-www-form-urlencoded\r\n\r\nval";
                 client.send(head.as_bytes()).await;
             }
-            _ => drop(client.ask("GET", "/health", "").await),
+            _ => drop(client.get("/health").await),
         }
         idle.push(client);
     }
-    let response = tokio::time::timeout(
-        Duration::from_secs(5),
-        server.ask("PUT", "/v2/keys/b", "value=1"),
-    );
+    let response =
+        tokio::time::timeout(Duration::from_secs(5), server.put("/v2/keys/b", "value=1"));
     assert_eq!(response.await.expect("in time").status, 201);
     // They are still served when they complete their requests.
     idle[1].send(b"TP/1.1\r\nHost: x\r\n\r\n").await;
     assert_eq!(idle[1].head().await.status, 404);
     idle[2].send(b"ue=123").await;
     assert_eq!(idle[2].head().await.status, 201);
-    assert_eq!(idle[3].ask("GET", "/v2/keys/b", "").await.status, 200);
-    assert_eq!(idle[0].ask("GET", "/v2/keys/b", "").await.status, 200);
+    assert_eq!(idle[3].get("/v2/keys/b").await.status, 200);
+    assert_eq!(idle[0].get("/v2/keys/b").await.status, 200);
 }
 
 /// Tokio's paused clock skips idle time, so the timeouts cost no real time.
@@ -160,7 +158,7 @@ async fn a_client_without_progress_is_disconnected() {
         }
     }
     tokio::time::resume();
-    assert_eq!(server.ask("GET", "/v2/keys/a", "").await.status, 404);
+    assert_eq!(server.get("/v2/keys/a").await.status, 404);
 }
 
 #[tokio::test]
@@ -188,21 +186,18 @@ async fn a_connection_beyond_the_limit_evicts_the_oldest_idle_one() {
     let server = TestServer::start(&["--max-connections=3"]).await;
     let mut watcher = server.watch("/v2/keys/a?wait=true").await;
     let (mut active, mut idle) = (server.client().await, server.client().await);
-    assert_eq!(idle.ask("GET", "/v2/keys/", "").await.status, 200);
-    assert_eq!(active.ask("GET", "/v2/keys/", "").await.status, 200);
-    assert_eq!(server.ask("GET", "/health", "").await.status, 200);
+    assert_eq!(idle.get("/v2/keys/").await.status, 200);
+    assert_eq!(active.get("/v2/keys/").await.status, 200);
+    assert_eq!(server.get("/health").await.status, 200);
     assert!(idle.is_closed().await);
-    assert_eq!(
-        active.ask("PUT", "/v2/keys/a", "value=seen").await.status,
-        201
-    );
+    assert_eq!(active.put("/v2/keys/a", "value=seen").await.status, 201);
     watcher.expect_piece("seen").await;
 }
 
 #[tokio::test]
 async fn a_burst_of_short_connections_beyond_the_limit_is_served() {
     let server = TestServer::start(&["--max-connections=2"]).await;
-    let burst = (0..10).map(|_| server.ask("GET", "/version", ""));
+    let burst = (0..10).map(|_| server.get("/version"));
     for response in futures_util::future::join_all(burst).await {
         assert_eq!(response.status, 200);
     }
@@ -223,7 +218,7 @@ async fn a_half_closed_connection_gets_its_response() {
     let unfinished = "PUT /v2/keys/b HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\
                       Content-Type: application/x-www-form-urlencoded\r\n\r\nvalue=";
     send_and_half_close(&server, unfinished).await;
-    assert_eq!(server.ask("GET", "/v2/keys/b", "").await.status, 404);
+    assert_eq!(server.get("/v2/keys/b").await.status, 404);
     // A watch ends on a half-close, as in etcd, because its client may be gone.
     send_and_half_close(
         &server,
@@ -239,7 +234,7 @@ async fn a_half_closed_connection_gets_all_of_a_long_response() {
     let value = format!("value={}", "x".repeat(1 << 20));
     for number in 0..20 {
         let key = format!("/v2/keys/{number}");
-        assert_eq!(server.ask("PUT", &key, &value).await.status, 201);
+        assert_eq!(server.put(&key, &value).await.status, 201);
     }
     let listing = "GET /v2/keys/ HTTP/1.1\r\nHost: x\r\n\r\n";
     let response = send_and_half_close(&server, listing).await;
@@ -266,14 +261,14 @@ pub(crate) async fn send_and_half_close(server: &TestServer, sent: &str) -> Stri
 async fn a_request_line_may_hold_unescaped_characters() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
-    let response = client.ask("PUT", "/v2/keys/a#b", "value={\"a\":1}").await;
+    let response = client.put("/v2/keys/a#b", "value={\"a\":1}").await;
     assert!(
         response.body.contains("\"key\":\"/a#b\""),
         "{}",
         response.body
     );
     let target = "/v2/keys/a#b?prevValue={\"a\":1}";
-    let response = client.ask("PUT", target, "value=<").await;
+    let response = client.put(target, "value=<").await;
     assert_eq!(response.status, 200, "{}", response.body);
     let target = "/v2/keys/a%23b?prevValue=<";
     assert_eq!(client.ask("DELETE", target, "").await.status, 200);
@@ -320,8 +315,8 @@ async fn http2_with_prior_knowledge_is_served() {
 async fn a_client_with_a_small_window_gets_all_of_a_large_response() {
     let server = TestServer::start(&[]).await;
     let form = format!("value={}", "y".repeat(1 << 20));
-    server.ask("PUT", "/v2/keys/a", &form).await;
+    server.put("/v2/keys/a", &form).await;
     let mut client = Client::connect_narrow(server.address).await;
-    let response = client.ask("GET", "/v2/keys/a", "").await;
+    let response = client.get("/v2/keys/a").await;
     assert_eq!(response.body.matches('y').count(), (1 << 20) + 1);
 }

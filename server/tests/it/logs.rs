@@ -41,12 +41,10 @@ async fn slow_requests_are_logged_without_values() {
     let server = Process::start(&scratch.join("data"), &[flag]);
     let mut client = Client::connect(server.address).await;
     let target = "/v2/keys/a?prevExist=false&value=secret";
-    client.ask("PUT", target, "value=secret").await;
-    client
-        .ask("GET", "/v2/keys/a?wait=true&waitIndex=1", "")
-        .await;
+    client.put(target, "value=secret").await;
+    client.get("/v2/keys/a?wait=true&waitIndex=1").await;
     for _ in 0..20 {
-        client.ask("GET", "/version", "").await;
+        client.get("/version").await;
     }
     let log = stop_and_read_log(server);
     assert!(has_message(&log, "stopping"), "{log:?}");

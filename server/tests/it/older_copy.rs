@@ -44,18 +44,16 @@ async fn the_member_does_not_vote_until_it_is_repaired() {
     // The members are numbered 0, 1 and 2, which add up to 3.
     let third = 3 - member - survivor;
     cluster.kill(third);
-    let readiness = async || cluster.ask(survivor, "GET", "/readyz", "").await.body;
+    let readiness = async || cluster.get(survivor, "/readyz").await.body;
     let deposed = async || readiness().await.contains("[-]leader");
     cluster.eventually("the leader steps down", deposed).await;
 
     cluster.run(member);
     cluster.wait_for_log(member, WARNING).await;
     // This takes several election timeouts, in which the two would otherwise elect a leader.
-    let write = cluster
-        .ask(survivor, "PUT", "/v2/keys/other", "value=x")
-        .await;
+    let write = cluster.put(survivor, "/v2/keys/other", "value=x").await;
     assert_eq!(write.status, 500, "{write:?}");
-    let report = cluster.ask(member, "GET", "/readyz", "").await.body;
+    let report = cluster.get(member, "/readyz").await.body;
     assert!(report.contains("[-]log failed"), "{report}");
 
     cluster.run(third);

@@ -38,7 +38,7 @@ fn assert_refuses(address: SocketAddr, method: &str, form: &str) {
 async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads() {
     let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;
-    let response = cluster.ask(leader, "PUT", "/v2/keys/k", "value=1").await;
+    let response = cluster.put(leader, "/v2/keys/k", "value=1").await;
     assert_eq!(response.status, 201, "{response:?}");
     cluster.wait_for_agreement().await;
     // Isolate the leader first, then a follower.
@@ -90,7 +90,7 @@ async fn a_watch_that_outlasts_an_outage_dates_new_expirations_correctly() {
     let leader = cluster.leader().await;
     let (watched, other) = ((leader + 1) % 3, (leader + 2) % 3);
     // Cluster time, the replicated clock for TTLs, stops in an outage only while a TTL exists.
-    let response = cluster.ask(leader, "PUT", "/v2/keys/a", "ttl=600").await;
+    let response = cluster.put(leader, "/v2/keys/a", "ttl=600").await;
     assert_eq!(response.status, 201, "{response:?}");
     cluster.wait_for_agreement().await;
     let mut watch = cluster.client(watched).await;
@@ -103,7 +103,7 @@ async fn a_watch_that_outlasts_an_outage_dates_new_expirations_correctly() {
     write_via_member(&cluster, other, "back").await;
 
     let earliest = SystemTime::now() + Duration::from_secs(600) - SLACK;
-    let response = cluster.ask(other, "PUT", "/v2/keys/b", "ttl=600").await;
+    let response = cluster.put(other, "/v2/keys/b", "ttl=600").await;
     assert_eq!(response.status, 201, "{response:?}");
     let event = watch.piece().await.expect("an event");
     let event: serde_json::Value = serde_json::from_str(&event).expect("JSON");
@@ -117,7 +117,7 @@ async fn a_paused_leader_serves_no_stale_read() {
     let cluster = Cluster::start(3, &[]).await;
     let old = cluster.leader().await;
     let addresses = cluster.addresses();
-    let response = cluster.ask(old, "PUT", "/v2/keys/k", "value=1").await;
+    let response = cluster.put(old, "/v2/keys/k", "value=1").await;
     assert_eq!(response.status, 201, "{response:?}");
     cluster.pause(old).await;
     // These requests wait in the paused leader's sockets.
@@ -215,7 +215,7 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
         });
         assert!(own_member_stopped, "through {own}: {write:?}");
         // A graceful stop finishes accepted requests, so this write must not have been applied.
-        let found = cluster.ask(own, "GET", &write.target, "").await;
+        let found = cluster.get(own, &write.target).await;
         assert_eq!(found.status, 404, "{write:?}");
     }
     times.sort();

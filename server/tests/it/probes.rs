@@ -44,7 +44,7 @@ const ETCD_METRICS: &[(&str, &str, &[&str])] = &[
 ];
 
 async fn metrics(server: &TestServer) -> Exposition {
-    let response = server.ask("GET", "/metrics", "").await;
+    let response = server.get("/metrics").await;
     let kind = response.header("Content-Type");
     assert_eq!(kind, Some("text/plain; version=0.0.4; charset=utf-8"));
     Exposition::parse(&response.body)
@@ -53,7 +53,7 @@ async fn metrics(server: &TestServer) -> Exposition {
 #[tokio::test]
 async fn metrics_have_the_names_kinds_and_labels_of_etcd() {
     let server = TestServer::start(&[]).await;
-    server.ask("GET", "/v2/keys/missing", "").await;
+    server.get("/v2/keys/missing").await;
     let metrics = metrics(&server).await;
     for (name, kind, labels) in ETCD_METRICS {
         assert_eq!(metrics.kind(name), Some(*kind), "{name}");
@@ -158,18 +158,18 @@ async fn the_metrics_port_serves_only_metrics_and_probes() {
     let flag = "--listen-metrics-urls=http://127.0.0.1:0";
     let server = TestServer::start(&[flag, "--host-whitelist=nobody"]).await;
     let mut client = Client::connect(server.metrics.expect("an address")).await;
-    let metrics = client.ask("GET", "/metrics", "").await;
+    let metrics = client.get("/metrics").await;
     assert_eq!(
         Exposition::parse(&metrics.body).kind("etcd_server_id"),
         Some("gauge")
     );
-    let health = client.ask("GET", "/health", "").await;
+    let health = client.get("/health").await;
     assert_eq!(
         (health.status, &*health.body),
         (200, r#"{"health":"true","reason":""}"#)
     );
     for probe in ["/livez", "/readyz", "/readyz/leader"] {
-        assert_eq!(client.ask("GET", probe, "").await.status, 200, "{probe}");
+        assert_eq!(client.get(probe).await.status, 200, "{probe}");
     }
     for other in [
         "/v2/keys/",
@@ -178,7 +178,7 @@ async fn the_metrics_port_serves_only_metrics_and_probes() {
         "/version",
         "/metrics/",
     ] {
-        assert_eq!(client.ask("GET", other, "").await.status, 404, "{other}");
+        assert_eq!(client.get(other).await.status, 404, "{other}");
     }
     server.stop().await;
 }
@@ -217,7 +217,7 @@ async fn only_listed_origins_and_hosts_are_allowed() {
 #[tokio::test]
 async fn debug_vars_are_json() {
     let server = TestServer::start(&[]).await;
-    let variables = server.ask("GET", "/debug/vars", "").await.document();
+    let variables = server.get("/debug/vars").await.document();
     assert_eq!(variables["quorate"]["raft"]["revision"], 2);
     assert!(variables["cmdline"].is_array());
 }

@@ -33,7 +33,7 @@ pub(crate) async fn start(cluster: &Cluster, more: &[&str]) -> TestServer {
 
 /// The proxy's available endpoints.
 async fn endpoints(proxy: &TestServer) -> BTreeSet<String> {
-    let response = proxy.ask("GET", "/v2/config/local/proxy", "").await;
+    let response = proxy.get("/v2/config/local/proxy").await;
     assert_eq!(response.status, 200);
     let document = response.document();
     let endpoints = document["endpoints"].as_array().expect("a list");
@@ -52,12 +52,10 @@ async fn the_proxy_forwards_requests_and_responses() {
     let proxy = start(&cluster, &[]).await;
     assert_eq!(endpoints(&proxy).await, urls(&cluster));
     let mut client = proxy.client().await;
-    let written = client
-        .ask("PUT", "/v2/keys/a?prevExist=false", "value=1")
-        .await;
+    let written = client.put("/v2/keys/a?prevExist=false", "value=1").await;
     assert_eq!(written.status, 201, "{}", written.body);
-    let proxied = client.ask("GET", "/v2/keys/a", "").await;
-    let direct = cluster.ask(0, "GET", "/v2/keys/a", "").await;
+    let proxied = client.get("/v2/keys/a").await;
+    let direct = cluster.get(0, "/v2/keys/a").await;
     assert_eq!(proxied.body, direct.body);
     for name in [
         "X-Etcd-Index",
@@ -69,10 +67,10 @@ async fn the_proxy_forwards_requests_and_responses() {
         assert!(proxied.header(name).is_some(), "{name}");
         assert_eq!(proxied.header(name), direct.header(name), "{name}");
     }
-    let missing = client.ask("GET", "/v2/keys/b", "").await;
+    let missing = client.get("/v2/keys/b").await;
     assert!(missing.status == 404 && missing.body.contains("\"errorCode\":100"));
     assert_eq!(client.ask("HEAD", "/v2/keys/a", "").await.status, 200);
-    let metrics = client.ask("GET", "/metrics", "").await.body;
+    let metrics = client.get("/metrics").await.body;
     assert!(
         metrics.contains("etcd_proxy_handled_total{code=\"404\",method=\"GET\"} 1"),
         "{metrics}"
@@ -86,7 +84,7 @@ async fn a_readonly_proxy_accepts_only_get() {
     let flags = ["--proxy=readonly", &cluster.initial_cluster_flag()];
     let proxy = TestServer::start(&flags).await;
     write(&cluster, "one").await;
-    let read = proxy.ask("GET", "/v2/keys/k", "").await;
+    let read = proxy.get("/v2/keys/k").await;
     assert!(read.body.contains("\"one\""), "{}", read.body);
     for method in ["PUT", "POST", "DELETE", "HEAD"] {
         let refused = proxy.ask(method, "/v2/keys/k", "").await;
@@ -94,7 +92,7 @@ async fn a_readonly_proxy_accepts_only_get() {
     }
     // This GET is a write: it creates a discovery token.
     for target in ["/new?size=3", "/%6eew"] {
-        assert_eq!(proxy.ask("GET", target, "").await.status, 501, "{target}");
+        assert_eq!(proxy.get(target).await.status, 501, "{target}");
     }
 }
 
@@ -113,14 +111,14 @@ async fn the_proxy_fails_over_and_recovers_from_an_outage() {
         assert_eq!(written.status, 201, "{}", written.body);
     }
     for proxy in [&proxy, &reader] {
-        let queue = proxy.ask("GET", "/v2/keys/q", "").await.body;
+        let queue = proxy.get("/v2/keys/q").await.body;
         assert_eq!(queue.matches("\"value\"").count(), 20, "{queue}");
     }
     for member in (0..3).filter(|&member| member != leader) {
         cluster.kill(member);
     }
     for proxy in [&proxy, &reader, &proxy] {
-        let refused = proxy.ask("GET", "/v2/keys/q", "").await;
+        let refused = proxy.get("/v2/keys/q").await;
         assert!(matches!(refused.status, 502 | 503), "{refused:?}");
         assert!(
             refused.body.starts_with("{\"message\":\"httpproxy: "),
@@ -136,7 +134,7 @@ async fn the_proxy_fails_over_and_recovers_from_an_outage() {
     cluster.run_all();
     for proxy in [&proxy, &reader] {
         let served = async || {
-            let response = proxy.ask("GET", "/v2/keys/q", "").await;
+            let response = proxy.get("/v2/keys/q").await;
             response.status == 200
         };
         cluster.eventually("the proxy serves again", served).await;
@@ -186,7 +184,7 @@ async fn a_write_whose_member_dies_is_applied_once() {
         let proxy = TestServer::start(&["--proxy=on", &flag]).await;
         let written = proxy.ask("POST", "/v2/keys/q", "value=1").await;
         assert_eq!(written.status, 201, "{}", written.body);
-        let queue = cluster.ask(0, "GET", "/v2/keys/q", "").await;
+        let queue = cluster.get(0, "/v2/keys/q").await;
         assert_eq!(
             queue.body.matches("\"value\"").count(),
             count,
@@ -198,10 +196,7 @@ async fn a_write_whose_member_dies_is_applied_once() {
 
 /// The number of watches on the only member.
 async fn watchers(cluster: &Cluster) -> u64 {
-    let stats = cluster
-        .ask(0, "GET", "/v2/stats/store", "")
-        .await
-        .document();
+    let stats = cluster.get(0, "/v2/stats/store").await.document();
     stats["watchers"].as_u64().expect("a number")
 }
 
@@ -241,9 +236,7 @@ async fn watches_of_one_key_share_one_upstream_watch() {
         if count % 20 == 0 {
             write(&cluster, "more").await;
         }
-        let next = poll
-            .ask("GET", "/v2/keys/k?wait=true&waitIndex=4", "")
-            .await;
+        let next = poll.get("/v2/keys/k?wait=true&waitIndex=4").await;
         assert!(next.body.contains("\"value\":\"two\""), "{}", next.body);
     }
     assert_eq!(watchers(&cluster).await, 1);
@@ -387,7 +380,7 @@ async fn an_overlong_watch_key_is_refused_by_the_member() {
     let proxy = start(&cluster, &[]).await;
     for length in [32_770, 60_000] {
         let target = format!("/v2/keys/{}?wait=true", "a".repeat(length));
-        let refused = proxy.ask("GET", &target, "").await;
+        let refused = proxy.get(&target).await;
         assert_eq!(refused.status, 400, "{length}: {refused:?}");
     }
 }
@@ -432,7 +425,7 @@ async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
     drop(other);
     let mut watched = Vec::new();
     for member in 0..3 {
-        let stats = cluster.ask(member, "GET", "/v2/stats/store", "").await;
+        let stats = cluster.get(member, "/v2/stats/store").await;
         if !stats.body.contains("\"watchers\":0") {
             watched.push(member);
         }
@@ -440,7 +433,7 @@ async fn an_idle_watch_survives_a_member_restart_after_history_is_cleared() {
     for member in watched {
         cluster.crash(member).await;
     }
-    let written = proxy.ask("PUT", "/v2/keys/quiet", "value=1").await;
+    let written = proxy.put("/v2/keys/quiet", "value=1").await;
     assert_eq!(written.status, 201, "{written:?}");
     stream.expect_piece("/quiet").await;
 }
@@ -451,7 +444,7 @@ async fn a_hanging_member_is_demoted_before_its_request_times_out() {
     let proxy = start(&cluster, &["--proxy-failure-wait=60000"]).await;
     // The member that the proxy lists first, and so tries first.
     let first = || async {
-        let response = proxy.ask("GET", "/v2/config/local/proxy", "").await.body;
+        let response = proxy.get("/v2/config/local/proxy").await.body;
         let addresses = cluster.addresses().into_iter().enumerate();
         let offsets = addresses.filter_map(|(member, address)| {
             let offset = response.find(&format!("{address}\""))?;
@@ -470,7 +463,7 @@ async fn a_hanging_member_is_demoted_before_its_request_times_out() {
         .eventually("another member is the first to be asked", left)
         .await;
     assert!(waiting.is_quiet().await, "its client still waits");
-    assert_eq!(proxy.ask("GET", "/v2/keys/", "").await.status, 200);
+    assert_eq!(proxy.get("/v2/keys/").await.status, 200);
     cluster.resume(paused);
     assert_eq!(waiting.answer(true).await.status, 200);
 }
@@ -502,7 +495,7 @@ async fn unfinished_requests_count_against_the_budget_of_a_proxy() {
         .iter_mut()
         .map(|client| Box::pin(client.is_closed()));
     futures_util::future::select_all(ends).await;
-    assert_eq!(proxy.ask("GET", "/livez", "").await.status, 200);
+    assert_eq!(proxy.get("/livez").await.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -519,7 +512,7 @@ async fn the_proxy_never_forwards_to_itself() {
         &scratch.join("proxy"),
         &["--proxy=on", &listen, &initial_cluster],
     );
-    let refused = proxy.ask("GET", "/v2/keys/", "").await;
+    let refused = proxy.get("/v2/keys/").await;
     assert_eq!(refused.status, 503, "{}", refused.body);
     let expected = "{\"message\":\"httpproxy: zero endpoints currently available\"}";
     assert_eq!(refused.body, expected);

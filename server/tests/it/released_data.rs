@@ -67,7 +67,7 @@ async fn check(archive: &str) {
             read.await.status == 404
         };
         eventually("a stored TTL expires", is_expired).await;
-        let members = client.ask("GET", "/v2/members", "").await;
+        let members = client.get("/v2/members").await;
         assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("5"));
         check_v3(server.address, &mut client, lacked_v3).await;
         server.signal_and_wait(signal);

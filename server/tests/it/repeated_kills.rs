@@ -45,7 +45,7 @@ async fn acknowledged_writes_survive_sigkill() {
     let writes = load.stop();
     cluster.crash(0).await;
     let listing = format!("{DIRECTORY}?recursive=true&sorted=true");
-    let list = || async { unless_unavailable(cluster.ask(0, "GET", &listing, "").await) };
+    let list = || async { unless_unavailable(cluster.get(0, &listing).await) };
     let first_read = cluster.until("a listing", list).await;
 
     let acknowledged = writes.iter().filter(|it| it.acknowledgement().is_some());

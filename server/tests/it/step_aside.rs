@@ -133,7 +133,7 @@ async fn with_killed_peers_a_member_keeps_its_watches_and_lets_requests_wait() {
         cluster.kill(peer);
     }
     let sent_at = Instant::now();
-    assert_eq!(cluster.ask(0, "GET", "/v2/keys/k", "").await.status, 500);
+    assert_eq!(cluster.get(0, "/v2/keys/k").await.status, 500);
     assert!(sent_at.elapsed() > Duration::from_secs(5));
     assert!(!cluster.metric_is_nonzero(0, STEPPED_ASIDE_GAUGE).await);
 

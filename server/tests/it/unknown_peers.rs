@@ -130,7 +130,7 @@ async fn garbage_on_the_peer_port_disturbs_no_client() {
     let mut client = cluster.client(leader).await;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(2) {
-        let response = client.ask("PUT", "/v2/keys/k", "value=x").await;
+        let response = client.put("/v2/keys/k", "value=x").await;
         assert!(matches!(response.status, 200 | 201), "{}", response.body);
     }
     end.store(true, Ordering::Relaxed);

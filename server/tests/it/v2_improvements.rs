@@ -6,10 +6,10 @@ use crate::support::harness::TestServer;
 #[tokio::test]
 async fn the_removal_of_the_watched_node_arrives_once() {
     let server = TestServer::start(&[]).await;
-    server.ask("PUT", "/v2/keys/a", "value=0").await;
+    server.put("/v2/keys/a", "value=0").await;
     let mut stream = server.watch("/v2/keys/a?wait=true&stream=true").await;
     server.ask("DELETE", "/v2/keys/a", "").await;
-    server.ask("PUT", "/v2/keys/a", "value=1").await;
+    server.put("/v2/keys/a", "value=1").await;
     let first = stream.piece().await.expect("an event");
     let second = stream.piece().await.expect("an event");
     assert!(first.starts_with("{\"action\":\"delete\""), "{first}");
@@ -19,19 +19,19 @@ async fn the_removal_of_the_watched_node_arrives_once() {
 #[tokio::test]
 async fn deleting_a_directory_does_not_notify_keys_that_share_its_prefix() {
     let server = TestServer::start(&[]).await;
-    server.ask("PUT", "/v2/keys/foo", "dir=true").await;
+    server.put("/v2/keys/foo", "dir=true").await;
     server.ask("DELETE", "/v2/keys/foo?dir=true", "").await;
     let mut watch = server.watch("/v2/keys/foobar?wait=true&waitIndex=1").await;
-    server.ask("PUT", "/v2/keys/foobar", "value=1").await;
+    server.put("/v2/keys/foobar", "value=1").await;
     watch.expect_piece("\"key\":\"/foobar\"").await;
 }
 
 #[tokio::test]
 async fn a_watch_with_quorum_true_waits_for_an_event() {
     let server = TestServer::start(&[]).await;
-    server.ask("PUT", "/v2/keys/a", "value=1").await;
+    server.put("/v2/keys/a", "value=1").await;
     let mut watch = server.watch("/v2/keys/a?wait=true&quorum=true").await;
-    server.ask("PUT", "/v2/keys/a", "value=2").await;
+    server.put("/v2/keys/a", "value=2").await;
     let event = watch.piece().await.expect("an event");
     assert!(event.starts_with("{\"action\":\"set\""), "{event}");
 }
@@ -39,16 +39,14 @@ async fn a_watch_with_quorum_true_waits_for_an_event() {
 #[tokio::test]
 async fn a_refused_write_counts_as_failed() {
     let server = TestServer::start(&[]).await;
-    server.ask("PUT", "/v2/keys/a", "value=1").await;
-    server.ask("PUT", "/v2/keys/d", "dir=true").await;
+    server.put("/v2/keys/a", "value=1").await;
+    server.put("/v2/keys/d", "dir=true").await;
     // etcd counts all of these as successes.
     server.ask("DELETE", "/v2/keys/a?prevValue=2", "").await;
     server.ask("DELETE", "/v2/keys/d?prevIndex=4", "").await;
-    server.ask("PUT", "/v2/keys/?prevIndex=1", "value=1").await;
-    server
-        .ask("PUT", "/v2/keys/d?prevExist=true", "value=1")
-        .await;
-    let stats = server.ask("GET", "/v2/stats/store", "").await.body;
+    server.put("/v2/keys/?prevIndex=1", "value=1").await;
+    server.put("/v2/keys/d?prevExist=true", "value=1").await;
+    let stats = server.get("/v2/stats/store").await.body;
     for expected in [
         "\"compareAndDeleteSuccess\":0,\"compareAndDeleteFail\":2",
         "\"compareAndSwapSuccess\":0,\"compareAndSwapFail\":1",
@@ -113,9 +111,7 @@ async fn write_many(server: &TestServer, count: usize, bytes: usize) {
         tokio::spawn(async move {
             let mut client = Client::connect(address).await;
             for _ in 0..count / CONNECTIONS {
-                let response = client
-                    .ask("PUT", &format!("/v2/keys/{writer}"), &form)
-                    .await;
+                let response = client.put(&format!("/v2/keys/{writer}"), &form).await;
                 assert!(matches!(response.status, 200 | 201), "{response:?}");
             }
         })

@@ -12,14 +12,14 @@ async fn headers_come_before_the_first_event() {
     assert_eq!(head.status, 200);
     assert_eq!(head.header("Transfer-Encoding"), Some("chunked"));
     assert!(poll.is_quiet().await);
-    server.ask("PUT", "/v2/keys/a", "value=1").await;
+    server.put("/v2/keys/a", "value=1").await;
     assert!(poll.piece().await.expect("the event").ends_with("}}\n"));
     assert_eq!(
         poll.piece().await,
         None,
         "a long poll is over after one event"
     );
-    let again = poll.ask("GET", "/v2/keys/a", "").await;
+    let again = poll.get("/v2/keys/a").await;
     assert_eq!(again.status, 200, "the connection can be reused");
 }
 
@@ -33,9 +33,7 @@ async fn all_watchers_of_a_key_get_every_event_once_and_in_order() {
         streams.push(server.watch("/v2/keys/a?wait=true&stream=true").await);
     }
     for value in 0..EVENTS {
-        server
-            .ask("PUT", "/v2/keys/a", &format!("value={value}"))
-            .await;
+        server.put("/v2/keys/a", &format!("value={value}")).await;
     }
     for stream in &mut streams {
         for index in (3..).take(EVENTS) {
@@ -57,7 +55,7 @@ async fn a_client_that_does_not_read_delays_no_other() {
     let mut reader = server.watch("/v2/keys/a?wait=true&stream=true").await;
     let form = format!("value={}", "x".repeat(10_000));
     for _ in 0..500 {
-        assert!(server.ask("PUT", "/v2/keys/a", &form).await.status < 300);
+        assert!(server.put("/v2/keys/a", &form).await.status < 300);
         reader.piece().await.expect("the event at once");
     }
     // The stalled watcher can still read everything that it missed.
@@ -71,7 +69,7 @@ async fn a_client_that_does_not_read_delays_no_other() {
 #[tokio::test]
 async fn shutdown_gives_streams_a_resume_index_and_closes_polls() {
     let server = TestServer::start(&[]).await;
-    server.ask("PUT", "/v2/keys/a", "value=1").await;
+    server.put("/v2/keys/a", "value=1").await;
     let mut stream = server.watch("/v2/keys/a?wait=true&stream=true").await;
     let mut poll = server.watch("/v2/keys/a?wait=true").await;
     server.stop().await;
@@ -90,6 +88,6 @@ async fn shutdown_gives_streams_a_resume_index_and_closes_polls() {
 
 async fn wait_for_watcher_count(server: &TestServer, count: usize) {
     let expected = format!("\"watchers\":{count}}}");
-    let stats = async || server.ask("GET", "/v2/stats/store", "").await.body;
+    let stats = async || server.get("/v2/stats/store").await.body;
     eventually(&expected, async || stats().await.ends_with(&expected)).await;
 }

@@ -14,10 +14,7 @@ async fn three_processes_are_one_cluster() {
     for member in 0..3 {
         let age = wait_for_value(&cluster, member, "one").await;
         assert!(u128::from(age) < TIMEOUT.as_millis());
-        let found = cluster
-            .ask(member, "GET", "/v2/members", "")
-            .await
-            .document();
+        let found = cluster.get(member, "/v2/members").await.document();
         let found = found["members"].as_array().expect("members");
         let urls: BTreeSet<_> = found.iter().map(|m| m["peerURLs"][0].as_str()).collect();
         let peers = (0..3).map(|member| format!("http://{}", cluster.peer_address(member)));
@@ -25,14 +22,11 @@ async fn three_processes_are_one_cluster() {
         assert_eq!(urls, peers.iter().map(|url| Some(url.as_str())).collect());
     }
     let leader = cluster.leader().await;
-    let stats = cluster
-        .ask(leader, "GET", "/v2/stats/leader", "")
-        .await
-        .document();
+    let stats = cluster.get(leader, "/v2/stats/leader").await.document();
     assert_eq!(stats["followers"].as_object().expect("followers").len(), 2);
     for (member, rate) in [(leader, "sendPkgRate"), ((leader + 1) % 3, "recvPkgRate")] {
         let probe = async || {
-            let response = cluster.ask(member, "GET", "/v2/stats/self", "").await;
+            let response = cluster.get(member, "/v2/stats/self").await;
             response.body.contains(rate)
         };
         cluster.eventually(rate, probe).await;
@@ -101,16 +95,12 @@ async fn a_member_without_peers_is_live_but_not_ready() {
     cluster.run(0);
     let alone = [("/livez", 200), ("/readyz", 503), ("/health", 503)];
     for (probe, status) in alone {
-        assert_eq!(
-            cluster.ask(0, "GET", probe, "").await.status,
-            status,
-            "{probe}"
-        );
+        assert_eq!(cluster.get(0, probe).await.status, status, "{probe}");
     }
     cluster.run(1);
     cluster.run(2);
     let ready = || async {
-        let response = cluster.ask(0, "GET", "/readyz?verbose", "").await;
+        let response = cluster.get(0, "/readyz?verbose").await;
         (response.status == 200).then_some(response.body)
     };
     let all = "[+]member ok\n[+]leader ok\n[+]read ok\n[+]log ok\n[+]state ok\n[+]disk ok\n\
@@ -120,7 +110,7 @@ async fn a_member_without_peers_is_live_but_not_ready() {
     cluster.kill(1);
     cluster.kill(2);
     let lost = || async {
-        let response = cluster.ask(0, "GET", "/readyz", "").await;
+        let response = cluster.get(0, "/readyz").await;
         let is_lost = response.body.contains("[-]leader failed: no leader\n");
         is_lost.then_some(response.status)
     };
@@ -129,15 +119,9 @@ async fn a_member_without_peers_is_live_but_not_ready() {
         503
     );
     for (probe, status) in alone {
-        assert_eq!(
-            cluster.ask(0, "GET", probe, "").await.status,
-            status,
-            "{probe}"
-        );
+        assert_eq!(cluster.get(0, probe).await.status, status, "{probe}");
     }
-    let disk = cluster
-        .ask(0, "GET", "/readyz?exclude=leader&exclude=read", "")
-        .await;
+    let disk = cluster.get(0, "/readyz?exclude=leader&exclude=read").await;
     assert_eq!((disk.status, &*disk.body), (200, "ok"));
 }
 
@@ -156,6 +140,6 @@ async fn a_proxy_uses_its_saved_members_when_the_flags_name_none() {
         &data,
         &["--proxy=on", "--initial-cluster=a=http://127.0.0.1:1"],
     );
-    let read = second.ask("GET", "/v2/keys/k", "").await;
+    let read = second.get("/v2/keys/k").await;
     assert!(read.body.contains("\"one\""), "{}", read.body);
 }

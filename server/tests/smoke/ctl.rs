@@ -10,6 +10,9 @@ use crate::support::ctl::{Ctl, Running, with_cluster};
 use crate::support::exit;
 use crate::support::programs::ctl_program;
 
+/// The exit code for a command that v2 does not have.
+const UNKNOWN_COMMAND: i32 = 3;
+
 #[tokio::test]
 async fn dev_runs_a_cluster_and_cleans_up() {
     let mut dev = Running::start(Command::new(ctl_program()).args(["dev", "--port=0", "--json"]));
@@ -29,14 +32,13 @@ async fn backup_scripts_for_etcdctl_v3_work() {
     ctl.ok("auth enable").await;
     let backup = cluster.path("backup");
     let save = format!("snapshot save {}", backup.display());
-    ctl.fails(&save, exit::FAILURE, "root role").await;
+    ctl.rejects(&save, "root role").await;
     let flags = "--user root --password secret --dial-timeout 9s --command-timeout 30s";
     ctl.ok(&format!("{save} {flags}")).await;
     let status = format!("--write-out=json snapshot status {}", backup.display());
     assert!(ctl.ok(&status).await.contains(r#""authEnabled":true"#));
     let tls = format!("{save} --cacert=/dev/null --cert=a");
-    ctl.fails(&tls, exit::FAILURE, "must be given together")
-        .await;
+    ctl.rejects(&tls, "must be given together").await;
 
     let etcdctl = |arguments: &str| {
         let mut command = ctl.command(arguments);
@@ -62,11 +64,10 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     assert_eq!(ctl.ok("set /b --api=v2").await, "--api=v2\n");
     assert!(ctl.ok("member list").await.contains("isLeader=true"));
     assert!(ctl.ok("member list -w table").await.contains("| started |"));
-    ctl.fails("--api v2 put a b", exit::UNKNOWN_COMMAND, "selects v2")
+    ctl.fails("--api v2 put a b", UNKNOWN_COMMAND, "selects v2")
         .await;
-    ctl.fails("--api v3 ls", exit::FAILURE, "unrecognized subcommand")
-        .await;
-    ctl.fails("frob", exit::UNKNOWN_COMMAND, "unrecognized subcommand")
+    ctl.rejects("--api v3 ls", "unrecognized subcommand").await;
+    ctl.fails("frob", UNKNOWN_COMMAND, "unrecognized subcommand")
         .await;
     ctl.fails("put", exit::v3::BAD_ARGUMENTS, "<KEY>").await;
     ctl.fails(

@@ -25,7 +25,7 @@ async fn writes_survive_a_shutdown_and_a_kill() {
         let server = Process::start(&data, &[]);
         let mut client = Client::connect(server.address).await;
         if round > 1 {
-            let kept = client.ask("GET", "/v2/keys/a", "").await;
+            let kept = client.get("/v2/keys/a").await;
             let value = format!(
                 "\"value\":\"{}\",\"modifiedIndex\":{}",
                 round - 1,
@@ -33,9 +33,7 @@ async fn writes_survive_a_shutdown_and_a_kill() {
             );
             assert!(kept.body.contains(&value), "{}", kept.body);
         }
-        let written = client
-            .ask("PUT", "/v2/keys/a", &format!("value={round}"))
-            .await;
+        let written = client.put("/v2/keys/a", &format!("value={round}")).await;
         assert_eq!(written.index(), round + 2);
         if round % 2 == 1 {
             server.shut_down();
@@ -65,7 +63,7 @@ async fn a_stalled_log_reader_blocks_nothing() {
     let mut client = Client::connect(server.address).await;
     let path = format!("/v2/keys/{}", "long/".repeat(200));
     for _ in 0..200 {
-        let response = client.ask("GET", &path, "").await;
+        let response = client.get(&path).await;
         assert!(
             response.body.contains("\"errorCode\":100"),
             "{}",

@@ -41,9 +41,7 @@ async fn watchers_of_both_apis_see_the_writes_of_both() {
     expect("set", "from-v3").await;
     cluster.ask(2, "DELETE", "/v2/keys/app/a", "").await;
     expect("delete", "").await;
-    cluster
-        .ask(2, "PUT", "/v2/keys/app/a", "value=from-v2")
-        .await;
+    cluster.put(2, "/v2/keys/app/a", "value=from-v2").await;
     expect("set", "from-v2").await;
     delete(&client, "/app/a", "").await;
     expect("delete", "").await;
@@ -74,7 +72,7 @@ async fn exactly_one_of_two_competing_swaps_wins() {
 /// Returns `None` if a member was unavailable, as during an election on a busy machine.
 async fn race(v3: &GrpcClient, v2: &mut Client, key: &str) -> Option<()> {
     let target = format!("/v2/keys{key}");
-    let old = unless_unavailable(v2.ask("GET", &target, "").await)?;
+    let old = unless_unavailable(v2.get(&target).await)?;
     let old = old.document();
     let form = match old["node"]["modifiedIndex"].as_u64() {
         Some(index) => format!("value=v2&prevIndex={index}"),
@@ -92,7 +90,7 @@ async fn race(v3: &GrpcClient, v2: &mut Client, key: &str) -> Option<()> {
         target_union: Some(TargetUnion::ModRevision(revision)),
         ..Default::default()
     });
-    let (txn, swap) = tokio::join!(v3.txn(txn), v2.ask("PUT", &target, &form));
+    let (txn, swap) = tokio::join!(v3.txn(txn), v2.put(&target, &form));
     let (txn, swap) = (ok_unless_unavailable(txn)?, unless_unavailable(swap)?);
     let winner = match (txn.succeeded, swap.status) {
         (true, 412) => "v3",

@@ -77,6 +77,16 @@ impl Client {
         self.ask_with(method, target, &[], form).await
     }
 
+    /// Sends a GET.
+    pub async fn get(&mut self, target: &str) -> Response {
+        self.ask("GET", target, "").await
+    }
+
+    /// Sends a PUT with a form.
+    pub async fn put(&mut self, target: &str, form: &str) -> Response {
+        self.ask("PUT", target, form).await
+    }
+
     /// Sends a request and reads its response, or returns `None` if the connection closes first.
     pub async fn try_ask(&mut self, method: &str, target: &str) -> Option<Response> {
         self.try_ask_with(method, target, &[], "").await

@@ -225,10 +225,10 @@ async fn a_restored_member_can_be_forced_to_start_alone() {
         }
         cluster.run_with(member, &["--force-new-cluster"]);
         cluster.wait_until_serving(member).await;
-        let written = cluster.ask(member, "PUT", "/v2/keys/c", "value=new").await;
+        let written = cluster.put(member, "/v2/keys/c", "value=new").await;
         assert_eq!(written.status, 200);
         assert!(written.index() > 1_000_000_000);
-        let members = cluster.ask(member, "GET", "/v2/members", "").await.body;
+        let members = cluster.get(member, "/v2/members").await.body;
         assert_eq!(members.matches("peerURLs").count(), 1, "{members}");
         cluster.kill(member);
     }

@@ -108,7 +108,7 @@ async fn a_backup_under_load_restores_to_the_state_at_its_index() {
         );
         assert_eq!(watch.document()["errorCode"], 401);
     }
-    let written = cluster.ask(0, "PUT", "/v2/keys/new", "ttl=600").await;
+    let written = cluster.put(0, "/v2/keys/new", "ttl=600").await;
     assert!(written.index() > index + 1_000_000_000);
     assert_ne!(
         written.header("x-etcd-cluster-id").expect("an ID"),

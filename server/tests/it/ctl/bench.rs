@@ -42,8 +42,7 @@ async fn check_gives_a_verdict_and_deletes_only_its_own_keys() {
         "{perf:?}"
     );
     assert!(!perf.stdout.contains("ERROR"), "{perf:?}");
-    ctl.fails("get app/mine --rev 2", exit::FAILURE, "compacted")
-        .await;
+    ctl.rejects("get app/mine --rev 2", "compacted").await;
 
     let mut datascale = ctl.spawn("check datascale --prefix app/scale/");
     assert!(datascale.line().await.starts_with("Start data scale check"));
@@ -129,12 +128,8 @@ async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request
     let report = ctl.ok("--json bench kubernetes --nodes=300 --requests=28");
     let report: Value = serde_json::from_str(&report.await).expect("JSON");
     assert_eq!(report["succeeded"], 28, "{report}");
-    ctl.fails(
-        "bench kubernetes --api=v2",
-        exit::REQUEST_FAILED,
-        "needs the v3 API",
-    )
-    .await;
+    ctl.request_fails("bench kubernetes --api=v2", "needs the v3 API")
+        .await;
 }
 
 #[tokio::test]

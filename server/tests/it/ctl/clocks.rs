@@ -211,7 +211,7 @@ async fn a_leader_whose_clock_is_behind_is_reported_and_durations_follow_it() {
     assert!(undo.stderr.contains(&chosen), "{undo:?}");
     assert!(undo.stderr.contains("s behind this machine's"), "{undo:?}");
     let real = format!("undo / -y --to {}", time_text(now_ms() - 600_000));
-    ctl.fails(&real, exit::FAILURE, "in the future").await;
+    ctl.rejects(&real, "in the future").await;
 }
 
 #[tokio::test]
@@ -223,8 +223,7 @@ async fn a_unix_time_is_not_silently_a_revision() {
         ctl.warns(&format!("history / {flag} 1800000000"), advice)
             .await;
     }
-    ctl.fails("undo / --to 1800000000", exit::FAILURE, advice)
-        .await;
+    ctl.rejects("undo / --to 1800000000", advice).await;
     for point in ["7d", "2001-01-01T00:00:00+0000"] {
         let listed = ctl.ok(&format!("history / --since {point}")).await;
         assert!(listed.ends_with("/a = b\n"), "{listed}");

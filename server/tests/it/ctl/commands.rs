@@ -18,12 +18,8 @@ async fn options_can_come_from_scripts() {
     ctl.ok("--ca-file= --cert-file= --key-file= set /a 1").await;
     assert_eq!(ctl.ok("-u root get /a").await, "Password: \n1\n");
     assert_eq!(ctl.ok("-u root export").await, ctl.ok("export").await);
-    ctl.fails(
-        "snapshot restore /dev/stdin",
-        exit::FAILURE,
-        "not a regular file",
-    )
-    .await;
+    ctl.rejects("snapshot restore /dev/stdin", "not a regular file")
+        .await;
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ async fn doctor_reports_the_doubts_of_members_rules_and_the_backup() {
     };
     cluster.eventually("all doubts", has_all).await;
     assert!(of_backup.iter().all(|text| runner.log().contains(text)));
-    let public = cluster.ask(0, "GET", "/admin/health", "").await.body;
+    let public = cluster.get(0, "/admin/health").await.body;
     assert!(
         public.contains("doubtful") && !public.contains("nas"),
         "{public}"

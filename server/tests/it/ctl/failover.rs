@@ -6,7 +6,6 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 
 #[tokio::test]
 async fn watch_prints_each_event_once_while_members_are_killed_in_turn() {
@@ -60,12 +59,8 @@ async fn watch_fails_rather_than_skip_events() {
     for _ in 0..4 {
         ctl.set("/key").await;
     }
-    ctl.fails(
-        &format!("watch -f --after-index {start} /key"),
-        exit::REQUEST_FAILED,
-        "401: ",
-    )
-    .await;
+    ctl.request_fails(&format!("watch -f --after-index {start} /key"), "401: ")
+        .await;
 }
 
 #[tokio::test]

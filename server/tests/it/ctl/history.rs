@@ -82,8 +82,7 @@ async fn changes_of_both_apis_are_listed_with_their_times() {
     assert_eq!(ctl.json(&since).await["prevValue"], "1");
     let filtered = ctl.ok("history / --since 1h --exclude /app/*").await;
     assert_eq!(&filtered[26..], "5  create  /other = x\n");
-    ctl.fails("history /app/ --exclude a", exit::FAILURE, "whole key")
-        .await;
+    ctl.rejects("history /app/ --exclude a", "whole key").await;
 
     let one_key = format!("history?key={}", b64("/app/a"));
     let events = pages(server.address, &format!("{one_key}&limit=2")).await;
@@ -221,8 +220,7 @@ async fn history_and_its_times_begin_at_a_purge() {
     assert_eq!(found, (200, json!({ "revision": "3" })));
     let listed = ctl.json("history / --limit 1").await;
     assert_eq!(listed["prevValue"], "rotated");
-    ctl.fails("undo / --to 2", exit::REQUEST_FAILED, "before 3,")
-        .await;
+    ctl.request_fails("undo / --to 2", "before 3,").await;
 }
 
 /// Writes a key, and returns the times between which that happened.
@@ -238,7 +236,7 @@ async fn check_times(cluster: &Cluster, member: usize, expected: &[(i64, i64)]) 
     let (key, end) = (b64("/timed/"), b64("/timed0"));
     let target = format!("/admin/history?key={key}&range_end={end}");
     let times = || async {
-        let response = cluster.ask(member, "GET", &target, "").await;
+        let response = cluster.get(member, &target).await;
         let page: Value = serde_json::from_str(&response.body).ok()?;
         let events = page["events"].as_array()?.iter();
         let times: Option<Vec<_>> = events.map(|it| it["timeMs"].as_i64()).collect();
@@ -279,7 +277,7 @@ async fn times_survive_an_outage_and_reach_a_member_that_takes_a_snapshot() {
     let filler = format!("value={}", "x".repeat(16 << 10));
     let reached = cluster.raft_field(0, "applied").await.as_u64();
     let trim = || async {
-        cluster.ask(0, "PUT", "/v2/keys/filler", &filler).await;
+        cluster.put(0, "/v2/keys/filler", &filler).await;
         let first = async |member| cluster.raft_field(member, "first").await.as_u64();
         (first(0).await.min(first(1).await) > reached).then_some(())
     };
@@ -312,6 +310,6 @@ async fn history_on_disk_is_read_in_bounded_steps_and_lost_times_are_unknown() {
     let text = ctl.ok("history / --keys-only").await;
     let unknown = text.lines().map(|line| line.starts_with("unknown "));
     assert!(unknown.eq([true, true, true, true, true, false]), "{text}");
-    ctl.fails("undo / --to 1h", exit::REQUEST_FAILED, "oldest known time")
+    ctl.request_fails("undo / --to 1h", "oldest known time")
         .await;
 }

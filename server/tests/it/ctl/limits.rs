@@ -11,7 +11,6 @@ use tonic::{Code, Status};
 
 use super::Ctl;
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 use crate::support::exposition::Exposition;
 use crate::support::v3::{
     assert_fails, b64, bytes, connect, delete, get, grant, op, post, put, put_op, put_request,
@@ -120,20 +119,12 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
         assert!(response.body.contains("the quota of prefix /q/"));
         assert_eq!(response.header("quorate-limit"), Some("prefix-quota"));
     }
-    ctl.fails(
-        "--api v3 put /q/new 1",
-        exit::FAILURE,
-        "the limit of prefix /q/",
-    )
-    .await;
+    ctl.rejects("--api v3 put /q/new 1", "the limit of prefix /q/")
+        .await;
 
     let refused = first_rule(&ctl).await["refused"].as_u64().expect("a count");
-    ctl.fails(
-        "--api v2 set /q/new 1",
-        exit::REQUEST_FAILED,
-        "quota of prefix /q/",
-    )
-    .await;
+    ctl.request_fails("--api v2 set /q/new 1", "quota of prefix /q/")
+        .await;
     assert_eq!(first_rule(&ctl).await["refused"], refused + 1);
 
     // An enclosing rule applies too. It counts ten keys of 4 bytes with values of 5, the directory
@@ -148,19 +139,13 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
         NO_SPACE,
         "prefix /q",
     );
-    assert_eq!(
-        http.ask("PUT", "/v2/keys/q/dir", "dir=true").await.status,
-        403
-    );
+    assert_eq!(http.put("/v2/keys/q/dir", "dir=true").await.status, 403);
     put(&client, "/q/0", "equal").await;
-    assert_eq!(
-        http.ask("PUT", "/v2/keys/q/1", "value=less").await.status,
-        200
-    );
+    assert_eq!(http.put("/v2/keys/q/1", "value=less").await.status, 200);
     let removed = ctl.json("limit remove /q").await;
     assert_eq!(removed["limits"][0]["prefix"], "/q");
 
-    assert_eq!(http.ask("GET", "/health", "").await.status, 200);
+    assert_eq!(http.get("/health").await.status, 200);
     assert_eq!(ctl.ok("--api v3 alarm list").await, "");
     ctl.ok("status").await;
     let doctor = ctl.json("doctor").await.to_string();
@@ -171,7 +156,7 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
     for command in ["du", "du /q/0", "top", "limit list"] {
         assert!(ctl.ok(command).await.contains("10 / 10"), "{command}");
     }
-    let metrics = Exposition::parse(&http.ask("GET", "/metrics", "").await.body);
+    let metrics = Exposition::parse(&http.get("/metrics").await.body);
     let labels = [("rule", rule), ("unit", "keys")];
     assert_eq!(metrics.values("quorate_rule_used", &labels), [10.0]);
 
@@ -255,7 +240,7 @@ async fn a_rate_delays_its_prefix_until_the_deadline_and_no_other() {
             .await;
         assert_refused(too_much, "too many requests", "prefix /slow/");
         assert_eq!(get(&client, "/slower").await, None);
-        let refresh = http.ask("PUT", "/v2/keys/slow/large", "refresh=true&ttl=600");
+        let refresh = http.put("/v2/keys/slow/large", "refresh=true&ttl=600");
         assert_eq!(refresh.await.status, 200);
         assert_eq!(first_rule(&ctl).await["waiting"], 2);
         let doctor = ctl.json("doctor").await.to_string();
@@ -307,24 +292,18 @@ async fn only_root_sets_rules_and_a_user_sees_and_meets_only_its_own() {
         "--api v2 -u app:secret get /app/key",
     ])
     .await;
-    ctl.fails(
+    ctl.rejects(
         "--api v3 --user app:secret put /hidden/a 1",
-        exit::FAILURE,
         "permission denied",
     )
     .await;
     for command in ["limit list", "-u app:secret limit remove /app/"] {
-        ctl.fails(command, exit::REQUEST_FAILED, "Insufficient credentials")
-            .await;
+        ctl.request_fails(command, "Insufficient credentials").await;
     }
-    ctl.fails(
-        "-u app:secret limit set /app/ --keys 1",
-        exit::REQUEST_FAILED,
-        "Insufficient",
-    )
-    .await;
+    ctl.request_fails("-u app:secret limit set /app/ --keys 1", "Insufficient")
+        .await;
     let exempt = "-u root:secret limit set --for-user root --calls-per-second 1";
-    ctl.fails(exempt, exit::REQUEST_FAILED, "exempt").await;
+    ctl.request_fails(exempt, "exempt").await;
     // For each rule that the user may see, the number of calls that it has admitted.
     for (user, expected) in [("root", json!([2, 0, 2, 0])), ("app", json!([2, 2]))] {
         let rules = ctl.json(&format!("-u {user}:secret limit list")).await;
@@ -336,7 +315,7 @@ async fn only_root_sets_rules_and_a_user_sees_and_meets_only_its_own() {
     }
     let mut shown = ctl.ok("-u app:secret top").await + &ctl.ok("-u app:secret du").await;
     for target in ["/metrics", "/admin/health"] {
-        shown += &cluster.client(0).await.ask("GET", target, "").await.body;
+        shown += &cluster.client(0).await.get(target).await.body;
     }
     assert!(shown.contains("rule 2 uses 1 of its 1 key"), "{shown}");
     assert!(!shown.contains("hidden"), "{shown}");
@@ -355,7 +334,7 @@ async fn bad_rules_are_explained_and_names_stay_text() {
             .contains(r#"prefix /\x1b[2J"\x0a\\/"#)
     );
     let mut http = cluster.client(0).await;
-    let metrics = http.ask("GET", "/metrics", "").await.body;
+    let metrics = http.get("/metrics").await.body;
     assert!(metrics.contains(r#"rule="prefix /%1B%5B2J%22%0A%5C/""#));
     let changed = ctl.json("limit set /\x1b[2J\"\n\\/ --keys none").await;
     let rule = &changed["limits"][0];
@@ -372,7 +351,7 @@ async fn bad_rules_are_explained_and_names_stay_text() {
         ("limit set --for-user a --keys 1", "only have a rate"),
         ("limit remove /a", "there is no rule"),
     ] {
-        ctl.fails(command, exit::REQUEST_FAILED, message).await;
+        ctl.request_fails(command, message).await;
     }
     for (query, body) in [
         ("user=a", r#"{"callsPerSecond": -1}"#),
@@ -381,17 +360,13 @@ async fn bad_rules_are_explained_and_names_stay_text() {
         ("user=a&prefix=YQ==", r#"{"callsPerSecond": 1}"#),
         ("prefix=*", r#"{"keys": 1}"#),
     ] {
-        let response = http
-            .ask("PUT", &format!("/admin/limits?{query}"), body)
-            .await;
+        let response = http.put(&format!("/admin/limits?{query}"), body).await;
         assert_eq!(response.status, 400, "{query} {body}");
     }
     let most = format!(r#"{{"bytesPerSecond": {}}}"#, u64::MAX);
     // A cluster can have 128 rules, and one exists already.
     for n in 2..=129 {
-        let response = http
-            .ask("PUT", &format!("/admin/limits?user={n}"), &most)
-            .await;
+        let response = http.put(&format!("/admin/limits?user={n}"), &most).await;
         assert_eq!(response.status, if n <= 128 { 200 } else { 400 }, "{n}");
     }
 }

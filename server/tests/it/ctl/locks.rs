@@ -35,7 +35,7 @@ async fn holders_take_turns_with_rising_tokens() {
         .collect();
     tokens.dedup();
     assert!(tokens.is_sorted() && tokens.len() == 4, "{log}");
-    ctl.fails("lock job -- /no/such/program", exit::FAILURE, "cannot run")
+    ctl.rejects("lock job -- /no/such/program", "cannot run")
         .await;
     assert_eq!(ctl.ok("ls /_locks/job").await, "");
 }

@@ -5,7 +5,6 @@ use tokio::net::TcpListener;
 
 use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 
 /// Waits until `count` members are started voters.
 async fn wait_for_voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
@@ -24,17 +23,12 @@ async fn a_wiped_member_is_replaced_and_can_lead() {
     let (mut cluster, ctl) = with_cluster(3, &["--election-timeout=1500"]).await;
     wait_for_voters(&cluster, &ctl, 3).await;
     ctl.set("/key").await;
-    ctl.fails("member replace m2", exit::FAILURE, "is healthy")
-        .await;
+    ctl.rejects("member replace m2", "is healthy").await;
     cluster.wipe(2);
     ctl.set("/key").await;
-    ctl.fails(
-        "member replace m2 no-url",
-        exit::FAILURE,
-        "invalid peer URL",
-    )
-    .await;
-    ctl.fails("member replace m2 --name m1", exit::FAILURE, "already has")
+    ctl.rejects("member replace m2 no-url", "invalid peer URL")
+        .await;
+    ctl.rejects("member replace m2 --name m1", "already has")
         .await;
 
     let added = ctl.json("member replace m2").await;
@@ -78,7 +72,7 @@ async fn a_learner_is_added_promoted_and_removed() {
         ))
         .await;
     let id = added["added"]["id"].as_str().expect("an ID");
-    ctl.fails(&format!("member promote {id}"), exit::FAILURE, "learner")
+    ctl.rejects(&format!("member promote {id}"), "learner")
         .await;
     cluster.run(1);
     cluster.wait_until_serving(1).await;
@@ -112,7 +106,7 @@ async fn operator_commands_work_without_v2() {
     let mut cluster = Cluster::new(1, &["--election-timeout=1500", "--enable-v2=false"]);
     cluster.run(0);
     cluster.wait_until_serving(0).await;
-    assert_eq!(cluster.ask(0, "GET", "/v2/members", "").await.status, 404);
+    assert_eq!(cluster.get(0, "/v2/members").await.status, 404);
     let ctl = Ctl::new(&cluster.addresses());
     let new = cluster.allocate();
     let added = ctl
@@ -122,8 +116,7 @@ async fn operator_commands_work_without_v2() {
     cluster.set_joining(new);
     cluster.run(new);
     wait_for_voters(&cluster, &ctl, 2).await;
-    ctl.fails("ls /a", exit::REQUEST_FAILED, "--enable-v2=false")
-        .await;
+    ctl.request_fails("ls /a", "--enable-v2=false").await;
     ctl.ok("move-leader m1").await;
     assert_eq!(ctl.json("status").await["leader"], id);
     assert!(
@@ -175,5 +168,5 @@ async fn an_addition_without_a_response_is_reported_as_a_timeout() {
     });
     let add = "--total-timeout=2s member add m1 http://127.0.0.1:1";
     let message = "no response within --total-timeout); the request may have been applied";
-    ctl.fails(add, exit::FAILURE, message).await;
+    ctl.rejects(add, message).await;
 }

@@ -54,7 +54,7 @@ fn assert_erased(cluster: &Cluster, members: impl IntoIterator<Item = usize>) {
 async fn set(cluster: &Cluster, member: usize, key: &str, value: &str) -> u64 {
     let (target, form) = (format!("/v2/keys/{key}"), format!("value={value}"));
     let write = || async {
-        let response = cluster.ask(member, "PUT", &target, &form).await;
+        let response = cluster.put(member, &target, &form).await;
         let response = unless_unavailable(response)?;
         assert!(matches!(response.status, 200 | 201), "{response:?}");
         Some(response.index())
@@ -137,13 +137,7 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     let old_watch = format!("{path}?wait=true&waitIndex={first}");
     assert!(ctl.ok(&old_read).await.contains(SECRET));
     assert!(ctl.ok("history /directory").await.contains(SECRET));
-    assert!(
-        client
-            .ask("GET", &old_watch, "")
-            .await
-            .body
-            .contains(SECRET)
-    );
+    assert!(client.get(&old_watch).await.body.contains(SECRET));
     let mut v2_watch = cluster.client(follower).await;
     v2_watch.open("/v2/keys/after?wait=true").await;
     let mut v3_watch = ctl.spawn(&format!(
@@ -171,17 +165,17 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     );
     for (member, address) in cluster.addresses().into_iter().enumerate() {
         let ctl = Ctl::new(&[address]);
-        ctl.fails(&old_read, exit::FAILURE, "compacted").await;
+        ctl.rejects(&old_read, "compacted").await;
         assert!(!ctl.ok("history /").await.contains(SECRET));
         let listing = "/admin/history?key=AA%3D%3D&range_end=AA%3D%3D&from=2";
-        assert_eq!(cluster.ask(member, "GET", listing, "").await.status, 410);
+        assert_eq!(cluster.get(member, listing).await.status, 410);
         let watch = format!("--api v3 watch token --prev-kv --rev={overwritten_at}");
         let ended = ctl.spawn(&watch).finish().await;
         assert!(ended.stderr.contains("compacted") && !ended.stdout.contains(SECRET));
-        let cleared = cluster.ask(member, "GET", &old_watch, "").await;
+        let cleared = cluster.get(member, &old_watch).await;
         assert!(cleared.body.contains(r#""errorCode":401"#), "{cleared:?}");
         let later = format!("/v2/keys/kept?wait=true&waitIndex={kept}");
-        assert_eq!(cluster.ask(member, "GET", &later, "").await.status, 200);
+        assert_eq!(cluster.get(member, &later).await.status, 200);
     }
     let backup = cluster.path("backup");
     ctl.ok(&format!("snapshot save {}", backup.display())).await;
@@ -270,12 +264,8 @@ async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
     cluster.run_all();
     set(&cluster, 0, "password", SECRET).await;
     let ctl = Ctl::new(&cluster.addresses()[..1]);
-    ctl.fails(
-        "purge now --yes",
-        exit::REQUEST_FAILED,
-        "not offered by m2.",
-    )
-    .await;
+    ctl.request_fails("purge now --yes", "not offered by m2.")
+        .await;
     assert_eq!(
         ctl.json("status").await["members"][0]["status"]["format"],
         3
@@ -294,18 +284,12 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
     let (cluster, ctl) = with_cluster(1, &["--cluster-format=4"]).await;
     set(&cluster, 0, "password", SECRET).await;
     set(&cluster, 0, "password", "new").await;
-    ctl.fails("purge --status", exit::FAILURE, "no reachable member knows")
+    ctl.rejects("purge --status", "no reachable member knows")
         .await;
-    ctl.fails("purge 0", exit::FAILURE, "a positive revision")
+    ctl.rejects("purge 0", "a positive revision").await;
+    ctl.request_fails("purge 99 --yes", "the current revision is 3")
         .await;
-    ctl.fails(
-        "purge 99 --yes",
-        exit::REQUEST_FAILED,
-        "the current revision is 3",
-    )
-    .await;
-    ctl.fails("purge now", exit::FAILURE, "--yes skips the question")
-        .await;
+    ctl.rejects("purge now", "--yes skips the question").await;
     for body in ["", "[]", r#"{"revision":-1}"#, r#"{"revision":"soon"}"#] {
         assert_eq!(
             cluster.ask(0, "POST", "/admin/purge", body).await.status,
@@ -319,12 +303,8 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
     ctl.ok("user add root:secret").await;
     ctl.ok("user add app:secret").await;
     ctl.ok("auth enable").await;
-    ctl.fails(
-        "--username app:secret purge now --yes",
-        exit::REQUEST_FAILED,
-        "",
-    )
-    .await;
+    ctl.request_fails("--username app:secret purge now --yes", "")
+        .await;
     let anonymous = cluster
         .ask(0, "POST", "/admin/purge", r#"{"revision":3}"#)
         .await;

@@ -158,8 +158,7 @@ async fn shared_commands_use_v3_if_v2_is_off() {
     ctl.ok("put a 1").await;
     assert_eq!(ctl.ok("get a").await, "a\n1\n");
     assert_eq!(ctl.ok("--no-sync get a").await, "a\n1\n");
-    ctl.fails("ls", exit::REQUEST_FAILED, "--enable-v2=false")
-        .await;
+    ctl.request_fails("ls", "--enable-v2=false").await;
     ctl.ok("bench --requests 1 --keys 1").await;
     assert!(ctl.ok("member list").await.contains("isLeader=true"));
     for change in [
@@ -170,8 +169,7 @@ async fn shared_commands_use_v3_if_v2_is_off() {
     ] {
         ctl.ok(change).await;
     }
-    ctl.fails("get a", exit::FAILURE, "user name is empty")
-        .await;
+    ctl.rejects("get a", "user name is empty").await;
     let role = ctl.ok("-u root:secret role get app").await;
     assert_eq!(role, "Role app\nKV Read:\n\ta\nKV Write:\n");
 
@@ -200,7 +198,7 @@ async fn tls_flags_imply_https_as_in_etcdctl_v3() {
         .await;
     assert!(members.contains(", started, "), "{members}");
     let untrusted = format!("put a 1 --cacert {}", tls_fixture("p521"));
-    ctl.fails(&untrusted, exit::FAILURE, "pass that CA").await;
+    ctl.rejects(&untrusted, "pass that CA").await;
     ctl.ok("put a 1 --insecure-skip-tls-verify").await;
     let export = ctl
         .ok(&format!("export / --cacert {}", tls_fixture("ca")))
@@ -362,7 +360,7 @@ async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
             command.arg0(program).current_dir(cluster.path(""));
             Running::start(&mut command).exits(0).await;
         }
-        let response = cluster.ask(0, "GET", "/v2/keys/v2", "").await;
+        let response = cluster.get(0, "/v2/keys/v2").await;
         let case = format!("{program} {before:?} {enable}");
         assert_eq!(response.status != 401, admits_guests, "{case}");
         ctl.ok("-u root:pw put /later secret").await;
@@ -374,9 +372,7 @@ async fn undo_does_not_guess_the_api_of_a_value_that_is_older_than_the_history()
     let (cluster, ctl) = with_cluster(1, &[]).await;
     ctl.ok("put /v3 secret").await;
     // Raising the index clears the history.
-    let raised = cluster
-        .ask(0, "PUT", "/admin/index", r#"{"index":100}"#)
-        .await;
+    let raised = cluster.put(0, "/admin/index", r#"{"index":100}"#).await;
     assert!(raised.status < 300, "{}", raised.body);
     ctl.ok("set /v2 public").await;
     let to = ctl.json("--api v3 get /v2").await["header"]["revision"].clone();
@@ -392,7 +388,6 @@ async fn auth_enable_needs_an_explicit_api_if_its_flags_are_v2_only() {
     let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put /v3 secret").await;
     ctl.ok("user add root:pw").await;
-    ctl.fails("--json auth enable", exit::FAILURE, "--api v3")
-        .await;
+    ctl.rejects("--json auth enable", "--api v3").await;
     assert!(ctl.ok("auth status").await.contains("false"));
 }

@@ -68,8 +68,7 @@ async fn an_undo_never_moves_to_another_cluster() {
     let before = put(&connect(own.addresses()[0]), "/app/a", "v").await;
     Ctl::new(&own.addresses()).ok("--api v3 del /app/a").await;
     let undo = format!("undo /app/ --to {before}");
-    ctl.fails(&format!("{undo} -y"), exit::FAILURE, "two clusters")
-        .await;
+    ctl.rejects(&format!("{undo} -y"), "two clusters").await;
 
     other.kill(0);
     let mut running = preview(&ctl, &undo).await;
@@ -115,21 +114,15 @@ async fn a_prefix_returns_to_a_compacted_revision_or_time_without_v2() {
          create    app/\\xff = (binary, 2 bytes)\n\
          3 keys to write, 1 to delete.\n"
     );
-    ctl.fails(&undo, exit::FAILURE, "--yes").await;
+    ctl.rejects(&undo, "--yes").await;
     let mut declined = preview(&ctl, &undo).await;
     respond(&mut declined, "\n").await;
     declined.exits(exit::FAILURE).await;
-    ctl.fails("undo app/ --to 99", exit::FAILURE, "after the current")
+    ctl.rejects("undo app/ --to 99", "after the current").await;
+    ctl.rejects("undo app/ --to 2999-01-01T00:00:00Z", "future")
         .await;
-    ctl.fails(
-        "undo app/ --to 2999-01-01T00:00:00Z",
-        exit::FAILURE,
-        "future",
-    )
-    .await;
-    ctl.fails("undo app/ --to 5 --until 4", exit::FAILURE, "swap")
-        .await;
-    ctl.fails("undo app/", exit::FAILURE, "--to").await;
+    ctl.rejects("undo app/ --to 5 --until 4", "swap").await;
+    ctl.rejects("undo app/", "--to").await;
     assert_eq!(contents(&client).await, damaged);
 
     let by_time = format!("undo app/ -y --to {}", time.as_str().expect("a time"));
@@ -281,7 +274,7 @@ async fn a_mistaken_ttl_is_removed_from_a_key_and_reported_for_a_directory() {
     sleep(Duration::from_millis(500)).await;
     for (key, ttl) in [("kept", 1000), ("lost", 1)] {
         let target = format!("/v2/keys/keys/{key}?refresh=true&prevExist=true&ttl={ttl}");
-        assert_eq!(server.ask("PUT", &target, "").await.status, 200);
+        assert_eq!(server.put(&target, "").await.status, 200);
     }
     ctl.ok("updatedir /directory --ttl 1000").await;
     let is_expired = async || get(&client, "/keys/lost").await.is_none();
@@ -452,18 +445,10 @@ async fn a_restricted_user_restores_what_it_may_write() {
     ] {
         ctl.ok(&format!("--api v3 {change}")).await;
     }
-    ctl.fails(
-        "-u alice:pw undo / --to 3",
-        exit::REQUEST_FAILED,
-        "permission denied",
-    )
-    .await;
-    ctl.fails(
-        "-u alice:pw undo /app/ --to 2",
-        exit::REQUEST_FAILED,
-        "only the root role",
-    )
-    .await;
+    ctl.request_fails("-u alice:pw undo / --to 3", "permission denied")
+        .await;
+    ctl.request_fails("-u alice:pw undo /app/ --to 2", "only the root role")
+        .await;
     let undo = "-u alice:pw undo /app/ --to 3 -y";
     assert_shows(
         &ctl.spawn(undo).exits(exit::INCOMPLETE).await,
@@ -495,12 +480,8 @@ async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
             expected.insert(key.into(), (save.into(), 0));
         }
         expected.remove(&b"/app/added"[..]);
-        ctl.fails(
-            &format!("undo /app/ --to {revision}"),
-            exit::REQUEST_FAILED,
-            "--from",
-        )
-        .await;
+        ctl.request_fails(&format!("undo /app/ --to {revision}"), "--from")
+            .await;
         let undo = format!("undo /app/ --from {file} --exclude **excluded -y");
         assert_eq!(ctl.json(&undo).await["restored"], 3);
         assert_eq!(contents(&client).await.1, expected);
@@ -508,7 +489,7 @@ async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
         put(&client, "/app/a", "2").await;
         let saved = std::fs::read(&file).expect("a backup");
         std::fs::write(&file, &saved[..saved.len() - 1]).expect("written");
-        ctl.fails(&undo, exit::FAILURE, &file).await;
+        ctl.rejects(&undo, &file).await;
         assert_eq!(value(&client, "/app/a").await, Some("2".into()));
     }
 }
@@ -530,10 +511,9 @@ async fn a_continuous_backup_restores_a_revision_or_a_time() {
     runner.catch_up();
 
     let undo = format!("undo /app/ -y --from {}", cluster.path("archive").display());
-    ctl.fails(&undo, exit::FAILURE, "needs --to").await;
+    ctl.rejects(&undo, "needs --to").await;
     let unix_time = format!("{undo} --to 1772374800");
-    ctl.fails(&unix_time, exit::FAILURE, "write 2026-03-01T14:20:00")
-        .await;
+    ctl.rejects(&unix_time, "write 2026-03-01T14:20:00").await;
     for (point, expected) in [(first.to_string(), "1"), (time, "2")] {
         ctl.ok(&format!("{undo} --to {point}")).await;
         assert_eq!(value(&client, "/app/a").await, Some(expected.into()));

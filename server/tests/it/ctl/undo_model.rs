@@ -94,7 +94,7 @@ async fn run(seed: u64) {
         let is_mistake = true;
         world.change(is_mistake).await;
     }
-    let read = || world.server.ask("GET", "/v2/keys/app/short", "");
+    let read = || world.server.get("/v2/keys/app/short");
     eventually("the TTL expires", async || read().await.status == 404).await;
     world.keys.retain(|key, _| !key.starts_with("/app/short/"));
     // This mistake ensures that the undo has something to do, and so asks for confirmation.
@@ -264,7 +264,7 @@ impl World {
         let mut keys = Keys::new();
         for (key, (value, lease)) in contents(&self.client).await.1 {
             let [key, value] = [key, value].map(|it| String::from_utf8_lossy(&it).into_owned());
-            let node = self.server.ask("GET", &format!("/v2/keys{key}"), "").await;
+            let node = self.server.get(&format!("/v2/keys{key}")).await;
             let expiry = if LEASES.contains(&lease) {
                 Expiry::Lease(lease)
             } else if node.body.contains("\"ttl\"") {

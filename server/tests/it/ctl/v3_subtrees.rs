@@ -58,8 +58,7 @@ async fn a_tree_shows_every_key() {
     assert_eq!(ctl.ok("tree app").await, app);
     let last = json!({ "keyBase64": "YXBwL/4=", "value": "3" });
     assert_eq!(ctl.json("tree app/").await, last);
-    ctl.fails("tree missing", exit::REQUEST_FAILED, "no keys")
-        .await;
+    ctl.request_fails("tree missing", "no keys").await;
     let get = "--api v3 get --prefix app/ --limit 1 -w json";
     assert_eq!(ctl.ok(&format!("{get} --stream")).await, ctl.ok(get).await);
 
@@ -82,8 +81,7 @@ async fn every_key_survives_an_export_and_an_import() {
             let target = TestServer::start(&[flag]).await;
             let (ctl, client) = (Ctl::new(&[target.address]), connect(target.address));
             ctl.ok("put app/leased other").await;
-            ctl.fails(&format!("import {file}"), exit::FAILURE, "app/leased")
-                .await;
+            ctl.rejects(&format!("import {file}"), "app/leased").await;
             ctl.ok(&format!("import {file} --overwrite --dry-run"))
                 .await;
             assert_eq!(contents(&client).await.len(), 1);
@@ -120,13 +118,13 @@ async fn a_restricted_user_copies_a_subtree_without_v2() {
     alice("put app/surplus 1").await;
     alice(&format!("import {file} --prefix app --prune")).await;
     assert_eq!(alice("get --prefix app/ --hex").await, before);
-    ctl.fails("-u alice:secret export", exit::FAILURE, "permission denied")
+    ctl.rejects("-u alice:secret export", "permission denied")
         .await;
 
     let open = TestServer::start(&["--enable-v2=false"]).await;
     let import = format!("import {file}");
     Ctl::new(&[open.address])
-        .fails(&import, exit::FAILURE, "widen access")
+        .rejects(&import, "widen access")
         .await;
 }
 

@@ -14,10 +14,7 @@ async fn a_permanent_learner_votes_only_after_promotion() {
     cluster.add_and_start(0, learner, true).await;
     cluster.wait_for_health(learner).await;
     assert_eq!(
-        cluster
-            .ask(learner, "PUT", "/v2/keys/a", "value=1")
-            .await
-            .status,
+        cluster.put(learner, "/v2/keys/a", "value=1").await.status,
         201
     );
     assert_eq!(cluster.member_entry(0, learner).await["isLearner"], true);
@@ -28,10 +25,7 @@ async fn a_permanent_learner_votes_only_after_promotion() {
         "1"
     );
     cluster.kill(learner);
-    assert_eq!(
-        cluster.ask(0, "PUT", "/v2/keys/a", "value=2").await.status,
-        200
-    );
+    assert_eq!(cluster.put(0, "/v2/keys/a", "value=2").await.status, 200);
 
     cluster.run(learner);
     let id = cluster.member_id(0, learner).await;
@@ -122,14 +116,11 @@ async fn only_root_changes_members_when_auth_is_enabled() {
     for user in ["root", "bob"] {
         let body = json!({"user": user, "password": "pw"}).to_string();
         let created = cluster
-            .ask(0, "PUT", &format!("/v2/auth/users/{user}"), &body)
+            .put(0, &format!("/v2/auth/users/{user}"), &body)
             .await;
         assert_eq!(created.status, 201);
     }
-    assert_eq!(
-        cluster.ask(0, "PUT", "/v2/auth/enable", "").await.status,
-        200
-    );
+    assert_eq!(cluster.put(0, "/v2/auth/enable", "").await.status, 200);
     // The credentials are `root:pw` and `bob:pw`.
     let root = [JSON, ("Authorization", "Basic cm9vdDpwdw==")];
     let bob = [JSON, ("Authorization", "Basic Ym9iOnB3")];
@@ -172,18 +163,12 @@ async fn the_cluster_format_flag_postpones_activation() {
 #[tokio::test]
 async fn a_long_poll_reports_changes_of_its_own_cluster_only() {
     let server = TestServer::start(&[]).await;
-    let list = server.ask("GET", "/v2/members", "").await;
+    let list = server.get("/v2/members").await;
     let version = list.header("X-Quorate-Members-Version").unwrap();
-    let foreign = server.ask("GET", "/v2/members/changes?after=1-1", "").await;
+    let foreign = server.get("/v2/members/changes?after=1-1").await;
     assert_eq!(foreign.status, 409);
     let outdated = format!("/v2/members/changes?after={version}0");
-    assert!(
-        server
-            .ask("GET", &outdated, "")
-            .await
-            .body
-            .contains(version)
-    );
+    assert!(server.get(&outdated).await.body.contains(version));
 
     let mut poll = server.client().await;
     poll.open(&format!("/v2/members/changes?after={version}"))

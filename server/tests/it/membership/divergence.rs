@@ -15,7 +15,7 @@ pub(super) const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";
 impl Cluster {
     /// How many hash comparisons on `member` had this `result`: `equal` or `different`.
     async fn comparisons(&self, member: usize, result: &str) -> f64 {
-        let metrics = Exposition::parse(&self.ask(member, "GET", "/metrics", "").await.body);
+        let metrics = Exposition::parse(&self.get(member, "/metrics").await.body);
         let values = metrics.values("quorate_hash_comparisons_total", &[("result", result)]);
         values.iter().sum()
     }
@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     async fn status_of(&self, member: usize, path: &str) -> u16 {
-        self.ask(member, "GET", path, "").await.status
+        self.get(member, path).await.status
     }
 }
 
@@ -106,7 +106,7 @@ async fn a_corrupt_leader_is_named_and_steps_aside_until_it_is_removed() {
     }
     let moved = async || cluster.leader().await != 2;
     cluster.eventually("another member leads", moved).await;
-    let health = cluster.ask(2, "GET", "/health", "").await;
+    let health = cluster.get(2, "/health").await;
     assert_eq!(health.status, 503);
     assert!(health.body.contains("ALARM CORRUPT"), "{}", health.body);
     for (path, status) in [

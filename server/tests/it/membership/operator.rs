@@ -58,7 +58,7 @@ impl Cluster {
     }
 
     pub(super) async fn member_list(&self, via: usize) -> Vec<Value> {
-        let list = self.ask(via, "GET", "/v2/members", "").await.document();
+        let list = self.get(via, "/v2/members").await.document();
         list["members"].as_array().expect("members").clone()
     }
 
@@ -118,7 +118,7 @@ impl Cluster {
     }
 
     pub(super) async fn active_format(&self, via: usize) -> u8 {
-        let response = self.ask(via, "GET", "/v2/members", "").await;
+        let response = self.get(via, "/v2/members").await;
         let format = response.header("X-Quorate-Cluster-Format");
         format.and_then(|text| text.parse().ok()).expect("a format")
     }

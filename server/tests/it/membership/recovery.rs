@@ -32,10 +32,7 @@ async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     let mut cluster = Cluster::start(3, &[]).await;
     let load = Workload::with_retries(&cluster.addresses()[..1]);
     load.wait_for_progress(&cluster).await;
-    assert_eq!(
-        cluster.ask(0, "PUT", "/v2/keys/a", "value=1").await.status,
-        201
-    );
+    assert_eq!(cluster.put(0, "/v2/keys/a", "value=1").await.status, 201);
     cluster.kill(1);
     cluster.kill(2);
     // A member may acknowledge a write that so far only the other two have on disk.
@@ -56,18 +53,9 @@ async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     cluster.run(1);
     cluster.run(2);
     cluster.wait_for_health(1).await;
-    assert_eq!(
-        cluster
-            .ask(1, "PUT", "/v2/keys/old", "value=1")
-            .await
-            .status,
-        201
-    );
+    assert_eq!(cluster.put(1, "/v2/keys/old", "value=1").await.status, 201);
     load.verify(&cluster, &[0, joined]).await;
-    assert_eq!(
-        cluster.ask(joined, "GET", "/v2/keys/a", "").await.status,
-        200
-    );
-    assert_eq!(cluster.ask(0, "GET", "/v2/keys/old", "").await.status, 404);
+    assert_eq!(cluster.get(joined, "/v2/keys/a").await.status, 200);
+    assert_eq!(cluster.get(0, "/v2/keys/old").await.status, 404);
     assert_eq!(cluster.member_list(0).await.len(), 2);
 }

@@ -47,11 +47,11 @@ async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
     assert_eq!(Vec::from_iter(events.lines().map(node)), written);
 
     let mut client = Client::connect(gateway.address).await;
-    let machines = client.ask("GET", "/v2/machines", "").await.body;
+    let machines = client.get("/v2/machines").await.body;
     assert_eq!(machines.split(", ").count(), 3, "{machines}");
     let followers = || async {
         let stats = cluster
-            .ask(cluster.leader().await, "GET", "/v2/stats/leader", "")
+            .get(cluster.leader().await, "/v2/stats/leader")
             .await
             .document();
         (stats["followers"].as_object()?.len() == 2).then_some(())
@@ -59,7 +59,7 @@ async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
     cluster
         .until("statistics for two followers", followers)
         .await;
-    let metrics = cluster.ask(2, "GET", "/metrics", "").await.body;
+    let metrics = cluster.get(2, "/metrics").await.body;
     assert!(metrics.contains(&cluster.member_id(2, 4).await));
     assert!(!metrics.contains(&first_id), "{metrics}");
 }

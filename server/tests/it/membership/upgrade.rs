@@ -90,7 +90,7 @@ async fn catch_up_by_snapshot(cluster: &mut Cluster, member: usize, version: Ver
     let form = format!("value={}", "x".repeat(16 << 10));
     let trim = || async {
         let leader = cluster.leader().await;
-        cluster.ask(leader, "PUT", "/v2/keys/filler", &form).await;
+        cluster.put(leader, "/v2/keys/filler", &form).await;
         (cluster.raft_field(leader, "first").await.as_u64()? > reached? + 1).then_some(())
     };
     cluster.until("the leader trims its log", trim).await;

@@ -289,7 +289,7 @@ impl Cluster {
         let probe = || async {
             let mut states = BTreeSet::new();
             for index in 0..self.addresses().len() {
-                let metrics = self.ask(index, "GET", "/metrics", "").await;
+                let metrics = self.get(index, "/metrics").await;
                 let number = |name| metrics.metric(name)?.parse::<u64>().ok();
                 // A member that is still starting does not export these metrics yet.
                 states.insert((
@@ -304,12 +304,12 @@ impl Cluster {
 
     /// Waits until `member` serves linearizable reads.
     pub(crate) async fn wait_for_health(&self, member: usize) {
-        let is_healthy = async || self.ask(member, "GET", "/health", "").await.status == 200;
+        let is_healthy = async || self.get(member, "/health").await.status == 200;
         self.eventually("the member is healthy", is_healthy).await;
     }
 
     pub(crate) async fn metric_value(&self, member: usize, name: &str) -> String {
-        let metrics = self.ask(member, "GET", "/metrics", "").await;
+        let metrics = self.get(member, "/metrics").await;
         metrics
             .metric(name)
             .unwrap_or_else(|| panic!("no metric {name}"))
@@ -356,15 +356,23 @@ impl Cluster {
         self.client(index).await.ask(method, target, form).await
     }
 
+    pub(crate) async fn get(&self, index: usize, target: &str) -> Response {
+        self.ask(index, "GET", target, "").await
+    }
+
+    pub(crate) async fn put(&self, index: usize, target: &str, form: &str) -> Response {
+        self.ask(index, "PUT", target, form).await
+    }
+
     /// A field of the Raft state in a member's `/debug/vars`.
     pub(crate) async fn raft_field(&self, index: usize, name: &str) -> serde_json::Value {
-        let vars = self.ask(index, "GET", "/debug/vars", "").await.document();
+        let vars = self.get(index, "/debug/vars").await.document();
         vars["quorate"]["raft"][name].clone()
     }
 
     /// Whether a member's series `name`, including its exact labels, is non-zero.
     pub(crate) async fn metric_is_nonzero(&self, index: usize, name: &str) -> bool {
-        let metrics = self.ask(index, "GET", "/metrics", "").await;
+        let metrics = self.get(index, "/metrics").await;
         metrics.metric(name).is_some_and(|value| value != "0")
     }
 
@@ -431,7 +439,7 @@ pub(crate) async fn wait_for_value(cluster: &Cluster, index: usize, value: &str)
     let expected = format!("\"value\":\"{value}\"");
     let probe = || async {
         let target = "/v2/keys/k?quorum=false";
-        let response = cluster.ask(index, "GET", target, "").await;
+        let response = cluster.get(index, target).await;
         let age = response.age()?;
         response.body.contains(&expected).then_some(age)
     };
@@ -451,7 +459,7 @@ pub(crate) async fn write_via_member(cluster: &Cluster, index: usize, value: &st
 
 async fn put(cluster: &Cluster, index: usize, value: &str) -> Option<()> {
     let form = format!("value={value}");
-    let response = cluster.ask(index, "PUT", "/v2/keys/k", &form).await;
+    let response = cluster.put(index, "/v2/keys/k", &form).await;
     let response = unless_unavailable(response)?;
     assert!(matches!(response.status, 200 | 201), "{response:?}");
     Some(())

@@ -11,6 +11,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 use crate::support::cluster::Cluster;
+use crate::support::exit;
 use crate::support::harness::TestServer;
 use crate::support::programs::ctl_program;
 
@@ -84,6 +85,15 @@ impl Ctl {
             finished.stderr.contains(message),
             "{arguments}: {finished:?}"
         );
+    }
+
+    /// Like [`Self::fails`], with [`exit::FAILURE`].
+    pub(crate) async fn rejects(&self, arguments: &str, message: &str) {
+        self.fails(arguments, exit::FAILURE, message).await;
+    }
+
+    pub(crate) async fn request_fails(&self, arguments: &str, message: &str) {
+        self.fails(arguments, exit::REQUEST_FAILED, message).await;
     }
 
     /// Expects success, with `message` on standard error.

@@ -4,7 +4,6 @@
 /// Invalid arguments, a local error, or a refused member or auth change. In v3, a failed request.
 pub(crate) const FAILURE: i32 = 1;
 pub(crate) const NO_CONNECTION: i32 = 2;
-pub(crate) const UNKNOWN_COMMAND: i32 = 3;
 pub(crate) const REQUEST_FAILED: i32 = 4;
 /// A health report found a problem, or a member has not finished a purge.
 pub(crate) const UNHEALTHY: i32 = 5;

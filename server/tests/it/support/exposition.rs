@@ -8,7 +8,7 @@ use crate::support::client::Client;
 /// The integer value of a server's series, including its exact labels.
 pub(crate) async fn metric(address: SocketAddr, series: &str) -> u64 {
     let mut client = Client::connect(address).await;
-    let metrics = client.ask("GET", "/metrics", "").await;
+    let metrics = client.get("/metrics").await;
     metrics.metric(series).expect(series).parse().expect(series)
 }
 

@@ -81,6 +81,14 @@ impl TestServer {
         self.client().await.ask(method, target, form).await
     }
 
+    pub(crate) async fn get(&self, target: &str) -> Response {
+        self.ask("GET", target, "").await
+    }
+
+    pub(crate) async fn put(&self, target: &str, form: &str) -> Response {
+        self.ask("PUT", target, form).await
+    }
+
     /// Opens a v2 watch on a new connection.
     pub(crate) async fn watch(&self, target: &str) -> Client {
         let mut client = self.client().await;

@@ -54,6 +54,10 @@ impl Process {
         client.ask(method, target, form).await
     }
 
+    pub(crate) async fn get(&self, target: &str) -> Response {
+        self.ask("GET", target, "").await
+    }
+
     pub(crate) fn signal(&self, signal: Signal) {
         self.child.signal(signal).expect("a running process");
     }

@@ -118,7 +118,7 @@ async fn an_idle_connection_gets_goaway_at_the_connection_limit() {
         idle.wait_for(GOAWAY, 0).await;
         drop(idle);
     };
-    let (response, ()) = tokio::join!(server.ask("GET", "/metrics", ""), leave);
+    let (response, ()) = tokio::join!(server.get("/metrics"), leave);
     let name = r#"quorate_client_limited_total{limit="max-connections",action="drained"}"#;
     assert_eq!(response.metric(name), Some("1"));
 }

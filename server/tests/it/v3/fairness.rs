@@ -21,7 +21,7 @@ const VALUE_BYTES: usize = 1 << 20;
 /// Waits until a metric is at least `least`, and returns it.
 async fn metric_reaches(member: &Cluster, name: &str, least: usize) -> usize {
     let probe = || async {
-        let metrics = member.ask(0, "GET", "/metrics", "").await;
+        let metrics = member.get(0, "/metrics").await;
         metrics
             .metric(name)?
             .parse()

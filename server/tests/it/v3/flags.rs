@@ -11,9 +11,9 @@ async fn v2_can_be_disabled() {
     let server = TestServer::start(&["--enable-v2=false"]).await;
     put(&connect(server.address), "/a", "").await;
     for path in ["/v2/keys/a", "/%762/keys/a", "/v2/members", "/new"] {
-        assert_eq!(server.ask("GET", path, "").await.status, 404, "{path}");
+        assert_eq!(server.get(path).await.status, 404, "{path}");
     }
-    assert_eq!(server.ask("GET", "/health", "").await.status, 200);
+    assert_eq!(server.get("/health").await.status, 200);
 }
 
 #[tokio::test]
@@ -30,7 +30,7 @@ async fn v3_and_the_reported_versions_follow_the_cluster_format() {
         let expected = format!(r#"{{"etcdserver":"{version}","etcdcluster":"{cluster}"}}"#);
         let is_reported = async || {
             let mut client = Client::connect(server.address).await;
-            client.ask("GET", "/version", "").await.body.trim_end() == expected
+            client.get("/version").await.body.trim_end() == expected
         };
         eventually(&expected, is_reported).await;
         if cluster == "3.4.0" {

@@ -130,7 +130,7 @@ async fn a_trusted_certificate_without_a_user_may_only_observe_and_use_empty_lea
 #[tokio::test]
 async fn without_v2_the_member_list_needs_a_login() {
     let server = TestServer::start(&["--enable-v2=false"]).await;
-    assert_eq!(server.ask("GET", "/admin/members", "").await.status, 200);
+    assert_eq!(server.get("/admin/members").await.status, 200);
     let root = Session::anonymous(server.address).enable_auth().await;
     root.add_user("user", &[]).await;
     let user = root.login("user").await;

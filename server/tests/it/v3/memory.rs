@@ -152,7 +152,7 @@ async fn idle_streams_without_a_login_leave_memory_for_logins_probes_and_keepali
         "too many requests",
     );
 
-    assert_eq!(server.ask("GET", "/readyz", "").await.status, 200);
+    assert_eq!(server.get("/readyz").await.status, 200);
     other
         .login("root")
         .await
@@ -174,16 +174,16 @@ async fn v2_watches_and_bodies_count_against_the_same_budget() {
     }
     assert!(used_bytes(&server).await > 2 * MIB);
     let form = format!("value={}", "x".repeat(1 << 20));
-    assert_eq!(server.ask("PUT", "/v2/keys/b", &form).await.status, 201);
+    assert_eq!(server.put("/v2/keys/b", &form).await.status, 201);
     let held = watch_until_rejected(&connect(server.address), &"a".repeat(20_000)).await;
     let form = format!("value={}", "x".repeat(1_400_000));
-    let refused = server.ask("PUT", "/v2/keys/b", &form).await;
+    let refused = server.put("/v2/keys/b", &form).await;
     let headers = ["Retry-After", "Quorate-Limit"].map(|it| refused.header(it));
     assert_eq!(
         (refused.status, headers),
         (503, [Some("1"), Some("client-memory")])
     );
-    assert_eq!(server.ask("PUT", "/v2/keys/b", "value=1").await.status, 200);
+    assert_eq!(server.put("/v2/keys/b", "value=1").await.status, 200);
     drop((watchers, held));
     eventually("memory is released", async || {
         used_bytes(&server).await < MIB

@@ -11,7 +11,7 @@ use crate::support::session::Session;
 use crate::support::wait::eventually;
 
 async fn metrics(server: &TestServer) -> Exposition {
-    Exposition::parse(&server.ask("GET", "/metrics", "").await.body)
+    Exposition::parse(&server.get("/metrics").await.body)
 }
 
 async fn wait_for_metric(server: &TestServer, name: &str, is_expected: impl Fn(f64) -> bool) {
@@ -30,7 +30,7 @@ async fn liveness_probes_pass_without_a_majority_and_after_a_restart() {
             cluster.run_with(0, &["--election-timeout=40000"]);
         }
         let is_leaderless = async || {
-            let response = cluster.ask(0, "GET", "/readyz/leader", "").await;
+            let response = cluster.get(0, "/readyz/leader").await;
             response.body.contains("no leader")
         };
         cluster
@@ -49,10 +49,10 @@ async fn liveness_probes_pass_without_a_majority_and_after_a_restart() {
             ("/readyz?exclude=serializable_read", 503),
             ("/readyz/unknown", 404),
         ] {
-            let response = cluster.ask(0, "GET", probe, "").await;
+            let response = cluster.get(0, probe).await;
             assert_eq!(response.status, status, "{probe}: {}", response.body);
         }
-        let health = cluster.ask(0, "GET", "/health", "").await.body;
+        let health = cluster.get(0, "/health").await.body;
         assert!(health.contains(r#""reason":"RAFT NO LEADER""#), "{health}");
     }
 }
@@ -85,11 +85,11 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
         size
     );
     for probe in ["/health", "/health?serializable=true"] {
-        let response = server.ask("GET", probe, "").await;
+        let response = server.get(probe).await;
         assert_eq!(response.status, 503);
         assert!(response.body.contains("NOSPACE"), "{}", response.body);
     }
-    let excluded = server.ask("GET", "/health?exclude=NOSPACE", "").await;
+    let excluded = server.get("/health?exclude=NOSPACE").await;
     assert_eq!(excluded.status, 200);
     post(
         server.address,
@@ -98,7 +98,7 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
         json!({"key": b64("0")}),
     )
     .await;
-    assert_eq!(server.ask("GET", "/health", "").await.status, 200);
+    assert_eq!(server.get("/health").await.status, 200);
 }
 
 #[tokio::test]

@@ -136,7 +136,7 @@ async fn a_flood_of_denials_neither_fills_the_log_nor_hides_changes_nor_forges_l
         guest.call("auth/disable", "{}").await;
     }
     root.ok("auth/disable", "{}").await;
-    let metrics = server.ask("GET", "/metrics", "").await.body;
+    let metrics = server.get("/metrics").await.body;
     assert!(metrics.contains("\nquorate_denied_requests_total 100\n"));
     assert!(metrics.contains("\nquorate_failed_logins_total 1\n"));
 
@@ -243,7 +243,7 @@ async fn every_download_of_the_log_is_audited() {
     let path = scratch.join("audit");
     let server = start_audited(&scratch, &path, &[]);
     let mut client = Client::connect(server.address).await;
-    assert_eq!(client.ask("PUT", "/admin/log", "").await.status, 200);
+    assert_eq!(client.put("/admin/log", "").await.status, 200);
     let probe = client.open_with("/admin/log?after=0-0-0", &[]).await;
     let applied = probe.header("x-quorate-applied").expect("a position");
     let target = format!("/admin/%6cog?after={applied}");

@@ -32,7 +32,7 @@ async fn health_is_served_unknown_methods_are_refused_and_calls_are_counted() {
     );
     put(&client, "a", "").await;
     let _watches = Watches::open(&client, watch_request("a", "", 0)).await;
-    let metrics = server.ask("GET", "/metrics", "").await.body;
+    let metrics = server.get("/metrics").await.body;
     let labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
     for line in [
         &format!("grpc_server_started_total{{{labels}}} 2"),

@@ -122,7 +122,7 @@ async fn closing_the_socket_ends_its_watches() {
     watch.call(r#"{"create_request":{"key":"<a>"}}"#).await;
     watch.send(CLOSE, "").await;
     assert_eq!(watch.frame().await.0, CLOSE);
-    let metrics = server.ask("GET", "/metrics", "").await.body;
+    let metrics = server.get("/metrics").await.body;
     assert!(metrics.contains("\netcd_debugging_mvcc_watcher_total 0\n"));
 }
 
