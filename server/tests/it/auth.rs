@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use crate::support::assert_contains;
 use crate::support::client::{Client, Response};
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
@@ -378,11 +379,7 @@ async fn enabling_auth_ends_only_the_watches_that_it_forbids() {
     guest.open(watch).await;
     alice.open_with(watch, &[ALICE]).await;
     switch_auth(&mut root, "PUT").await;
-    assert!(
-        rest_of_watch(&mut guest)
-            .await
-            .contains(r#""errorCode":110"#)
-    );
+    assert_contains(&rest_of_watch(&mut guest).await, r#""errorCode":110"#);
     for name in ["first", "second"] {
         let role = format!(r#"{{"role":"{name}"}}"#);
         as_root(&mut root, "PUT", &format!("/v2/auth/roles/{name}"), &role).await;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use quorate_harness::Signal;
 
+use crate::support::assert_contains;
 use crate::support::authority::Authority;
 use crate::support::cluster::{Cluster, free_port, wait_for_value, write};
 use crate::support::harness::{Scratch, TestServer};
@@ -153,9 +154,9 @@ fn only_one_bootstrap_method_is_accepted() {
     let mut command = command(&scratch.join("data"), &both);
     let stderr = command.output().expect("the program runs").stderr;
     let stderr = String::from_utf8(stderr).expect("UTF-8");
-    assert!(
-        stderr.contains("--discovery and --discovery-srv are mutually exclusive"),
-        "{stderr}"
+    assert_contains(
+        &stderr,
+        "--discovery and --discovery-srv are mutually exclusive",
     );
 }
 
@@ -353,9 +354,6 @@ async fn v3_discovery_uses_tls_and_a_login() {
     cluster.run_with(1, &["--discovery-insecure-skip-tls-verify"]);
     cluster.leader().await;
     let variables = cluster.get(0, "/debug/vars").await.body;
-    assert!(
-        variables.contains("--discovery-password=***"),
-        "{variables}"
-    );
+    assert_contains(&variables, "--discovery-password=***");
     assert!(!cluster.log(0).contains("secret"));
 }

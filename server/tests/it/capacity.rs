@@ -3,6 +3,7 @@
 use quorate_harness::Signal;
 
 use crate::limits::send_and_half_close;
+use crate::support::assert_contains;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
 use crate::support::exposition::metric;
@@ -85,11 +86,7 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
     for method in ["PUT", "POST"] {
         let refused = client.ask(method, "/v2/keys/more", "value=1").await;
         assert_eq!(refused.status, 503);
-        assert!(
-            refused.body.contains("--quota-backend-bytes"),
-            "{}",
-            refused.body
-        );
+        assert_contains(&refused.body, "--quota-backend-bytes");
     }
     let metrics = client.get("/metrics").await.body;
     assert!(metrics.contains("etcd_server_quota_backend_bytes 10000\n"));

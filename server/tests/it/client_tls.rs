@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::auth::{as_root, create_users_and_roles};
+use crate::support::assert_contains;
 use crate::support::authority::{Authority, expired, revocation_list};
 use crate::support::caller::{HttpConnection, TlsClient, certificates, server_certificate};
 use crate::support::harness::Scratch;
@@ -316,10 +317,7 @@ async fn a_failed_reload_keeps_the_old_certificate_and_is_logged_once() {
     files.replace("cert", &pair.0);
     server.signal(Signal::HUP);
     let logged = server.wait_for_log("are not usable");
-    assert!(
-        logged.contains("not the key of the certificate"),
-        "{logged}"
-    );
+    assert_contains(&logged, "not the key of the certificate");
     assert_eq!(served_certificate().await, old);
     files.replace("key", &pair.1);
     server.signal(Signal::HUP);

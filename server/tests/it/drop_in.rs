@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use quorate_harness::Signal;
 use tokio::net::TcpListener;
 
+use crate::support::assert_contains;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::files::{copy, testdata, unpack};
@@ -82,10 +83,7 @@ fn an_empty_store_is_not_served_in_place_of_etcds_data() {
             "--config-file=c.yml"
         };
         let error = try_start(&scratch, &[flag], variables).expect_err(data);
-        assert!(
-            error.contains(&format!("{data} holds etcd data")),
-            "{error}"
-        );
+        assert_contains(&error, &format!("{data} holds etcd data"));
         assert_eq!(
             fs::read_dir(scratch.join(".")).expect("listed").count(),
             2,
@@ -110,10 +108,7 @@ fn an_image_finds_the_data_in_the_working_directory_of_etcd() {
         ];
         copy(&testdata("etcd-v3/3.5"), scratch.join(data));
         let error = try_start(&scratch, &[flag], &image).expect_err(data);
-        assert!(
-            error.contains(&format!("{data} holds etcd data")),
-            "{error}"
-        );
+        assert_contains(&error, &format!("{data} holds etcd data"));
         for flags in [["--import-etcd-data", flag], [flag, ""]] {
             assert_eq!(try_start(&scratch, &flags, &image), Ok(()));
             assert!(scratch.join(data).join("quorate").is_dir());
@@ -248,13 +243,7 @@ async fn discovery_follows_relative_and_absolute_redirects() {
     });
     let member = TestServer::start(&[&flag, "--name=redirected"]).await;
     assert_eq!(member.put("/v2/keys/a", "value=1").await.status, 201);
-    assert!(
-        service
-            .get("/v2/keys/token")
-            .await
-            .body
-            .contains("redirected=")
-    );
+    assert_contains(&service.get("/v2/keys/token").await.body, "redirected=");
 }
 
 #[tokio::test]

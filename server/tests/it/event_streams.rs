@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_harness::Signal;
 
+use crate::support::assert_contains;
 use crate::support::client::{Client, Response};
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
@@ -45,10 +46,7 @@ impl Browser {
     /// Reads the event with this index.
     async fn expect_event(&mut self, index: u64) {
         let event = self.event().await.expect("an event");
-        assert!(
-            event.contains(&format!("\"modifiedIndex\":{index},")),
-            "{event}"
-        );
+        assert_contains(&event, &format!("\"modifiedIndex\":{index},"));
         assert_eq!(self.last_id, index.to_string());
     }
 }

@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
 use crate::auth::{as_root, create_users_and_roles};
+use crate::support::assert_contains;
 use crate::support::authority::revocation_list;
 use crate::support::caller::TlsClient;
 use crate::support::client::Client;
@@ -223,11 +224,9 @@ async fn bodies_arrive_intact_or_are_refused() {
             .is_err()
     );
     assert_eq!(client.call(key("HEAD"), &[], 200).await, "");
-    assert!(
-        client
-            .call(key("GET"), &[], 200)
-            .await
-            .contains(&format!("\"{value}\""))
+    assert_contains(
+        &client.call(key("GET"), &[], 200).await,
+        &format!("\"{value}\""),
     );
     assert_eq!(
         fixture.ctl(&server, "--http3 get /a").await,
@@ -322,11 +321,11 @@ async fn certificates_identify_users_until_they_are_revoked() {
     );
     let alice = async |command: &str| fixture.ctl(&server, command).await;
     alice("--http3 set /hers 1").await.expect("her own key");
-    assert!(
-        alice("--http3 set /other 1")
+    assert_contains(
+        &alice("--http3 set /other 1")
             .await
-            .expect_err("not her key")
-            .contains("110")
+            .expect_err("not her key"),
+        "110",
     );
     alice("--http3 -u root:rp set /other 1")
         .await
@@ -338,11 +337,9 @@ async fn certificates_identify_users_until_they_are_revoked() {
     assert!(error.contains("certificate"), "{error}");
 
     // The load generator has its own TLS and login code.
-    assert!(
-        alice("bench --requests=9")
-            .await
-            .expect_err("not her keys")
-            .contains("401")
+    assert_contains(
+        &alice("bench --requests=9").await.expect_err("not her keys"),
+        "401",
     );
     alice("-u root:rp bench --requests=9 --clients=2")
         .await

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 
 use crate::support::client::Client;
 use crate::support::harness::TestServer;
-use crate::support::http2;
+use crate::support::{assert_contains, http2};
 
 #[tokio::test]
 async fn large_values_and_bodies_are_refused_with_a_message() {
@@ -262,11 +262,7 @@ async fn a_request_line_may_hold_unescaped_characters() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     let response = client.put("/v2/keys/a#b", "value={\"a\":1}").await;
-    assert!(
-        response.body.contains("\"key\":\"/a#b\""),
-        "{}",
-        response.body
-    );
+    assert_contains(&response.body, "\"key\":\"/a#b\"");
     let target = "/v2/keys/a#b?prevValue={\"a\":1}";
     let response = client.put(target, "value=<").await;
     assert_eq!(response.status, 200, "{}", response.body);

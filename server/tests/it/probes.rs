@@ -1,5 +1,6 @@
 //! Tests of metrics and health probes.
 
+use crate::support::assert_contains;
 use crate::support::client::Client;
 use crate::support::exposition::Exposition;
 use crate::support::harness::TestServer;
@@ -207,11 +208,7 @@ async fn only_listed_origins_and_hosts_are_allowed() {
         .await;
     let response = client.answer(true).await;
     assert_eq!((response.status, response.header(ALLOWED)), (421, None));
-    assert!(
-        response.body.contains("--host-whitelist"),
-        "{}",
-        response.body
-    );
+    assert_contains(&response.body, "--host-whitelist");
 }
 
 #[tokio::test]

@@ -18,8 +18,8 @@ use tokio::task::JoinSet;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, free_port, write};
 use crate::support::harness::{Scratch, TestServer};
-use crate::support::http2;
 use crate::support::process::Process;
+use crate::support::{assert_contains, http2};
 
 pub(crate) async fn start(cluster: &Cluster, more: &[&str]) -> TestServer {
     let initial_cluster = cluster.initial_cluster_flag();
@@ -71,9 +71,9 @@ async fn the_proxy_forwards_requests_and_responses() {
     assert!(missing.status == 404 && missing.body.contains("\"errorCode\":100"));
     assert_eq!(client.ask("HEAD", "/v2/keys/a", "").await.status, 200);
     let metrics = client.get("/metrics").await.body;
-    assert!(
-        metrics.contains("etcd_proxy_handled_total{code=\"404\",method=\"GET\"} 1"),
-        "{metrics}"
+    assert_contains(
+        &metrics,
+        "etcd_proxy_handled_total{code=\"404\",method=\"GET\"} 1",
     );
     proxy.stop().await;
 }

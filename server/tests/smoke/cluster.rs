@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use crate::support::assert_contains;
 use crate::support::cluster::{Cluster, TIMEOUT, wait_for_value, write};
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
@@ -81,11 +82,7 @@ async fn members_generate_certificates_without_peer_verification() {
     write(&cluster, "k").await;
     for member in 0..3 {
         wait_for_value(&cluster, member, "k").await;
-        assert!(
-            cluster.log(member).contains("--peer-auto-tls"),
-            "{}",
-            cluster.log(member)
-        );
+        assert_contains(&cluster.log(member), "--peer-auto-tls");
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use quorate_harness::Signal;
 
+use crate::support::assert_contains;
 use crate::support::client::Client;
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, check_refused, command, spawn};
@@ -64,11 +65,7 @@ async fn a_stalled_log_reader_blocks_nothing() {
     let path = format!("/v2/keys/{}", "long/".repeat(200));
     for _ in 0..200 {
         let response = client.get(&path).await;
-        assert!(
-            response.body.contains("\"errorCode\":100"),
-            "{}",
-            response.body
-        );
+        assert_contains(&response.body, "\"errorCode\":100");
     }
     server.signal(Signal::TERM);
     let status = server.child.wait().expect("it ends");

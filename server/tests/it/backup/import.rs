@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::follow::Importer;
 use super::{Ctl, keys, on, put};
+use crate::support::assert_contains;
 use crate::support::blocking::ask;
 use crate::support::process::Process;
 
@@ -114,11 +115,7 @@ fn existing_keys_change_only_on_request() {
     ctl.run(&on(&server, "import file --prune --prefix=/a"));
     assert_eq!(values(), ["new", "new", "", "1"]);
     assert_eq!(index(), before + 1, "equal keys are not written again");
-    assert!(
-        ctl.run(&on(&server, "export"))
-            .1
-            .contains("omits hidden keys")
-    );
+    assert_contains(&ctl.run(&on(&server, "export")).1, "omits hidden keys");
 }
 
 #[test]

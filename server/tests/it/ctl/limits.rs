@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
 use super::Ctl;
+use crate::support::assert_contains;
 use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 use crate::support::v3::{
@@ -149,10 +150,7 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
     assert_eq!(ctl.ok("--api v3 alarm list").await, "");
     ctl.ok("status").await;
     let doctor = ctl.json("doctor").await.to_string();
-    assert!(
-        doctor.contains("prefix /q/ uses 10 of its 10 keys"),
-        "{doctor}"
-    );
+    assert_contains(&doctor, "prefix /q/ uses 10 of its 10 keys");
     for command in ["du", "du /q/0", "top", "limit list"] {
         assert!(ctl.ok(command).await.contains("10 / 10"), "{command}");
     }
@@ -328,11 +326,7 @@ async fn only_root_sets_rules_and_a_user_sees_and_meets_only_its_own() {
 #[tokio::test]
 async fn bad_rules_are_explained_and_names_stay_text() {
     let (cluster, ctl, _) = start(&["limit set /\x1b[2J\"\n\\/ --keys 0 --bytes 1MiB"]).await;
-    assert!(
-        ctl.ok("limit list")
-            .await
-            .contains(r#"prefix /\x1b[2J"\x0a\\/"#)
-    );
+    assert_contains(&ctl.ok("limit list").await, r#"prefix /\x1b[2J"\x0a\\/"#);
     let mut http = cluster.client(0).await;
     let metrics = http.get("/metrics").await.body;
     assert!(metrics.contains(r#"rule="prefix /%1B%5B2J%22%0A%5C/""#));

@@ -5,7 +5,7 @@ use rustix::process::Signal;
 
 use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
-use crate::support::exit;
+use crate::support::{assert_contains, exit};
 
 /// A script that prints its lock key, and then runs until it is stopped.
 const HOLD: &str = "sleep 100 & echo $QUORATE_LOCK_KEY; wait";
@@ -54,12 +54,9 @@ async fn a_lock_survives_members_killed_in_turn_but_not_a_lost_quorum() {
     assert!(holder.child.try_wait().expect("a child").is_none());
     cluster.kill(0);
     cluster.kill(1);
-    assert!(
-        holder
-            .exits(exit::LOCK_LOST)
-            .await
-            .stderr
-            .contains("did not confirm a renewal")
+    assert_contains(
+        &holder.exits(exit::LOCK_LOST).await.stderr,
+        "did not confirm a renewal",
     );
 }
 

@@ -4,6 +4,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
 use super::{Ctl, with_cluster};
+use crate::support::assert_contains;
 use crate::support::cluster::Cluster;
 
 /// Waits until `count` members are started voters.
@@ -119,10 +120,9 @@ async fn operator_commands_work_without_v2() {
     ctl.request_fails("ls /a", "--enable-v2=false").await;
     ctl.ok("move-leader m1").await;
     assert_eq!(ctl.json("status").await["leader"], id);
-    assert!(
-        ctl.ok("doctor --min-free-disk=1")
-            .await
-            .contains("authentication is off")
+    assert_contains(
+        &ctl.ok("doctor --min-free-disk=1").await,
+        "authentication is off",
     );
     ctl.ok(&format!(
         "snapshot save {}",

@@ -4,8 +4,8 @@ use rustix::process::Signal;
 
 use super::{Ctl, with_cluster, with_server};
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 use crate::support::wait::eventually;
+use crate::support::{assert_contains, exit};
 
 #[tokio::test]
 async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
@@ -23,11 +23,7 @@ async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
         .spawn("endpoint health --command-timeout 3s")
         .exits(exit::FAILURE)
         .await;
-    assert!(
-        health
-            .stderr
-            .contains(&format!("{} is unhealthy", addresses[0]))
-    );
+    assert_contains(&health.stderr, &format!("{} is unhealthy", addresses[0]));
 
     cluster.kill(leader);
     let stale = ctl.ok("get a --consistency s").await;
@@ -105,13 +101,7 @@ async fn v3_holders_take_turns_and_stop_when_their_key_is_deleted() {
     eventually("the second holder waits", is_queued).await;
     assert!(second.child.try_wait().expect("a child").is_none());
     ctl.ok(&format!("del {key}")).await;
-    assert!(
-        first
-            .exits(exit::LOCK_LOST)
-            .await
-            .stderr
-            .contains("lost the lock")
-    );
+    assert_contains(&first.exits(exit::LOCK_LOST).await.stderr, "lost the lock");
     let number = |text: &str| text.parse::<u64>().expect("a token");
     assert!(number(&second.line().await) > number(token));
 }

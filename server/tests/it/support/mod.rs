@@ -21,3 +21,8 @@ pub(crate) mod wait;
 pub(crate) mod workload;
 
 pub(crate) use quorate_harness::{blocking, http as client};
+
+#[track_caller]
+pub(crate) fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in {text}");
+}

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 
 use super::b64;
+use crate::support::assert_contains;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
 use crate::support::session::{Session, expand};
@@ -157,10 +158,9 @@ async fn the_quota_raises_nospace_until_it_is_disarmed_or_keys_are_deleted() {
             .fails("kv/put", large("<b>"), "mvcc: database space exceeded")
             .await;
         assert_eq!(alarm().await, json!({"memberID": id, "alarm": "NOSPACE"}));
-        assert!(
-            admin.ok("maintenance/status", "{}").await["errors"]
-                .to_string()
-                .contains("NOSPACE")
+        assert_contains(
+            &admin.ok("maintenance/status", "{}").await["errors"].to_string(),
+            "NOSPACE",
         );
         admin.ok(path, remedy).await;
         assert!(alarm().await.is_null());

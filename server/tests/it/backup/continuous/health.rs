@@ -9,6 +9,7 @@ use serde_json::Value as Json;
 
 use super::stores::{Directory, Store as _};
 use super::{ctl, extract, fails, objects, put, send, succeeds, text, timelines};
+use crate::support::assert_contains;
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::files::testdata;
@@ -261,17 +262,9 @@ async fn a_full_backup_can_be_taken_at_any_time() {
 async fn doctor_says_whether_a_backup_exists() {
     let cluster = Cluster::start(1, &[]).await;
     let doctor = || text(&ctl(&cluster, "doctor --min-free-disk=0"));
-    assert!(
-        doctor().contains("WARN  backup: no restorable"),
-        "{}",
-        doctor()
-    );
+    assert_contains(&doctor(), "WARN  backup: no restorable");
     succeeds(&cluster, "snapshot save file");
-    assert!(
-        doctor().contains("ok    backup: the last snapshot"),
-        "{}",
-        doctor()
-    );
+    assert_contains(&doctor(), "ok    backup: the last snapshot");
     let runner = Runner::start(&cluster, "--to archive");
     let is_reported = || {
         doctor()
@@ -291,11 +284,7 @@ async fn doctor_says_whether_a_backup_exists() {
     };
     assert_eq!(report("-1").status, 400);
     assert_eq!(report("7200").status, 200);
-    assert!(
-        doctor().contains("2 h ago, and nothing newer"),
-        "{}",
-        doctor()
-    );
+    assert_contains(&doctor(), "2 h ago, and nothing newer");
 }
 
 /// In each fixture, release 0.1.1 (commit b0e18c17) backed up the values `a` and `b`, and `c` was
