@@ -20,10 +20,8 @@ const VALUE_BYTES: usize = 100;
 /// Keys changed between two checkpoints.
 const CHANGED: [usize; 3] = [1, 5_000, 100_000];
 
-/// Proposals in flight while keys are loaded and changed.
 const IN_FLIGHT: usize = 256;
 
-/// Checkpoints measured.
 const ROUNDS: usize = 5;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -64,7 +62,6 @@ fn measure_store(keys: usize) {
     }
 }
 
-/// Measures a member that checkpoints after each fixed number of changed keys.
 #[tokio::main(flavor = "current_thread")]
 async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
     // What one put counts toward `checkpoint_bytes`: its key, its value and 64 bytes of IDs.
@@ -110,7 +107,6 @@ async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Puts these keys, many at a time.
 async fn write(node: &Node, keys: Vec<usize>) -> Result<(), Box<dyn Error>> {
     let mut writers = tokio::task::JoinSet::new();
     for chunk in keys.chunks(keys.len().div_ceil(IN_FLIGHT).max(1)) {

@@ -5,7 +5,6 @@ use quorate_benches::fixture::{Cluster, key, put};
 
 const VALUE_BYTES: usize = 256;
 
-/// Keys written in turn.
 const KEYS: usize = 10_000;
 
 fn puts(criterion: &mut Criterion) {

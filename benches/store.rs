@@ -9,7 +9,6 @@ use quorate_core::rng::Rng;
 
 const VALUE_BYTES: usize = 100;
 
-/// Puts between two checkpoints, which bounds the set of pending changes.
 const CHECKPOINT_PUTS: u64 = 100_000;
 
 fn sizes(criterion: &mut Criterion) {

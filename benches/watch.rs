@@ -16,7 +16,6 @@ const WATCHES_MAX: usize = 262_144;
 const SCAN_MAX: usize = 1024;
 const COLD_MAX: usize = 4;
 
-/// Puts between two checkpoints.
 const CHECKPOINT_PUTS: u64 = 10_000;
 
 /// A put and the delivery of its event to watches that are up to date.

@@ -164,7 +164,6 @@ pub(crate) fn etcd_name(program: &Path) -> io::Result<String> {
         .replace(" Version:", ""))
 }
 
-/// Adds the subject to an error.
 pub(crate) fn about(subject: impl std::fmt::Display) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::other(format!("{subject}: {error}"))
 }

@@ -46,7 +46,6 @@ pub(crate) async fn run(contender: &Contender, duration: Duration) -> io::Result
     tokio::time::timeout(TIMEOUT + duration, measure).await?
 }
 
-/// A connection and its leases.
 struct Holder {
     client: GrpcClient,
     leases: Vec<i64>,

@@ -17,7 +17,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::broadcast;
 
-/// Makes this program the no-op server.
 pub(crate) const FLAG: &str = "--serve-no-op";
 
 #[tokio::main(flavor = "current_thread")]

@@ -17,7 +17,6 @@ const TOKEN: &str = "test";
 const SECRET: ClusterSecret = ClusterSecret([1; 32]);
 const OTHER_SECRET: ClusterSecret = ClusterSecret([2; 32]);
 
-/// A change to a correct hello.
 type Edit = fn(&mut Handshake);
 
 fn record() -> BootstrapRecord {
@@ -60,7 +59,6 @@ fn handle(roster: &Roster, name: &str) -> PeerHandle {
     entry.expect("the roster has the peer").handle
 }
 
-/// The correct hello of an initialized member.
 fn hello(number: u8) -> Handshake {
     let mut hello = Handshake::new(member(number), TOKEN.into());
     hello.cluster = Some(record().hash());

@@ -2,7 +2,7 @@
 //! orders for three. The simulator runs long random schedules of crashes and wiped disks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{Hash, Hasher};
+use std::hash::Hash;
 use std::rc::Rc;
 
 use quorate_core::rng::Rng;
@@ -29,7 +29,6 @@ struct World {
     stored_records: BTreeSet<(DiskId, u128)>,
 }
 
-/// Bounds on the events that may still happen.
 #[derive(Clone, Copy, Hash)]
 struct Limits {
     wipes: u32,
@@ -46,7 +45,6 @@ impl Limits {
     };
 }
 
-/// A peer's response to a handshake challenge.
 #[derive(Clone, Hash)]
 struct Handshake {
     challenge: u64,
@@ -59,7 +57,6 @@ struct Member {
     identity: MemberIdentity,
     disk: BootstrapState,
     write_in_flight: Option<BootstrapState>,
-    /// Handshake responses in transit.
     handshakes: Vec<Handshake>,
     challenges: u64,
     /// The disk ID in each peer's last handshake.
@@ -78,7 +75,6 @@ struct Packet {
     confirmation: Confirmation,
 }
 
-/// What can happen next.
 #[derive(Clone)]
 enum Event {
     /// A member challenges a peer, which responds.
@@ -128,7 +124,6 @@ impl World {
         world
     }
 
-    /// All relevant events that can happen next.
     fn possible_events(&self) -> Vec<Event> {
         let mut events = Vec::new();
         for (position, member) in self.members.iter().enumerate() {

@@ -401,7 +401,6 @@ fn snapshot_replies() -> Vec<(&'static str, SnapshotReply)> {
     ]
 }
 
-/// An append message with a single entry.
 fn append_message(payload: Payload) -> Message {
     message(MessageBody::Append {
         previous: id(6, 3),

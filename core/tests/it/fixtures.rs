@@ -16,7 +16,6 @@ pub(crate) const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-/// A random position in a list of `len` items.
 pub(crate) fn random_index(rng: &mut Rng, len: usize) -> usize {
     usize::try_from(rng.below(len as u64)).unwrap()
 }
@@ -70,7 +69,6 @@ pub(crate) fn path(text: &str) -> Path {
     Path::new(text.as_bytes()).expect("the path is valid")
 }
 
-/// A command without a client request ID.
 pub(crate) const fn command(operation: Operation) -> Command {
     Command {
         client: None,
@@ -106,7 +104,6 @@ pub(crate) fn set_value(key: &str, value: impl Into<Value>) -> Command {
     v2_put(key, Content::Value(value.into()), When::Always, None)
 }
 
-/// Sets a v2 key to a value of `bytes` bytes.
 pub(crate) fn set_sized(key: &str, bytes: usize) -> Command {
     set_value(key, vec![b'x'; bytes])
 }
@@ -130,12 +127,10 @@ pub(crate) fn delete_tree(key: &str) -> Command {
     }))
 }
 
-/// The peer URLs of member `number`.
 pub(crate) fn peer_urls(number: u64) -> Vec<String> {
     vec![format!("http://m{number}:2380")]
 }
 
-/// The name, disk and key of member `number`.
 pub(crate) fn identity(number: u64) -> Identity {
     Identity::new(format!("m{number}"), DiskId(number.into()), [7; 32])
 }
@@ -158,7 +153,6 @@ pub(crate) fn add_learner(number: u64) -> MembershipChange {
     }
 }
 
-/// The reason for which the store refused a request. Panics on any other error.
 #[track_caller]
 pub(crate) fn refusal(error: RequestError) -> Refusal {
     let RequestError::Store { error, .. } = error else {
@@ -167,7 +161,6 @@ pub(crate) fn refusal(error: RequestError) -> Refusal {
     error.reason
 }
 
-/// The reason for which a membership request was refused. Panics on any other error.
 pub(crate) fn membership_error(error: RequestError) -> MembershipError {
     let refusal = refusal(error);
     let Refusal::Membership(reason) = refusal else {

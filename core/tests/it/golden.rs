@@ -7,12 +7,10 @@ use std::{env, fs};
 
 use crate::tidy::root;
 
-/// The path of a file or folder in `testdata`.
 pub(crate) fn testdata(name: &str) -> PathBuf {
     root().join("core/testdata").join(name)
 }
 
-/// Asserts that `file` contains exactly `actual`.
 #[track_caller]
 pub(crate) fn assert_golden(file: &Path, actual: &str) {
     if env::var_os("UPDATE_EXPECT").is_some() {
@@ -46,7 +44,6 @@ pub(crate) fn assert_script(file: &Path, mut run_command: impl FnMut(&str) -> St
     assert_golden(file, &blocks.join("\n"));
 }
 
-/// Formats bytes as lowercase hexadecimal digits.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

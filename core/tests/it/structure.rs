@@ -7,7 +7,6 @@ use crate::tidy::{files, root, sources};
 
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
-/// Returns the identifier at the start of `text`.
 fn identifier(text: &str) -> &str {
     let mut words = text
         .trim_start()
@@ -132,12 +131,10 @@ fn top_level_modules_have_no_import_cycles() {
     assert!(problems.is_empty(), "{problems:#?}");
 }
 
-/// Returns the lines of a Markdown page that are outside code blocks.
 fn prose(page: &str) -> impl Iterator<Item = &str> {
     page.split("```").step_by(2).flat_map(str::lines)
 }
 
-/// Whether `page` has a heading that `#anchor` links to.
 fn has_anchor(page: &str, anchor: &str) -> bool {
     prose(page)
         .filter(|line| line.starts_with('#'))

@@ -51,7 +51,6 @@ fn walk(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The path and text of each Rust file.
 pub(crate) fn sources() -> impl Iterator<Item = (PathBuf, String)> {
     let rust = files()
         .into_iter()

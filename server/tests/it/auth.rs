@@ -241,7 +241,6 @@ async fn a_lagging_member_admits_no_revoked_user() {
     assert!(after.body.contains("\"value\":\"1\""), "{after:?}");
 }
 
-/// One client's writes: the times of each request and response, and the status.
 type WriteLog = Vec<(Instant, Instant, u16)>;
 
 async fn write_until_stopped(mut client: Client, stop: Arc<AtomicBool>) -> WriteLog {

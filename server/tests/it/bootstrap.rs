@@ -14,7 +14,6 @@ use crate::support::v3::{connect, delete, enable_auth, get, put, range_request};
 
 const WAITING: &str = "waiting for other members to register";
 
-/// Creates a token on `service` for `size` members.
 async fn token(service: &TestServer, size: usize) -> String {
     let token = service.get(&format!("/new?size={size}")).await;
     // The URL has the host from the request, and this client sends `test`.

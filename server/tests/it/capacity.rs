@@ -13,7 +13,6 @@ use crate::support::process::Process;
 
 const QUOTA: &str = "etcd_server_quota_backend_bytes";
 
-/// A form with a value of this many bytes.
 fn value(bytes: usize) -> String {
     format!("value={}", "x".repeat(bytes))
 }

@@ -161,7 +161,6 @@ async fn the_common_name_is_the_user_without_other_credentials() {
     assert_eq!(plain.status, 401, "without a certificate");
 }
 
-/// Counts successful and failed requests.
 #[derive(Default)]
 struct Load {
     successes: AtomicU64,
@@ -202,7 +201,6 @@ impl Load {
         }
     }
 
-    /// Waits for `count` more successful requests.
     async fn wait_for_successes(&self, count: u64) {
         let until = self.successes.load(Ordering::Relaxed) + count;
         while self.successes.load(Ordering::Relaxed) < until {

@@ -26,7 +26,6 @@ fn read(name: &str) -> String {
     fs::read_to_string(path).expect("a file for operators")
 }
 
-/// Collects the string fields called `name`, at any depth.
 fn strings<'a>(value: &'a Value, name: &str, found: &mut Vec<&'a str>) {
     match value {
         Value::Object(fields) => {

@@ -43,7 +43,6 @@ impl Browser {
         field("data: ").map(str::to_owned)
     }
 
-    /// Reads the event with this index.
     async fn expect_event(&mut self, index: u64) {
         let event = self.event().await.expect("an event");
         assert_contains(&event, &format!("\"modifiedIndex\":{index},"));

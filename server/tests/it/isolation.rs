@@ -21,7 +21,6 @@ use crate::support::http2::{END_HEADERS, END_STREAM, HEADERS, RST_STREAM, frame,
 
 const LIVENESS: [&str; 2] = ["/livez", "/health?exclude=NOSPACE&serializable=true"];
 
-/// The size of a member's pool for blocking work.
 const BLOCKING_THREADS: usize = 2;
 
 /// A member in this process, with a runtime for its clients that the test can block.

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use crate::support::blocking::ask;
 use crate::support::cluster::Cluster;
 
-/// A key with a TTL.
 #[derive(Clone, Debug)]
 struct TtlKey {
     target: String,
@@ -123,7 +122,6 @@ fn poll_key(address: SocketAddr, lease: &mut TtlKey) {
     }
 }
 
-/// Checks that no key expired before its TTL, or was seen long after it.
 fn check_lifetimes(leases: &[TtlKey], ttl: Duration) {
     /// How late a key may expire, allowing for elections, the expiry sweep and a busy machine.
     const LATE_MAX: Duration = Duration::from_secs(5);

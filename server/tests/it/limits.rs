@@ -242,7 +242,6 @@ async fn a_half_closed_connection_gets_all_of_a_long_response() {
     assert!(response.ends_with("}}\n"));
 }
 
-/// Sends `sent`, half-closes the connection and returns everything received.
 pub(crate) async fn send_and_half_close(server: &TestServer, sent: &str) -> String {
     let mut stream = TcpStream::connect(server.address).await.expect("a server");
     stream

@@ -16,7 +16,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(5600);
 /// The allowance for delays on a busy machine.
 const SLACK: Duration = Duration::from_secs(2);
 
-/// Runs `work` on a blocking thread.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("no panic")
 }

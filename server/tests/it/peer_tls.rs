@@ -6,7 +6,6 @@ use crate::support::authority::{self, Authority, Pair, expired};
 use crate::support::cluster::{Cluster, wait_for_value, write};
 use crate::support::workload::{Kind, Workload};
 
-/// Installs a certificate and its key for `member`.
 fn install_certificate(cluster: &Cluster, member: usize, (cert, key): Pair) {
     replace(cluster, &format!("m{member}.key"), &key);
     replace(cluster, &format!("m{member}.crt"), &cert);
@@ -27,7 +26,6 @@ fn flags(cluster: &Cluster, member: usize) -> Vec<String> {
     ]
 }
 
-/// Starts three members with certificates from one CA.
 async fn start_with_peer_tls() -> (Cluster, Authority) {
     // While a follower restarts, a short stall of the other one would depose the leader.
     let common = ["--log-format=json", "--election-timeout=1500"];

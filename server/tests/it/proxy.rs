@@ -31,7 +31,6 @@ pub(crate) async fn start(cluster: &Cluster, more: &[&str]) -> TestServer {
     TestServer::start(&flags).await
 }
 
-/// The proxy's available endpoints.
 async fn endpoints(proxy: &TestServer) -> BTreeSet<String> {
     let response = proxy.get("/v2/config/local/proxy").await;
     assert_eq!(response.status, 200);
@@ -194,7 +193,6 @@ async fn a_write_whose_member_dies_is_applied_once() {
     }
 }
 
-/// The number of watches on the only member.
 async fn watchers(cluster: &Cluster) -> u64 {
     let stats = cluster.get(0, "/v2/stats/store").await.document();
     stats["watchers"].as_u64().expect("a number")

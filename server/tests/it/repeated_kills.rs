@@ -17,7 +17,6 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 const KILL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A change in one member's availability.
 #[derive(Clone, Copy, Debug)]
 enum AvailabilityChange {
     Killed,
@@ -102,7 +101,6 @@ fn seconds_from(variable: &str) -> Option<Duration> {
     Some(Duration::from_secs(seconds))
 }
 
-/// Kills and restarts members for `duration`, and returns the timeline.
 async fn kill_and_restart(
     cluster: &mut Cluster,
     duration: Duration,

@@ -101,7 +101,6 @@ async fn a_watcher_that_falls_behind_gets_an_index_to_resume_from() {
     assert_eq!(slow.piece().await, None, "nothing follows");
 }
 
-/// Writes `count` values of `bytes` bytes each, concurrently over several connections.
 async fn write_many(server: &TestServer, count: usize, bytes: usize) {
     const CONNECTIONS: usize = 20;
     let address = server.address;

@@ -20,7 +20,6 @@ use crate::support::client::{Client, Response};
 use crate::support::files::testdata;
 use crate::support::harness::TestServer;
 
-/// The response headers that a transcript records.
 const SHOWN: &[&str] = &[
     "X-Etcd-Index",
     "Allow",
@@ -57,7 +56,6 @@ async fn responses_match_the_transcripts() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Replays a transcript and returns it with the actual responses.
 async fn replay(transcript: &str) -> String {
     let flags: Vec<_> = transcript
         .lines()
@@ -101,14 +99,12 @@ async fn replay(transcript: &str) -> String {
     actual
 }
 
-/// Splits a request into its method, target and form.
 fn split(request: &str) -> (&str, &str, &str) {
     let mut words = request.splitn(3, ' ');
     let mut word = || words.next().unwrap_or_default();
     (word(), word(), word())
 }
 
-/// Appends a response to the transcript `actual`.
 fn show(actual: &mut String, response: &Response) {
     let _ = write!(actual, "< {}", response.status);
     for name in SHOWN {

@@ -16,7 +16,6 @@ use super::member::{Member, START, Setup, bootstrap_record};
 use super::outputs::SentMessage;
 use crate::fixtures::{identity, membership_error, millis};
 
-/// The step in which time advances.
 const TICK: Duration = millis(20);
 
 /// The most ticks to wait for a condition, and the most rounds of messages within one tick.
@@ -27,7 +26,6 @@ pub(crate) struct Cluster {
     pub(crate) now: Instant,
     /// How long a link takes to carry one byte. Control messages are never delayed.
     pub(crate) time_per_byte: Duration,
-    /// Every message so far.
     pub(crate) sent: Vec<SentMessage>,
     pub(crate) snapshots_sent: usize,
     config: Config,
@@ -48,7 +46,6 @@ struct Link {
     is_control: bool,
 }
 
-/// A request that was submitted to a member.
 #[derive(Clone, Copy)]
 pub(crate) struct PendingRequest {
     pub(crate) member: NodeId,
@@ -178,7 +175,6 @@ impl Cluster {
         self.running.iter().copied().collect()
     }
 
-    /// Waits for a leader.
     pub(crate) fn leader(&mut self) -> NodeId {
         self.wait_for("a leader", |cluster| {
             cluster
@@ -214,14 +210,12 @@ impl Cluster {
         PendingRequest { member, id }
     }
 
-    /// Waits for the reply to a request.
     pub(crate) fn reply(&mut self, request: PendingRequest) -> Result<Reply, RequestError> {
         self.wait_for("a reply", |cluster| {
             cluster.members[&request.member].outputs.reply(request.id)
         })
     }
 
-    /// Waits for the reply to a request, and discards its content.
     pub(crate) fn result(&mut self, request: PendingRequest) -> Result<(), RequestError> {
         self.reply(request).map(drop)
     }
@@ -231,7 +225,6 @@ impl Cluster {
         self.result(request)
     }
 
-    /// Makes a linearizable read of the root directory.
     pub(crate) fn read(&mut self, member: NodeId) -> Result<Reply, RequestError> {
         let request = self.submit(member, |member| member.read("/", Consistency::Linearizable));
         self.reply(request)
@@ -247,7 +240,6 @@ impl Cluster {
         })
     }
 
-    /// Requests a membership change at `member`, and waits for its result.
     pub(crate) fn change(
         &mut self,
         member: NodeId,

@@ -18,7 +18,6 @@ use crate::fixtures::{identity, path, peer_urls};
 /// The clock's value when a test starts: 1,000 seconds.
 pub(super) const START: Instant = Instant(1_000_000_000_000);
 
-/// What a member starts with.
 #[derive(Clone)]
 pub(crate) struct Setup {
     pub(crate) config: Config,
@@ -67,7 +66,6 @@ impl Setup {
     }
 }
 
-/// The record of a new cluster whose members are numbered from 1 to `size`.
 pub(super) fn bootstrap_record(size: u64) -> BootstrapRecord {
     let members = (1..=size).map(|number| {
         let identity = identity(number);
@@ -162,7 +160,6 @@ impl Member {
         self.replica.store()
     }
 
-    /// The store as of the last durable checkpoint.
     pub(super) fn load_checkpoint(&self) -> Store {
         self.disk
             .checkpoint
@@ -202,7 +199,6 @@ impl Member {
         self.request(|request| Input::Read { request, query })
     }
 
-    /// Submits a v3 request.
     pub(crate) fn call(&mut self, call: impl Into<Call>) -> RequestId {
         self.request(|request| Input::Call {
             request,
@@ -225,7 +221,6 @@ impl Member {
         });
     }
 
-    /// Changes the member's current policy.
     pub(crate) fn update_policy(&mut self, change: impl FnOnce(&mut Policy)) {
         let mut policy = self.replica.policy().clone();
         change(&mut policy);
@@ -252,7 +247,6 @@ impl Member {
         had_output
     }
 
-    /// Makes the write in flight durable, and reports that to the replica.
     #[track_caller]
     pub(crate) fn complete_write(&mut self) {
         if let Some(last) = self.write_in_flight.as_ref().and_then(|it| it.install) {
@@ -263,7 +257,6 @@ impl Member {
         self.driver.complete_write(self.now);
     }
 
-    /// Makes the checkpoint in flight durable, and reports that to the replica.
     #[track_caller]
     pub(crate) fn complete_checkpoint(&mut self) {
         self.driver.complete_checkpoint(self.now);

@@ -8,7 +8,6 @@ use quorate_core::{
     EndReason, Index, LogId, NodeId, PeerFault, RequestError, RequestId, V2Index, WatchId, Write,
 };
 
-/// A replica's outputs, by kind and oldest first.
 #[derive(Default)]
 pub(crate) struct Outputs {
     pub(crate) writes: Vec<Write>,
@@ -96,7 +95,6 @@ impl Outputs {
         *self = Self::default();
     }
 
-    /// The reply to `request`, unless it is still pending.
     pub(crate) fn reply(&self, request: RequestId) -> Option<Result<Reply, RequestError>> {
         let (_, result) = self.replies.iter().rfind(|(id, _)| *id == request)?;
         Some(result.clone())
@@ -114,7 +112,6 @@ impl Outputs {
         self.messages.iter().map(|sent| &sent.message.body)
     }
 
-    /// How often `body` was sent, to any peer.
     pub(crate) fn count_sent(&self, body: &MessageBody) -> usize {
         self.message_bodies().filter(|sent| *sent == body).count()
     }

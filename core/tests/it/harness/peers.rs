@@ -82,7 +82,6 @@ impl Member {
         assert!(self.replica.raft().is_leader());
     }
 
-    /// The node ID of member `number`.
     pub(crate) fn node_id(&self, number: u64) -> NodeId {
         let node = self.bootstrap.node_of(identity(number).disk);
         node.expect("the member is in the bootstrap record")

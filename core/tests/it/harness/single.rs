@@ -71,7 +71,6 @@ impl Member {
         self.now = end;
     }
 
-    /// Proposes `command` and returns its result.
     #[track_caller]
     pub(crate) fn write(&mut self, command: Command) -> Result<ReplyBody, RequestError> {
         let request = self.propose(command);
@@ -79,7 +78,6 @@ impl Member {
         self.result(request)
     }
 
-    /// The result of a request that must have completed.
     #[track_caller]
     pub(crate) fn result(&self, request: RequestId) -> Result<ReplyBody, RequestError> {
         let result = self

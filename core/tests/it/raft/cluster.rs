@@ -15,10 +15,8 @@ use quorate_core_testing::Log;
 
 use crate::fixtures::{append, command, id};
 
-/// The bootstrap record hash of every test cluster.
 const BOOTSTRAP_HASH: u128 = 0xb127;
 
-/// A disk at `term` whose log entries have the given `terms`.
 pub(super) fn disk_with_log(term: u64, terms: &[u64]) -> Log {
     Log {
         hard_state: HardState {
@@ -39,14 +37,12 @@ pub(super) fn disk_with_log(term: u64, terms: &[u64]) -> Log {
 pub(super) struct Member {
     pub(super) raft: Option<Raft>,
     pub(super) disk: Log,
-    /// Writes that were issued but are not yet durable.
     pub(super) writes_in_flight: VecDeque<Write>,
     /// The entries delivered as committed since its last start.
     pub(super) committed: Vec<Entry>,
     starts: u64,
 }
 
-/// A message in transit.
 #[derive(Clone, Debug)]
 pub(super) struct InFlightMessage {
     pub(super) from: NodeId,
@@ -60,7 +56,6 @@ pub(super) struct RaftCluster {
     pub(super) configuration: Configuration,
     pub(super) members: BTreeMap<NodeId, Member>,
     pub(super) network: VecDeque<InFlightMessage>,
-    /// Members that are isolated in both directions.
     pub(super) isolated: BTreeSet<NodeId>,
     pub(super) now: Instant,
 }
@@ -121,7 +116,6 @@ impl RaftCluster {
         cluster
     }
 
-    /// Starts `node` from `disk`.
     pub(super) fn insert(&mut self, node: NodeId, disk: Log) {
         let member = Member {
             raft: None,
@@ -272,7 +266,6 @@ impl RaftCluster {
         true
     }
 
-    /// Delivers a message, unless its receiver is down or either end is isolated.
     pub(super) fn deliver(&mut self, sent: InFlightMessage) {
         let now = self.now;
         let InFlightMessage { from, to, message } = sent;
@@ -284,7 +277,6 @@ impl RaftCluster {
         }
     }
 
-    /// Delivers all messages that are now in flight, in order.
     pub(super) fn deliver_all(&mut self) {
         for sent in std::mem::take(&mut self.network) {
             self.deliver(sent);
@@ -376,7 +368,6 @@ impl RaftCluster {
         self.raft_mut(node).read_index(RequestId(request))
     }
 
-    /// Delivers a message that the test has constructed.
     pub(super) fn inject(&mut self, from: u64, to: u64, term: u64, body: MessageBody) {
         let message = message(from, to, term, body);
         self.deliver(InFlightMessage {
@@ -386,7 +377,6 @@ impl RaftCluster {
         });
     }
 
-    /// The messages now in flight from `from` to `to`.
     pub(super) fn sent(&self, from: u64, to: u64) -> Vec<MessageBody> {
         let sent = self.network.iter();
         sent.filter(|sent| sent.from == NodeId(from) && sent.to == NodeId(to))
@@ -394,7 +384,6 @@ impl RaftCluster {
             .collect()
     }
 
-    /// The IDs of the entries in the in-memory log of `node`.
     pub(super) fn log(&self, node: u64) -> Vec<LogId> {
         let raft = self.raft(node);
         let indexes = raft.log_start().index.0 + 1..=raft.last().index.0;

@@ -784,7 +784,6 @@ fn thesis_10_2_1_a_leader_sends_while_it_writes_and_counts_itself_only_when_dura
     assert_eq!(cluster.raft(1).persisted_index(), Index(1));
 }
 
-/// The reads that are ready, with their read indexes.
 fn ready_reads(outputs: &[RaftOutput]) -> Vec<(RequestId, Index)> {
     let mut ready = Vec::new();
     for output in outputs {

@@ -19,7 +19,6 @@ use crate::harness::{Member, Setup};
 
 const REQUEST: RequestId = RequestId(1);
 
-/// A driver of a single member, written as for the released versions.
 struct ReleasedDriver {
     replica: Replica,
     now: Instant,

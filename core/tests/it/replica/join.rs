@@ -8,7 +8,6 @@ use quorate_core::{DiskId, MemberIdentity, NodeId, RequestError};
 use crate::fixtures::{add_learner, identity, peer_urls};
 use crate::harness::{Cluster, Member};
 
-/// The process of member `number`, after `change` to its configuration.
 fn joiner(number: u64, change: fn(&mut MemberIdentity)) -> MemberIdentity {
     let identity = identity(number);
     let mut joiner = MemberIdentity {

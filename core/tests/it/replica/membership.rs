@@ -35,7 +35,6 @@ fn format_1_cluster(size: u64) -> Cluster {
     cluster
 }
 
-/// Restarts a member as a version that supports at most `format`.
 fn restart_as(cluster: &mut Cluster, id: NodeId, format: ClusterFormat) {
     cluster.member(id).options.format_max = format;
     cluster.restart(id);

@@ -17,7 +17,6 @@ use crate::harness::{EndedWatch, Member};
 
 const TTL: Duration = seconds(1);
 
-/// Why a directory is removed.
 #[derive(Clone, Copy, PartialEq)]
 enum Removal {
     Delete,

@@ -16,7 +16,6 @@ const REQUEST: MessageBody = MessageBody::ReadIndex {
     counts: true,
 };
 
-/// The nonce of each read index request that `member` has sent.
 pub(super) fn sent_nonces(member: &Member) -> Vec<u64> {
     let mut nonces = Vec::new();
     for body in member.outputs.message_bodies() {

@@ -8,7 +8,6 @@ use quorate_core::{Config, Duration, EndReason, LogId, RequestError, Term, V2Ind
 use crate::fixtures::{append, id, matched, millis, seconds, set, set_with_ttl};
 use crate::harness::{Completion, Member, entry};
 
-/// The watches that have ended. Shutdown must be the reason for each.
 fn stopped_watches(member: &Member) -> Vec<WatchId> {
     let ended = &member.outputs.ended_watches;
     assert!(

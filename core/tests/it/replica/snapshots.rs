@@ -34,7 +34,6 @@ fn deliver_snapshot(member: &mut Member, store: Store) {
     member.poll();
 }
 
-/// The index that the member's last append reply acknowledged, if any.
 fn acknowledged(member: &Member) -> Option<Index> {
     let last_outcome = member.outputs.message_bodies().rev().find_map(|body| {
         let MessageBody::AppendReply { outcome, .. } = body else {
@@ -48,7 +47,6 @@ fn acknowledged(member: &Member) -> Option<Index> {
     }
 }
 
-/// Asserts which snapshot the write in flight installs, and how many entries it has.
 #[track_caller]
 fn assert_write_in_flight(member: &Member, install: Option<LogId>, entries: usize) {
     let write = member

@@ -39,7 +39,6 @@ impl Cluster {
         self.v3_result(request)
     }
 
-    /// Sets the keys `k00` to `k99` to `value`, in one revision.
     fn put_100_keys(&mut self, member: NodeId, value: &str) {
         let puts = (0..100).map(|number| put(&format!("k{number:02}"), value));
         self.call(member, Request::Kv(txn(puts))).unwrap();

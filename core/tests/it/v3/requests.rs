@@ -8,7 +8,6 @@ use quorate_core::store::{Command, Operation};
 
 use crate::fixtures::command;
 
-/// The log command for a v3 write.
 pub(super) fn v3_command(request: Request) -> Command {
     command(Operation::V3(Box::new(request.into())))
 }
@@ -47,7 +46,6 @@ pub(super) fn read_all_at(revision: i64) -> Op {
     })
 }
 
-/// A transaction without comparisons.
 pub(super) fn txn(success: impl IntoIterator<Item = Op>) -> Op {
     Op::Txn(Txn {
         success: success.into_iter().collect(),

@@ -30,7 +30,6 @@ const TXN_OPS_MAX: usize = 128;
 pub(super) struct TestStore {
     pub(super) store: Store,
     pub(super) watches: Watches,
-    /// The cluster time of the next entry.
     pub(super) now: ClusterTime,
     /// The last checkpoint, with the closed slices.
     pub(super) tables: Checkpoint,
@@ -38,7 +37,6 @@ pub(super) struct TestStore {
     pub(super) v2_events: Vec<Arc<Event>>,
 }
 
-/// The result of reading one key at a past revision.
 pub(super) struct HistoricalRead {
     pub(super) kv: Option<KeyValue>,
     pub(super) slices_loaded: usize,
@@ -67,7 +65,6 @@ impl SliceReader for IndexedSlices<'_> {
 }
 
 impl TestStore {
-    /// An empty store with v3 activated.
     pub(super) fn new() -> Self {
         let mut db = Self::from_store(Store::new());
         db.activate_v3();
@@ -119,7 +116,6 @@ impl TestStore {
         self.store.take_v3().map(|outcome| self.evaluate(outcome))
     }
 
-    /// Applies a command. Returns its result if it is a v3 write.
     pub(super) fn write(&mut self, command: Command) -> Option<Result<Reply, Error>> {
         self.apply(Payload::Command(command.into()))
     }
@@ -131,7 +127,6 @@ impl TestStore {
         self.write(command(Operation::Configure(settings)));
     }
 
-    /// Validates and executes a v3 request.
     pub(super) fn call(&mut self, request: Request) -> Result<Reply, Error> {
         request.validate(TXN_OPS_MAX)?;
         if request.is_write() {
@@ -181,7 +176,6 @@ impl TestStore {
         result
     }
 
-    /// Writes a checkpoint, and drops the closed history slices from memory.
     pub(super) fn checkpoint(&mut self) {
         let changes = self.store.take_changes();
         self.tables.write(&changes);
@@ -196,7 +190,6 @@ impl TestStore {
         self.watches.replaced(&self.store);
     }
 
-    /// The store's encoded rows, one per line, for a golden file.
     pub(super) fn format_rows(&self) -> String {
         let mut text = String::new();
         for (key, row) in self.store.encode() {
@@ -222,7 +215,6 @@ impl TestStore {
             .open_v3(&self.store, STREAM, watch, filter, credit_bytes);
     }
 
-    /// Opens a v2 watch of all keys.
     pub(super) fn watch_v2(&mut self) {
         let filter = Filter {
             path: Path::root(),

@@ -15,7 +15,6 @@ use super::test_store::TestStore;
 use crate::fixtures::command;
 use crate::harness::{Completion, Member, Setup};
 
-/// How a v3 request has ended.
 #[derive(Clone, Debug, PartialEq)]
 enum Status {
     Succeeded,
@@ -54,7 +53,6 @@ fn call_all<C: Into<Call>>(member: &mut Member, calls: impl IntoIterator<Item = 
     })
 }
 
-/// The status of each request of the last measurement, in the order of the replies.
 fn statuses(member: &Member) -> Vec<Status> {
     let results = member
         .outputs

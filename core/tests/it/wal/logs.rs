@@ -8,7 +8,6 @@ use quorate_core_testing::Log;
 
 use crate::fixtures::{random_index, set_sized};
 
-/// The file that lists the segments.
 pub(super) const SEGMENT_LIST: &str = "wal.segments";
 /// The file with the two slots for seals.
 pub(super) const SEALS: &str = "wal.seals";
@@ -106,7 +105,6 @@ pub(super) fn random_log(seed: u64, batches: u64) -> (Wal<MemoryFiles>, Vec<Log>
     (wal, states)
 }
 
-/// How much of a log is trimmed before it is sealed.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Trim {
     Nothing,

@@ -3,13 +3,12 @@
 //! the first index that no checkpoint covers.
 
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::wal::{Files, LogPurge, MemoryFiles, Wal};
+use quorate_core::wal::{LogPurge, MemoryFiles, Wal};
 use quorate_core::{ClusterTime, HardState, Index, LogId, Term, Write};
 
 use super::logs::{TINY_LIMITS, new_wal};
 use crate::fixtures::set_value;
 
-/// Appends one entry whose value repeats `text`.
 fn append(wal: &mut Wal<MemoryFiles>, term: u64, index: u64, text: &str) {
     let (term, index) = (Term(term), Index(index));
     let entry = Entry {

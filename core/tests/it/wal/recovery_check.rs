@@ -5,15 +5,13 @@
 
 use quorate_core::Write;
 use quorate_core::rng::Rng;
-use quorate_core::wal::{Files, MemoryFiles, Recovered, Wal, WalError};
+use quorate_core::wal::{MemoryFiles, Recovered, Wal, WalError};
 use quorate_core_testing::Log;
 
 use super::logs::{TINY_LIMITS, random_write, reopen};
 
-/// The result of recovering a corrupted log.
 #[derive(Debug, PartialEq)]
 pub(super) enum Recovery {
-    /// Every write was recovered.
     Intact,
     /// Entries are corrupt, and recovery has said so. A leader can repair the log.
     CorruptionReported,

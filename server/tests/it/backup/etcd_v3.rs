@@ -32,7 +32,6 @@ fn fixture(ctl: &Ctl, version: &str) -> (PathBuf, Json) {
     (directory, serde_json::from_slice(&served).expect("JSON"))
 }
 
-/// The records of a file in either format.
 pub(super) fn records_of(file: &[u8]) -> Vec<Record> {
     if !SnapshotFile::is_start(file) {
         return decode(file).expect("an intact backup");

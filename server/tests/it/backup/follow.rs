@@ -13,7 +13,6 @@ use crate::support::cluster::Cluster;
 use crate::support::process::{Process, spawn};
 use crate::support::v3::{connect, delete, enable_auth, get, grant, put, put_leased, put_request};
 
-/// A running `import --follow`, and its standard error.
 pub(super) struct Importer {
     pub(super) process: quorate_harness::Process,
     stderr: Lines<BufReader<ChildStderr>>,

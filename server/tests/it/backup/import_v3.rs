@@ -20,7 +20,6 @@ fn import(source: &Process, target: &Process, flags: &str) -> String {
     )
 }
 
-/// The revision and all keys.
 pub(super) async fn contents(client: &GrpcClient) -> (i64, Vec<pb::KeyValue>) {
     let response = client
         .range(range_request("\0", "\0"))

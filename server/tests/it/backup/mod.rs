@@ -27,7 +27,6 @@ use crate::support::client::{Client, Response};
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, quoratectl};
 
-/// Runs `quoratectl` in a scratch directory.
 struct Ctl(Scratch);
 
 impl Ctl {
@@ -77,12 +76,10 @@ impl Ctl {
     }
 }
 
-/// Prefixes a quoratectl command line with the endpoint of `server`.
 fn on(server: &Process, line: &str) -> String {
     format!("--endpoints={} {line}", server.address)
 }
 
-/// Sends a request to `/v2/keys` + `target`.
 fn keys(address: SocketAddr, method: &str, target: &str) -> Response {
     blocking::ask(address, method, &format!("/v2/keys{target}"), "").expect("a response")
 }

@@ -87,7 +87,6 @@ async fn a_boot_with_every_clock_a_month_ahead_expires_no_backup() {
     assert!(cluster.path("file").exists());
 }
 
-/// Runs `backup extract` for a time or a revision.
 async fn extract(cluster: &Cluster, time: &str) -> Finished {
     let [file, archive] = ["file", "archive"].map(|it| cluster.path(it).display().to_string());
     let line = format!("backup extract {file} --from {archive} --at {time}");

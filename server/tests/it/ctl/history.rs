@@ -38,7 +38,6 @@ async fn admin(address: SocketAddr, target: &str) -> (u16, Value) {
     admin_as(address, target, "").await
 }
 
-/// The events of each page.
 async fn pages(address: SocketAddr, target: &str) -> Vec<Vec<Value>> {
     let (mut pages, mut from) = (Vec::new(), String::new());
     loop {

@@ -43,7 +43,6 @@ fn if_exists(key: &str, success: pb::RequestOp, failure: pb::RequestOp) -> pb::T
     }
 }
 
-/// Starts one member, and runs these quoratectl commands.
 async fn start(commands: &[&str]) -> (Cluster, Ctl, GrpcClient) {
     let cluster = Cluster::start(1, &["--client-memory-bytes=64MiB"]).await;
     let (ctl, client) = (Ctl::new(&cluster.addresses()), cluster.addresses()[0]);

@@ -10,7 +10,6 @@ use crate::support::{assert_contains, exit};
 /// A script that prints its lock key, and then runs until it is stopped.
 const HOLD: &str = "sleep 100 & echo $QUORATE_LOCK_KEY; wait";
 
-/// Waits until the holder has renewed the TTL of its lock key.
 async fn next_renewal(cluster: &Cluster, ctl: &Ctl, key: &str) {
     let get = format!("get {key}");
     let index = || async { ctl.json(&get).await["node"]["modifiedIndex"].clone() };

@@ -7,7 +7,6 @@ use super::{Ctl, with_cluster};
 use crate::support::assert_contains;
 use crate::support::cluster::Cluster;
 
-/// Waits until `count` members are started voters.
 async fn wait_for_voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
     let all_vote = async || {
         let list = ctl.spawn("member list").finish().await.stdout;

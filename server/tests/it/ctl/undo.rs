@@ -25,7 +25,6 @@ use crate::support::wait::{eventually, ok_unless_unavailable};
 /// Each key's value and lease ID.
 type Contents = BTreeMap<Bytes, (Bytes, i64)>;
 
-/// The revision, and each key's value and lease.
 pub(super) async fn contents(client: &GrpcClient) -> (i64, Contents) {
     let all = client.range(range_request("\0", "\0")).await;
     let all = all.expect("a range");
@@ -49,7 +48,6 @@ pub(super) async fn preview(ctl: &Ctl, arguments: &str) -> Running {
     running
 }
 
-/// Answers the prompt of an undo that [`preview`] has started.
 pub(super) async fn respond(running: &mut Running, line: &str) {
     let mut stdin = running.child.stdin.take().expect("piped");
     stdin.write_all(line.as_bytes()).await.expect("written");

@@ -39,7 +39,6 @@ enum Expiry {
     Ttl,
 }
 
-/// What happens besides the undo itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scenario {
     /// The undo is planned again afterwards, and must find nothing to do.
@@ -259,7 +258,6 @@ impl World {
         keys
     }
 
-    /// The keys that the server has.
     async fn actual(&self) -> Keys {
         let mut keys = Keys::new();
         for (key, (value, lease)) in contents(&self.client).await.1 {

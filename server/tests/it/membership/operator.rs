@@ -23,7 +23,6 @@ fn is_transient(response: &Response) -> bool {
 }
 
 impl Cluster {
-    /// Sends one request to `/v2/members` + `path`.
     pub(super) async fn members_api(
         &self,
         via: usize,

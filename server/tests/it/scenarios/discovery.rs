@@ -2,7 +2,6 @@
 
 use super::store::{DirectoryCache, Node, Store, name};
 
-/// One record per service, in a hidden directory.
 pub(super) async fn services_are_listed_from_a_hidden_directory(store: Store) {
     let records = [
         ("db/mysql:host", "10.0.0.7"),

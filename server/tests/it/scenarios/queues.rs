@@ -48,7 +48,6 @@ pub(super) async fn first_in_first_out(store: Store) {
     assert_eq!(done, tasks);
 }
 
-/// The condition is the number of queued tasks.
 pub(super) async fn a_batch_starts_when_it_is_complete(store: Store) {
     store.put("/batch/condition", "value=0").await;
     let producer = async {

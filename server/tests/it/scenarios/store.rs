@@ -21,7 +21,6 @@ pub(super) struct Store {
     next: Arc<AtomicUsize>,
 }
 
-/// A response, or a watch event.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Reply {
@@ -42,7 +41,6 @@ pub(super) struct Node {
     pub(super) modified_index: u64,
 }
 
-/// A v2 error response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Refusal {
@@ -144,7 +142,6 @@ impl DirectoryCache {
     }
 }
 
-/// The last component of a key.
 pub(super) fn name(key: &str) -> String {
     let (_, name) = key.rsplit_once('/').expect("keys begin with /");
     name.to_owned()

@@ -11,7 +11,6 @@ use rcgen::{
 /// A certificate and its key, both in PEM.
 pub(crate) type Pair = (String, String);
 
-/// A test certificate authority.
 pub(crate) struct Authority(pub(crate) CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -45,7 +44,6 @@ pub(crate) fn expired(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2002, 1, 1);
 }
 
-/// A CRL in PEM that revokes one serial number.
 pub(crate) fn revocation_list(serial: u64, issuer: &Issuer<'_, impl SigningKey>) -> String {
     let list = CertificateRevocationListParams {
         this_update: date_time_ymd(2001, 1, 1),

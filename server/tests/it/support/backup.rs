@@ -60,7 +60,6 @@ impl Runner {
         fs::read_to_string(&self.log).expect("a log")
     }
 
-    /// Polls `probe` until it returns a value.
     #[track_caller]
     pub(crate) fn until<T>(&self, description: &str, probe: impl FnMut() -> Option<T>) -> T {
         let wait = Wait::up_to(TIMEOUT).every(Duration::from_millis(20));
@@ -93,7 +92,6 @@ impl Runner {
         self.until(text, || self.log().contains(text).then_some(()));
     }
 
-    /// Waits until the process exits by itself, and returns the exit code.
     pub(crate) fn wait_for_exit(&mut self) -> Option<i32> {
         let exits = || self.child.try_wait().expect("a status");
         match Wait::up_to(crate::support::wait::TIMEOUT).blocking("an exit", exits) {

@@ -21,7 +21,6 @@ use tokio_rustls::client::TlsStream;
 
 use crate::support::authority::Pair;
 
-/// A client's TLS settings.
 pub(crate) struct TlsClient {
     trusted: RootCertStore,
     /// The name that the server's certificate must have.
@@ -80,7 +79,6 @@ impl TlsClient {
         HttpConnection::handshake(stream).await.expect("HTTP")
     }
 
-    /// Connects, and returns the alert with which the server refuses this client.
     pub(crate) async fn expect_alert(&self, address: SocketAddr) -> AlertDescription {
         let attempt = async {
             let mut stream = self.connect(address).await?;
@@ -103,7 +101,6 @@ pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
     certs.collect::<Result<_, _>>().expect("certificates")
 }
 
-/// The certificate that the server presented.
 pub(crate) fn server_certificate(stream: &TlsStream<TcpStream>) -> Vec<u8> {
     let certs = stream
         .get_ref()
@@ -142,7 +139,6 @@ impl HttpConnection {
         self.ask_with(("Accept", "*/*"), method, form).await
     }
 
-    /// Sends a request with one extra header.
     pub(crate) async fn ask_with(
         &mut self,
         (name, value): (&str, &str),

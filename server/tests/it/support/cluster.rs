@@ -18,7 +18,6 @@ use crate::support::programs::{server_directory, server_program};
 pub(crate) use crate::support::wait::TIMEOUT;
 use crate::support::wait::unless_unavailable;
 
-/// Flags for fast elections and little disk usage.
 const FLAGS: [&str; 4] = [
     "--heartbeat-interval=50",
     "--election-timeout=300",
@@ -29,7 +28,6 @@ const FLAGS: [&str; 4] = [
 /// Processes that form a cluster, addressed by index. They are killed when it is dropped.
 pub(crate) struct Cluster {
     processes: quorate_harness::Cluster,
-    /// The scheme of the peer URLs.
     scheme: &'static str,
     scratch: Scratch,
 }
@@ -59,7 +57,6 @@ impl Cluster {
         index
     }
 
-    /// Makes a member join the running cluster at its next start.
     pub(crate) fn set_joining(&mut self, index: usize) {
         self.processes[index]
             .flags
@@ -80,7 +77,6 @@ impl Cluster {
         self.processes[index].peer_url()
     }
 
-    /// The `--initial-cluster` flag that lists all members.
     pub(crate) fn initial_cluster_flag(&self) -> String {
         Member::initial_cluster(self.processes.members.values())
     }
@@ -105,7 +101,6 @@ impl Cluster {
         self.processes[index].flags = flags;
     }
 
-    /// A path in this cluster's scratch directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.scratch.join(name)
     }
@@ -114,7 +109,6 @@ impl Cluster {
         &self.processes[index].data_dir
     }
 
-    /// A member's peer address.
     pub(crate) fn peer_address(&self, index: usize) -> SocketAddr {
         self.processes[index].peers
     }
@@ -152,18 +146,15 @@ impl Cluster {
             .expect("a stopped member starts");
     }
 
-    /// Starts a stopped member with these flags as its own.
     pub(crate) fn run_with(&mut self, index: usize, flags: &[&str]) {
         self.set_flags(index, flags.iter().map(|&flag| flag.to_owned()).collect());
         self.run(index);
     }
 
-    /// Starts all members, without waiting for them to serve.
     pub(crate) fn run_all(&mut self) {
         (0..self.addresses().len()).for_each(|index| self.run(index));
     }
 
-    /// Kills a member, and deletes its data directory.
     pub(crate) fn wipe(&mut self, index: usize) {
         self.kill(index);
         fs::remove_dir_all(self.data_dir(index)).expect("a data directory");
@@ -225,7 +216,6 @@ impl Cluster {
         assert_eq!(self.stop(index).await, Some(0), "{}", self.log(index));
     }
 
-    /// Waits for a member to exit and returns its status.
     pub(crate) async fn wait_for_exit(&mut self, index: usize) -> Option<i32> {
         let process = self.processes[index].process.take();
         let mut process = process.expect("the process runs");
@@ -257,7 +247,6 @@ impl Cluster {
         self.eventually("a member is paused", is_stopped).await;
     }
 
-    /// Resumes a paused member.
     pub(crate) fn resume(&self, index: usize) {
         self.signal(index, Signal::CONT);
     }
@@ -316,7 +305,6 @@ impl Cluster {
             .to_owned()
     }
 
-    /// Waits until `members` have the same state hash.
     pub(crate) async fn wait_for_equal_state(&self, members: &[usize]) {
         let agree = || async {
             let mut hashes = BTreeSet::new();
@@ -328,12 +316,10 @@ impl Cluster {
         self.until("equal state hashes", agree).await;
     }
 
-    /// What a member has logged so far.
     pub(crate) fn log(&self, index: usize) -> String {
         fs::read_to_string(&self.processes[index].log).expect("a log")
     }
 
-    /// Waits until a member's log contains `expected_text`.
     pub(crate) async fn wait_for_log(&self, index: usize, expected_text: &str) {
         self.wait_for_log_since(index, 0, expected_text).await;
     }

@@ -87,7 +87,6 @@ impl Ctl {
         );
     }
 
-    /// Like [`Self::fails`], with [`exit::FAILURE`].
     pub(crate) async fn rejects(&self, arguments: &str, message: &str) {
         self.fails(arguments, exit::FAILURE, message).await;
     }
@@ -168,7 +167,6 @@ impl Running {
         }
     }
 
-    /// Like [`Self::finish`], and expects the exit code `code`.
     pub(crate) async fn exits(&mut self, code: i32) -> Finished {
         let finished = self.finish().await;
         assert_eq!(finished.code, Some(code), "{finished:?}");

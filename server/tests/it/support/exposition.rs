@@ -78,7 +78,6 @@ impl Exposition {
         all
     }
 
-    /// The type of a metric.
     pub(crate) fn kind(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(|family| family.kind.as_str())
     }
@@ -117,7 +116,6 @@ impl Family {
         }
     }
 
-    /// Checks that buckets are cumulative and that the last one equals the count.
     fn check_buckets(&self, name: &str) {
         let mut series = BTreeMap::<_, Vec<(f64, f64)>>::new();
         for sample in &self.samples {

@@ -18,7 +18,6 @@ pub(crate) fn tls_fixture(name: &str) -> String {
     format!("{}/{name}{extension}", testdata("tls").display())
 }
 
-/// Unpacks an archive of `testdata/data-dirs`.
 pub(crate) fn unpack(archive: &str, to: &Path) {
     let archive = testdata("data-dirs").join(archive);
     run(Command::new("tar").arg("-xzf").arg(archive).current_dir(to));
@@ -38,7 +37,6 @@ pub(crate) fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Copies the contents of a directory's files, and returns `to`.
 pub(crate) fn copy(from: &Path, to: PathBuf) -> PathBuf {
     for (path, bytes) in files(from) {
         fs::create_dir_all(to.join(&path).parent().expect("a parent")).expect("created");

@@ -35,13 +35,10 @@ pub(crate) const SMALL: &[&str] = &[
     "--disk-reserve-bytes=0",
 ];
 
-/// A running in-process server.
 #[derive(Debug)]
 pub(crate) struct TestServer {
     pub(crate) address: SocketAddr,
-    /// The address of `--listen-metrics-urls`, if set.
     pub(crate) metrics: Option<SocketAddr>,
-    /// All client addresses, including `address`.
     pub(crate) addresses: Vec<SocketAddr>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), ServeError>>,
@@ -76,7 +73,6 @@ impl TestServer {
         Client::connect(self.address).await
     }
 
-    /// Sends one request on a new connection.
     pub(crate) async fn ask(&self, method: &str, target: &str, form: &str) -> Response {
         self.client().await.ask(method, target, form).await
     }

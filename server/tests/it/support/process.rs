@@ -11,7 +11,6 @@ use crate::support::client::{Client, Response};
 use crate::support::harness::SMALL;
 use crate::support::programs::{ctl_program, server_program};
 
-/// A server process, which is killed on drop.
 pub(crate) struct Process {
     pub(crate) child: quorate_harness::Process,
     pub(crate) log: BufReader<ChildStderr>,
@@ -48,7 +47,6 @@ impl Process {
         (this, stderr)
     }
 
-    /// Sends one request on a new connection.
     pub(crate) async fn ask(&self, method: &str, target: &str, form: &str) -> Response {
         let mut client = Client::connect(self.address).await;
         client.ask(method, target, form).await
@@ -62,13 +60,11 @@ impl Process {
         self.child.signal(signal).expect("a running process");
     }
 
-    /// The peak resident memory of the process.
     #[cfg(target_os = "linux")]
     pub(crate) fn peak_bytes(&self) -> u64 {
         quorate_harness::memory(self.child.id(), "VmHWM:").expect("a running process")
     }
 
-    /// Waits for a log line that contains `expected_text`, and returns it.
     pub(crate) fn wait_for_log(&mut self, expected_text: &str) -> String {
         loop {
             let mut line = String::new();
@@ -91,7 +87,6 @@ impl Process {
         log
     }
 
-    /// Sends a signal and waits for the exit. Returns the status and the rest of the log.
     pub(crate) fn signal_and_wait(mut self, signal: Signal) -> (Option<i32>, String) {
         self.signal(signal);
         let mut rest = String::new();

@@ -22,7 +22,6 @@ pub(crate) fn ctl_program() -> &'static str {
     &CTL
 }
 
-/// The directory `server` of the repository.
 pub(crate) fn server_directory() -> &'static Path {
     let mut parents = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     parents

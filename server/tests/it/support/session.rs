@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use crate::support::client::{Client, Response};
 use crate::support::v3::b64;
 
-/// The password of every user.
 const PASSWORD: &str = "secret";
 
 #[derive(Clone)]

@@ -41,7 +41,6 @@ impl TlsFiles {
         replace(&self.path(name), text);
     }
 
-    /// Replaces the server's certificate and key.
     pub(crate) fn install(&self, (cert, key): &Pair) {
         self.replace("key", key);
         self.replace("cert", cert);
@@ -52,14 +51,12 @@ impl TlsFiles {
         format!("--{flag}={}", self.path(name).display())
     }
 
-    /// The certificate flags, followed by `more`.
     pub(crate) fn flags(&self, more: &[&str]) -> Vec<String> {
         let pair = [self.flag("cert-file", "cert"), self.flag("key-file", "key")];
         let more = more.iter().map(|&flag| flag.to_owned());
         pair.into_iter().chain(more).collect()
     }
 
-    /// Starts an in-process server with the certificate and the flags `more`.
     pub(crate) async fn serve(&self, more: &[&str]) -> TestServer {
         TestServer::start(&borrowed(&self.flags(more))).await
     }

@@ -175,7 +175,6 @@ pub(crate) fn watch_request(
     }
 }
 
-/// Both directions of a watch stream.
 pub(crate) struct Watches {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,

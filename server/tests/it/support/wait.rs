@@ -8,10 +8,8 @@ use tonic::{Code, Status};
 
 use crate::support::client::Response;
 
-/// The timeout for every wait.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Polls `condition` until it holds, for at most [`TIMEOUT`].
 pub(crate) async fn eventually(description: &str, condition: impl AsyncFn() -> bool) {
     eventually_within(TIMEOUT, description, condition).await;
 }

@@ -15,13 +15,11 @@ use crate::support::client::Response;
 use crate::support::cluster::Cluster;
 use crate::support::wait::{TIMEOUT, unless_unavailable};
 
-/// The directory of all keys that the writers use.
 pub(crate) const DIRECTORY: &str = "/v2/keys/load";
 
 /// A pause between writes that leaves some CPU for other tests.
 pub(crate) const PAUSE: Duration = Duration::from_millis(5);
 
-/// The operation that a writer repeats.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Kind {
     /// Puts each value under a new key.
@@ -41,7 +39,6 @@ pub(crate) enum Kind {
 /// One write, including its retries.
 #[derive(Debug)]
 pub(crate) struct Write {
-    /// The number of its writer.
     pub(crate) writer: usize,
     pub(crate) kind: Kind,
     pub(crate) target: String,
@@ -52,7 +49,6 @@ pub(crate) struct Write {
 }
 
 impl Write {
-    /// The response, if it reports success.
     pub(crate) fn acknowledgement(&self) -> Option<&Response> {
         self.result.as_ref().ok().filter(|it| it.is_done())
     }
@@ -97,7 +93,6 @@ impl Workload {
         Self::start(2 * PAUSE, vec![writer; 2])
     }
 
-    /// Waits until several more writes have been acknowledged.
     pub(crate) async fn wait_for_progress(&self, cluster: &Cluster) {
         let count = || self.shared.acknowledged.load(Ordering::Relaxed);
         let goal = count() + 10 * self.writers.len();

@@ -18,7 +18,6 @@ use crate::support::session::Session;
 const BUDGET: &str = "--client-memory-bytes=64MiB";
 const VALUE_BYTES: usize = 1 << 20;
 
-/// Waits until a metric is at least `least`, and returns it.
 async fn metric_reaches(member: &Cluster, name: &str, least: usize) -> usize {
     let probe = || async {
         let metrics = member.get(0, "/metrics").await;

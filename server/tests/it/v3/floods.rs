@@ -44,7 +44,6 @@ async fn send_from(host: u8, address: SocketAddr, bytes: &[u8]) -> TcpStream {
     stream
 }
 
-/// Waits until the server closes one of `streams`.
 async fn any_closed(streams: &mut [TcpStream]) {
     let ends = streams.iter_mut().map(|stream| {
         Box::pin(async { while matches!(stream.read(&mut [0; 1024]).await, Ok(1..)) {} })

@@ -14,7 +14,6 @@ use crate::support::tls_files::{BOTH, TlsFiles};
 
 const TTL: Duration = Duration::from_secs(4);
 
-/// Opens a keepalive stream.
 async fn keepalives(
     client: &GrpcClient,
 ) -> (

@@ -21,7 +21,6 @@ async fn used_bytes(server: &TestServer) -> u64 {
     metric(server.address, "quorate_client_memory_used_bytes").await
 }
 
-/// A new connection with the session's token.
 fn connect_as(session: &Session) -> GrpcClient {
     let client = connect(session.address).with_metadata("token", &session.token);
     client.expect("a valid token")
@@ -98,7 +97,6 @@ fn overwrite(count: usize) -> pb::TxnRequest {
     txn_request((0..count).map(|number| put_op(&format!("a{number}"), "small")))
 }
 
-/// A transaction that contains `copies` copies of `inner`.
 fn nest(inner: pb::TxnRequest, copies: usize) -> pb::TxnRequest {
     txn_request(repeat_n(op(Request::RequestTxn(inner)), copies))
 }

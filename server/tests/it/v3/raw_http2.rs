@@ -86,7 +86,6 @@ impl Connection {
         found.expect("a timely frame").expect("an open connection");
     }
 
-    /// Reads until the server closes the connection.
     pub(super) async fn wait_until_closed(&mut self) {
         let read = async { while matches!(self.0.read(&mut [0; 1024]).await, Ok(1..)) {} };
         timeout(TIMEOUT, read).await.expect("a closed connection");

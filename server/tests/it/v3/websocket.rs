@@ -15,7 +15,6 @@ const PONG: u8 = 0x8a;
 
 struct WebSocket {
     stream: BufReader<TcpStream>,
-    /// The response to the handshake.
     head: String,
 }
 

@@ -21,7 +21,6 @@ const RESTORES: usize = 20;
 /// Far from a multiple of 1000, so that `round_ttls` gives one result throughout a run.
 const TTL: u64 = 8900;
 
-/// What is killed.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Leader,
@@ -151,7 +150,6 @@ async fn run(store: &mut impl Store) {
     }
 }
 
-/// The first place at which two states differ.
 fn difference(found: &Json, expected: &Json) -> Option<String> {
     let inner = match (found, expected) {
         (Json::Object(a), Json::Object(b)) if a.keys().eq(b.keys()) => a

@@ -41,7 +41,6 @@ const SHORT_LOG: &[&str] = &["--checkpoint-bytes=8KiB", "--log-retention-bytes=8
 const HEADER_BYTES: usize = 20;
 const CHECKSUM_BYTES: usize = 32;
 
-/// Runs quoratectl in the cluster's scratch directory.
 fn ctl(cluster: &Cluster, line: &str) -> Output {
     command(cluster, line).output().expect("quoratectl runs")
 }
@@ -60,7 +59,6 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
-/// Runs quoratectl, expects success, and returns standard output and standard error.
 #[track_caller]
 fn succeeds(cluster: &Cluster, line: &str) -> String {
     let output = ctl(cluster, line);
@@ -68,7 +66,6 @@ fn succeeds(cluster: &Cluster, line: &str) -> String {
     text(&output)
 }
 
-/// Runs quoratectl, and expects a failure whose output contains all of `reasons`.
 #[track_caller]
 fn fails(cluster: &Cluster, line: &str, reasons: &[&str]) {
     let output = ctl(cluster, line);
@@ -79,7 +76,6 @@ fn fails(cluster: &Cluster, line: &str, reasons: &[&str]) {
     }
 }
 
-/// The timelines that `backup COMMAND` reports.
 #[track_caller]
 fn timelines(cluster: &Cluster, command: &str) -> Vec<Json> {
     let report = succeeds(cluster, &format!("--json backup {command}"));
@@ -138,7 +134,6 @@ fn call(members: &[SocketAddr], path: &str, request: Json) -> Json {
     .document()
 }
 
-/// Writes a key through v3, and returns the revision.
 #[track_caller]
 fn put(members: &[SocketAddr], key: &str, value: &str) -> i64 {
     let request = json!({"key": b64(key), "value": b64(value)});

@@ -85,7 +85,6 @@ async fn a_full_backup_is_downloaded_before_its_upload_begins() {
     assert_eq!(contents.len(), 9 + (10 << 20) + 8);
 }
 
-/// The peak of a command's resident memory, in KiB.
 fn peak_kib(cluster: &Cluster, line: &str) -> u64 {
     let mut command = command(cluster, line);
     // The allocator otherwise keeps freed memory for a time, so the peak depends on scheduling.
