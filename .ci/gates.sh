@@ -94,7 +94,7 @@ check_with_cargo_deny() {
 gate_dependencies() {
     check_with_cargo_deny
     program_with quorate server
-    excludes quorate 'age|age-core|object_store|zstd|quorate-load|clap_complete|indicatif|rpassword'
+    excludes quorate 'age|age-core|object_store|zstd|quorate-load|clap_complete|crossterm|indicatif|rpassword'
     program_with quorate-client server/client
     excludes quorate-client 'quorate|quorate-runtime|fjall'
     cargo check --manifest-path "$scratch/quorate/Cargo.toml" --target-dir target
