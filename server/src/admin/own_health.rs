@@ -17,7 +17,6 @@ use super::health::{ReadCheck, failed_checks};
 use super::{limits, status, top};
 use crate::http::reply::{self, Reply};
 use crate::state::App;
-use crate::usage::RuleUse;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Audience {
@@ -50,17 +49,7 @@ impl OwnSurvey {
         let mut status = status::describe(app, &view, &diagnostics, serves_v2).await;
         status.load = Some(top::for_doctor(app, is_root));
         if !is_root {
-            for link in &mut status.peers {
-                link.error = link.error_kind.clone();
-            }
-            // A doubt may quote paths, and says what is exposed.
-            for doubts in [&mut status.doubts, &mut status.backup_doubts] {
-                doubts.truncate(1);
-                doubts.fill("a setting is doubtful; `quoratectl doctor` names it".to_owned());
-            }
-        }
-        if !is_root && status.auth_enabled {
-            status.limits.iter_mut().for_each(RuleUse::hide_name);
+            status.redact();
         }
         let mut own = Some(State::Running {
             status: Box::new(status),

@@ -128,6 +128,28 @@ pub struct PeerLink {
     pub error: Option<String>,
 }
 
+impl MemberStatus {
+    /// Removes what only root may see: texts that may hold key names, paths or addresses, and who
+    /// has access.
+    pub(crate) fn redact(&mut self) {
+        for link in &mut self.peers {
+            link.error = link.error_kind.clone();
+        }
+        // A doubt may quote paths, and says what is exposed.
+        for doubts in [&mut self.doubts, &mut self.backup_doubts] {
+            doubts.truncate(1);
+            doubts.fill("a setting is doubtful; `quoratectl doctor` names it".to_owned());
+        }
+        if self.auth_enabled {
+            self.limits.iter_mut().for_each(RuleUse::hide_name);
+        }
+        if let Some(load) = &mut self.load {
+            (load.clients, load.requests) = Default::default();
+        }
+        (self.guest_read, self.guest_write, self.guest_ranges) = Default::default();
+    }
+}
+
 pub(crate) async fn serve(app: &App, head: &Parts, serves_v2: bool) -> Reply {
     if head.method != Method::GET {
         return reply::not_allowed("GET");
