@@ -69,6 +69,16 @@ impl Contender {
         ])
     }
 
+    /// The earlier quorate to compare with, if the settings name one.
+    pub(crate) fn baseline(
+        settings: &Settings,
+        members: usize,
+        site: &Site,
+    ) -> io::Result<Option<Self>> {
+        let start = |program| Self::start_at(site, &settings.baseline_name, program, members, &[]);
+        settings.baseline.as_deref().map(start).transpose()
+    }
+
     fn start_at(
         site: &Site,
         name: &str,

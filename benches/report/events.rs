@@ -25,15 +25,19 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let total = settings.v3_requests;
     let keepalive = format!("lease-keepalive --conns=4 --clients=64 --total={total}");
     for (members, size) in [(1, "1 member"), (3, "3 members")] {
-        let v3 = Contender::v3_pair(settings, members, &Site::LOOPBACK)?;
-        let v2 = Contender::pair(settings, members)?;
+        let mut v3 = Vec::from(Contender::v3_pair(settings, members, &Site::LOOPBACK)?);
+        let mut v2 = Vec::from(Contender::pair(settings, members)?);
+        for contenders in [&mut v3, &mut v2] {
+            contenders.extend(Contender::baseline(settings, members, &Site::LOOPBACK)?);
+        }
         // Measures `load` on quorate and etcd, and adds a row to the table.
         let mut add =
             |name, pair: &[Contender], load: &dyn Fn(&Contender) -> io::Result<Sample>| {
                 println!("{size}, {name}");
                 let samples = interleave(settings.rounds, pair, load)?;
                 let rates = Rate.compare(&samples[0], &samples[1]);
-                rows.push(format!("{size}, {name} | {rates}"));
+                let baseline = settings.baseline_cell(Rate, &samples);
+                rows.push(format!("{size}, {name} | {rates}{baseline}"));
                 io::Result::Ok(())
             };
         add(
@@ -58,5 +62,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         })?;
     }
     let method = format!("Medians of {} rounds.", settings.rounds);
-    Ok([table("Workload | quorate | etcd | Ratio", &rows), method].join("\n"))
+    let baseline = settings.baseline_heading();
+    let heading = format!("Workload | quorate | etcd | Ratio{baseline}");
+    Ok([table(&heading, &rows), method].join("\n"))
 }

@@ -86,7 +86,8 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
             (site.listening, site.advertised) = (NEAR, FAR);
             link.set_round_trip(round_trip);
         }
-        let contenders = Contender::v3_pair(settings, 3, &site)?;
+        let mut contenders = Vec::from(Contender::v3_pair(settings, 3, &site)?);
+        contenders.extend(Contender::baseline(settings, 3, &site)?);
         let measure = |it: &Contender, load| measure(settings, it, load, round_trip + sync);
         // A first run of puts, whose result is discarded.
         for contender in &contenders {
@@ -98,11 +99,14 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
             let samples = interleave(settings.rounds, &contenders, |it| measure(it, load))?;
             let rates = Rate.compare(&samples[0], &samples[1]);
             let (ours, etcd) = (P50.text(&samples[0]), P50.text(&samples[1]));
-            rows.push(format!("{label} | {rates} | {ours} ({etcd})"));
+            let baseline = settings.baseline_cell(Rate, &samples);
+            rows.push(format!("{label} | {rates} | {ours} ({etcd}){baseline}"));
         }
     }
     let etcd = etcd_name(&settings.etcd3)?;
-    let heading = format!("Round trip | Sync | Workload | quorate | {etcd} | Ratio | p50 (etcd)");
+    let baseline = settings.baseline_heading();
+    let heading =
+        format!("Round trip | Sync | Workload | quorate | {etcd} | Ratio | p50 (etcd){baseline}");
     let method = format!("Medians of {} rounds.", settings.rounds);
     Ok([table(&heading, &rows), method].join("\n"))
 }

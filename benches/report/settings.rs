@@ -9,6 +9,8 @@ use quorate::client::parse_duration;
 use quorate::load::{Plan, Workload};
 use quorate_benches::server::quorate_binary;
 
+use crate::sample::{Metric, Sample};
+
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Section {
     /// The README's figures, in runs of at least 30 s
@@ -49,7 +51,7 @@ pub(crate) struct Settings {
     /// The server to measure [default: a new release build]
     #[arg(long, value_name = "PROGRAM")]
     quorate: Option<PathBuf>,
-    /// An earlier quorate to compare with in the v2 section
+    /// An earlier quorate to compare with in the sections v2, v3, network and events
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) baseline: Option<PathBuf>,
     /// The baseline's name on the page, such as its commit
@@ -93,6 +95,20 @@ pub(crate) struct Settings {
 impl Settings {
     pub(crate) fn quorate(&self) -> io::Result<PathBuf> {
         self.quorate.clone().map_or_else(quorate_binary, Ok)
+    }
+
+    /// The last cell of a table's heading, if there is a baseline.
+    pub(crate) fn baseline_heading(&self) -> String {
+        let cell = |_| format!(" | quorate ÷ {}", self.baseline_name);
+        self.baseline.as_ref().map_or_else(String::new, cell)
+    }
+
+    /// The cell below that heading. quorate's sample is the first, and the baseline's the last.
+    pub(crate) fn baseline_cell(&self, metric: Metric, samples: &[Sample]) -> String {
+        match (&self.baseline, samples) {
+            (Some(_), [ours, .., baseline]) => format!(" | {}", metric.ratio(ours, baseline)),
+            _ => String::new(),
+        }
     }
 
     /// One run on a small store.

@@ -3,6 +3,7 @@
 use std::io;
 
 use quorate::load::{Api, Plan, Workload};
+use quorate_benches::cluster::Site;
 use quorate_benches::server::Server;
 
 use crate::chart::Chart;
@@ -47,14 +48,7 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
     for (members, size) in [(1, "1 member"), (3, "3 members")] {
         let mut contenders = Vec::from(Contender::pair(settings, members)?);
         contenders.push(Contender::no_op()?);
-        if let Some(program) = &settings.baseline {
-            contenders.push(Contender::start(
-                &settings.baseline_name,
-                program,
-                members,
-                &[],
-            )?);
-        }
+        contenders.extend(Contender::baseline(settings, members, &Site::LOOPBACK)?);
         for contender in &contenders {
             contender.fill(Api::V2, &settings.plan(Workload::Put, 64))?;
         }
@@ -73,11 +67,8 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
             for metric in metrics {
                 let values = metric.compare(&samples[0], &samples[1]);
                 let no_op = metric.ratio(&samples[2], &samples[1]);
-                let mut row = format!("{label} | {} | {values} | {no_op}", metric.name());
-                if let Some(baseline) = samples.get(3) {
-                    row += &format!(" | {}", metric.ratio(&samples[0], baseline));
-                }
-                rows.push(row);
+                let (name, baseline) = (metric.name(), settings.baseline_cell(*metric, &samples));
+                rows.push(format!("{label} | {name} | {values} | {no_op}{baseline}"));
             }
             if plan.workload != Workload::Watch {
                 chart.add(label, |server| {
@@ -86,10 +77,8 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
             }
         }
     }
-    let mut heading = format!("Workload | Measure | quorate | {etcd} | Ratio | No-op ratio");
-    if settings.baseline.is_some() {
-        heading += &format!(" | quorate ÷ {}", settings.baseline_name);
-    }
+    let baseline = settings.baseline_heading();
+    let heading = format!("Workload | Measure | quorate | {etcd} | Ratio | No-op ratio{baseline}");
     Ok([
         chart.save(settings, "v2")?,
         table(&heading, &rows),

@@ -4,6 +4,7 @@
 use std::io;
 
 use quorate::load::{Api, Plan, Workload};
+use quorate_benches::cluster::Site;
 
 use crate::chart::Chart;
 use crate::contender::{Contender, etcd_name};
@@ -21,11 +22,12 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
     let plan = settings.plan(Workload::Put, 64);
     let writes = format!("--key-size=8 --val-size=256 --key-space-size={}", plan.keys);
     for (members, size) in [(1, "1 member"), (3, "3 members")] {
-        let contenders = [
+        let mut contenders = vec![
             Contender::quorate(settings, members)?,
             Contender::etcd(&settings.etcd3, members)?,
             Contender::no_op()?,
         ];
+        contenders.extend(Contender::baseline(settings, members, &Site::LOOPBACK)?);
         for contender in &contenders {
             contender.fill(Api::V3, &plan)?;
         }
@@ -47,18 +49,20 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
                     total,
                 )
             })?;
-            // The samples are those of quorate, etcd and the no-op server.
+            // The samples are those of quorate, etcd, the no-op server and the baseline, if any.
             for metric in [Rate, Cpu] {
                 let values = metric.compare(&samples[0], &samples[1]);
                 let no_op = metric.ratio(&samples[2], &samples[1]);
-                rows.push(format!("{label} | {} | {values} | {no_op}", metric.name()));
+                let (name, baseline) = (metric.name(), settings.baseline_cell(metric, &samples));
+                rows.push(format!("{label} | {name} | {values} | {no_op}{baseline}"));
             }
             chart.add(label, |server| {
                 [Rate, P99].map(|metric| metric.of(&samples[server]))
             });
         }
     }
-    let heading = format!("Workload | Measure | quorate | {etcd} | Ratio | No-op ratio");
+    let baseline = settings.baseline_heading();
+    let heading = format!("Workload | Measure | quorate | {etcd} | Ratio | No-op ratio{baseline}");
     let requests = count(settings.v3_requests);
     let method = format!(
         "Medians of {} rounds of {requests} requests.",
