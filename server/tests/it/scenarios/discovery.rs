@@ -85,3 +85,29 @@ pub(super) async fn instances_register_themselves(store: Store) {
     );
     assert!(instances.values.keys().eq(["first"]));
 }
+
+/// A platform restarts an instance on another host, and the route follows it.
+pub(super) async fn routes_follow_a_moved_instance(store: Store) {
+    const ROUTES: &str = "/routes/shop";
+    store
+        .put("/routes/shop/0", "value=10.0.1.1:80&ttl=60")
+        .await;
+    store.put("/routes/shop/1", "value=10.0.1.2:80&ttl=1").await;
+    let mut routes = DirectoryCache::read(&store, ROUTES).await;
+    let platform = async {
+        let mut seen = DirectoryCache::read(&store, ROUTES).await;
+        while seen.values.contains_key("1") {
+            seen.next_change().await;
+        }
+        store
+            .put("/routes/shop/1", "value=10.0.1.3:80&ttl=60")
+            .await;
+    };
+    let router = async {
+        while routes.values.get("1").is_none_or(|at| at != "10.0.1.3:80") {
+            assert_eq!(routes.values["0"], "10.0.1.1:80", "there is always a route");
+            routes.next_change().await;
+        }
+    };
+    tokio::join!(platform, router);
+}

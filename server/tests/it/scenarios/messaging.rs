@@ -1,8 +1,10 @@
 //! Publish-subscribe scenarios.
 
+use std::collections::BTreeSet;
+
 use tokio::task::JoinSet;
 
-use super::store::{COMPARE_FAILED, Store};
+use super::store::{COMPARE_FAILED, DirectoryCache, Store};
 
 /// Each program reads its configuration at startup, then gets every change once and in order.
 pub(super) async fn configuration_is_pushed(store: Store) {
@@ -57,6 +59,37 @@ pub(super) async fn concurrent_increments_are_not_lost(store: Store) {
     }
     let segments = store.get("/search/segments").await.node.value;
     assert_eq!(segments, (NODES * SEGMENTS).to_string());
+}
+
+/// Topics are assigned to log collectors, and reassigned when a collector disappears.
+pub(super) async fn the_work_of_a_lost_collector_goes_to_others(store: Store) {
+    store.put("/logs/alive/a", "value=up&ttl=60").await;
+    store.put("/logs/alive/b", "value=up&ttl=1").await;
+    for (topic, collector) in [("mail", "a"), ("shop", "b"), ("search", "b")] {
+        let key = format!("/logs/topics/{topic}");
+        store.put(&key, &format!("value={collector}")).await;
+    }
+    let coordinator = async {
+        let mut alive = DirectoryCache::read(&store, "/logs/alive").await;
+        while alive.values.contains_key("b") {
+            alive.next_change().await;
+        }
+        for (topic, collector) in DirectoryCache::read(&store, "/logs/topics").await.values {
+            if !alive.values.contains_key(&collector) {
+                let key = format!("/logs/topics/{topic}?prevValue={collector}");
+                store.put(&key, "value=a").await;
+            }
+        }
+    };
+    let collector = async {
+        let mut topics = DirectoryCache::read(&store, "/logs/topics").await;
+        while topics.values.values().any(|collector| collector != "a") {
+            topics.next_change().await;
+        }
+        let all: BTreeSet<_> = topics.values.into_keys().collect();
+        assert!(all.iter().eq(["mail", "search", "shop"]));
+    };
+    tokio::join!(coordinator, collector);
 }
 
 /// A program publishes its state and takes commands through keys, without an API of its own.

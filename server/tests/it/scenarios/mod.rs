@@ -1,6 +1,8 @@
 //! The use cases from etcd's documentation. Every scenario runs on one member, on three, through
 //! the proxy and through the gateway.
 
+mod balancing;
+mod coordination;
 mod discovery;
 mod locks;
 mod messaging;
@@ -56,16 +58,23 @@ async fn run_scenarios(addresses: Vec<SocketAddr>) {
     runner.add(discovery::services_are_listed_from_a_hidden_directory);
     runner.add(discovery::directories);
     runner.add(discovery::instances_register_themselves);
+    runner.add(discovery::routes_follow_a_moved_instance);
     runner.add(messaging::configuration_is_pushed);
     runner.add(messaging::concurrent_increments_are_not_lost);
+    runner.add(messaging::the_work_of_a_lost_collector_goes_to_others);
     runner.add(messaging::a_running_program_is_queried_and_reconfigured);
-    runner.add(primitives::every_member_serves_the_latest_value);
-    runner.add(monitoring::tasks_report_progress);
+    runner.add(balancing::every_member_serves_the_latest_value);
+    runner.add(balancing::requests_go_to_healthy_nodes);
+    runner.add(coordination::heartbeats_decouple_services);
+    runner.add(coordination::a_console_schedules_work);
+    runner.add(coordination::tasks_report_progress);
     runner.add(locks::a_lock_has_one_holder_at_a_time);
     runner.add(locks::a_dead_holders_lock_expires);
     runner.add(locks::the_first_in_line_holds_a_lock);
     runner.add(queues::first_in_first_out);
     runner.add(queues::a_batch_starts_when_it_is_complete);
+    runner.add(queues::a_batch_starts_when_another_task_is_done);
+    runner.add(queues::a_batch_starts_on_a_signal);
     runner.add(monitoring::a_vanished_service_is_noticed);
     runner.add(monitoring::candidates_are_elected_in_turn);
     runner.add(primitives::a_timer_wakes_its_waiters);

@@ -1,8 +1,8 @@
-//! Presence, progress and leader election scenarios.
+//! Presence and leader election scenarios.
 
 use tokio::task::JoinSet;
 
-use super::store::{DirectoryCache, KEY_NOT_FOUND, Store};
+use super::store::{DirectoryCache, Store};
 
 /// A node that leaves is noticed at once, and one that dies when its TTL expires.
 pub(super) async fn a_vanished_service_is_noticed(store: Store) {
@@ -52,34 +52,4 @@ pub(super) async fn candidates_are_elected_in_turn(store: Store) {
         terms.push(ended.expect("it led"));
     }
     assert!(terms.is_sorted(), "each after the one before: {terms:?}");
-}
-
-/// Tasks report their progress in a directory that expires unless it is refreshed.
-pub(super) async fn tasks_report_progress(store: Store) {
-    store.put("/progress/nightly", "dir=true&ttl=60").await;
-    let mut seen = DirectoryCache::read(&store, "/progress/nightly").await;
-    for percent in ["50", "100"] {
-        for task in ["copy", "pack"] {
-            let key = format!("/progress/nightly/{task}");
-            store.put(&key, &format!("value={percent}")).await;
-        }
-    }
-    while seen.values.len() < 2 || seen.values.values().any(|percent| percent != "100") {
-        seen.next_change().await;
-    }
-    let short_ttl = "dir=true&prevExist=true&ttl=1";
-    store.put("/progress/nightly", short_ttl).await;
-    assert_eq!(
-        seen.next_change().await,
-        ("update".into(), "nightly".into())
-    );
-    assert_eq!(
-        seen.next_change().await,
-        ("expire".into(), "nightly".into())
-    );
-    let gone = store.try_request("GET", "/progress/nightly", "").await;
-    assert_eq!(
-        gone.expect_err("the whole directory").error_code,
-        KEY_NOT_FOUND
-    );
 }

@@ -51,15 +51,3 @@ pub(super) async fn a_past_event_can_be_read_again(store: Store) {
         assert_eq!(again.prev_node, written.prev_node);
     }
 }
-
-/// A read-mostly table shows each update at once on every member.
-pub(super) async fn every_member_serves_the_latest_value(store: Store) {
-    for version in 1..=5 {
-        let form = format!("value={version}");
-        store.put("/codes/currencies", &form).await;
-        for _ in 0..6 {
-            let read = store.get("/codes/currencies").await;
-            assert_eq!(read.node.value, version.to_string());
-        }
-    }
-}

@@ -64,3 +64,37 @@ pub(super) async fn a_batch_starts_when_it_is_complete(store: Store) {
     let (done, ()) = tokio::join!(consumer, producer);
     assert_eq!(done, ["x", "y", "z"]);
 }
+
+/// The condition is a task that has to be done before the others.
+pub(super) async fn a_batch_starts_when_another_task_is_done(store: Store) {
+    store.put("/release/build", "value=waits").await;
+    add(&store, "/release/tasks", &["test", "publish"]).await;
+    let builder = async {
+        store
+            .put("/release/build?prevValue=waits", "value=runs")
+            .await;
+        store
+            .put("/release/build?prevValue=runs", "value=done")
+            .await;
+    };
+    let others = async {
+        wait(&store, "/release/build", "done").await;
+        take_all(&store, "/release/tasks").await
+    };
+    let (done, ()) = tokio::join!(others, builder);
+    assert_eq!(done, ["test", "publish"]);
+}
+
+/// The condition is set by a controller that knows nothing of the tasks.
+pub(super) async fn a_batch_starts_on_a_signal(store: Store) {
+    store.put("/reports/condition", "value=hold").await;
+    add(&store, "/reports/tasks", &["monday", "tuesday"]).await;
+    let controller = store.put("/reports/condition", "value=go");
+    let consumer = async {
+        wait(&store, "/reports/condition", "go").await;
+        take_all(&store, "/reports/tasks").await
+    };
+    let (done, signal) = tokio::join!(consumer, controller);
+    assert_eq!(done, ["monday", "tuesday"]);
+    assert_eq!(signal.prev_node.expect("the previous node").value, "hold");
+}
