@@ -55,6 +55,11 @@ need_clientv3() {
     [ -d /usr/share/gocode/src/go.etcd.io/etcd ] || need clientv3 golang-etcd-server-dev
 }
 
+need_python_clients() {
+    # python-etcd3's generated code needs an old protobuf.
+    need_python 'grpcio==1.*' etcd3==0.12.0 'protobuf<3.21' 'etcd3gw==2.8.*' python-etcd==0.4.5
+}
+
 gate_lint_go() {
     need_clientv3
     local changes
@@ -104,6 +109,15 @@ gate_v3_clients() {
     timeout 600 "$interop/coredns/records.py" "$quorate"
 }
 
+gate_recipes() {
+    local PATH=$PATH
+    need_clientv3
+    need_python 'ruff>=0.14,<0.15' 'mypy>=1.18,<2'
+    need_python_clients
+    isolate
+    timeout 600 "$interop/recipes/recipes.py" "$quorate"
+}
+
 # client_trouble ARGUMENT...: QUORATE_TROUBLE_OPTIONS adds further arguments; see its `--help`.
 client_trouble() {
     local options rust=${QUORATE_TROUBLE_CLIENT:-target/debug/examples/trouble_client}
@@ -114,8 +128,7 @@ client_trouble() {
     need npm npm
     need strace strace
     cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
-    # python-etcd3's generated code needs an old protobuf.
-    need_python 'grpcio==1.*' etcd3==0.12.0 'protobuf<3.21' 'etcd3gw==2.8.*' python-etcd==0.4.5
+    need_python_clients
     isolate
     NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 1800 \
         "$interop/trouble/run" "$quorate" "$rust" "$@" "${options[@]}"

@@ -1,0 +1,85 @@
+// Runs all Go recipes at once, as `main ENDPOINT...`. ../recipes.py describes the output, and
+// supplies the package `recipes`.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"log"
+	"os"
+	"strconv"
+	"sync/atomic"
+	"time"
+
+	"./recipes"
+	v3 "go.etcd.io/etcd/clientv3"
+	pb "go.etcd.io/etcd/etcdserver/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// lossy loses the response of every tenth transaction.
+type lossy struct {
+	pb.KVClient
+	count atomic.Int64
+}
+
+func (l *lossy) Txn(ctx context.Context, in *pb.TxnRequest, options ...grpc.CallOption) (
+	*pb.TxnResponse, error,
+) {
+	response, err := l.KVClient.Txn(ctx, in, options...)
+	if l.count.Add(1)%10 == 0 {
+		return nil, status.Error(codes.Unavailable, "the response was lost")
+	}
+	return response, err
+}
+
+func report(fields ...any) {
+	json.NewEncoder(os.Stdout).Encode(fields)
+}
+
+func must[T any](result T, err error) T {
+	if err != nil {
+		log.Panic(err)
+	}
+	return result
+}
+
+func main() {
+	ctx, store := context.Background(), must(recipes.Connect(os.Args[1:]...))
+	store.KV = v3.NewKVFromKVClient(&lossy{KVClient: v3.RetryKVClient(store.Client)}, store.Client)
+	count := func(ctx context.Context, token int64) error {
+		counter := must(store.Get(ctx, "/go/counter")).Kvs[0]
+		next := must(strconv.Atoi(string(counter.Value))) + 1
+		time.Sleep(50 * time.Millisecond)
+		put := v3.OpPut("/go/counter", strconv.Itoa(next))
+		isApplied := must(store.Commit(ctx, recipes.Holds("/go/lock", token), put))
+		report("counted", next, counter.Version, isApplied, token)
+		return nil
+	}
+	lead := func(term context.Context, token int64) error {
+		report("elected", token)
+		<-term.Done()
+		put := v3.OpPut("/go/stale", "")
+		report("deposed", must(store.Commit(ctx, recipes.Holds("/go/leader", token), put)))
+		return nil
+	}
+	for _, name := range []string{"a", "b"} {
+		go func(name string) { log.Panic(store.Campaign(ctx, "/go/leader", name, lead)) }(name)
+		go func(name string) {
+			for {
+				must(0, store.WithLock(ctx, "/go/lock", name, count))
+			}
+		}(name)
+	}
+	show := func(values map[string]string) { report("config", values) }
+	handle := func(job string) error { report("job", job); return nil }
+	go func() { log.Panic(store.Follow(ctx, "/config/", show)) }()
+	go func() { log.Panic(store.Register(ctx, "/go/service", "10.0.0.1:80")) }()
+	go func() { log.Panic(store.Consume(ctx, "/go/queue/", handle)) }()
+	for job := 0; ; job++ {
+		must(0, store.Enqueue(ctx, "/go/queue/", strconv.Itoa(-job), strconv.Itoa(job)))
+		time.Sleep(50 * time.Millisecond)
+	}
+}

@@ -1,0 +1,74 @@
+"""Runs all Python recipes at once, like main.go."""
+
+import itertools
+import json
+import os
+import sys
+import threading
+import time
+
+import recipes
+from etcd3.exceptions import ConnectionFailedError
+from etcd3.transactions import Put
+
+client = recipes.connect(*sys.argv[1:])
+transaction, transactions = client.transaction, itertools.count(1)
+
+
+def lossy(*arguments):
+    response = transaction(*arguments)
+    if next(transactions) % 10 == 0:
+        raise ConnectionFailedError
+    return response
+
+
+def report(*fields):
+    os.write(1, json.dumps(fields).encode() + b"\n")
+
+
+def count(name):
+    while True:
+        with recipes.with_lock(client, "/python/lock", name) as (token, _):
+            value, counter = recipes.retry(lambda: client.get("/python/counter"))
+            time.sleep(0.05)
+            put = Put("/python/counter", str(int(value) + 1))
+            is_applied = recipes.commit(client, recipes.holds("/python/lock", token), put)
+            report("counted", int(value) + 1, counter.version, is_applied, token)
+
+
+def lead(token, ended):
+    report("elected", token)
+    ended.wait()
+    put = Put("/python/stale", "")
+    report("deposed", recipes.commit(client, recipes.holds("/python/leader", token), put))
+
+
+def follow():
+    for values in recipes.follow(client, "/config/"):
+        report("config", {key.decode(): value.decode() for key, value in values.items()})
+
+
+def consume():
+    for job in recipes.consume(client, "/python/queue/"):
+        report("job", job.decode())
+
+
+def spawn(function, *arguments):
+    threading.Thread(target=function, args=arguments, daemon=True).start()
+
+
+def exit_on(failure):
+    sys.excepthook(*failure[:3])
+    os._exit(1)
+
+
+client.transaction, threading.excepthook = lossy, exit_on
+for name in "ab":
+    spawn(recipes.campaign, client, "/python/leader", name, lead)
+    spawn(count, name)
+spawn(follow)
+spawn(recipes.register, client, "/python/service", "10.0.0.1:80")
+spawn(consume)
+for job in itertools.count():
+    recipes.enqueue(client, "/python/queue/", str(-job), str(job))
+    time.sleep(0.05)
