@@ -318,13 +318,13 @@ const SECURITY: &[Flag] = &[
 #[rustfmt::skip]
 const STORAGE: &[Flag] = &[
     flag(Supported, "quota-backend-bytes", "BYTES", "0",
-        "Maximum size of the live keys and values; 0 means what fits in memory, up to 8GiB, and a \
-         negative number none."),
+        "Maximum size of the live keys and values; 0 means a share of the memory, up to 8GiB, and \
+         a negative number none."),
     flag(Own, "history-age", "TIME", "72h",
         "Maximum age of events in the watch history; needs a unit, as in 72h."),
-    flag(Own, "history-bytes", "BYTES", "512MiB",
-        "Maximum size of the watch history. If not given, a new cluster raises it to a quarter of \
-         the free disk space, up to 32GiB."),
+    flag(Own, "history-bytes", "BYTES", "",
+        "Maximum size of the watch history [the cluster's limit, at first a quarter of the free \
+         disk space, from 512MiB to 32GiB]."),
     flag(Own, "history-events", "COUNT", "0",
         "Maximum number of events in the watch history; 0 means no limit (etcd keeps 1000)."),
     flag(Own, "checkpoint-bytes", "BYTES", "16MiB",
