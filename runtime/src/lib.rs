@@ -107,9 +107,11 @@ pub use storage::directory::wal_dir::MisplacedLog;
 pub use storage::force_new::{forced_from, skip_log_entries};
 pub use storage::local_state::LocalState;
 pub use times::time_map::{Located, TimeMap};
-pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 #[doc(hidden)]
-pub use transport::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
+pub use transport::{
+    MemberQuery, MemberQueryError, PeerPhase, Rendezvous, RendezvousDialer, Transfer,
+};
+pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
 pub use util::fair_semaphore::Owner;
 #[doc(hidden)]
 pub use util::fair_semaphore::{FairPermit, FairSemaphore};

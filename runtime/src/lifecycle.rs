@@ -47,6 +47,7 @@ use crate::storage::recovery::RecoveredState;
 use crate::storage::times;
 use crate::transport::{StartingPort, Transport};
 use crate::util::clock::Clock;
+use crate::util::fair_semaphore::FairSemaphore;
 use crate::util::runtime_thread::RuntimeThread;
 use crate::workers::history::HistoryReader;
 use crate::workers::{self, Workers};
@@ -224,6 +225,8 @@ fn member_main(
         metrics,
         watch_credit: options.watch_credit,
         auth_changes: watch::Sender::new(()),
+        queries: ArcSwapOption::empty(),
+        backup_log_probes: FairSemaphore::new(4, 0),
         auth: ArcSwap::new(Arc::clone(recovered.opening.store.auth())),
         recovered_auth: ArcSwapOption::from_pointee(recovered_auth),
         membership: ArcSwap::from_pointee(recovered.membership.clone()),

@@ -21,7 +21,6 @@ use crate::http::access::AccessPolicy;
 use crate::http::body_reader::BodyReader;
 use crate::http::client_library::v2_failover;
 use crate::http::grpc_metadata::Metadata;
-use crate::net::json_client::JsonClient;
 use crate::telemetry;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::logging::LogLevel;
@@ -70,7 +69,6 @@ impl App {
         let (counts, process) = telemetry::register(&node, options.extensive_metrics, data_dir);
         telemetry::certificates::register(&node, options);
         process.health.load(&node, options);
-        let _ = process.peers.set(JsonClient::new(options.peer_trust()));
         let intake = BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX);
         node.metrics()
             .register(|registry| intake.streamer.register(registry));

@@ -303,6 +303,14 @@ impl Driver {
                 }
                 input
             }
+            Mail::Query { to, query } => {
+                match self.peers.transport() {
+                    _ if to == self.shared.id => self.handle_arrival(now, Arrival::Query(query)),
+                    Some(transport) => transport.query(to, query),
+                    None => drop(query),
+                }
+                return Ok(());
+            }
             Mail::HashCheck(mail) => {
                 self.handle_hash_check_mail(now, mail);
                 return Ok(());
@@ -345,6 +353,11 @@ impl Driver {
             Arrival::Snapshot { from, read, write } => {
                 let name = self.name_of(from);
                 self.snapshots.receive(name, read, write);
+            }
+            Arrival::Query(query) => {
+                if let Some(queries) = &*self.shared.queries.load() {
+                    let _ = queries.try_send(query);
+                }
             }
             Arrival::Handshake { .. } | Arrival::Confirmation { .. } => {
                 self.peers

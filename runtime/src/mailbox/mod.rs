@@ -22,7 +22,7 @@ use quorate_core::replica::{self, Input, ReplyBody};
 use quorate_core::store::{Auth, Body, Command, Filter, Header, Listing, Query, Response};
 use quorate_core::{BootstrapRecord, Duration, Failover, NodeId, RequestError, V2Index, WatchId};
 use quorate_storage::snapshot::SnapshotSource;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::Fatal;
 use crate::metrics::Metrics;
@@ -30,7 +30,8 @@ use crate::status::diagnostics::Diagnostics;
 use crate::status::view::View;
 use crate::storage::backup_ages::BackupAges;
 use crate::storage::directory::wal_dir::MisplacedLog;
-use crate::transport::Arrival;
+use crate::transport::{Arrival, MemberQuery};
+use crate::util::fair_semaphore::FairSemaphore;
 use inbox::Inbox;
 use recovered_auth::RecoveredAuth;
 use watcher::{WatchEnd, Watcher};
@@ -65,6 +66,10 @@ pub(crate) struct Shared {
     pub(crate) last_write_before_start: std::time::SystemTime,
     pub(crate) misplaced_log: Option<MisplacedLog>,
     pub(crate) auth_changes: watch::Sender<()>,
+    pub(crate) queries: ArcSwapOption<mpsc::Sender<MemberQuery>>,
+    /// Status reports ask for the retained log, whose lock a hung disk holds forever. This keeps
+    /// repeated reports from using up the pool of blocking threads.
+    pub(crate) backup_log_probes: FairSemaphore,
 }
 
 pub(crate) type Started = oneshot::Sender<Result<(Header, Watcher), WatchEnd>>;
@@ -113,6 +118,10 @@ pub(crate) enum Mail {
     },
     Diagnostics {
         reply: oneshot::Sender<Diagnostics>,
+    },
+    Query {
+        to: NodeId,
+        query: MemberQuery,
     },
     HashCheck(HashCheckMail),
     Arrival(Arrival),

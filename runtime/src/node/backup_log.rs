@@ -13,8 +13,10 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::Node;
+use super::v3::run_in_turn;
 use crate::storage::backup_ages::BackupKind;
 use crate::times::timeline::Timeline;
+use crate::util::fair_semaphore::Owner;
 
 const RECENT_ENTRIES_MAX: u64 = 32_768;
 const RECENT_BYTES_MAX: usize = 32 << 20;
@@ -44,7 +46,9 @@ impl Node {
     /// How much longer this member retains the entries that it applies.
     pub async fn backup_log_remaining(&self) -> Duration {
         let shared = Arc::clone(&self.shared);
-        let remaining = spawn_blocking(move || shared.storage.backup_log.remaining());
+        let remaining = move || shared.storage.backup_log.remaining();
+        let probes = &self.shared.backup_log_probes;
+        let remaining = run_in_turn(probes, Owner::Client(None), remaining);
         remaining.await.unwrap_or_default()
     }
 

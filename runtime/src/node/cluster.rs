@@ -11,7 +11,7 @@ use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::{Impairment, Input};
 use quorate_core::{NodeId, RequestError};
 use quorate_storage::layout::WAL;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -20,9 +20,12 @@ use crate::identity::seed;
 use crate::mailbox::{Mail, Reply};
 use crate::status::diagnostics::Diagnostics;
 use crate::storage::directory::wal_dir::MisplacedLog;
+use crate::transport::{MemberQuery, MemberQueryError, QUERY_TIMEOUT};
 
 /// Diagnostics must arrive even if the file system hangs.
 const STATVFS_TIMEOUT: Duration = Duration::from_secs(1);
+
+const QUEUED_QUERIES_MAX: usize = 64;
 
 impl Node {
     /// The membership that this member has applied. It includes every change that has returned
@@ -149,6 +152,34 @@ impl Node {
     #[must_use]
     pub fn misplaced_log(&self) -> Option<&MisplacedLog> {
         self.shared.misplaced_log.as_ref()
+    }
+
+    /// Sends a request to the [`Node::member_queries`] of a member, which may be this one. It needs
+    /// no leader, and is exempt from the inbox's limit so that it works under overload.
+    ///
+    /// # Errors
+    /// See [`MemberQueryError`].
+    #[doc(hidden)]
+    pub async fn query_member(
+        &self,
+        to: NodeId,
+        request: Vec<u8>,
+    ) -> Result<Vec<u8>, MemberQueryError> {
+        let (reply, response) = oneshot::channel();
+        let query = MemberQuery { request, reply };
+        let _ = self.shared.inbox.send(Mail::Query { to, query });
+        let response = timeout(QUERY_TIMEOUT, response).await;
+        let response = response.or(Err(MemberQueryError::TimedOut))?;
+        response.unwrap_or(Err(MemberQueryError::Unavailable))
+    }
+
+    /// The queries that members send to this one from now on. An earlier receiver gets no more.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn member_queries(&self) -> mpsc::Receiver<MemberQuery> {
+        let (sender, receiver) = mpsc::channel(QUEUED_QUERIES_MAX);
+        self.shared.queries.store(Some(Arc::new(sender)));
+        receiver
     }
 
     /// Reports on this member's peers, formats and disk. Needs no leader.

@@ -19,7 +19,7 @@ use super::refusal::{Failure, Reason};
 use crate::identity::Identity;
 
 /// The newest version of the peer protocol, which covers the streams and the hello.
-const PROTOCOL: u8 = 5;
+const PROTOCOL: u8 = 6;
 
 /// The first version whose members can decode a reminder.
 const PROTOCOL_REMINDERS: u8 = 2;
@@ -29,6 +29,8 @@ const PROTOCOL_HASHES: u8 = 3;
 const PROTOCOL_TIMES: u8 = 4;
 
 const PROTOCOL_PRIORITIES: u8 = 5;
+
+const PROTOCOL_QUERIES: u8 = 6;
 
 /// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.
 const HELLO_BYTES_MAX: usize = 64 << 10;
@@ -97,6 +99,10 @@ impl Hello {
 
     pub(super) const fn supports_priorities(&self) -> bool {
         self.protocol.highest >= PROTOCOL_PRIORITIES
+    }
+
+    pub(super) const fn supports_queries(&self) -> bool {
+        self.protocol.highest >= PROTOCOL_QUERIES
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {

@@ -6,6 +6,7 @@
 //! | `p` | one per side, long-lived | heartbeats, votes, replies and [`Control`] frames |
 //! | `r` | one per side, long-lived | appends, in order |
 //! | `f` | one per message | forwarded proposals |
+//! | `q` | one per query, bidirectional | a [query](super::query) and its response |
 //! | `s` | one per attempt, bidirectional | a snapshot and its replies |
 //!
 //! Streams are sent in that order of priority, so a large append on a slow link does not delay a
@@ -29,11 +30,12 @@ use quorate_core::{Confirmation, DiskId, NodeId, hash_check};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::hello::Hello;
 use super::network::Network;
 use super::peer::Peer;
+use super::query::{self, QUERY_TIMEOUT};
 use super::queue::Queue;
 use super::refusal::{CODE_SHUTDOWN, CODE_UNWANTED, Failure, RemoteName};
 use super::{Arrival, Lane, lane};
@@ -44,7 +46,11 @@ pub(super) const RECEIVE_BYTES: u32 = 32 << 20;
 pub(super) const SEND_BYTES: u64 = 32 << 20;
 /// The limit on unidirectional streams: those of forwarded messages, plus `p` and `r`.
 pub(super) const UNI_STREAMS_MAX: u32 = 515;
-pub(super) const BIDI_STREAMS_MAX: u32 = 4;
+/// The limit on bidirectional streams: those of queries, and four for the hello and snapshots.
+pub(super) const BIDI_STREAMS_MAX: u32 = QUERIES_MAX + 4;
+const QUERIES_MAX: u32 = 7;
+/// The size limit for a query, and for its response.
+pub(super) const QUERY_BYTES_MAX: usize = 1 << 20;
 
 /// The most forwarded messages in flight. On a slow network, that can be one for each client.
 const FORWARDS_IN_FLIGHT_MAX: usize = 512;
@@ -63,7 +69,8 @@ const FORWARD_BYTES_MAX: usize = 16 << 20;
 /// Stream priorities. Forwarded proposals have the default, 0.
 const PRIORITY_CONTROL: i32 = 2;
 const PRIORITY_RAFT: i32 = 1;
-const PRIORITY_SNAPSHOT: i32 = -1;
+pub(super) const PRIORITY_QUERY: i32 = -1;
+const PRIORITY_SNAPSHOT: i32 = -2;
 const WRITE_BYTES: usize = 1 << 20;
 /// Frames up to this size are coalesced into one buffer. Larger ones are sent without a copy.
 const SMALL_BYTES: usize = 4 << 10;
@@ -74,10 +81,10 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
 const TAG_CONTROL: u8 = b'c';
 
 const _: () = assert!(UNI_STREAMS_MAX as usize > FORWARDS_IN_FLIGHT_MAX);
-// Stalled appends, proposals and a snapshot together must leave window for the priority stream.
-// Each of the three counts as one full stream window.
-const _: () = assert!(3 * (STREAM_BYTES as u64) < SEND_BYTES);
-const _: () = assert!(3 * STREAM_BYTES < RECEIVE_BYTES);
+// Stalled appends, proposals, a snapshot and responses to queries must together leave window for
+// the priority stream. Each of the first three counts as one full stream window.
+const STALLED_BYTES: u64 = 3 * STREAM_BYTES as u64 + QUERIES_MAX as u64 * QUERY_BYTES_MAX as u64;
+const _: () = assert!(STALLED_BYTES < SEND_BYTES && STALLED_BYTES < RECEIVE_BYTES as u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -85,6 +92,7 @@ pub(super) enum Kind {
     Priority,
     Raft,
     Forward,
+    Query,
     Snapshot,
 }
 
@@ -95,6 +103,7 @@ impl Kind {
             Self::Priority => b'p',
             Self::Raft => b'r',
             Self::Forward => b'f',
+            Self::Query => b'q',
             Self::Snapshot => b's',
         }
     }
@@ -105,6 +114,7 @@ impl Kind {
             Self::Priority,
             Self::Raft,
             Self::Forward,
+            Self::Query,
             Self::Snapshot,
         ];
         all.into_iter().find(|kind| kind.byte() == byte)
@@ -152,6 +162,8 @@ pub(super) struct Link {
     /// Whether the peer can decode [`Control::Hashes`]. An older one would close the connection.
     pub(super) supports_hashes: bool,
     pub(super) supports_times: bool,
+    pub(super) supports_queries: bool,
+    pub(super) queries: Semaphore,
     priority: Channel,
     raft: Channel,
     forwards: Queue<PeerMessage>,
@@ -198,6 +210,8 @@ impl Link {
             supports_priorities: hello.supports_priorities(),
             supports_hashes: hello.supports_hashes(),
             supports_times: hello.supports_times(),
+            supports_queries: hello.supports_queries(),
+            queries: Semaphore::new(QUERIES_MAX as usize),
             priority: channel(),
             raft: channel(),
             forwards: Queue::new(items, bytes),
@@ -431,7 +445,7 @@ impl Link {
                 Err(Failure::Lost(_)) => Ok(()),
                 result => result,
             },
-            Some(Kind::Hello | Kind::Snapshot) | None => {
+            Some(Kind::Hello | Kind::Query | Kind::Snapshot) | None => {
                 Err(Failure::malformed("unknown stream type"))
             }
         }
@@ -455,7 +469,15 @@ impl Link {
         write: SendStream,
         mut read: RecvStream,
     ) -> Result<(), Failure> {
-        match read_kind(&mut read).await? {
+        // A query that times out before its first byte leaves an empty stream.
+        let Ok(kind) = read_kind(&mut read).await else {
+            return Ok(());
+        };
+        match kind {
+            Some(Kind::Query) => {
+                let _ = timeout(QUERY_TIMEOUT, query::serve(&self, write, read)).await;
+                Ok(())
+            }
             Some(Kind::Snapshot) => {
                 if let Some(from) = self.network.member(&self) {
                     let arrival = Arrival::Snapshot { from, read, write };

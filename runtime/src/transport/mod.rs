@@ -23,6 +23,7 @@ mod link;
 mod network;
 mod options;
 mod peer;
+mod query;
 mod queue;
 mod refusal;
 mod rendezvous;
@@ -60,6 +61,8 @@ pub(crate) use join::JoinReply;
 use network::Network;
 pub(crate) use options::TransportOptions;
 pub use options::{PeerTls, PeerTlsOptions};
+pub(crate) use query::QUERY_TIMEOUT;
+pub use query::{MemberQuery, MemberQueryError};
 use refusal::CODE_SHUTDOWN;
 pub use rendezvous::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
 pub(crate) use starting::StartingPort;
@@ -108,6 +111,7 @@ pub(crate) enum Arrival {
         read: RecvStream,
         write: SendStream,
     },
+    Query(MemberQuery),
     /// A member was authenticated. Precedes the messages of that connection.
     Connected {
         peer: NodeId,
@@ -251,6 +255,18 @@ impl Transport {
         };
         link.control(link::Control::Times(timeline));
         true
+    }
+
+    /// Sends a query from the peer thread, and passes on the response unless it is overdue.
+    pub(crate) fn query(&self, to: NodeId, MemberQuery { request, reply }: MemberQuery) {
+        let link = self.network.link_to(to);
+        self.network.spawn(async move {
+            let response = match link {
+                Some(link) => timeout(QUERY_TIMEOUT, query::send(&link, &request)).await,
+                None => Ok(Err(MemberQueryError::NotConnected)),
+            };
+            let _ = reply.send(response.unwrap_or(Err(MemberQueryError::TimedOut)));
+        });
     }
 
     /// Makes this member `node` of the cluster `bootstrap`, so that it exchanges messages with

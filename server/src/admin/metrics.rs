@@ -7,9 +7,10 @@ use http::request::Parts;
 use http::{Method, Response};
 use tokio::sync::oneshot;
 
+use super::collect::{self, Reader};
 use super::health::ReadCheck;
 use super::own_health::{Audience, OwnSurvey};
-use super::reserve;
+use super::{cluster_health, reserve};
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
@@ -35,12 +36,15 @@ pub(crate) async fn findings(app: &App, head: &Parts, serves_v2: bool) -> Result
         return Ok(reply::not_allowed("GET"));
     }
     let mut parameters = head.uri.query().unwrap_or_default().split('&');
-    let audience = if parameters.any(|parameter| parameter == "details=true") {
-        app.admit_root(head).await?;
-        Audience::Root { serves_v2 }
+    let root = if parameters.any(|parameter| parameter == "details=true") {
+        Some(Reader::new(None, app.admit_root(head).await?.auth()))
     } else {
-        Audience::Anyone
+        None
     };
+    if collect::is_wanted(head)? {
+        return cluster_health::serve(app, root).await;
+    }
+    let audience = root.map_or(Audience::Anyone, |_| Audience::Root { serves_v2 });
     let survey = OwnSurvey::take(app, audience, ReadCheck::Run).await;
     let survey = survey.map_err(|error| Failure::busy(error.to_string()))?;
     let metrics = scrape_charged(app, head, &app.process.scraper).await?;
@@ -56,7 +60,7 @@ async fn scrape_charged(
     Ok(scrape(app, scraper).await)
 }
 
-async fn scrape(app: &App, scraper: &Scraper) -> Response<Bytes> {
+pub(super) async fn scrape(app: &App, scraper: &Scraper) -> Response<Bytes> {
     // The survey refreshes the gauges. If the member has stopped, the last values are served.
     let (sender, mut survey) = oneshot::channel();
     let refresh = async {

@@ -2,6 +2,8 @@
 
 pub(crate) mod backup;
 pub(crate) mod backup_log;
+mod cluster_health;
+mod collect;
 pub mod debug;
 pub(crate) mod du;
 #[doc(hidden)]
@@ -12,6 +14,7 @@ pub(crate) mod limits;
 pub mod metrics;
 mod own_health;
 pub mod purge;
+pub(crate) mod queries;
 pub mod status;
 pub(crate) mod top;
 pub(crate) mod traffic;

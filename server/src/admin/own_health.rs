@@ -1,5 +1,5 @@
-//! A member's findings about itself, from a survey of its own status alone: `GET /admin/health` for
-//! the console, and the metric `quorate_health` for the alerts.
+//! A member's findings about itself, from a survey of its own status alone: `GET /admin/health`, and
+//! the metric `quorate_health` for the alerts.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -8,12 +8,14 @@ use http::StatusCode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use quorate_core::RequestError;
+use quorate_core::membership::Membership;
+use quorate_core::{NodeId, RequestError};
 use quorate_runtime::encode_metrics;
 use serde_json::json;
 
 use super::findings::{Finding, Member, Report, Severity, State, Survey, assess};
 use super::health::{ReadCheck, failed_checks};
+use super::status::MemberStatus;
 use super::{limits, status, top};
 use crate::http::reply::{self, Reply};
 use crate::state::App;
@@ -57,7 +59,7 @@ impl OwnSurvey {
             metrics: Ok(String::new()),
         });
         let mut reports = Vec::new();
-        for (id, info) in diagnostics.membership.members() {
+        for id in diagnostics.membership.members().keys() {
             let peer = diagnostics.peers.get(id);
             let own_state = if *id == view.status.id {
                 own.take()
@@ -69,32 +71,34 @@ impl OwnSurvey {
                 (None, Some(peer)) => (peer.name.clone(), State::NotQueried),
                 (None, None) => (String::new(), State::Unstarted),
             };
-            let member = Member {
-                id: id.to_string(),
-                name,
-                peer_urls: Vec::from_iter(info.peer_urls.iter().filter(|_| is_root).cloned()),
-                client_urls: Vec::new(),
-                is_learner: diagnostics.membership.is_learner(*id),
-            };
+            let member = member(&diagnostics.membership, *id, name, is_root);
             reports.push(Report { member, state });
         }
         // A member that is joining may not have applied its own addition yet.
         reports.extend(own.map(|state| {
-            let member = Member {
-                id: view.status.id.to_string(),
-                name: app.name.clone(),
-                is_learner: true,
-                ..Member::default()
-            };
+            let member = member(
+                &diagnostics.membership,
+                node.id(),
+                app.name.clone(),
+                is_root,
+            );
             Report { member, state }
         }));
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let survey = Survey {
-            reports,
-            now: now.unwrap_or_default().as_secs(),
-            ..Survey::default()
-        };
+        let survey = survey(reports);
         Ok(Self { survey, audience })
+    }
+
+    /// This member's status, and the checks of `/readyz` that fail.
+    pub(super) fn into_own(self) -> Option<(Box<MemberStatus>, Option<String>)> {
+        self.survey.reports.into_iter().find_map(|report| {
+            let State::Running {
+                status, not_ready, ..
+            } = report.state
+            else {
+                return None;
+            };
+            Some((status, not_ready))
+        })
     }
 
     fn findings(&mut self, text: &str) -> Vec<Finding> {
@@ -103,13 +107,7 @@ impl OwnSurvey {
                 *metrics = Ok(text.to_owned());
             }
         }
-        let mut findings = assess(&self.survey);
-        // The `recovery` check compares the logs of all members, and this survey has only one.
-        findings.retain(|it| it.check != "recovery");
-        if matches!(self.audience, Audience::Anyone) {
-            findings.retain(|it| it.check != "access");
-        }
-        findings
+        findings(&self.survey, matches!(self.audience, Audience::Anyone))
     }
 
     pub(super) fn reply(mut self, metrics: &str) -> Reply {
@@ -147,4 +145,32 @@ impl OwnSurvey {
         }
         encode_metrics(&registry)
     }
+}
+
+pub(super) fn member(membership: &Membership, id: NodeId, name: String, is_root: bool) -> Member {
+    let info = membership.members().get(&id);
+    let peer_urls = info.filter(|_| is_root).map(|it| it.peer_urls.clone());
+    Member {
+        id: id.to_string(),
+        name,
+        peer_urls: peer_urls.unwrap_or_default(),
+        client_urls: Vec::new(),
+        is_learner: info.is_none() || membership.is_learner(id),
+    }
+}
+
+pub(super) fn survey(reports: Vec<Report>) -> Survey {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    Survey {
+        reports,
+        now: now.unwrap_or_default().as_secs(),
+        ..Survey::default()
+    }
+}
+
+pub(super) fn findings(survey: &Survey, is_redacted: bool) -> Vec<Finding> {
+    let mut findings = assess(survey);
+    // The `recovery` check must compare the logs of all members, also of those that are cut off.
+    findings.retain(|it| it.check != "recovery" && !(is_redacted && it.check == "access"));
+    findings
 }

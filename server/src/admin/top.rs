@@ -1,4 +1,4 @@
-//! `GET /admin/top`: the clients, prefixes and methods that load this member.
+//! `GET /admin/top`: the clients, prefixes and methods that load this member, or each one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,14 +7,15 @@ use std::time::{Duration, Instant};
 
 use http::request::Parts;
 use http::{Method, StatusCode};
-use quorate_core::session::Need;
-use quorate_runtime::Node;
-use serde_json::json;
+use quorate_core::session::{Need, Permit};
+use quorate_runtime::{Node, Owner};
+use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use super::collect::{self, Query, Reader};
 use super::history::{number, parameter, uncached};
-use super::limits;
+use super::{limits, traffic};
 use crate::admission::{Budget, Record};
 use crate::auth::owner;
 use crate::http::reply::{self, Failure, Reply};
@@ -23,6 +24,8 @@ use crate::telemetry::process::{busy_times, cpu_time};
 use crate::usage::{FRAME, KEPT, Report, Vitals};
 
 const PERIOD_DEFAULT: Duration = Duration::from_secs(10);
+
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const DOCTOR_PERIOD: Duration = Duration::from_secs(60);
 
@@ -38,25 +41,69 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let ago = seconds("ago", 0)?.unwrap_or_default();
     let length = seconds("seconds", 1)?.unwrap_or(PERIOD_DEFAULT);
     let permit = app.authorizer(head).admit_any(Need::User).await?;
-    let view = app.node.view().await;
-    let view = view.map_err(|error| Failure::busy(error.to_string()))?;
-    let limits = limits::visible(app, &permit, |_| true).await;
     let owner = owner::of_permit(&permit, Record::of(head).and_then(Record::client));
-    let budget = Record::of(head).map(|record| Arc::clone(record.budget()));
+    let document = if collect::is_wanted(head)? {
+        let turn = timeout(TURN_TIMEOUT, app.process.collections.top.acquire(owner, 1)).await;
+        let turn = turn.map_err(|_| Failure::busy("too many clients are asking for the load"))?;
+        let (node, reader) = (app.node.clone(), Reader::new(permit.user(), permit.auth()));
+        // The task keeps the turn even if the caller leaves, because the members go on working.
+        let task = tokio::spawn(async move {
+            let _turn = turn;
+            all_reports(
+                &node,
+                &Query::Top {
+                    reader,
+                    ago,
+                    length,
+                },
+            )
+            .await
+        });
+        task.await.ok()
+    } else {
+        let budget = Record::of(head).map(|record| Arc::clone(record.budget()));
+        report(app, budget, permit, owner, ago, length).await
+    };
+    let document = document.ok_or_else(|| Failure::busy("the member is stopping"))?;
+    Ok(uncached(reply::json(
+        StatusCode::OK,
+        format!("{document}\n"),
+    )))
+}
+
+async fn all_reports(node: &Node, query: &Query) -> Value {
+    let members = collect::from_all::<Value>(node, query).await.into_iter();
+    let members = members.map(|it| match it.report {
+        Ok(report) => json!({ "id": it.id.to_string(), "name": it.name, "report": report }),
+        Err(error) => json!({ "id": it.id.to_string(), "name": it.name, "error": error }),
+    });
+    json!({ "members": Vec::from_iter(members) })
+}
+
+/// This member's report, as far as `permit` allows. `None` if the member is stopping.
+pub(super) async fn report(
+    app: &App,
+    budget: Option<Arc<Budget>>,
+    permit: Permit,
+    owner: Owner,
+    ago: Duration,
+    length: Duration,
+) -> Option<Value> {
+    let view = app.node.view().await.ok()?;
+    let limits = limits::visible(app, &permit, |_| true).await;
     let (activity, node) = (Arc::clone(&app.process.activity), app.node.clone());
     let document = app.node.offload(owner, move || {
         if let Some(budget) = budget {
             budget.collect_activity(node.v3_header().revision);
         }
         let reader = (permit.user()).map(|user| (user, permit.auth().permissions(Some(user))));
-        let mut report = activity.report(ago, length, reader);
+        let mut report = activity.report(ago.min(KEPT), length.min(KEPT), reader);
         let (_, v2_ttls, _) = view.counts;
         report.summary.leases = v2_ttls as u64 + node.metrics().v3_leases();
         report.limits = limits;
-        format!("{}\n", json!(report))
+        json!(report)
     });
-    let document = (document.await).ok_or_else(|| Failure::busy("the member is stopping"))?;
-    Ok(uncached(reply::json(StatusCode::OK, document)))
+    document.await
 }
 
 /// The input of the check `bottleneck`. Only root may learn the heaviest client and its request.
@@ -82,6 +129,7 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
     let sampling = async {
         let mut last = Meters::read(&app.node);
         loop {
+            traffic::sample_delayed_calls(&app).await;
             sleep(FRAME).await;
             // An overloaded member may refuse this, and its frames matter most then.
             let diagnostics = app.node.diagnostics().await.into_iter();

@@ -1,29 +1,57 @@
 //! `GET /admin/traffic`: the rate and latency of all members' key requests, for the console's
-//! charts. A page may call only its own member, so that one collects the others' totals from their
-//! peer URLs.
+//! charts.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use futures_util::future::join_all;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_runtime::Node;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
+use super::collect::{self, Query};
 use super::history::uncached;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
-use crate::telemetry::process::ProcessMetrics;
 use crate::usage::{FRAME, Interval, KEPT, Latencies};
 
+/// Where a member of 0.3.0 collects the totals, on the peer URLs.
 pub(crate) const PEER_PATH: &str = "/traffic";
 
-/// Anyone may call this route, so callers share a response instead of multiplying peer requests.
-const CACHED_FOR: Duration = Duration::from_secs(2);
-const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// One member's last ten minutes, oldest first.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Series {
+    intervals: Vec<Interval>,
+    /// The age of each sample, and the calls that rates had delayed until then. The intervals leave
+    /// those out, because their latency says nothing about the member.
+    delayed: Vec<(Duration, u64)>,
+}
+
+impl Series {
+    pub(super) fn of(app: &App) -> Self {
+        let delayed = app.process.delayed_calls.borrow();
+        Self {
+            intervals: app.process.activity.intervals(),
+            delayed: Vec::from_iter(delayed.iter().map(|(at, count)| (at.elapsed(), *count))),
+        }
+    }
+
+    fn delayed_per_second(&self, age: Duration) -> Option<f64> {
+        let mut pairs = self.delayed.iter().zip(self.delayed.iter().skip(1));
+        let (old, new) = pairs.find(|(old, new)| new.0 < age && age <= old.0)?;
+        // Removing a rule lowers the count.
+        Some(new.1.saturating_sub(old.1) as f64 / (old.0 - new.0).as_secs_f64())
+    }
+}
+
+pub(super) async fn sample_delayed_calls(app: &App) {
+    let (process, auth) = (&app.process, app.node.auth());
+    let rules = process.rules.report(&app.node, &auth, |_| true).await;
+    process.delayed_calls.send_modify(|samples| {
+        samples.retain(|(at, _)| at.elapsed() < KEPT + FRAME);
+        samples.push((Instant::now(), rules.iter().map(|it| it.delayed).sum()));
+    });
+}
 
 pub(crate) fn for_peers(app: &App) -> Reply {
     let intervals = json!(app.process.activity.intervals());
@@ -34,60 +62,39 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
     if head.method != Method::GET {
         return reply::not_allowed("GET");
     }
-    let mut cached = Arc::clone(&app.process.traffic).lock_owned().await;
-    if cached
-        .as_ref()
-        .is_some_and(|(at, _)| at.elapsed() > CACHED_FOR)
-    {
-        *cached = None;
-    }
-    if let Some((_, document)) = &*cached {
-        return uncached(reply::json(StatusCode::OK, document.clone()));
-    }
-    let (node, process) = (app.node.clone(), Arc::clone(&app.process));
-    // The task keeps the lock and fills the cache even if the caller leaves.
-    let task = tokio::spawn(async move {
-        let document = Bytes::from(collect(&node, &process).await.to_string());
-        *cached = Some((Instant::now(), document.clone()));
-        document
-    });
-    match task.await {
-        Ok(document) => uncached(reply::json(StatusCode::OK, document)),
-        Err(_) => Failure::busy("the member is stopping").reply(),
+    let cached = &app.process.collections.traffic;
+    match cached.get(describe(app.node.clone())).await {
+        Some(document) => uncached(reply::json(StatusCode::OK, document)),
+        None => Failure::busy("the member is stopping").reply(),
     }
 }
 
-async fn collect(node: &Node, process: &ProcessMetrics) -> Value {
-    let membership = node.membership();
-    let peers = membership.members().iter();
-    let peers = peers.filter(|&(&id, _)| id != node.id());
-    let responses = join_all(peers.map(|(id, peer)| async move {
-        let client = process.peers.get().ok_or(id)?;
-        for url in &peer.peer_urls {
-            let url = format!("{}{PEER_PATH}", url.trim_end_matches('/'));
-            if let Ok(Ok(intervals)) = timeout(PEER_TIMEOUT, client.get(&url, None)).await {
-                return Ok(intervals);
-            }
-        }
-        Err(id)
-    }));
-    let (mut members, mut missing) = (vec![process.activity.intervals()], Vec::new());
-    for response in responses.await {
-        match response {
-            Ok(intervals) => members.push(intervals),
-            Err(id) => missing.push(id.to_string()),
-        }
-    }
+async fn describe(node: Node) -> String {
+    let all = collect::from_all::<Series>(&node, &Query::Traffic).await;
+    let members = all.iter().map(|it| {
+        let points = points(&Vec::from_iter(&it.report));
+        json!({ "id": it.id.to_string(), "name": it.name, "points": points })
+    });
+    let missing = all.iter().filter(|it| it.report.is_err());
+    let document = json!({
+        "points": points(&Vec::from_iter(all.iter().flat_map(|it| &it.report))),
+        "missing": Vec::from_iter(missing.map(|it| it.id.to_string())),
+        "members": Vec::from_iter(members),
+    });
+    document.to_string()
+}
+
+fn points(members: &[&Series]) -> Vec<Value> {
     let ages = (1..=KEPT.as_secs() / FRAME.as_secs()).rev();
     let ages = ages.map(|frames| Duration::from_secs(frames * FRAME.as_secs()));
-    let points = Vec::from_iter(ages.filter_map(|age| point(&members, age)));
-    json!({ "points": points, "missing": missing })
+    Vec::from_iter(ages.filter_map(|age| point(members, age)))
 }
 
 /// Sums the frames that were open `age` ago. Those within the last `FRAME` may be incomplete.
-fn point(members: &[Vec<Interval>], age: Duration) -> Option<Value> {
+fn point(members: &[&Series], age: Duration) -> Option<Value> {
     let covers = |it: &&Interval| it.end < age && age <= it.start;
-    let frames = Vec::from_iter(members.iter().filter_map(|it| it.iter().find(covers)));
+    let frames = (members.iter()).filter_map(|it| it.intervals.iter().find(covers));
+    let frames = Vec::from_iter(frames);
     let (mut all, mut v2, mut v3) = (Latencies::default(), 0.0, 0.0);
     for frame in &frames {
         let seconds = (frame.start - frame.end).as_secs_f64();
@@ -95,7 +102,11 @@ fn point(members: &[Vec<Interval>], age: Duration) -> Option<Value> {
         v3 += f64::from(frame.latencies.v3) / seconds;
         all.add(&frame.latencies);
     }
+    let delayed = members.iter().filter_map(|it| it.delayed_per_second(age));
+    let delayed = delayed.fold(0.0, |sum, rate| sum + rate);
     let [p50, p99] = [0.5, 0.99].map(|fraction| all.quantile_ms(fraction));
-    let point = json!({ "ago": age.as_secs(), "v2": v2, "v3": v3, "p50": p50, "p99": p99 });
+    let point = json!({
+        "ago": age.as_secs(), "v2": v2, "v3": v3, "delayed": delayed, "p50": p50, "p99": p99,
+    });
     (!frames.is_empty()).then_some(point)
 }

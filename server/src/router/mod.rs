@@ -15,10 +15,11 @@ use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, StatusCode, header};
 use quorate_runtime::Node;
+use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::time::{timeout, timeout_at};
 
-use crate::admin::{health, metrics, top, traffic};
+use crate::admin::{health, metrics, queries, top, traffic};
 use crate::admission::Budget;
 use crate::config::Options;
 use crate::http::body_reader::{ByteBody, pass_over};
@@ -207,6 +208,12 @@ impl Router {
     }
 
     fn set(&self, backend: Opened) {
+        if let (Opened::Member { app, enabled, .. }, Ok(runtime)) =
+            (&backend, Handle::try_current())
+        {
+            let (queries, app) = (app.node.member_queries(), Arc::clone(app));
+            runtime.spawn(queries::serve(queries, app, self.budget(), enabled.v2));
+        }
         let opened = self.backend.set(backend);
         assert!(opened.is_ok(), "the router is opened only once");
     }

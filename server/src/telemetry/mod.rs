@@ -2,6 +2,7 @@
 
 mod audit_file;
 pub(crate) mod certificates;
+mod collection;
 pub mod counters;
 pub(crate) mod health_inputs;
 mod log_file;

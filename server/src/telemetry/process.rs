@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -19,15 +18,13 @@ use quorate_storage::metrics;
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
-use tokio::sync::Mutex;
+use tokio::sync::watch;
 
+use super::collection::Collections;
 use super::health_inputs::HealthInputs;
 use super::scrape::Scraper;
 use crate::admission::Rules;
-use crate::net::json_client::JsonClient;
 use crate::usage::Activity;
-
-type CachedTraffic = Option<(Instant, Bytes)>;
 
 /// The process metrics, and the state that the monitoring endpoints share.
 #[derive(Debug)]
@@ -36,9 +33,9 @@ pub struct ProcessMetrics {
     pub(crate) health: HealthInputs,
     pub(crate) activity: Arc<Activity>,
     pub(crate) rules: Arc<Rules>,
-    /// The client with which `/admin/traffic` queries the other members' peer URLs.
-    pub(crate) peers: OnceLock<JsonClient>,
-    pub(crate) traffic: AssertUnwindSafe<Arc<Mutex<CachedTraffic>>>,
+    pub(crate) collections: AssertUnwindSafe<Collections>,
+    /// Recent samples of the number of calls that rates have delayed.
+    pub(crate) delayed_calls: AssertUnwindSafe<watch::Sender<Vec<(Instant, u64)>>>,
     data_dir: PathBuf,
     /// Refreshed at each scrape. A value that cannot be read stays as it was.
     values: Values,
@@ -67,8 +64,8 @@ impl ProcessMetrics {
             health: HealthInputs::new(&data_dir),
             activity: Arc::new(Activity::new()),
             rules: Rules::new(),
-            peers: OnceLock::new(),
-            traffic: AssertUnwindSafe::default(),
+            collections: AssertUnwindSafe(Collections::new()),
+            delayed_calls: AssertUnwindSafe::default(),
             data_dir,
             values: Values::registered(registry),
         };
