@@ -4,8 +4,8 @@
 //! Each thread counts in its own table, so a request takes no lock that other requests want. The
 //! tables are drained into the open frame every few seconds, and for each report.
 //!
-//! A row of the report holds the counts of one client, prefix, method, request or limit, which are
-//! the *groupings*. Only the rows with the most traffic and memory are kept (`Counts::weight`).
+//! An *entry* holds the counts of one client, prefix, method, request or limit, which are the
+//! *groupings*. Only those with the most traffic and memory are kept (`Counts::weight`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -25,7 +25,7 @@ use super::table::{Counts, Grouping, Key, Latencies, Table, micros};
 pub(crate) const FRAME: Duration = Duration::from_secs(5);
 pub(crate) const KEPT: Duration = Duration::from_secs(600);
 
-const FRAME_ROWS_MAX: usize = 32;
+const FRAME_ENTRIES_MAX: usize = 32;
 
 /// A survey visits every connection and stream, so reports that follow each other share one.
 const SURVEY_INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -62,7 +62,7 @@ pub(super) struct Frame {
     pub(super) total: Counts,
     pub(super) latencies: Latencies,
     /// Sorted by grouping, and then heaviest first.
-    pub(super) rows: Vec<(Key, Counts)>,
+    pub(super) entries: Vec<(Key, Counts)>,
     pub(super) vitals: Vitals,
 }
 
@@ -139,8 +139,8 @@ impl Activity {
         self.update(|table| table.add(Grouping::Limit, hash, &counts, None, limit, None));
     }
 
-    /// Adds a request's `counts` to the totals, and to its row in each grouping. Only a key request
-    /// that was served has a `latency`, and only such requests are sampled.
+    /// Adds a request's `counts` to the totals, and to its entry in each grouping. Only a key
+    /// request that was served has a `latency`, and only such requests are sampled.
     pub(super) fn add(
         &self,
         facts: &Facts,
@@ -203,20 +203,20 @@ impl Activity {
             if let Some(table) = &mut *lock(table) {
                 drained.total.add(&take(&mut table.total));
                 drained.latencies.add(&take(&mut table.latencies));
-                table.drain(&mut drained.rows);
+                table.drain(&mut drained.entries);
             }
         }
-        drained.merge_rows(Counts::add, usize::MAX);
+        drained.merge_entries(Counts::add, usize::MAX);
         let open = &mut lock(&self.frames).open;
         open.append(&drained, true);
-        open.merge_rows(Counts::append, FRAME_ROWS_MAX);
+        open.merge_entries(Counts::append, FRAME_ENTRIES_MAX);
     }
 
     pub(crate) fn close_frame(&self, vitals: Vitals) {
         let Frames { closed, open } = &mut *lock(&self.frames);
         let mut frame = replace(open, Frame::at(open.end));
         frame.vitals = vitals;
-        frame.rows.shrink_to_fit();
+        frame.entries.shrink_to_fit();
         if closed.len() as u64 >= KEPT.as_secs() / FRAME.as_secs() {
             closed.pop_front();
         }
@@ -224,19 +224,19 @@ impl Activity {
     }
 
     /// The sum of the frames that overlap a period of this `length` that ended `ago`. Without
-    /// `has_rows`, only the totals are summed and the result has no rows.
-    pub(super) fn sum(&self, ago: Duration, length: Duration, has_rows: bool) -> Frame {
+    /// `has_entries`, only the totals are summed and the result has no entries.
+    pub(super) fn sum(&self, ago: Duration, length: Duration, has_entries: bool) -> Frame {
         let (frames, now) = (lock(&self.frames), Instant::now());
         let mut sum: Option<Frame> = None;
         for frame in frames.closed.iter().chain([&frames.open]) {
             if now - frame.start >= ago && now - frame.end < ago + length {
                 let sum = sum.get_or_insert_with(|| Frame::at(frame.start));
-                sum.append(frame, has_rows);
+                sum.append(frame, has_entries);
             }
         }
         drop(frames);
         let mut sum = sum.unwrap_or_else(|| Frame::at(now));
-        sum.merge_rows(Counts::append, usize::MAX);
+        sum.merge_entries(Counts::append, usize::MAX);
         sum
     }
 
@@ -268,7 +268,7 @@ impl Frame {
             end: start,
             total: Counts::default(),
             latencies: Latencies::default(),
-            rows: Vec::new(),
+            entries: Vec::new(),
             vitals: Vitals::default(),
         }
     }
@@ -277,12 +277,12 @@ impl Frame {
         micros(self.end - self.start).max(1) as f64 / 1e6
     }
 
-    fn append(&mut self, later: &Self, has_rows: bool) {
+    fn append(&mut self, later: &Self, has_entries: bool) {
         self.end = later.end;
         self.total.append(&later.total);
         self.latencies.add(&later.latencies);
-        if has_rows {
-            self.rows.extend_from_slice(&later.rows);
+        if has_entries {
+            self.entries.extend_from_slice(&later.entries);
         }
         let (vitals, later) = (&mut self.vitals, &later.vitals);
         vitals.elapsed += later.elapsed;
@@ -293,16 +293,16 @@ impl Frame {
         vitals.round_trips.extend(later.round_trips.clone());
     }
 
-    fn merge_rows(&mut self, combine: fn(&mut Counts, &Counts), limit: usize) {
+    fn merge_entries(&mut self, combine: fn(&mut Counts, &Counts), limit: usize) {
         let mut merged = BTreeMap::<Key, Counts>::new();
-        for (key, counts) in self.rows.drain(..) {
+        for (key, counts) in self.entries.drain(..) {
             combine(merged.entry(key).or_default(), &counts);
         }
-        let mut rows = Vec::from_iter(merged);
-        rows.sort_by_key(|(key, counts)| (key.grouping, Reverse(counts.weight())));
-        let groups = rows.chunk_by(|(a, _), (b, _)| a.grouping == b.grouping);
+        let mut entries = Vec::from_iter(merged);
+        entries.sort_by_key(|(key, counts)| (key.grouping, Reverse(counts.weight())));
+        let groups = entries.chunk_by(|(a, _), (b, _)| a.grouping == b.grouping);
         let kept = groups.flat_map(|group| group.iter().take(limit));
-        self.rows.extend(kept.cloned());
+        self.entries.extend(kept.cloned());
     }
 }
 
@@ -338,10 +338,10 @@ mod tests {
         activity.collect(|| ());
         let sum = activity.sum(Duration::ZERO, KEPT, true);
         assert_eq!(sum.total.calls, 21_000);
-        assert_eq!(sum.rows.len(), 3 * FRAME_ROWS_MAX + 1);
+        assert_eq!(sum.entries.len(), 3 * FRAME_ENTRIES_MAX + 1);
         for grouping in [Grouping::Client, Grouping::Prefix, Grouping::Request] {
-            let mut rows = sum.rows.iter();
-            let (key, counts) = rows.find(|it| it.0.grouping == grouping).unwrap();
+            let mut entries = sum.entries.iter();
+            let (key, counts) = entries.find(|it| it.0.grouping == grouping).unwrap();
             assert!((900..=1000).contains(&counts.calls), "{key:?}: {counts:?}");
         }
     }
@@ -357,7 +357,7 @@ mod tests {
         activity.collect(|| ());
         let sum = activity.sum(Duration::ZERO, KEPT, true);
         assert_eq!((sum.total.calls, sum.latencies.count()), (16_000, 16_000));
-        for ((_, counts), expected) in sum.rows.iter().zip([12_000, 4000]) {
+        for ((_, counts), expected) in sum.entries.iter().zip([12_000, 4000]) {
             assert!(counts.calls.abs_diff(expected) < expected / 5, "{counts:?}");
         }
     }

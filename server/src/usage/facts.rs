@@ -25,7 +25,7 @@ pub(crate) struct Client {
     /// `None` on a Unix socket.
     pub(crate) address: Option<IpAddr>,
     pub(crate) library: String,
-    /// The hash of the other fields, which identifies the client's row.
+    /// The hash of the other fields, which identifies the client's entry.
     pub(super) hash: u64,
 }
 

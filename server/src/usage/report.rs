@@ -117,7 +117,7 @@ impl Activity {
             summary: Summary::of(&frame),
             ..Report::default()
         };
-        for (key, counts) in &frame.rows {
+        for (key, counts) in &frame.entries {
             let rows = match key.grouping {
                 Grouping::Client => &mut report.clients,
                 Grouping::Prefix => &mut report.prefixes,

@@ -1,9 +1,9 @@
 //! Counters of a fixed size that keep the heaviest clients, prefixes, methods and requests.
 //!
-//! Each [`Grouping`] is a set-associative table, as in a CPU cache: a row's hash selects one of
-//! `SETS` sets with `WAYS` rows. Each set runs the Space-Saving algorithm: a new row replaces the
-//! lightest one and inherits its priority. A row with more than an eighth of its set's load is
-//! therefore never lost, however many others pass through. Its counts are a lower bound.
+//! Each [`Grouping`] is a set-associative table, as in a CPU cache: an entry's hash selects one of
+//! `SETS` sets with `WAYS` entries. Each set runs the Space-Saving algorithm: a new entry replaces
+//! the lightest one and inherits its priority. An entry with more than an eighth of its set's load
+//! is therefore never lost, however many others pass through. Its counts are a lower bound.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,10 @@ use super::facts::{Client, Name};
 const SETS: usize = 16;
 const WAYS: usize = 8;
 
-/// The first `EXACT_REQUESTS_MAX` small requests after each [`Table::drain`] all update the rows.
-/// After that only one in `SAMPLING` does, and counts `SAMPLING` times. A request is small if it is
-/// fast and its load is at most `SMALL_LOAD_MAX`. Totals and all other requests are always exact.
+/// The first `EXACT_REQUESTS_MAX` small requests after each [`Table::drain`] all update the
+/// entries. After that only one in `SAMPLING` does, and counts `SAMPLING` times. A request is small
+/// if it is fast and its load is at most `SMALL_LOAD_MAX`. Totals and all other requests are always
+/// exact.
 const EXACT_REQUESTS_MAX: u64 = 256;
 const SAMPLING: u64 = 16;
 const SMALL_LOAD_MAX: u64 = 16 << 10;
@@ -42,7 +43,7 @@ pub(super) enum Grouping {
 
 const GROUPINGS: usize = Grouping::Limit as usize + 1;
 
-/// Names a row. Its grouping decides which fields are set.
+/// Names an entry. Its grouping decides which fields are set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) grouping: Grouping,
@@ -92,11 +93,11 @@ pub(super) struct Table {
 
 #[derive(Debug, Default)]
 struct Set {
-    /// Rows are found by hash alone. The hashes are seeded with a secret, so a client cannot cause
-    /// a collision on purpose.
+    /// Entries are found by hash alone. The hashes are seeded with a secret, so a client cannot
+    /// cause a collision on purpose.
     hashes: [u64; WAYS],
     priorities: [u64; WAYS],
-    rows: [Option<(Key, Counts)>; WAYS],
+    entries: [Option<(Key, Counts)>; WAYS],
 }
 
 impl Counts {
@@ -139,9 +140,9 @@ impl Counts {
         self.received + self.sent + 4096 * (self.calls + self.refused) + 256 * self.events
     }
 
-    /// The priority of a row in its set: its load, plus a heuristic for what it holds, so that an
-    /// idle client with many watches, much memory or a stalled stream is listed too. A watch counts
-    /// as 1 KiB of load, and each second of a stall as 16 MiB.
+    /// The priority of an entry in its set: its load, plus a heuristic for what it holds, so that
+    /// an idle client with many watches, much memory or a stalled stream is listed too. A watch
+    /// counts as 1 KiB of load, and each second of a stall as 16 MiB.
     pub(super) const fn weight(&self) -> u64 {
         self.load() + 1024 * self.watches + self.memory / 4 + (self.stalled_seconds << 24)
     }
@@ -239,24 +240,24 @@ impl Table {
         let way = found.or_else(lightest).unwrap_or_default();
         set.hashes[way] = hash;
         set.priorities[way] += counts.weight();
-        match &mut set.rows[way] {
-            Some((_, row)) if found.is_some() => row.add(counts),
-            row => {
+        match &mut set.entries[way] {
+            Some((_, entry)) if found.is_some() => entry.add(counts),
+            entry => {
                 let key = Key {
                     grouping,
                     client: client.cloned(),
                     method,
                     name: name.map(Name::new),
                 };
-                *row = Some((key, *counts));
+                *entry = Some((key, *counts));
             }
         }
     }
 
-    pub(super) fn drain(&mut self, rows: &mut Vec<(Key, Counts)>) {
+    pub(super) fn drain(&mut self, entries: &mut Vec<(Key, Counts)>) {
         self.small_requests = 0;
         for set in &mut self.sets {
-            rows.extend(set.rows.iter_mut().filter_map(Option::take));
+            entries.extend(set.entries.iter_mut().filter_map(Option::take));
             (set.hashes, set.priorities) = Default::default();
         }
     }
