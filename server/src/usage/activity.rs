@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::facts::{Client, Facts, Name, prefix_of};
+use super::leases::LeaseHolders;
 use super::names::escape;
 use super::table::{Counts, Grouping, Key, Latencies, Table, micros};
 
@@ -40,6 +41,7 @@ pub(crate) struct Activity {
     /// The time of the last survey. Its lock keeps concurrent surveys from counting a stream twice.
     surveyed_at: Mutex<Option<Instant>>,
     frames: Mutex<Frames>,
+    pub(crate) leases: Arc<LeaseHolders>,
 }
 
 /// One thread's table, which its first request allocates. Aligned, so that threads share no cache
@@ -99,6 +101,7 @@ impl Activity {
                 closed: VecDeque::new(),
                 open: Frame::at(Instant::now()),
             }),
+            leases: Arc::default(),
         }
     }
 
@@ -293,7 +296,7 @@ impl Frame {
         vitals.round_trips.extend(later.round_trips.clone());
     }
 
-    fn merge_entries(&mut self, combine: fn(&mut Counts, &Counts), limit: usize) {
+    pub(super) fn merge_entries(&mut self, combine: fn(&mut Counts, &Counts), limit: usize) {
         let mut merged = BTreeMap::<Key, Counts>::new();
         for (key, counts) in self.entries.drain(..) {
             combine(merged.entry(key).or_default(), &counts);

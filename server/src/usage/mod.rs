@@ -4,6 +4,7 @@
 
 mod activity;
 mod facts;
+mod leases;
 mod names;
 mod report;
 mod rules;

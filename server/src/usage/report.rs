@@ -1,5 +1,6 @@
 //! The response of `/admin/top`: a period's counts as rates, limited to what its user may see.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -8,11 +9,15 @@ use quorate_core::store::v3::KeyRange;
 use serde::{Deserialize, Serialize};
 
 use super::activity::{Activity, Frame};
+use super::facts::prefix_of;
 use super::names::escape;
 use super::rules::RuleUse;
 use super::table::{Counts, Grouping, Key};
 
 const ROWS_MAX: usize = 50;
+
+/// What a held lease adds to its client's [`Counts::weight`]: as much as a watch.
+const LEASE_WEIGHT: u64 = 1024;
 
 /// A member's load during a period. Each list has the heaviest rows first.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -96,6 +101,9 @@ pub struct Row {
     pub lag_revisions: u64,
     pub stalled_seconds: u64,
     pub memory_bytes: u64,
+    /// Only for a client: the v3 leases that it holds now, whatever the period.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leases_held: Option<u64>,
 }
 
 impl Activity {
@@ -112,7 +120,27 @@ impl Activity {
         length: Duration,
         reader: Option<(&str, Permissions<'_>)>,
     ) -> Report {
-        let frame = self.sum(ago, length, true);
+        let mut frame = self.sum(ago, length, true);
+        // A client that holds leases is listed even if it was idle.
+        let leases = self.leases.counts();
+        let holders = leases.keys().map(|client| Key {
+            grouping: Grouping::Client,
+            client: Some(client.clone()),
+            method: "",
+            name: None,
+        });
+        (frame.entries).extend(holders.map(|key| (key, Counts::default())));
+        frame.merge_entries(Counts::append, usize::MAX);
+        let held = |key: &Key| {
+            let client = key
+                .client
+                .as_ref()
+                .filter(|_| key.grouping == Grouping::Client)?;
+            Some(leases.get(client).copied().unwrap_or(0))
+        };
+        frame.entries.sort_by_cached_key(|(key, counts)| {
+            Reverse(counts.weight() + LEASE_WEIGHT * held(key).unwrap_or(0))
+        });
         let mut report = Report {
             summary: Summary::of(&frame),
             ..Report::default()
@@ -129,7 +157,10 @@ impl Activity {
                 }
             };
             if rows.len() < ROWS_MAX && reader.is_none_or(|it| is_visible(key, it)) {
-                rows.push(Row::of(counts, frame.seconds()).named(key));
+                rows.push(Row {
+                    leases_held: held(key),
+                    ..Row::of(counts, frame.seconds()).named(key)
+                });
             }
         }
         report
@@ -218,6 +249,16 @@ impl Row {
             .collect()
     }
 
+    /// Whether `request` belongs to this client, prefix or method.
+    #[must_use]
+    pub fn includes(&self, request: &Self) -> bool {
+        // Escaping adds and removes no slash.
+        let prefix = request.key.as_ref().map(|key| prefix_of(key.as_bytes()));
+        (self.address.is_none() || self.client() == request.client())
+            && (self.key.as_ref()).is_none_or(|key| Some(key.as_bytes()) == prefix)
+            && (self.method.is_none() || self.method == request.method)
+    }
+
     /// Adds the same row of another member.
     pub fn add(&mut self, other: &Self) {
         let calls = self.calls + other.calls;
@@ -237,5 +278,7 @@ impl Row {
         self.lag_revisions = self.lag_revisions.max(other.lag_revisions);
         self.stalled_seconds = self.stalled_seconds.max(other.stalled_seconds);
         self.memory_bytes = self.memory_bytes.saturating_add(other.memory_bytes);
+        let leases_held = self.leases_held.into_iter().chain(other.leases_held);
+        self.leases_held = leases_held.reduce(u64::saturating_add);
     }
 }

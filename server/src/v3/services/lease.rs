@@ -35,6 +35,7 @@ pub(crate) async fn grant(
     let Reply::Lease { id, ttl } = response.reply else {
         return Err(error::unexpected_reply());
     };
+    count_as_held(call, [id]);
     Ok(pb::LeaseGrantResponse {
         header: call.header(response.header),
         id,
@@ -102,9 +103,13 @@ async fn respond(call: Arc<Call>, group: Vec<Result<i64>>) -> Responses {
         facts.counts.leases += group.len() as u64;
     });
     // An invalid request ends the stream, so later ones must have no effect.
-    let ids = group.iter().map_while(|it| it.as_ref().ok().copied());
-    let renewal = Renewal::new(ids.collect());
+    let ids = Vec::from_iter(group.iter().map_while(|it| it.as_ref().ok().copied()));
+    let renewal = Renewal::new(ids.clone());
     let renewed = renew(&call, &renewal).await;
+    if let Ok((_, ttls)) = &renewed {
+        let is_renewed = |&id: &i64| matches!(renewal.result_of(id, ttls), Some(Ok(1..)));
+        count_as_held(&call, ids.into_iter().filter(is_renewed));
+    }
     let encode = |request: Result<i64>| {
         let id = request?;
         let (header, ttls) = renewed.as_ref().map_err(Status::clone)?;
@@ -150,6 +155,14 @@ async fn renew(call: &Call, renewal: &Renewal) -> Result<(V3Header, Vec<Result<i
         return Err(error::unexpected_reply());
     };
     Ok((response.header, ttls))
+}
+
+/// Attributes leases to the caller, for `top`.
+fn count_as_held(call: &Call, ids: impl IntoIterator<Item = i64>) {
+    let client = call.record.facts(|facts| facts.client.clone());
+    if let (Some(activity), Some(client)) = (call.record.activity(), client) {
+        activity.leases.add(&call.node, &client, ids);
+    }
 }
 
 fn is_behind(call: &Call) -> bool {

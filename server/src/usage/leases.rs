@@ -1,0 +1,214 @@
+//! Counts the v3 leases that each client holds.
+//!
+//! A lease has no owner in the replicated state, so a member remembers the client whose grant or
+//! keepalive it served last. That lease may then expire, or be revoked or renewed through another
+//! member. A periodic *sweep* finds all three in the store: the lease is gone, or its deadline has
+//! moved. The first sweep only learns the deadline, so a renewal at another member before then is
+//! missed, and both members count the lease until its next renewal.
+//!
+//! If the leases do not fit, a random half of their IDs is left out, and each other counts twice.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::mem::replace;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use quorate_core::store::v3::{Reply, Request};
+use quorate_core::store::{HistoryLost, Store};
+use quorate_core::{ClusterTime, RequestError};
+use quorate_runtime::Node;
+use tokio::time::sleep;
+
+use super::facts::Client;
+
+const LEASES_MAX: usize = 4096;
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The leases that a sweep looks up in one step of the driver.
+const SWEEP_BATCH: usize = 512;
+
+#[derive(Debug, Default)]
+pub(crate) struct LeaseHolders(Mutex<Holders>);
+
+#[derive(Debug, Default)]
+struct Holders {
+    by_lease: BTreeMap<i64, Holder>,
+    /// One lease in 2 to the power of this is remembered.
+    halvings: u32,
+    hasher: RandomState,
+    has_sweeper: bool,
+}
+
+#[derive(Debug)]
+struct Holder {
+    client: Arc<Client>,
+    /// The `halvings` that this lease has passed, which say how many leases it stands for.
+    halvings: u32,
+    renewed_at: Instant,
+    /// In seconds of cluster time. `None` until the first sweep after `renewed_at`.
+    deadline: Option<u64>,
+}
+
+impl LeaseHolders {
+    /// Records that `client` has been granted these leases, or has renewed them.
+    pub(crate) fn add(
+        self: &Arc<Self>,
+        node: &Node,
+        client: &Arc<Client>,
+        ids: impl IntoIterator<Item = i64>,
+    ) {
+        let mut holders = self.lock();
+        holders.add(client, ids, Instant::now());
+        if !replace(&mut holders.has_sweeper, true) {
+            tokio::spawn(Arc::clone(self).sweep(node.clone()));
+        }
+    }
+
+    pub(super) fn counts(&self) -> BTreeMap<Arc<Client>, u64> {
+        let mut counts = BTreeMap::new();
+        for holder in self.lock().by_lease.values() {
+            *counts.entry(Arc::clone(&holder.client)).or_default() += 1 << holder.halvings;
+        }
+        counts
+    }
+
+    /// Runs until no lease is left, or the member stops.
+    async fn sweep(self: Arc<Self>, node: Node) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let Some(ids) = self.lock().begin_sweep() else {
+                return;
+            };
+            for batch in ids.chunks(SWEEP_BATCH) {
+                let (batch, started) = (batch.to_vec(), Instant::now());
+                let read = move |store: &Store| {
+                    Vec::from_iter(batch.into_iter().map(|id| (id, deadline(store, id))))
+                };
+                match node.inspect_store(read).await {
+                    Ok(deadlines) => self.lock().update(&deadlines, started),
+                    Err(RequestError::Stopping) => return,
+                    // The member is overloaded, and the next sweep tries again.
+                    Err(_) => break,
+                }
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Holders> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Holders {
+    fn add(&mut self, client: &Arc<Client>, ids: impl IntoIterator<Item = i64>, now: Instant) {
+        let passes = |hasher: &RandomState, id: i64| hasher.hash_one(id).trailing_zeros();
+        for id in ids {
+            if passes(&self.hasher, id) >= self.halvings {
+                let holder = Holder {
+                    client: Arc::clone(client),
+                    halvings: self.halvings,
+                    renewed_at: now,
+                    deadline: None,
+                };
+                self.by_lease.insert(id, holder);
+            }
+            while self.by_lease.len() > LEASES_MAX {
+                self.halvings += 1;
+                self.by_lease.retain(|&id, holder| {
+                    holder.halvings = holder.halvings.max(self.halvings);
+                    passes(&self.hasher, id) >= self.halvings
+                });
+            }
+        }
+    }
+
+    /// Returns the leases to look up. If there are none, the sweeper must end.
+    fn begin_sweep(&mut self) -> Option<Vec<i64>> {
+        if self.by_lease.is_empty() {
+            *self = Self::default();
+            return None;
+        }
+        if self.by_lease.len() < LEASES_MAX / 4 {
+            self.halvings = self.halvings.saturating_sub(1);
+        }
+        Some(self.by_lease.keys().copied().collect())
+    }
+
+    /// Takes the deadlines from a read of the store, which may lack renewals since it `started`.
+    fn update(&mut self, deadlines: &[(i64, Option<u64>)], started: Instant) {
+        for (id, deadline) in deadlines {
+            if let Some(holder) = self.by_lease.get_mut(id)
+                && holder.renewed_at < started
+                && deadline.is_none_or(|it| holder.deadline.get_or_insert(it).abs_diff(it) > 1)
+            {
+                self.by_lease.remove(id);
+            }
+        }
+    }
+}
+
+/// The deadline of a lease, if it exists. Two results for one deadline can differ by a second.
+fn deadline(store: &Store, id: i64) -> Option<u64> {
+    let outcome = store.read_v3(&Request::TimeToLive { id, keys: false }.into());
+    let (Ok(Reply::TimeToLive { ttl, .. }), _) = outcome.evaluate(|_| Err(HistoryLost)) else {
+        return None;
+    };
+    Some(store.clock().since(ClusterTime::ZERO).as_secs() + u64::try_from(ttl).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(user: &str) -> Arc<Client> {
+        Arc::new(Client {
+            user: Some(user.into()),
+            address: None,
+            library: String::new(),
+            hash: 0,
+        })
+    }
+
+    #[test]
+    fn a_sweep_drops_the_leases_that_are_gone_or_renewed_elsewhere() {
+        let (mut holders, start) = (Holders::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        holders.add(&client("a"), 1..=5, at(0));
+        holders.update(&[1, 2, 3, 4, 5].map(|id| (id, Some(60))), at(1));
+        holders.add(&client("b"), [4], at(9));
+        // This grant is too recent for the read below.
+        holders.add(&client("b"), [5], at(11));
+        let deadlines = [
+            (1, Some(61)),
+            (2, None),
+            (3, Some(69)),
+            (4, Some(69)),
+            (5, None),
+        ];
+        holders.update(&deadlines, at(10));
+        assert_eq!(holders.begin_sweep(), Some(vec![1, 4, 5]));
+        assert_eq!(holders.by_lease[&4].client, client("b"));
+    }
+
+    #[test]
+    fn leases_beyond_the_limit_are_estimated_and_fewer_are_exact_again() {
+        let (holders, start) = (LeaseHolders::default(), Instant::now());
+        holders.lock().add(&client("a"), 0..75_000, start);
+        holders.lock().add(&client("b"), 75_000..100_000, start);
+        assert!(holders.lock().by_lease.len() <= LEASES_MAX);
+        for (user, expected) in [("a", 75_000), ("b", 25_000)] {
+            let count = holders.counts()[&client(user)];
+            assert!(count.abs_diff(expected) < expected / 4, "{user}: {count}");
+        }
+
+        let gone = Vec::from_iter((1000..100_000).map(|id| (id, None)));
+        holders.lock().update(&gone, start + SWEEP_INTERVAL);
+        for _ in 0..10 {
+            holders.lock().begin_sweep();
+        }
+        holders.lock().add(&client("a"), 0..1000, start);
+        assert_eq!(holders.counts(), BTreeMap::from([(client("a"), 1000)]));
+    }
+}
