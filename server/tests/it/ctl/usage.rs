@@ -2,6 +2,7 @@
 //! control characters in names.
 
 use std::collections::BTreeMap;
+use std::process::Stdio;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,12 +12,18 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 use quorate::proto as pb;
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
-use super::{Ctl, with_cluster};
+use super::{Ctl, Running, TIMEOUT, with_cluster};
 use crate::support::cluster::Cluster;
 use crate::support::exit;
 use crate::support::harness::TestServer;
-use crate::support::v3::{Watches, connect, op, put, put_request, range_request, watch_request};
+use crate::support::programs::ctl_program;
+use crate::support::v3::{
+    Watches, connect, op, post, put, put_request, range_request, watch_request,
+};
 
 /// A key that, if printed raw, would clear the screen, start a line and reverse the text.
 const HOSTILE: &str = "/\x1b[2J\n\u{202e}<b>/key";
@@ -243,4 +250,184 @@ async fn names_stay_text_in_the_terminal() {
         let is_plain = text.chars().all(|it| matches!(it, ' '..='~' | '\n'));
         assert!(is_plain && text.contains(expected), "{command}: {text}");
     }
+}
+
+#[tokio::test]
+async fn top_counts_each_member_once_through_one_url() {
+    let mut cluster = Cluster::new(3, &[]);
+    let addresses = cluster.addresses();
+    let shared = format!("--advertise-client-urls=http://{}", addresses[0]);
+    for index in 0..3 {
+        cluster.run_with(index, &[&shared]);
+    }
+    cluster.wait_for_agreement().await;
+    let agent = [("User-Agent", "heavy/1")];
+    for _ in 0..50 {
+        let mut client = cluster.client(2).await;
+        client.ask_with("GET", "/version", &agent, "").await;
+    }
+    let ctl = Ctl::new(&addresses[..1]);
+    let is_complete = || async {
+        let top = ctl.json("top --last 10m").await;
+        (column(&top["members"], "error") == ["", "", ""]).then_some(top)
+    };
+    let top = cluster.until("all members report", is_complete).await;
+    assert_eq!(column(&top["members"], "name"), ["m0", "m1", "m2"]);
+    let heavy = column(&top["clients"], "library")
+        .iter()
+        .position(|it| *it == "heavy/1");
+    let rate = top["clients"][heavy.expect("the client of m2")]["calls"].as_f64();
+    let calls = rate.zip(top["members"][2]["seconds"].as_f64());
+    assert_eq!(
+        calls.map(|(rate, seconds)| (rate * seconds).round()),
+        Some(50.0)
+    );
+
+    // With the default timeouts, `top` leaves the hung member, and outlasts the next one's wait.
+    cluster.pause(0).await;
+    let text = Ctl::new(&addresses)
+        .ok("top --last 10m --total-timeout=5s")
+        .await;
+    assert!(
+        text.contains("m0 is not counted: ") && text.contains("(heavy/1)"),
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn top_counts_a_lease_for_its_last_client_until_it_ends() {
+    let cluster = Cluster::start(3, &["--election-timeout=1000"]).await;
+    let (ctl, addresses) = (Ctl::new(&cluster.addresses()), cluster.addresses());
+    let send = async |member: usize, library, method, id: i64, ttl: i64| {
+        let (path, agent) = (format!("lease/{method}"), [("User-Agent", library)]);
+        let response = post(
+            addresses[member],
+            &path,
+            &agent,
+            json!({"ID": id, "TTL": ttl}),
+        )
+        .await;
+        assert_eq!(response.0, 200, "{response:?}");
+    };
+    let held = async || {
+        let top = ctl.json("top --last 1s").await;
+        let clients = top["clients"].as_array().expect("clients").iter();
+        let holders = clients.filter(|it| it["leasesHeld"].as_u64() > Some(0));
+        Value::from_iter(holders.map(|it| {
+            (
+                it["library"].as_str().expect("a name"),
+                it["leasesHeld"].clone(),
+            )
+        }))
+    };
+    for id in 1..=3 {
+        send(0, "a", "grant", id, 600).await;
+    }
+    send(1, "a", "grant", 4, 600).await;
+    send(1, "b", "keepalive", 404, 0).await;
+    assert_eq!(held().await, json!({"a": 4}));
+    assert!(!ctl.ok("top").await.contains("LEASES "));
+    assert!(ctl.ok("top --sort leases").await.contains("LEASES "));
+
+    send(2, "b", "revoke", 1, 0).await;
+    send(2, "expiring", "grant", 5, 2).await;
+    let has_moved = async || {
+        send(2, "b", "keepalive", 2, 0).await;
+        held().await == json!({"a": 2, "b": 1})
+    };
+    cluster
+        .eventually("only live leases count, and each once", has_moved)
+        .await;
+}
+
+/// `top` on a pseudo-terminal of 80 by 24.
+struct Terminal {
+    script: Child,
+    device: String,
+    pid: String,
+}
+
+impl Terminal {
+    async fn start(ctl: &Ctl) -> Self {
+        let line = r#"stty cols 80 rows 24; modes=$(stty -g)
+            sh -c 'echo "$(tty) $$ started"; exec "$CTL" --total-timeout=10m top --last 10m'
+            status=$?; [ "$modes" = "$(stty -g)" ] && echo "restored, status $status.""#;
+        let mut command = Command::new("script");
+        command.args(["-qec", line, "/dev/null"]).env_clear();
+        command.envs([("CTL", ctl_program()), ("ETCDCTL_ENDPOINTS", &ctl.0)]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut this = Self {
+            script: command.kill_on_drop(true).spawn().expect("script starts"),
+            device: String::new(),
+            pid: String::new(),
+        };
+        let first = this.shows(" started").await;
+        let words = Vec::from_iter(first.split(' '));
+        (this.device, this.pid) = (words[0].into(), words[1].into());
+        this.shows("q quit").await;
+        this
+    }
+
+    /// Returns the output up to the next `text`.
+    async fn shows(&mut self, text: &str) -> String {
+        let (stdout, mut output) = (self.script.stdout.as_mut().expect("piped"), Vec::new());
+        while !output.ends_with(text.as_bytes()) {
+            let Ok(Ok(byte)) = timeout(TIMEOUT, stdout.read_u8()).await else {
+                panic!("no {text:?} in {:?}", String::from_utf8_lossy(&output));
+            };
+            output.push(byte);
+            // The screen is redrawn every second, so the timeout alone would never end this.
+            assert!(output.len() < 200_000, "no {text:?} on the screen");
+        }
+        String::from_utf8(output).expect("UTF-8")
+    }
+
+    async fn press(&mut self, keys: &str) {
+        let stdin = self.script.stdin.as_mut().expect("piped");
+        stdin.write_all(keys.as_bytes()).await.expect("typed");
+    }
+
+    async fn exits(&mut self, status: i32) {
+        // Shows the cursor, wraps lines and leaves the alternate screen.
+        self.shows("\x1b[?25h\x1b[?7h\x1b[?1049l").await;
+        self.shows(&format!("restored, status {status}.")).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs script(1)"]
+async fn top_follows_keys_and_resizes_and_restores_the_terminal() {
+    let (mut cluster, ctl) = with_cluster(1, &[]).await;
+    let shell = async |line: String| {
+        Running::start(Command::new("sh").args(["-c", &line]))
+            .exits(0)
+            .await;
+    };
+    put(&connect(cluster.addresses()[0]), HOSTILE, "value").await;
+    let mut top = Terminal::start(&ctl).await;
+    top.press("\t").await;
+    let mut output = top.shows(ESCAPED).await;
+    top.press("\r").await;
+    output += &top.shows(&format!("Put  {ESCAPED}key")).await;
+    assert!(!output.contains("\x1b[2J") && !output.contains('\u{202e}'));
+    shell(format!("stty cols 20 rows 5 < {}", top.device)).await;
+    top.shows("\x1b[5;1H\x1b[2K\x1b[1mq quit  tab table  …\x1b[0m")
+        .await;
+
+    cluster.pause(0).await;
+    top.shows("No report for").await;
+    top.press("q").await;
+    top.exits(0).await;
+    let mut top = Terminal::start(&ctl).await;
+    top.press("\x03").await;
+    top.exits(130).await;
+
+    cluster.kill(0);
+    let mut top = Terminal::start(&ctl).await;
+    top.shows("retrying: client: etcd cluster is unavailable")
+        .await;
+    cluster.run(0);
+    top.shows("MEMBER").await;
+    shell(format!("kill -TERM {}", top.pid)).await;
+    top.exits(143).await;
 }
