@@ -2,7 +2,7 @@
 //! orders for three. The simulator runs long random schedules of crashes and wiped disks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::Hash;
+use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
 use quorate_core::rng::Rng;

@@ -3,7 +3,7 @@
 //! the first index that no checkpoint covers.
 
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::wal::{LogPurge, MemoryFiles, Wal};
+use quorate_core::wal::{Files, LogPurge, MemoryFiles, Wal};
 use quorate_core::{ClusterTime, HardState, Index, LogId, Term, Write};
 
 use super::logs::{TINY_LIMITS, new_wal};

@@ -5,7 +5,7 @@
 
 use quorate_core::Write;
 use quorate_core::rng::Rng;
-use quorate_core::wal::{MemoryFiles, Recovered, Wal, WalError};
+use quorate_core::wal::{Files, MemoryFiles, Recovered, Wal, WalError};
 use quorate_core_testing::Log;
 
 use super::logs::{TINY_LIMITS, random_write, reopen};
