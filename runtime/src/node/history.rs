@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_core::store::v3::{HistoryGone, HistoryPage, HistoryQuery, HistoryView};
 use quorate_core::store::{HistoryLost, SliceEvents, SliceId, SliceReader};
 use quorate_core::{ClusterTime, RequestError};
+use quorate_storage::history::KeyScan;
 use tokio::time::{sleep, timeout};
 
 use super::Node;
@@ -146,6 +147,19 @@ impl History {
     /// The page would need a revision that is not available.
     pub fn page(&self, query: &HistoryQuery) -> Result<HistoryPage, HistoryGone> {
         self.view.page_from(query, &mut self.reader())
+    }
+
+    /// See [`KeyScan::new`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn key_scan(&self, after: i64, prefix: &[u8]) -> KeyScan {
+        KeyScan::new(&self.shared.storage.history, &self.view, after, prefix)
+    }
+
+    /// See [`KeyScan::advance`]. The scan may come from an earlier history of this member.
+    #[doc(hidden)]
+    pub fn advance(&self, scan: &mut KeyScan, report: &mut dyn FnMut(&[u8], u64, u64)) {
+        scan.advance(&self.shared.storage.history, report);
     }
 
     /// The approximate Unix time of a change in milliseconds, if this member knows it.

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,6 +21,9 @@ use crate::output::{self, counted, errln, outln, printable};
 use crate::snapshot::input::Input;
 
 const KEYS_SHOWN: usize = 5;
+
+/// A member may have to index its history first, if an earlier release has written that.
+const TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
 pub(crate) struct Du {
@@ -64,7 +68,8 @@ async fn of_cluster(options: &Options, query: &SpaceQuery) -> Result<Space> {
         .query("prefix", STANDARD.encode(&query.prefix))
         .query("depth", query.depth)
         .query("limit", query.limit)
-        .query("history", true);
+        .query("history", true)
+        .timeout(options.total_timeout.max(TIMEOUT_MIN));
     let client = Client::connect(options).await?;
     client.send(request).await?.admin_json()
 }

@@ -1,6 +1,5 @@
-//! `GET /admin/du`: the keys and bytes by prefix, from a snapshot that another thread walks.
+//! `GET /admin/du`: the keys and bytes by prefix, in a snapshot and in the history.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -8,9 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::session::{Need, Permit};
-use quorate_core::store::v3::{HistoryPosition, HistoryQuery, KeyRange};
+use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{Rule, Value};
-use quorate_runtime::History;
+use quorate_runtime::{Node, Owner, V3Error};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -28,13 +27,6 @@ const LIMIT_MAX: usize = 1000;
 
 /// After this long without a quorum, the member's own state is counted.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// To estimate the history, it is divided into this many ranges of revisions. The first page of
-/// each range is read, and scaled up to the whole range.
-const HISTORY_SAMPLES: i64 = 8;
-const SAMPLE_BYTES_MAX: usize = 4 << 20;
-/// More changes would often reach into a second slice, and decoding a slice is most of the cost.
-const SAMPLE_CHANGES_MAX: usize = 2048;
 
 const WORKING_BYTES: usize = 4 << 20;
 
@@ -76,9 +68,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     if has_history == Some(true) && !has_quorum {
         space.history_error = Some("cannot read the history without a quorum".to_owned());
     } else if has_history == Some(true) {
-        let reader = permit.clone();
-        let read = node.read_history_for(owner, move |it| sample_history(it, query, &reader));
-        match read.await {
+        match count_history(node, owner, query, &permit).await {
             Ok(history) => space.history = Some(history),
             Err(error) => space.history_error = Some(format!("cannot read the history: {error}")),
         }
@@ -104,60 +94,40 @@ fn parse_query(head: &Parts) -> Result<SpaceQuery, Failure> {
     })
 }
 
-fn sample_history(history: &History, query: SpaceQuery, reader: &Permit) -> HistorySpace {
-    let (view, permissions) = (history.view(), reader.auth().permissions(reader.user()));
-    // As in `/admin/history`, only root sees what a compaction has hidden.
-    let hidden = if permissions.is_root() {
-        0
-    } else {
-        view.compacted
-    };
-    let mut first = view.oldest.max(hidden + 1);
-    let stride = (view.revision - first).max(0) / HISTORY_SAMPLES + 1;
-    let mut sample = HistoryQuery::new(
-        KeyRange::of_prefix(&query.prefix),
-        HistoryPosition::new(0, 0),
-    );
-    (sample.bytes_max, sample.omits_values) = (SAMPLE_BYTES_MAX, true);
-    sample.limit = SAMPLE_CHANGES_MAX;
-    let (mut sums, mut is_estimate) = (BTreeMap::<Value, (u64, u64, usize)>::new(), false);
-    while first <= view.revision {
-        let last = (first + stride - 1).min(view.revision);
-        (sample.from, sample.to) = (HistoryPosition::new(first, 0), last);
-        // Retention may have removed this part meanwhile.
-        let page = history.page(&sample);
-        is_estimate |= page.is_err();
-        let page = page.unwrap_or_default();
-        is_estimate |= page.next.is_some();
-        let revisions = (last + 1 - first).unsigned_abs();
-        let read = (page.next).map_or(revisions, |next| next.revision.abs_diff(first).max(1));
-        let scaled = |amount: usize| (amount as u64).saturating_mul(revisions) / read;
-        let mut sampled = BTreeMap::<Value, (usize, usize)>::new();
-        for event in page.events {
-            let change = event.change;
-            if permissions.can_read(&change.kv.key, b"") {
-                let bytes = change.kv.key.len() + event.value_bytes;
-                let sum = sampled.entry(change.kv.key).or_default();
-                *sum = (sum.0 + 1, sum.1 + bytes);
-            }
-        }
-        for (key, (count, bytes)) in sampled {
-            let sum = sums.entry(key).or_default();
-            *sum = (sum.0 + scaled(count), sum.1 + scaled(bytes), sum.2 + count);
-        }
-        first = last + 1;
+/// Counts in passes, so that other reads of the history get their turns, and a client that has gone
+/// away causes no more work.
+async fn count_history(
+    node: &Node,
+    owner: Owner,
+    query: SpaceQuery,
+    permit: &Permit,
+) -> Result<HistorySpace, V3Error> {
+    let is_root = permit.auth().permissions(permit.user()).is_root();
+    let start = node.read_history_for(owner.clone(), move |history| {
+        // As in `/admin/history`, only root sees what a compaction has hidden.
+        let after = if is_root {
+            -1
+        } else {
+            history.view().compacted
+        };
+        (history.key_scan(after, &query.prefix), Tally::new(query))
+    });
+    let (mut scan, mut tally) = start.await?;
+    while !scan.is_finished() {
+        let reader = permit.clone();
+        let pass = node.read_history_for(owner.clone(), move |history| {
+            let permissions = reader.auth().permissions(reader.user());
+            history.advance(&mut scan, &mut |key, changes, bytes| {
+                if permissions.can_read(key, b"") {
+                    tally.add(key, changes, bytes);
+                }
+            });
+            (scan, tally)
+        });
+        (scan, tally) = pass.await?;
     }
-    let mut tally = Tally::new(query);
-    for (key, (count, bytes, seen)) in sums {
-        tally.add_to_prefixes(&key, count, bytes);
-        // A key that was sampled once may have changed only once. Its scaled count is a fair
-        // estimate for its prefixes, but must not rank it among the largest keys.
-        if seen > 1 || !is_estimate {
-            tally.rank(&key, count, bytes);
-        }
-    }
-    HistorySpace {
+    Ok(HistorySpace {
         changes: tally.finish(),
-        is_estimate,
-    }
+        is_estimate: scan.has_gap(),
+    })
 }

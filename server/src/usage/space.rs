@@ -50,7 +50,7 @@ pub struct HistorySpace {
     /// The numbers and sizes of the changes.
     #[serde(flatten)]
     pub changes: Breakdown,
-    /// Whether they are extrapolated from samples.
+    /// Whether a part of the history is missing from them. Up to 0.3.0, it also means a sample.
     pub is_estimate: bool,
 }
 
@@ -123,19 +123,15 @@ impl Tally {
     pub fn add_key(&mut self, key: &[u8], value_length: usize) {
         if key.starts_with(&self.query.prefix) {
             let bytes = (key.len() + value_length) as u64 + Usage::OVERHEAD_BYTES;
-            self.add_to_prefixes(key, 1, bytes);
-            self.rank(key, 1, bytes);
+            self.add(key, 1, bytes);
         }
-    }
-
-    pub(crate) fn rank(&mut self, key: &[u8], count: u64, bytes: u64) {
-        self.keys.offer(key, Sum { count, bytes }, LARGEST_KEYS);
     }
 
     /// Adds a key to the total. Keys are sorted, so a prefix's sum is the growth of the total
     /// between its first and last key. This closes the prefixes that `key` has left, and opens its
     /// own.
-    pub(crate) fn add_to_prefixes(&mut self, key: &[u8], count: u64, bytes: u64) {
+    pub(crate) fn add(&mut self, key: &[u8], count: u64, bytes: u64) {
+        self.keys.offer(key, Sum { count, bytes }, LARGEST_KEYS);
         while !key.starts_with(&self.path) {
             self.close();
         }

@@ -37,6 +37,14 @@ impl Closed {
         (self.revision > 0).then(|| (key, reserved::row(&self.revision)))
     }
 
+    fn segment(&self) -> Segment {
+        let cold = || SegmentRows::Cold(self.info.clone());
+        Segment {
+            last: self.revision,
+            rows: self.events.clone().map_or_else(cold, SegmentRows::Hot),
+        }
+    }
+
     pub(super) const fn floor_after(&self) -> i64 {
         if self.revision > 0 {
             self.revision + 1
@@ -143,11 +151,7 @@ impl History {
         {
             if reached < through && reached < slice.revision {
                 reached = slice.revision;
-                let cold = || SegmentRows::Cold(slice.info.clone());
-                segments.push(Segment {
-                    last: reached,
-                    rows: slice.events.clone().map_or_else(cold, SegmentRows::Hot),
-                });
+                segments.push(slice.segment());
             }
         }
         if reached < through {
@@ -161,6 +165,15 @@ impl History {
             }
         }
         segments
+    }
+
+    /// All records that this member stores. [`segments`](Self::segments) leaves out the slices that
+    /// add no revision, such as those full of v2 refreshes.
+    pub(in crate::store) fn stored_segments(&self) -> Vec<Segment> {
+        let evicted = self.last_evicted().map(|it| it.info.id);
+        let closed = self.closed.iter().filter(|it| Some(it.info.id) > evicted);
+        let open = self.open.parts.iter().cloned().chain(self.open.last_part());
+        closed.map(Closed::segment).chain(open).collect()
     }
 
     /// Applies `Settings::history_events` to the v3 floor, after an entry that advanced the

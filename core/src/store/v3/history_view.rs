@@ -32,6 +32,7 @@ pub struct HistoryView {
     pub compacted: V3Revision,
     clock: ClusterTime,
     segments: Vec<Segment>,
+    stored: Vec<Segment>,
 }
 
 /// A position in the events of a key range. It is the same on every member.
@@ -123,6 +124,7 @@ impl Store {
             compacted: self.v3_compacted(),
             clock: self.clock,
             segments: self.history.segments(oldest - 1, revision),
+            stored: self.history.stored_segments(),
         }
     }
 }
@@ -317,6 +319,38 @@ impl HistoryView {
         Ok(page)
     }
 
+    /// Visits the key and the [size](Event::payload_bytes) of each stored record after the revision
+    /// `after`, or of all if that is -1. This includes records that take no revision. A slice that
+    /// is only on disk, and counts in full, is added to `slices` instead of being read.
+    ///
+    /// # Errors
+    /// The slice in which `after` ends cannot be read. All others have been handled.
+    pub fn visit_records(
+        &self,
+        after: V3Revision,
+        reader: &mut dyn SliceReader,
+        slices: &mut Vec<SliceId>,
+        visit: &mut dyn FnMut(&Value, usize),
+    ) -> Result<(), HistoryGone> {
+        let later = &self.stored[self.stored.partition_point(|it| it.last <= after)..];
+        for (number, segment) in later.iter().enumerate().rev() {
+            if let SegmentRows::Cold(info) = &segment.rows
+                && (number > 0 || after < 0)
+            {
+                slices.push(info.id);
+                continue;
+            }
+            let outline = outline_of(segment, reader)?;
+            for (position, row) in outline.rows.iter().enumerate() {
+                if row.v3_revision() > after {
+                    let values = value_bytes(row, outline.omitted_at(position));
+                    visit(row.path.as_key(), row.path.len() + values);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// The revision that was current at the cluster time `stamp`, or `None` if no retained change
     /// is that old. Reads at most one slice.
     ///
@@ -379,16 +413,9 @@ impl HistoryEvent {
                 ..KeyValue::default()
             };
         }
-        let bytes = |node: Option<&NodeState>, omitted: u32| match omitted {
-            0 => node
-                .and_then(|it| it.value.as_ref())
-                .map_or(0, |it| it.len()),
-            length => length as usize,
-        };
         Some(Self {
             change,
-            value_bytes: bytes(Some(&row.node), omitted[0])
-                + bytes(row.previous.as_ref(), omitted[1]),
+            value_bytes: value_bytes(row, omitted),
             revision: row.v3_revision(),
             at: row.at,
             is_expiry: row.action == Action::Expire,
@@ -397,6 +424,16 @@ impl HistoryEvent {
             previous_deadline: deadline(row.previous.as_ref(), tag.before.lease),
         })
     }
+}
+
+fn value_bytes(row: &Event, omitted: [u32; 2]) -> usize {
+    let bytes = |node: Option<&NodeState>, omitted: u32| match omitted {
+        0 => node
+            .and_then(|it| it.value.as_ref())
+            .map_or(0, |it| it.len()),
+        length => length as usize,
+    };
+    bytes(Some(&row.node), omitted[0]) + bytes(row.previous.as_ref(), omitted[1])
 }
 
 fn outline_of(segment: &Segment, reader: &mut dyn SliceReader) -> Result<Outline, HistoryGone> {

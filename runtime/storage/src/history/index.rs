@@ -76,6 +76,24 @@ enum Target {
     Value(ValueRef),
 }
 
+/// Consecutive keys of an index.
+#[derive(Default)]
+pub(super) struct KeyBatch {
+    /// Each with the number and size of its events.
+    pub(super) keys: Vec<(Value, u64, u64)>,
+    /// The first key of the next batch, if there is one.
+    pub(super) next: Option<Vec<u8>>,
+    /// Whether the slice had to be read.
+    pub(super) is_rebuilt: bool,
+}
+
+impl KeyBatch {
+    /// The memory of a key and its sums, roughly.
+    pub(super) const fn entry_bytes(key: &[u8]) -> usize {
+        64 + key.len()
+    }
+}
+
 /// The name of the index of a slice. It is that of a slice that cannot exist, since all start at
 /// position 0 of their command. Releases without indexes therefore delete the file when they start,
 /// and a purge by one of them leaves no key behind.
@@ -245,6 +263,34 @@ impl SliceFiles {
     pub(super) fn may_change_ttl(&self, id: SliceId) -> bool {
         let found = self.query(id, |index| Some(index.cached_summary()?.changes_ttl));
         found.unwrap_or(true)
+    }
+
+    /// The slice's keys with `prefix`, from the key `from` on, until they exceed `bytes_max`.
+    pub(super) fn key_batch(
+        &self,
+        id: SliceId,
+        prefix: &[u8],
+        from: &[u8],
+        bytes_max: usize,
+    ) -> Result<KeyBatch, WalError> {
+        self.query(id, |index| {
+            let (root, mut batch, mut size) =
+                (index.cached_summary()?.keys, KeyBatch::default(), 0);
+            index.scan(root, from, &mut |key, target| match target {
+                Target::Key { changes, bytes } if key.starts_with(prefix) => {
+                    if size > bytes_max {
+                        batch.next = Some(key.to_vec());
+                        return false;
+                    }
+                    size += KeyBatch::entry_bytes(key);
+                    batch.keys.push((Value::new(key), changes, bytes));
+                    true
+                }
+                Target::Key { .. } | Target::Value(_) | Target::Page(_) => false,
+            })?;
+            batch.is_rebuilt = index.rebuilt.is_some();
+            Some(batch)
+        })
     }
 
     /// The values with a v2 index below `end` that the slice refers to, and the size of all values

@@ -10,6 +10,7 @@
 
 mod cache;
 pub(crate) mod index;
+mod key_scan;
 mod reader;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use cache::Cache;
+pub use key_scan::KeyScan;
 use postcard::experimental::serialized_size;
 use quorate_core::store::{ClosedSlice, Event, Outline, Row, RowKey, SliceId, SliceInfo, SliceSum};
 use quorate_core::wal::slice::SliceRecords;
