@@ -9,7 +9,7 @@ use quorate_client::{AttemptError, TlsFault};
 use serde::Deserialize;
 use tracing::Level;
 
-use crate::output::printable;
+use crate::output::{printable, printable_lines};
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
@@ -167,10 +167,11 @@ impl Error {
     }
 
     pub(crate) fn report(&self) -> ExitCode {
+        let message = printable_lines(&self.message);
         if self.kind != Kind::Plain {
-            systemd::print(Level::ERROR, format_args!("Error:  {self}"));
-        } else if !self.message.is_empty() {
-            systemd::print(Level::ERROR, self);
+            systemd::print(Level::ERROR, format_args!("Error:  {message}"));
+        } else if !message.is_empty() {
+            systemd::print(Level::ERROR, message);
         }
         ExitCode::from(self.exit)
     }

@@ -86,7 +86,7 @@ impl Event {
         match format {
             Format::Simple if node.dir => {}
             Format::Simple if is_delete => print_previous(),
-            Format::Simple => outln!("{}", node.value),
+            Format::Simple => output::raw(format!("{}\n", node.value).as_bytes()),
             Format::Extended => {
                 outln!("Key: {}", node.key);
                 outln!("Created-Index: {}", node.created_index);

@@ -1,6 +1,7 @@
 //! Terminal output: lines, JSON, tables and progress bars.
 
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
+use std::sync::LazyLock;
 use std::{fmt, process};
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
@@ -22,7 +23,17 @@ pub(crate) use {errln, outln};
 pub(crate) const BROKEN_PIPE: u8 = 141;
 
 pub(crate) fn stdout_line(line: fmt::Arguments<'_>) {
-    exit_on_error(writeln!(io::stdout(), "{line}"));
+    text(format!("{line}\n").as_bytes());
+}
+
+/// Prints text that is escaped for a terminal, but reaches a script as etcdctl would print it.
+pub(crate) fn text(bytes: &[u8]) {
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+    if *IS_TERMINAL {
+        raw(printable_lines(&escape_invalid(bytes)).as_bytes());
+    } else {
+        raw(bytes);
+    }
 }
 
 pub(crate) fn raw(bytes: &[u8]) {
@@ -44,11 +55,11 @@ fn exit_on_error(written: io::Result<()>) {
 }
 
 pub(crate) fn stderr_line(line: fmt::Arguments<'_>) {
-    let _ = writeln!(io::stderr(), "{line}");
+    let _ = writeln!(io::stderr(), "{}", printable_lines(&line.to_string()));
 }
 
 pub(crate) fn json(value: &impl Serialize) {
-    outln!("{}", to_json(value));
+    raw((to_json(value) + "\n").as_bytes());
 }
 
 /// Encodes JSON, escaped as Go escapes it.
@@ -81,17 +92,43 @@ pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) {
     }
 }
 
-/// Escapes control characters, so that stored text cannot drive the terminal.
+/// Escapes control, bidirectional and invisible characters, so that stored text can neither drive
+/// the terminal nor pass for other text.
 pub(crate) fn printable(text: &str) -> String {
+    escape_except(text, &[])
+}
+
+/// Like [`printable`], for a message that has its own line breaks and tabs.
+pub(crate) fn printable_lines(text: &str) -> String {
+    escape_except(text, &['\n', '\t'])
+}
+
+fn escape_except(text: &str, kept: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if character.is_control() {
-            escaped.extend(character.escape_default());
-        } else {
+        // The letters and marks that Unicode calls default ignorable: fillers and selectors.
+        let is_blank = matches!(
+            u32::from(character),
+            0x34f | 0x115f | 0x1160 | 0x17b4 | 0x17b5 | 0x180b..=0x180f | 0x3164
+                | 0xfe00..=0xfe0f | 0xffa0 | 0xe0100..=0xe01ef
+        );
+        if is_printable(character) && !is_blank || kept.contains(&character) {
             escaped.push(character);
+        } else {
+            escaped.extend(character.escape_default());
         }
     }
     escaped
+}
+
+/// Go's `IsPrint`: a letter, mark, number, punctuation, symbol or the ASCII space.
+pub(crate) fn is_printable(character: char) -> bool {
+    if character.is_ascii() {
+        return !character.is_ascii_control();
+    }
+    // `escape_debug` escapes the same characters as Go, and also a combining mark at the start of a
+    // string. The leading `a` avoids that case, so a count of 2 means that nothing was escaped.
+    format!("a{character}").escape_debug().count() == 2
 }
 
 pub(crate) fn printable_bytes(bytes: &[u8]) -> String {

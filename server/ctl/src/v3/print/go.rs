@@ -1,5 +1,7 @@
 //! Go's string literals, and the number formats that etcdctl takes from Go libraries.
 
+use crate::output::is_printable;
+
 const ESCAPES: [(u8, u8); 9] = [
     (0x07, b'a'),
     (0x08, b'b'),
@@ -29,15 +31,6 @@ pub(in crate::v3) fn quote(bytes: &[u8]) -> String {
         quoted.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
     }
     quoted + "\""
-}
-
-fn is_printable(character: char) -> bool {
-    if character.is_ascii() {
-        return !character.is_ascii_control();
-    }
-    // `escape_debug` escapes the same characters as Go, and also a combining mark at the start of a
-    // string. The leading `a` avoids that case, so a count of 2 means that nothing was escaped.
-    format!("a{character}").escape_debug().count() == 2
 }
 
 /// Returns the value of the quoted or backticked literal that starts `text`, and the rest.

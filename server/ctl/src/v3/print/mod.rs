@@ -84,11 +84,16 @@ impl Printer {
     pub(super) fn text(self, write: impl FnOnce(&mut Text)) {
         let mut text = Text {
             bytes: Vec::new(),
+            has_data: false,
             hex: self.hex,
             is_3_7: self.is_3_7(),
         };
         write(&mut text);
-        output::raw(&text.bytes);
+        if self.format == Format::Simple && !text.has_data {
+            output::text(&text.bytes);
+        } else {
+            output::raw(&text.bytes);
+        }
     }
 
     /// Prints a response. `fields` writes the fields after the header.
@@ -125,6 +130,8 @@ impl Printer {
 
 pub(super) struct Text {
     bytes: Vec<u8>,
+    /// Whether it has keys or values, which are printed unchanged also on a terminal.
+    has_data: bool,
     hex: bool,
     pub(super) is_3_7: bool,
 }
@@ -140,6 +147,7 @@ impl Text {
     }
 
     pub(super) fn data(&mut self, data: &[u8]) {
+        self.has_data = true;
         if !self.hex {
             return self.raw_line(data);
         }
