@@ -24,6 +24,7 @@ use crate::headers;
 use crate::http1::is_quorate;
 use crate::http3::Http3Client;
 use crate::outgoing::{Outgoing, is_probe};
+use crate::pin::{ClusterPin, FRESH_FOR, TwoClusters};
 use crate::request_ids::RequestIds;
 
 /// The default time for a member to begin its response, and the time after which a server error is
@@ -42,6 +43,9 @@ const UNSENT_ATTEMPTS_MAX: usize = 8;
 /// The default time for which a failed endpoint is tried last.
 const FAILURE_WAIT: Duration = Duration::from_secs(5);
 
+/// etcd has only the first, and quorate without v2 only the second.
+const MEMBERS_PATHS: [&str; 2] = ["/v2/members", "/admin/members"];
+
 /// An HTTP client for a whole cluster.
 #[derive(Debug)]
 pub struct Failover {
@@ -57,6 +61,8 @@ pub struct Failover {
     via: Option<HeaderValue>,
     /// Notified when no member served a request: the endpoints may be out of date.
     pub exhausted: Notify,
+    /// Keeps all requests on one cluster.
+    pub pin: Option<ClusterPin>,
     throttle: LogThrottle<String>,
 }
 
@@ -124,6 +130,7 @@ impl Failover {
             response_timeout: response_timeout.unwrap_or(RESPONSE_TIMEOUT),
             via,
             exhausted: Notify::new(),
+            pin: None,
             throttle: LogThrottle::default(),
         }
     }
@@ -178,7 +185,10 @@ impl Failover {
         let mut reasons = Vec::new();
         let mut server_error = None;
         for endpoint in up.into_iter().chain(down) {
-            match self.send_to(&endpoint, request).await {
+            if self.conflict().is_some() {
+                return Err(SendError::Unreachable { available, reasons });
+            }
+            match self.send_pinned(&endpoint, request).await {
                 Ok(response) => {
                     let may_retry = is_repeatable && started.elapsed() < RESPONSE_TIMEOUT;
                     if !may_retry || !cannot_serve(request, response.status()) {
@@ -200,7 +210,67 @@ impl Failover {
         server_error.ok_or(SendError::Unreachable { available, reasons })
     }
 
-    /// Sends a request to one endpoint.
+    /// The error, if an endpoint has named another cluster than the pinned one. [`Self::send`] then
+    /// sends nothing more.
+    pub fn conflict(&self) -> Option<TwoClusters> {
+        self.pin.as_ref()?.conflict()
+    }
+
+    /// Like [`Self::send_to`], but first makes sure that the endpoint serves the pinned cluster.
+    pub async fn send_pinned(
+        &self,
+        endpoint: &Url,
+        request: &Outgoing,
+    ) -> Result<Response<ResponseBody>, AttemptError> {
+        if let Some(pin) = &self.pin {
+            let checked = Box::pin(self.check_cluster(pin, endpoint, request)).await;
+            checked.map_err(|reason| AttemptError {
+                reason,
+                may_have_arrived: false,
+            })?;
+        }
+        self.send_to(endpoint, request).await
+    }
+
+    /// Lists the members if necessary, because `send_to` compares the ID in that response.
+    async fn check_cluster(
+        &self,
+        pin: &ClusterPin,
+        endpoint: &Url,
+        request: &Outgoing,
+    ) -> Result<(), String> {
+        // A lock's renewals are far apart, but each of their responses has the ID.
+        let age_max = if request.is_for_keys() {
+            Duration::MAX
+        } else {
+            FRESH_FOR
+        };
+        let has_several = self.endpoints().has_several();
+        let is_listing = request.is_read() && MEMBERS_PATHS.contains(&request.target.path());
+        if is_listing || !pin.must_ask(endpoint, has_several, age_max) {
+            return Ok(());
+        }
+        let credentials = request.headers.get(header::AUTHORIZATION).cloned();
+        let headers = HeaderMap::from_iter(credentials.map(|it| (header::AUTHORIZATION, it)));
+        for path in MEMBERS_PATHS {
+            let mut listing = Outgoing::get(PathAndQuery::from_static(path), headers.clone());
+            listing.timeout = request.timeout;
+            let response = self.send_to(endpoint, &listing).await;
+            let status = response.map_err(|error| error.reason)?.status();
+            // A member that is starting or busy does not tell, but might take the request.
+            let is_unavailable =
+                status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+            if is_unavailable && pin.must_ask(endpoint, has_several, FRESH_FOR) {
+                return Err(format!("cannot tell its cluster: {status}"));
+            } else if status != StatusCode::NOT_FOUND {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a request to one endpoint. Fails if the response is from another than the pinned
+    /// cluster.
     pub async fn send_to(
         &self,
         endpoint: &Url,
@@ -237,6 +307,12 @@ impl Failover {
                 "the endpoint is this proxy itself".to_owned(),
                 false,
             ));
+        }
+        if let Some(pin) = &self.pin {
+            let id = response.headers().get(headers::CLUSTER_ID);
+            let id = id.and_then(|it| u64::from_str_radix(it.to_str().ok()?, 16).ok());
+            let checked = pin.check(endpoint, id.unwrap_or(0));
+            checked.map_err(|error| failure(error.to_string(), true))?;
         }
         if cannot_serve(request, response.status()) {
             self.endpoints().mark_failed(endpoint, Instant::now());
@@ -300,6 +376,7 @@ impl Failover {
 
     fn record_failure(&self, endpoint: &Url, reason: &str) {
         self.endpoints().mark_failed(endpoint, Instant::now());
+        self.pin.iter().for_each(|pin| pin.forget(endpoint));
         if self.throttle.allow(endpoint.to_string()) {
             warn!(%endpoint, reason, "member did not respond; trying another");
         } else {

@@ -64,6 +64,7 @@ impl Default for GrpcSettings {
 /// once, so that the caller can try another member.
 #[derive(Clone, Debug)]
 pub struct GrpcClient {
+    url: Arc<str>,
     grpc: Grpc<Client<Dialer, tonic::body::Body>>,
     metadata: MetadataMap,
 }
@@ -157,9 +158,14 @@ impl GrpcClient {
             });
         let immediate = (headers::FAILOVER, HeaderValue::from_static("immediate"));
         Ok(Self {
+            url: url.into(),
             grpc: Grpc::with_origin(client, origin).max_decoding_message_size(usize::MAX),
             metadata: MetadataMap::from_headers(HeaderMap::from_iter([immediate])),
         })
+    }
+
+    pub(crate) fn url(&self) -> &str {
+        &self.url
     }
 
     /// A client on the same connection that adds this metadata, a header value, to every call.

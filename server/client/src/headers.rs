@@ -2,6 +2,8 @@
 
 use http::HeaderName;
 
+/// The cluster's ID in hexadecimal, in responses about keys, members, users and history.
+pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 /// The store's v2 index.
 pub const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 /// A client's ID for a write. A retry with the same ID gets the first attempt's response.

@@ -28,6 +28,7 @@ pub mod http1;
 mod http3;
 pub mod members;
 mod outgoing;
+mod pin;
 pub mod quic;
 mod request_ids;
 pub mod tcp;
@@ -43,6 +44,7 @@ pub use endpoints::Endpoints;
 pub use failover::{Failover, SendError};
 pub use grpc::{GrpcClient, GrpcSettings};
 pub use outgoing::{Outgoing, is_discovery, is_probe};
+pub use pin::{ClusterPin, TwoClusters};
 pub use tls_fault::TlsFault;
 pub use watch::{ResumingWatch, WatchUpdate, etcd_index};
 

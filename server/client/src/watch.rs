@@ -94,7 +94,7 @@ impl ResumingWatch {
     }
 
     /// Waits for the next update. Returns `None` if the watch cannot start, if a member refuses
-    /// it, or if the next event is no longer in the history.
+    /// it or serves another than the pinned cluster, or if the next event has left the history.
     pub async fn next(&mut self) -> Option<WatchUpdate> {
         let silence_max = MISSED_HEARTBEATS_MAX * self.heartbeat;
         loop {
@@ -158,8 +158,9 @@ impl ResumingWatch {
                     .endpoints()
                     .mark_failed(&endpoint, Instant::now());
             }
-            // `?` gives up if no member has ever accepted this watch.
-            self.start_index?;
+            if self.start_index.is_none() || self.failover.conflict().is_some() {
+                return None;
+            }
             self.backoff.wait().await;
         }
     }

@@ -139,6 +139,7 @@ impl Bench {
             // The second default is a fallback port, not another member.
             endpoints.truncate(1);
         }
+        options.check_endpoints(&endpoints).await?;
         let (parent, id) = (
             self.prefix.trim_end_matches('/'),
             RandomState::new().hash_one(0),
@@ -159,9 +160,7 @@ impl Bench {
         let mut target = Target::new(endpoints, api, &prefix);
         target.trust = options.trust()?;
         target.timeout = options.total_timeout;
-        if let Some(given) = &options.username {
-            target.credentials = Some(options.user_and_password(given, "Password: ")?);
-        }
+        target.credentials = options.credentials()?;
         Ok(target)
     }
 

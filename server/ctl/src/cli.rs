@@ -1,8 +1,8 @@
 //! Defines the command line of the v2 commands and of quorate's own commands.
 
-use clap::{Parser, Subcommand};
+use clap::{Arg, Parser, Subcommand};
 
-use crate::options::Options;
+use crate::options::{Options, WRITE_OUT};
 use crate::v2::{auth, health, keys, watch};
 use crate::{
     backup, bench, dev, doctor, du, export, history, import, limit, lock, member, purge, rollout,
@@ -12,6 +12,7 @@ use crate::{
 /// Command-line client for quorate and etcd
 #[derive(Parser)]
 #[command(name = "quoratectl", args_override_self = true)]
+#[command(mut_subcommands = with_write_out)]
 pub(crate) struct Cli {
     /// Print the version
     #[arg(short, long)]
@@ -89,7 +90,47 @@ pub(crate) enum Command {
     Completion { shell: clap_complete::Shell },
 }
 
+/// Lets `-w` follow a command that etcdctl lacks. If the flag were global, a v3 line such as
+/// `get a -w json` would become valid in v2.
+fn with_write_out(command: clap::Command) -> clap::Command {
+    match command.get_name() {
+        "snapshot" => command.mut_subcommand("convert", with_write_out),
+        "tree" | "history" | "undo" | "status" | "doctor" | "top" | "du" | "limit" | "purge"
+        | "backup" | "export" | "import" | "bench" | "dev" | "convert" => {
+            // clap copies the value of a global flag up to `Options`.
+            let flag = Arg::new("write_out").long("write-out").short('w');
+            command.arg(flag.value_parser(WRITE_OUT).global(true).hide(true))
+        }
+        _ => command,
+    }
+}
+
 impl Command {
+    /// Whether all its requests must reach one cluster. That holds for every command that changes
+    /// something, and for `history` and `export`, which join several reads.
+    pub(crate) const fn is_pinned(&self) -> bool {
+        let is_read = matches!(
+            self,
+            Self::Keys(keys::Command::Get { .. } | keys::Command::Ls { .. })
+                | Self::Tree(_)
+                | Self::Watch(_)
+                | Self::ExecWatch(_)
+                | Self::Elect(lock::Elect { listen: true, .. })
+                | Self::Status
+                | Self::Doctor(_)
+                | Self::Top(_)
+                | Self::Du(_)
+                | Self::Limit(limit::Command::List)
+                | Self::ClusterHealth(_)
+                | Self::Member(member::Command::List)
+                | Self::User(auth::UserCommand::Get { .. } | auth::UserCommand::List)
+                | Self::Role(auth::RoleCommand::Get { .. } | auth::RoleCommand::List)
+                | Self::Purge(purge::Purge { status: true, .. })
+        );
+        // The continuous backup follows the majority of its endpoints to a new cluster.
+        !is_read && !matches!(self, Self::Backup(_))
+    }
+
     pub(crate) const fn is_from_etcdctl(&self) -> bool {
         matches!(
             self,

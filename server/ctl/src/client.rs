@@ -11,8 +11,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 pub(crate) use quorate::admin::findings::Member;
 use quorate_client::dial::uses_tls;
-use quorate_client::headers::CONFIRMS_SAVE;
-use quorate_client::v3::{ClusterPin, PIN_TIMEOUT};
+use quorate_client::headers::{CLUSTER_ID, CONFIRMS_SAVE};
 use quorate_client::{
     Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, TlsFault, etcd_index,
 };
@@ -42,30 +41,6 @@ pub(crate) async fn confirm_save(options: &Options) {
     join_all(urls.iter().map(|url| client.send_to(url, request.clone()))).await;
 }
 
-/// Returns options that pin their clients to the first cluster that responds. `send_to`, `begin_at`
-/// and `stream` skip that check. Fails if the given endpoints already serve two clusters.
-pub(crate) async fn pin_cluster(options: &Options) -> Result<Options> {
-    let pin = ClusterPin::default();
-    let has_several = options
-        .endpoints
-        .as_ref()
-        .is_some_and(|it| it.contains(','));
-    // The command itself reports bad options and unreachable endpoints.
-    if has_several && let Ok(client) = Client::new(&options.anonymous()).await {
-        // etcd has only the first route, and quorate without v2 only the second.
-        let requests = client.seeds.iter().flat_map(|url| {
-            let request = |path| timeout(PIN_TIMEOUT, client.begin_at(url, Request::get(path)));
-            ["/v2/members", "/admin/members"].map(request)
-        });
-        for response in join_all(requests).await.into_iter().flatten().flatten() {
-            pin.check_response(response.headers())?;
-        }
-    }
-    let mut options = options.clone();
-    options.pin = Some(pin);
-    Ok(options)
-}
-
 #[derive(Deserialize)]
 pub(crate) struct MemberList {
     pub(crate) members: Vec<Member>,
@@ -90,6 +65,7 @@ impl Client {
             return Err(Error::needs_v3());
         }
         let mut client = Self::new(options).await?;
+        options.check_endpoints(&client.seeds).await?;
         let code = if options.no_sync {
             exit::REQUEST_FAILED
         } else {
@@ -126,11 +102,7 @@ impl Client {
     }
 
     pub(crate) async fn new(options: &Options) -> Result<Self> {
-        let mut failover =
-            Failover::new(options.trust()?, options.timeout).map_err(Error::plain)?;
-        if options.http3 {
-            failover.use_http3().map_err(Error::plain)?;
-        }
+        let failover = options.failover()?;
         let seeds = options.endpoint_urls().await?;
         failover.set_endpoints(&seeds);
         let authorization = options.authorization()?;
@@ -224,7 +196,7 @@ impl Client {
     /// The cluster's ID in hexadecimal, or an empty string if the server does not tell.
     pub(crate) async fn cluster_id(&self) -> Result<String> {
         let response = self.request_members().await?;
-        let id = response.headers.get("x-etcd-cluster-id");
+        let id = response.headers.get(CLUSTER_ID);
         let id = id.and_then(|id| id.to_str().ok());
         Ok(id.unwrap_or_default().to_owned())
     }
@@ -297,6 +269,8 @@ impl Client {
         result
     }
 
+    /// Only a write is kept from another than the pinned cluster. A read may be for a member that
+    /// cannot tell its cluster yet.
     pub(crate) async fn send_to(&self, url: &str, request: Request) -> Result<Response> {
         self.read(self.begin_at(url, request).await?).await
     }
@@ -318,7 +292,11 @@ impl Client {
             self.headers.clone()
         };
         let outgoing = request.into_outgoing(headers)?.with_timeout(limit);
-        let response = self.failover.send_to(&url.into(), &outgoing).await;
+        let response = if outgoing.method == Method::GET {
+            self.failover.send_to(&url.into(), &outgoing).await
+        } else {
+            self.failover.send_pinned(&url.into(), &outgoing).await
+        };
         Ok(response?)
     }
 
@@ -379,8 +357,8 @@ impl Client {
             let Ok(result) = result else {
                 return last;
             };
-            if let (Some(pin), Ok(response)) = (&self.options.pin, &result) {
-                pin.check_response(response.headers())?;
+            if let (Err(_), Some(conflict)) = (&result, self.failover.conflict()) {
+                return Err(Error::new(conflict));
             }
             let may_retry = match &result {
                 Ok(response) => {

@@ -12,7 +12,7 @@ use quorate_core::store::{AuthEdit, Path, Value};
 use quorate_proto as pb;
 
 use crate::atomic_file::{AtomicFile, in_file};
-use crate::client::{Client, pin_cluster};
+use crate::client::Client;
 use crate::doubts;
 use crate::error::{Error, Result};
 use crate::options::{Options, Selection};
@@ -42,7 +42,6 @@ struct Contents {
 impl Export {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         doubts::warn_of_pattern(self.key.as_encoded_bytes());
-        let options = &pin_cluster(options).await?;
         let contents = match options.selection {
             Selection::V3ByFlag => None,
             Selection::None | Selection::V2 | Selection::V3ByVariable => self.read(options).await?,

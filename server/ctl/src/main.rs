@@ -79,6 +79,7 @@ use error::{Error, Result};
 use options::{Options, Selection, V3Fallback};
 use output::errln;
 use program::{OutputVersion, program_name};
+use quorate_client::ClusterPin;
 use select::Invocation;
 
 /// Replaces the system's allocator, with which `bench` spends a sixth of its time allocating.
@@ -182,6 +183,10 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
         }
         options = cli.options.with_environment(!is_etcdctl_v2);
         options.selection = selection;
+        options.pin = command.is_pinned().then(ClusterPin::default);
+        // These print JSON only for `--json`, like etcdctl's commands, but are not among them.
+        options.json |=
+            matches!(command, Command::Backup(_)) && options.write_out.as_deref() == Some("json");
         options.echoes_prompts = command.is_from_etcdctl();
         options.v3_fallback = v3.as_ref().map(|v3| V3Fallback {
             if_v2_disabled: command.needs_v2(),

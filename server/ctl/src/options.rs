@@ -10,11 +10,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
-use http::{HeaderValue, Uri};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderValue, Uri};
 use quorate::net::dns::Dns;
 use quorate_client::dial::uses_tls;
-use quorate_client::v3::{self, ClusterPin, Login};
-use quorate_client::{GrpcSettings, Trust, parse_bool, parse_duration};
+use quorate_client::headers::CLUSTER_ID;
+use quorate_client::v3::{self, Login};
+use quorate_client::{
+    ClusterPin, Failover, GrpcSettings, Outgoing, Trust, parse_bool, parse_duration,
+};
 use serde::Serialize;
 
 use crate::error::{Error, Result};
@@ -28,6 +32,8 @@ pub(crate) const VARIABLES: &str = "API AUTH_JWT_TOKEN CACERT CA_FILE CERT CERT_
     HTTP3 INSECURE_DISCOVERY INSECURE_SKIP_TLS_VERIFY INSECURE_TRANSPORT KEEPALIVE_TIME \
     KEEPALIVE_TIMEOUT KEY KEY_FILE OUTPUT_VERSION PASSWORD PEERS SNAPSHOT_FORMAT USER USERNAME \
     WATCH_KEY WATCH_RANGE_END WRITE_OUT";
+
+pub(crate) const WRITE_OUT: [&str; 3] = ["simple", "table", "json"];
 
 /// Stands in for "no timeout", and keeps deadline arithmetic from overflowing.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -102,7 +108,7 @@ pub(crate) struct Options {
         default_value = "simple"
     )]
     pub(crate) output: Format,
-    #[arg(long, short, hide = true, value_parser = ["simple", "table", "json"])]
+    #[arg(long, short, hide = true, value_parser = WRITE_OUT)]
     pub(crate) write_out: Option<String>,
     /// Print only JSON, even where etcdctl ignores `--output json`
     #[arg(long, global = true)]
@@ -154,7 +160,7 @@ pub(crate) struct Options {
     pub(crate) v3_fallback: Option<V3Fallback>,
     #[arg(skip)]
     pub(crate) grpc: GrpcSettings,
-    /// Set by commands whose requests must all reach one cluster.
+    /// Keeps the requests of all clients that are made from these options on one cluster.
     #[arg(skip)]
     pub(crate) pin: Option<ClusterPin>,
 }
@@ -332,8 +338,51 @@ impl Options {
         Ok(Some((given.clone(), password.clone())))
     }
 
+    /// Fails if the command is pinned, and the seeds serve two clusters. Only the first call asks.
+    pub(crate) async fn check_endpoints(&self, seeds: &[String]) -> Result<()> {
+        // A pipe can be read only once, and the command needs it.
+        let files = [&self.ca_file, &self.cert_file, &self.key_file];
+        let has_pipe = files.into_iter().flatten().any(|path| !path.is_file());
+        // The default's second port is only a fallback, where an old etcd may still be running.
+        let is_needed = seeds.len() > 1 && !self.uses_default_endpoints() && !has_pipe;
+        let Some(pin) = self.pin.as_ref().filter(|it| is_needed && it.claim_check()) else {
+            return Ok(());
+        };
+        // The command itself reports invalid TLS files.
+        let (http, v3) = (self.failover().ok(), self.v3_client_at(seeds.to_vec())?);
+        // This needs no login, so it also identifies a cluster that has other users.
+        let members = Outgoing::get(PathAndQuery::from_static("/v2/members"), HeaderMap::new());
+        let (http, v3, members) = (&http, &v3, &members);
+        let probes = seeds.iter().map(|url| async move {
+            if let Some(http) = http
+                && let response = http.send_to(&url.as_str().into(), members).await
+                && (pin.conflict().is_some()
+                    || response.is_ok_and(|it| it.headers().contains_key(CLUSTER_ID)))
+            {
+                return true;
+            }
+            let checked = v3.check_endpoint(url).await;
+            !checked.is_err_and(|error| error.kind.is_outage())
+        });
+        pin.check_all(probes.collect()).await.map_err(Error::new)
+    }
+
+    pub(crate) fn failover(&self) -> Result<Failover> {
+        let mut failover = Failover::new(self.trust()?, self.timeout).map_err(Error::plain)?;
+        if self.http3 {
+            failover.use_http3().map_err(Error::plain)?;
+        }
+        failover.pin.clone_from(&self.pin);
+        Ok(failover)
+    }
+
     pub(crate) async fn v3_client(&self) -> Result<v3::Client> {
-        let urls = self.endpoint_urls().await?;
+        let client = self.v3_client_at(self.endpoint_urls().await?)?;
+        self.check_endpoints(client.urls()).await?;
+        Ok(client)
+    }
+
+    fn v3_client_at(&self, urls: Vec<String>) -> Result<v3::Client> {
         let mut grpc = self.grpc;
         grpc.connect_timeout = self.timeout;
         let mut settings = v3::Settings::new(self.trust()?, grpc, self.total_timeout);

@@ -29,7 +29,7 @@ pub(crate) struct Purge {
     wait: Duration,
     /// Only report which members have finished the last purge
     #[arg(long, conflicts_with_all = ["revision", "yes", "wait"])]
-    status: bool,
+    pub(crate) status: bool,
 }
 
 #[derive(Deserialize)]

@@ -3,6 +3,7 @@
 use tonic::{Code, Status};
 
 use crate::grpc::GrpcClient;
+use crate::pin::TwoClusters;
 use crate::tls_fault::TlsFault;
 
 /// Why a v3 call failed.
@@ -158,6 +159,12 @@ impl CallError {
         } else {
             Self::new(ErrorKind::TimedOut, format!("{TEXT} ({cause})"))
         }
+    }
+}
+
+impl From<TwoClusters> for CallError {
+    fn from(error: TwoClusters) -> Self {
+        Self::new(ErrorKind::Other, error.to_string())
     }
 }
 

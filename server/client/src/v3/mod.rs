@@ -5,7 +5,6 @@
 
 mod error;
 mod keys;
-mod pin;
 mod rpc;
 mod scan;
 mod settings;
@@ -25,7 +24,6 @@ use tonic::{Code, Streaming};
 
 pub use error::{CallError, ErrorKind};
 pub use keys::{KeyRange, Subtree};
-pub use pin::{ClusterPin, PIN_TIMEOUT};
 pub use rpc::{Kind, Rpc, equals, operation, put_request, range_results};
 pub use scan::Scan;
 pub use settings::{Login, Settings};
@@ -34,6 +32,7 @@ pub use watch::Watch;
 use crate::Backoff;
 use crate::grpc::GrpcClient;
 use crate::headers::CONFIRMS_SAVE;
+use crate::pin::FRESH_FOR;
 use crate::tls_fault::TlsFault;
 
 /// The delay between connection attempts to successive endpoints. A member that has stepped aside
@@ -125,6 +124,13 @@ impl Client {
             return Ok(());
         }
         self.retry(Kind::Local, |_| async { Ok(()) }).await
+    }
+
+    /// Compares the cluster at `url` with the pinned one, on a connection of its own.
+    pub async fn check_endpoint(&self, url: &str) -> Result<(), CallError> {
+        let grpc = self.settings.connection(url)?;
+        let grpc = self.with_credentials(grpc, Kind::Local).await?;
+        self.check_cluster(url, &grpc).await
     }
 
     /// Sends a request, and retries it as far as that is safe.
@@ -232,7 +238,13 @@ impl Client {
         (self.settings.debug)(format_args!("Calling {}", R::PATH));
         self.retry(kind, |grpc| {
             let request = request.clone();
-            async move { Ok(grpc.unary(R::PATH, request).await?) }
+            async move {
+                let response = grpc.unary(R::PATH, request).await?;
+                if let Some(pin) = &self.settings.pin {
+                    pin.check(grpc.url(), R::cluster_id(&response))?;
+                }
+                Ok(response)
+            }
         })
         .await
     }
@@ -321,17 +333,24 @@ impl Client {
         if let Some(session) = &state.session {
             return Ok(session.clone());
         }
-        let (endpoint, mut grpc) = self.dial(state.preferred).await?;
+        let (endpoint, grpc) = self.dial(state.preferred).await?;
         // Whenever this session ends, even during the login, the next endpoint is tried first.
         state.preferred = endpoint + 1;
-        if let Some(token) = &self.settings.token {
-            grpc = grpc.with_metadata("token", token)?;
-        }
-        if let Some(token) = self.authenticate(for_kind(&grpc, kind)?).await? {
-            grpc = grpc.with_metadata("token", &token)?;
-        }
-        if let Some(pin) = &self.settings.pin {
-            pin.check_connection(&grpc).await?;
+        let (url, grpc) = (
+            &self.urls[endpoint],
+            self.with_credentials(grpc, kind).await?,
+        );
+        // After a lost connection, another process may have the address.
+        let age_max = if state.count == 0 {
+            FRESH_FOR
+        } else {
+            Duration::ZERO
+        };
+        if let Some(pin) = &self.settings.pin
+            && pin.must_ask(url, self.urls.len() > 1, age_max)
+        {
+            let checked = timeout(self.attempt_timeout, self.check_cluster(url, &grpc)).await;
+            checked.map_err(|_| CallError::timed_out(&self.no_response(endpoint)))??;
         }
         state.count += 1;
         let session = Session {
@@ -340,6 +359,32 @@ impl Client {
             grpc,
         };
         Ok(state.session.insert(session).clone())
+    }
+
+    async fn with_credentials(
+        &self,
+        mut grpc: GrpcClient,
+        kind: Kind,
+    ) -> Result<GrpcClient, CallError> {
+        if let Some(token) = &self.settings.token {
+            grpc = grpc.with_metadata("token", token)?;
+        }
+        if let Some(token) = self.authenticate(for_kind(&grpc, kind)?).await? {
+            grpc = grpc.with_metadata("token", &token)?;
+        }
+        Ok(grpc)
+    }
+
+    async fn check_cluster(&self, url: &str, grpc: &GrpcClient) -> Result<(), CallError> {
+        type List = pb::MemberListRequest;
+        let list = grpc.unary(List::PATH, List::default()).await;
+        match (list.map_err(CallError::from), &self.settings.pin) {
+            (Ok(list), Some(pin)) => Ok(pin.check(url, List::cluster_id(&list))?),
+            (Err(error), _) if error.kind.may_pass() => Err(error),
+            // Every user may list the members. So the client is not logged in, or the server lacks
+            // the method, and the caller's own request will say what to do.
+            (Ok(_) | Err(_), _) => Ok(()),
+        }
     }
 
     async fn authenticate(&self, grpc: GrpcClient) -> Result<Option<String>, CallError> {

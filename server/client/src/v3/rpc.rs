@@ -28,19 +28,34 @@ pub trait Rpc: Message + Clone + 'static {
 
     /// How this request may be retried.
     fn kind(&self) -> Kind;
+
+    /// The cluster that has sent a response, or 0 if it does not tell.
+    fn cluster_id(response: &Self::Response) -> u64;
 }
 
 macro_rules! methods {
     ($($path:literal: $request:ident -> $response:ident, $kind:ident;)*) => {$(
+        method!(concat!("/etcdserverpb.", $path), $request -> $response, |_| Kind::$kind);
+    )*};
+}
+
+/// `$kind` is a function of the request.
+macro_rules! method {
+    ($path:expr, $request:ident -> $response:ident, $kind:expr) => {
         impl Rpc for pb::$request {
             type Response = pb::$response;
-            const PATH: &'static str = concat!("/etcdserverpb.", $path);
+            const PATH: &'static str = $path;
 
             fn kind(&self) -> Kind {
-                Kind::$kind
+                let kind: fn(&Self) -> Kind = $kind;
+                kind(self)
+            }
+
+            fn cluster_id(response: &Self::Response) -> u64 {
+                response.header.map_or(0, |header| header.cluster_id)
             }
         }
-    )*};
+    };
 }
 
 methods! {
@@ -85,38 +100,13 @@ methods! {
         AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse, Write;
 }
 
-impl Rpc for pb::RangeRequest {
-    type Response = pb::RangeResponse;
-    const PATH: &'static str = "/etcdserverpb.KV/Range";
-
-    fn kind(&self) -> Kind {
-        match self.serializable {
-            true => Kind::Local,
-            false => Kind::Repeatable,
-        }
-    }
-}
-
-impl Rpc for pb::MemberListRequest {
-    type Response = pb::MemberListResponse;
-    const PATH: &'static str = "/etcdserverpb.Cluster/MemberList";
-
-    fn kind(&self) -> Kind {
-        match self.linearizable {
-            true => Kind::Repeatable,
-            false => Kind::Local,
-        }
-    }
-}
-
-impl Rpc for pb::ImportRequest {
-    type Response = pb::ImportResponse;
-    const PATH: &'static str = "/quoratepb.Migration/Import";
-
-    fn kind(&self) -> Kind {
-        Kind::Write
-    }
-}
+method!("/etcdserverpb.KV/Range", RangeRequest -> RangeResponse, |it| {
+    if it.serializable { Kind::Local } else { Kind::Repeatable }
+});
+method!("/etcdserverpb.Cluster/MemberList", MemberListRequest -> MemberListResponse, |it| {
+    if it.linearizable { Kind::Repeatable } else { Kind::Local }
+});
+method!("/quoratepb.Migration/Import", ImportRequest -> ImportResponse, |_| Kind::Write);
 
 /// A put. The lease 0 is none.
 pub fn put_request(key: Bytes, value: Bytes, lease: i64) -> pb::PutRequest {

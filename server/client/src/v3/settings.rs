@@ -3,9 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{CallError, ClusterPin, ErrorKind};
+use super::{CallError, ErrorKind};
 use crate::connector::Trust;
 use crate::grpc::{GrpcClient, GrpcSettings};
+use crate::pin::ClusterPin;
 
 /// The settings of a [`Client`](super::Client).
 #[derive(Clone, Debug)]

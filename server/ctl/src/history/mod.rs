@@ -1,5 +1,6 @@
 //! `history`: lists the changes to a prefix with their times. `undo` shares its submodules.
 
+pub(crate) mod advice;
 pub(crate) mod filter;
 pub(crate) mod neighbors;
 pub(crate) mod pages;
@@ -11,8 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::client::{Client, pin_cluster};
-use crate::error::Result;
+use crate::client::Client;
+use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, errln, outln, printable_bytes};
 use filter::KeyFilter;
@@ -43,7 +44,6 @@ pub(crate) struct History {
 impl History {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         self.keys.check()?;
-        let options = &pin_cluster(options).await?;
         let client = Client::connect(options).await?;
         let resolver = Resolver::new(&client, &self.keys, [self.since, self.until]).await?;
         // If the server cannot convert `--since` to a revision, changes are filtered by this time.
@@ -63,7 +63,16 @@ impl History {
         let mut pages = Pages::new(&client, self.keys.range(), from);
         pages.has_values = !self.keys_only;
         if let Some(until) = self.until {
-            pages.to = resolver.resolve("--until", until).await??.revision;
+            let found = resolver
+                .resolve("--until", until)
+                .await?
+                .map_err(|unknown| {
+                    let command = advice::command_line("until", None);
+                    let message =
+                        format!("{unknown}. This lists the changes up to now:\n  {command}");
+                    Error::new(message).with_exit(exit::REQUEST_FAILED)
+                });
+            pages.to = found?.revision;
         }
         let selects = |change: &&Change| {
             let is_early = change.time_ms.is_some() && change.time_ms < earliest_ms;

@@ -29,7 +29,7 @@ use serde_json::json;
 use target::{Target, name_some};
 
 use crate::atomic_file::in_file;
-use crate::client::{Client, pin_cluster};
+use crate::client::Client;
 use crate::doubts;
 use crate::error::{Error, Result};
 use crate::file_kind;
@@ -86,7 +86,6 @@ pub(crate) struct Import {
 impl Import {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         doubts::warn_of_pattern(self.prefix().unwrap_or_default());
-        let options = &pin_cluster(options).await?;
         if let Some(urls) = &self.from_v3 {
             let migration = v3::Migration {
                 prefix: self.prefix().unwrap_or_default(),
@@ -98,7 +97,7 @@ impl Import {
                 skip_users: self.remote.skip_users,
             };
             return migration
-                .run(&self.remote.options(urls, options).await?, options)
+                .run(&self.remote.options(urls, options), options)
                 .await;
         }
         match (&self.file, &self.from, &self.from_data_dir) {

@@ -6,12 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use http::Method;
 use quorate_backup::tree::{Entry, Tree};
+use quorate_client::ClusterPin;
 use quorate_client::etcd_index;
 use quorate_core::store::{Path, hidden};
 
 use super::access::AccessCheck;
 use super::plan::Clock;
-use crate::client::{Client, Request, pin_cluster};
+use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::policy::Policy;
@@ -51,13 +52,14 @@ pub(super) struct Source {
 }
 
 impl SourceOptions {
-    pub(super) async fn options(&self, urls: &str, options: &Options) -> Result<Options> {
+    pub(super) fn options(&self, urls: &str, options: &Options) -> Options {
         let mut options = options.for_cluster(urls);
         options.username.clone_from(&self.from_username);
         options.ca_file.clone_from(&self.from_ca_file);
         options.cert_file.clone_from(&self.from_cert_file);
         options.key_file.clone_from(&self.from_key_file);
-        pin_cluster(&options).await
+        options.pin = Some(ClusterPin::default());
+        options
     }
 
     pub(super) async fn connect(
@@ -67,7 +69,7 @@ impl SourceOptions {
         options: &Options,
     ) -> Result<Source> {
         let mut source = Source {
-            client: Client::connect(&self.options(urls, options).await?).await?,
+            client: Client::connect(&self.options(urls, options)).await?,
             roots: Vec::new(),
         };
         let mut paths = [vec![prefix], self.hidden.clone()].concat();

@@ -40,7 +40,7 @@ pub(crate) struct Elect {
     proposal: Option<String>,
     /// Print the leader each time it changes, without campaigning
     #[arg(long, short, conflicts_with_all = ["proposal", "command"])]
-    listen: bool,
+    pub(crate) listen: bool,
     #[command(flatten)]
     holder: Holder,
 }

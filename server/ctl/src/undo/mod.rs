@@ -25,8 +25,9 @@ use quorate_client::v3::{self};
 
 use crate::archive_flags::ReadOptions;
 use crate::atomic_file::in_file;
-use crate::client::{Client, pin_cluster};
+use crate::client::Client;
 use crate::error::{Error, Result, exit};
+use crate::history::advice::undo_last_change;
 use crate::history::filter::KeyFilter;
 use crate::history::point::{Point, format_time, now_ms};
 use crate::history::resolve::{Resolver, advice_for_revision};
@@ -85,7 +86,6 @@ impl Undo {
         if let (Some(_), Some(time)) = (&self.from, self.to.and_then(|it| it.time(now_ms()))) {
             self.to = Some(Point::Time(time));
         }
-        let options = &pin_cluster(options).await?;
         let client = options.v3_client().await?;
         let client = client.with_attempt_timeout(options.timeout);
         let mut report = Report {
@@ -196,8 +196,15 @@ impl Undo {
         let client = Client::connect(options).await?;
         let resolver = Resolver::new(&client, &self.keys, [Some(to), self.until]).await?;
         let resolve = async |flag, point| {
-            let resolved = resolver.resolve(flag, point).await?;
-            resolved.map_err(|reason| sources::history_unavailable(&reason))
+            let error = match resolver.resolve(flag, point).await? {
+                Ok(resolved) => return Ok(resolved),
+                Err(reason) => sources::history_unavailable(&reason),
+            };
+            let Some(command) = undo_last_change(&client, &self.keys).await else {
+                return Err(error);
+            };
+            let message = format!("{error}. This undoes the last change:\n  {command}");
+            Err(Error::new(message).with_exit(exit::REQUEST_FAILED))
         };
         let to = resolve("--to", to).await?;
         if to.is_future {

@@ -39,7 +39,7 @@ pub(super) struct Elect {
     command: Vec<OsString>,
     /// Print the leader each time it changes, without campaigning
     #[arg(long, short)]
-    listen: bool,
+    pub(super) listen: bool,
     #[command(flatten)]
     limits: Limits,
 }

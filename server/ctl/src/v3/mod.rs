@@ -18,6 +18,7 @@ mod txn;
 mod watch;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use quorate_client::ClusterPin;
 
 use crate::error::{Error, Result};
 use crate::options::Options;
@@ -117,6 +118,7 @@ impl Cli {
         let run = async {
             let mut context = self.globals.with_environment()?.into_context()?;
             context.options.selection = outer.selection;
+            context.options.pin = self.command.is_pinned().then(ClusterPin::default);
             if context.options.username == outer.username {
                 context.options.prompted.clone_from(&outer.prompted);
             }
@@ -127,6 +129,27 @@ impl Cli {
 }
 
 impl Command {
+    /// Whether all its requests must reach one cluster, because it changes something there.
+    const fn is_pinned(&self) -> bool {
+        let is_read = matches!(
+            self,
+            Self::Kv(kv::Command::Get(_))
+                | Self::Watch(_)
+                | Self::Lease(lease::Command::Timetolive { .. } | lease::Command::List)
+                | Self::Elect(lock::Elect { listen: true, .. })
+                | Self::Member(member::Command::List { .. })
+                | Self::Alarm(endpoint::Alarm::List)
+                | Self::User(auth::UserCommand::Get { .. } | auth::UserCommand::List)
+                | Self::Role(auth::RoleCommand::Get { .. } | auth::RoleCommand::List)
+                | Self::Auth(auth::AuthCommand::Status)
+        );
+        let takes_several = matches!(
+            self,
+            Self::Endpoint(_) | Self::Defrag(_) | Self::MakeMirror(_)
+        );
+        !is_read && !takes_several
+    }
+
     async fn run(self, context: &Context) -> Result<()> {
         match self {
             Self::Kv(command) => command.run(context).await,

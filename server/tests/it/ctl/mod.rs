@@ -11,6 +11,7 @@ mod history;
 mod limits;
 mod locks;
 mod members;
+mod one_cluster;
 pub(crate) mod purge;
 mod selection;
 mod undo;

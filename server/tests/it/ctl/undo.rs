@@ -10,17 +10,18 @@ use quorate::backup::archive::{now_ms, time_text};
 use quorate::client::GrpcClient;
 use serde_json::json;
 use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::process::Command;
 use tokio::time::sleep;
 
-use super::{Ctl, Finished, Running, with_server};
+use super::{Ctl, Finished, Running, with_cluster, with_server};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::v3::{
     connect, delete, get, grant, put, put_leased, put_op, range_request, txn_request,
 };
 use crate::support::wait::{eventually, ok_unless_unavailable};
+use crate::support::{assert_contains, exit};
 
 /// Each key's value and lease ID.
 type Contents = BTreeMap<Bytes, (Bytes, i64)>;
@@ -77,6 +78,34 @@ async fn an_undo_never_moves_to_another_cluster() {
     let finished = running.exits(exit::REQUEST_FAILED).await;
     assert!(finished.stderr.contains("two clusters"), "{finished:?}");
     assert_eq!(get(&connect(other.addresses()[0]), "/app/a").await, None);
+}
+
+#[tokio::test]
+async fn the_error_for_a_time_before_the_cluster_has_a_command_that_works() {
+    let (cluster, ctl) = with_cluster(1, &[]).await;
+    let client = connect(cluster.addresses()[0]);
+    // Returns the output of the suggested command.
+    let follow = async |line: String| {
+        let failed = ctl.spawn(&line).exits(exit::REQUEST_FAILED).await;
+        let advice = failed.stderr.lines().next_back().expect("advice");
+        assert!(advice.is_ascii() && !advice.contains("secret"), "{advice}");
+        let mut shell = Running::start(Command::new("bash").args(["-c", advice]));
+        shell.exits(0).await.stdout
+    };
+    for (prefix, user) in [
+        ("/a'$(b)*", "-uapp:secret"),
+        ("/'\u{202e}\n", "--user app:secret"),
+    ] {
+        put(&client, prefix, "kept").await;
+        delete(&client, prefix, "").await;
+        put(&client, "/other", "later").await;
+        follow(format!(
+            "undo {prefix} --to 10m --until=5m -y --settle=0s {user}"
+        ))
+        .await;
+        assert_eq!(value(&client, prefix).await, Some("kept".into()));
+    }
+    assert_contains(&follow("history /o --until 10m".to_owned()).await, "later");
 }
 
 #[tokio::test]

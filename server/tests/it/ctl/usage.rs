@@ -2,6 +2,7 @@
 //! control characters in names.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::process::Stdio;
 
 use base64::Engine as _;
@@ -18,12 +19,13 @@ use tokio::time::timeout;
 
 use super::{Ctl, Running, TIMEOUT, with_cluster};
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 use crate::support::harness::TestServer;
 use crate::support::programs::ctl_program;
 use crate::support::v3::{
-    Watches, connect, op, post, put, put_request, range_request, watch_request,
+    Watches, compact, connect, enable_auth, op, post, put, put_op, put_request, range_request,
+    txn_request, watch_request,
 };
+use crate::support::{assert_contains, exit};
 
 /// A key that, if printed raw, would clear the screen, start a line and reverse the text.
 const HOSTILE: &str = "/\x1b[2J\n\u{202e}<b>/key";
@@ -78,7 +80,7 @@ async fn du_equals_a_full_listing() {
             request.key = key.into();
             op(pb::request_op::Request::RequestPut(request))
         });
-        let written = client.txn(crate::support::v3::txn_request(puts)).await;
+        let written = client.txn(txn_request(puts)).await;
         written.expect("a transaction");
         let listing = client.range(range_request("\0", "\0")).await;
         let listing = listing.expect("a range").kvs;
@@ -127,15 +129,83 @@ async fn du_counts_the_history_and_a_backup_file() {
         ctl.json(&format!("du --file {file}")).await["keys"],
         space["keys"]
     );
+}
 
-    // With 40 changes of 500 kB, the history is too large to read in full, so `du` estimates it.
-    for _ in 0..40 {
-        put(&client, "/churn/key", &"x".repeat(500_000)).await;
+#[tokio::test]
+async fn du_counts_a_burst_exactly_in_memory_from_indexes_and_without_them() {
+    let (mut cluster, ctl) = with_cluster(1, &["--history-bytes=64MiB"]).await;
+    let address = cluster.addresses()[0];
+    let client = connect(address);
+    // Long keys fill several slices, batches and passes quickly. Each is written four times.
+    let key = |number: usize| format!("/burst/{:08000}", number * 7 % 1000);
+    let mut revisions = Vec::new();
+    for first in (0..4000).step_by(100) {
+        let puts = (first..first + 100).map(|number| put_op(&key(number), ""));
+        client.txn(txn_request(puts)).await.expect("a transaction");
+        revisions.push(put(&client, "/large/key", &"x".repeat(100_000)).await);
     }
-    let history = &ctl.json("du").await["history"];
-    assert_eq!(history["isEstimate"], true);
-    let bytes = history["prefixes"][0]["bytes"].as_u64().expect("a size");
-    assert!((30_000_000..50_000_000).contains(&bytes), "{history}");
+    // These take no revision.
+    cluster.put(0, "/v2/keys/lock/a", "value=v&ttl=600").await;
+    for _ in 0..9 {
+        cluster
+            .put(0, "/v2/keys/lock/a", "refresh=true&ttl=600")
+            .await;
+    }
+    let burst = |count| json!({"name": "/burst/", "count": count, "bytes": count * 8007});
+    let expected = json!([
+        burst(4000),
+        {"name": "/large/", "count": 40, "bytes": 40 * 10 + 79 * 100_000},
+        {"name": "/lock/", "count": 10, "bytes": 10 * 7 + 19},
+    ]);
+    let check = async || {
+        let history = &ctl.json("du --depth 1").await["history"];
+        assert_eq!(history["prefixes"], expected);
+        assert_eq!(history["isEstimate"], false);
+        let history = &ctl.json("du /burst/").await["history"];
+        assert_eq!(
+            [&history["count"], &history["largest"][9]["count"]],
+            [4000, 4]
+        );
+    };
+    check().await;
+    // Releases up to 0.3.0 write no indexes.
+    cluster.shut_down(0).await;
+    let files = fs::read_dir(cluster.data_dir(0).join("history")).expect("a directory");
+    let paths = files.map(|it| it.expect("an entry").path());
+    let indexes = Vec::from_iter(paths.filter(|it| it.extension() == Some("1".as_ref())));
+    assert!(indexes.len() >= 4, "{indexes:?}");
+    indexes
+        .iter()
+        .for_each(|it| fs::remove_file(it).expect("removed"));
+    cluster.run(0);
+    cluster.leader().await;
+    check().await;
+
+    compact(&connect(address), revisions[14], false).await;
+    enable_auth(address, "app", ["READ", "/burst/", "/burst0"]).await;
+    for (user, expected) in [("app", json!([burst(2500)])), ("root", expected.clone())] {
+        let space = ctl.json(&format!("-u {user}:secret du --depth 1")).await;
+        assert_eq!(space["history"]["prefixes"], expected, "{user}");
+    }
+}
+
+#[tokio::test]
+async fn the_commands_that_etcdctl_lacks_take_its_flag_for_json() {
+    let (cluster, ctl) = with_cluster(1, &[]).await;
+    ctl.set("/a").await;
+    let keygen = format!("backup keygen {}", cluster.path("key").display());
+    let reads = ["du", "top", "status", "limit list", "tree", "history /"];
+    for line in reads
+        .into_iter()
+        .chain(["undo /b --to 1", "purge now -y", &keygen])
+    {
+        let text = ctl.ok(&format!("{line} -w json")).await;
+        assert!(
+            serde_json::from_str::<Value>(&text).is_ok(),
+            "{line}: {text}"
+        );
+    }
+    assert_contains(&ctl.ok("get /a -w json").await, r#""kvs":"#);
 }
 
 #[tokio::test]
@@ -234,7 +304,8 @@ async fn a_user_sees_only_its_own_clients_and_readable_keys() {
 #[tokio::test]
 async fn names_stay_text_in_the_terminal() {
     let (cluster, ctl) = with_cluster(1, &[]).await;
-    put(&connect(cluster.addresses()[0]), HOSTILE, "value").await;
+    let value = "\u{2066}\u{200b}\u{3164}\u{e0041}";
+    put(&connect(cluster.addresses()[0]), HOSTILE, value).await;
     let (mut client, agent) = (
         cluster.client(0).await,
         [("User-Agent", "a\u{9b}2J/1 (more)")],
@@ -242,14 +313,28 @@ async fn names_stay_text_in_the_terminal() {
     client.ask_with("GET", "/version", &agent, "").await;
     for (command, expected) in [
         ("du", ESCAPED),
+        (
+            "history /",
+            r"\u{202e}<b>/key = \u{2066}\u{200b}\u{3164}\u{e0041}",
+        ),
+        ("undo / --to 1 --dry-run", r"\u{202e}"),
+        ("tree", r"\u{202e}"),
+        ("--api v3 tree", r"\u{202e}"),
         ("top --last 10m --by prefix", ESCAPED),
         ("top --last 10m --by request", ESCAPED),
         ("top --last 10m --by client", r"127.0.0.1 (a\xc2\x9b2J/1)"),
     ] {
         let text = ctl.ok(command).await;
-        let is_plain = text.chars().all(|it| matches!(it, ' '..='~' | '\n'));
+        let is_plain = text
+            .chars()
+            .all(|it| matches!(it, ' '..='~' | '\n' | '└' | '─'));
         assert!(is_plain && text.contains(expected), "{command}: {text}");
     }
+    assert_eq!(
+        ctl.ok(&format!("get {HOSTILE}")).await,
+        format!("{value}\n")
+    );
+    ctl.request_fails("get /\u{202e}", r"(/\u{202e})").await;
 }
 
 #[tokio::test]

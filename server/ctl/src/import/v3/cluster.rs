@@ -57,10 +57,9 @@ impl Cluster {
         settings.pin.clone_from(&options.pin);
         settings.logs_in_when_denied = true;
         settings.outage_timeout = Some(options.total_timeout);
-        let clients = urls.iter().map(|url| Ok(settings.connection(url)?));
-        let clients = clients.collect::<Result<Vec<_>>>()?;
-        if let (Some(pin), [_, _, ..]) = (&options.pin, &clients[..]) {
-            pin.check_endpoints(&clients).await?;
+        for url in &urls {
+            // Report invalid TLS files before the prompt.
+            settings.connection(url)?;
         }
         let mut options = options.clone();
         options.no_sync = true;
@@ -70,6 +69,7 @@ impl Cluster {
             options.username = Some(format!("{user}:{password}"));
             settings.logins.push(Login::new(user, password));
         }
+        options.check_endpoints(&urls).await?;
         Ok(Self {
             label: format!("{role} {}", urls.join(",")),
             client: Client::new(urls, settings.clone()),
