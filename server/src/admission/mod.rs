@@ -1,15 +1,7 @@
 //! Decides who may use how much of a member or proxy.
 //!
-//! Terms:
-//! - The *budget* is the memory that all clients together may hold (`--client-memory-bytes`).
-//! - Each connection and each request has a *record*, and a *charge* is a number of bytes that
-//!   count against a record.
-//! - A *guest* is a connection that has not sent valid credentials yet or, while authentication is
-//!   off, a request for data.
-//! - The *backstop* measures the process, to catch memory that libraries allocate without a charge.
-//!   Its *suspects* are the clients most likely to have caused that.
-//! - A *rule* of `quoratectl limit` sets a *quota* on the bytes and keys under a prefix, or a
-//!   *rate* of calls and bytes a second for a user or prefix.
+//! A connection counts as a guest until its first request with valid credentials or, while
+//! authentication is off, for data.
 //!
 //! A request passes these limits, in this order:
 //!

@@ -29,7 +29,7 @@ pub use scan::Scan;
 pub use settings::{Login, Settings};
 pub use watch::Watch;
 
-use crate::Backoff;
+use crate::backoff::Backoff;
 use crate::grpc::GrpcClient;
 use crate::headers::CONFIRMS_SAVE;
 use crate::pin::FRESH_FOR;
