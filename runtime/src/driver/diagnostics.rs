@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_core::{Instant, MemberIdentity, NodeId};
+use quorate_storage::os::oldest_operation;
 
 use super::Driver;
 use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
@@ -77,7 +78,10 @@ impl Driver {
                 available_bytes: None,
                 total_bytes: None,
                 wal_space: None,
+                oldest_operation: oldest_operation(),
             },
+            recent_elections: self.elections.recent(replica, now),
+            leader_priority: replica.policy().leader_priority,
             is_quorum_full: replica.is_quorum_full(),
             is_snapshot_unreadable: replica.raft().is_snapshot_unreadable(now),
             recent_hashes: self.recent_hashes.iter().copied().collect(),

@@ -2,7 +2,7 @@
 
 use quorate_core::raft::Rollback;
 use quorate_core::replica::Impairment;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::Driver;
 
@@ -30,7 +30,7 @@ impl Driver {
             && self.fitness.rollback != Some(rollback)
         {
             self.fitness.rollback = Some(rollback);
-            warn!(
+            error!(
                 peer = self.name_of(rollback.witness),
                 term = %rollback.term,
                 last_index = %rollback.last.index,

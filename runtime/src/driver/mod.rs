@@ -2,6 +2,7 @@
 
 mod backup_log;
 mod diagnostics;
+mod elections;
 mod event_loop;
 mod fitness;
 mod hash_check;
@@ -33,6 +34,7 @@ use crate::config::Options;
 use crate::error::Fatal;
 use crate::mailbox::watcher::{Notice, WatchEnd};
 use crate::mailbox::{Mail, Shared};
+use crate::metrics::gauge;
 use crate::snapshot::Snapshots;
 use crate::status::diagnostics::Diagnostics;
 use crate::status::traffic::Traffic;
@@ -40,6 +42,7 @@ use crate::status::view::View;
 use crate::transport::Arrival;
 use crate::util::clock::Clock;
 use crate::workers::Workers;
+use elections::Elections;
 pub(crate) use event_loop::Stopped;
 use membership::MembershipState;
 use pending::PendingRequests;
@@ -90,6 +93,7 @@ pub(crate) struct Driver {
     quota_log: LogThrottle,
     leader: Option<NodeId>,
     leader_changed_at: Instant,
+    elections: Elections,
     /// When shutdown was requested. Core has been finishing its pending work since then.
     stop: Option<Instant>,
 }
@@ -126,6 +130,7 @@ impl Driver {
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
             leader: None,
             leader_changed_at: clock.now(),
+            elections: Elections::new(replica.store().applied()),
             replica,
             clock,
             pending: PendingRequests::new(options.request_timeout),
@@ -170,6 +175,7 @@ impl Driver {
         self.retain_applied(now);
         self.step_hash_check(now);
         self.report_leader_change(now);
+        self.elections.follow(&self.replica);
         self.report_rollback();
         self.report_slow_checkpoint(now);
         self.publish_store_stats();
@@ -586,6 +592,10 @@ impl Driver {
         let view = View::of(&self.replica, now, since, is_full, &self.traffic);
         let status = &view.status;
         metrics.raft.publish(status, self.shared.inbox.len());
+        let elections = self.elections.recent(&self.replica, now);
+        metrics.raft.recent_elections.set(gauge(elections));
+        let priority = self.replica.policy().leader_priority;
+        metrics.raft.leader_priority.set(priority.into());
         metrics.v3.publish(now, &self.replica);
         let (keys, ..) = view.counts;
         let watchers = self.streams.len();

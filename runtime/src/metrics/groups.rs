@@ -21,6 +21,9 @@ metrics! {
         stepped_aside: Gauge => "quorate_stepped_aside",
             "Whether this member sends its clients to other members: 1 or 0";
         leader_changes: Counter => "etcd_server_leader_changes_seen", "Leader changes seen";
+        recent_elections: Gauge => "quorate_recent_elections",
+            "Elections and transfers of leadership in the last ten minutes";
+        leader_priority: Gauge => "quorate_leader_priority", "This member's --leader-priority";
         // etcd's names end in _total though they are gauges.
         committed: Gauge => "etcd_server_proposals_committed_total", "Raft commit index";
         applied: Gauge => "etcd_server_proposals_applied_total", "Raft applied index";

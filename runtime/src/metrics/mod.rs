@@ -19,6 +19,7 @@ use std::time::Instant;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_core::Duration;
+use quorate_storage::os::oldest_operation;
 
 use groups::{RaftMetrics, StoreMetrics};
 use hashes::HashMetrics;
@@ -93,6 +94,7 @@ impl Metrics {
     pub fn encode(&self) -> String {
         self.longest_pause_gauge
             .set(self.longest_pause().as_secs_f64());
+        (self.space.oldest_operation).set(oldest_operation().as_secs_f64());
         let registry = lock(&self.registry);
         encode(&registry)
     }

@@ -1,4 +1,6 @@
-//! Metrics of the quota and of the store's size.
+//! Metrics of the quota, the store's size and the disk.
+
+use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -24,6 +26,8 @@ metrics! {
             "Oldest v3 revision that this member can serve";
         v3_leases: Gauge => "quorate_v3_leases", "Number of v3 leases";
         quota_refusals: Counter => "quorate_quota_refusals", "Writes refused because of the quota";
+        oldest_operation: Gauge<f64, AtomicU64> => "quorate_disk_operation_seconds",
+            "Age of the oldest unfinished disk operation; 0 if there is none";
         displaced_bytes: Counter => "quorate_store_displaced_bytes",
             "Bytes of memory overwritten, removed or copied by writes";
     }

@@ -11,7 +11,8 @@ use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::{Impairment, Input};
 use quorate_core::{NodeId, RequestError};
 use quorate_storage::layout::WAL;
-use tokio::sync::{mpsc, oneshot, watch};
+use quorate_storage::os::timed;
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -24,6 +25,9 @@ use crate::transport::{MemberQuery, MemberQueryError, QUERY_TIMEOUT};
 
 /// Diagnostics must arrive even if the file system hangs.
 const STATVFS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Held during that query, so that a hung file system blocks one thread, not the whole pool.
+static STATVFS_TURN: Mutex<()> = Mutex::const_new(());
 
 const QUEUED_QUERIES_MAX: usize = 64;
 
@@ -195,11 +199,16 @@ impl Node {
             .map_err(request_error)?;
         let mut report = response.await.map_err(|_| RequestError::Stopping)?;
         let path = self.shared.data_dir.clone();
-        let query = spawn_blocking(move || {
-            let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
-            let wal = Some(path.join(WAL)).filter(|wal| device(wal) != device(&path));
-            (space(&path), wal.as_deref().and_then(space))
-        });
+        let query = async {
+            let turn = STATVFS_TURN.lock().await;
+            let sizes = move || {
+                let _turn = turn;
+                let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+                let wal = Some(path.join(WAL)).filter(|wal| device(wal) != device(&path));
+                (space(&path), wal.as_deref().and_then(space))
+            };
+            spawn_blocking(|| timed(sizes)).await
+        };
         if let Ok(Ok((own, wal))) = timeout(STATVFS_TIMEOUT, query).await {
             (report.disk.available_bytes, report.disk.total_bytes) = own.unzip();
             report.disk.wal_space = wal;

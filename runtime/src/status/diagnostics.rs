@@ -22,6 +22,10 @@ pub struct Diagnostics {
     pub peers: BTreeMap<NodeId, PeerStatus>,
     /// This member's disk usage.
     pub disk: DiskStatus,
+    /// The elections of the last ten minutes, including transfers of leadership.
+    pub recent_elections: usize,
+    /// This member's `--leader-priority`.
+    pub leader_priority: u16,
     /// Whether writes are refused because too many voters have full disks.
     pub is_quorum_full: bool,
     /// Whether this member has recently been unable to read the snapshot that a peer needs.
@@ -83,4 +87,6 @@ pub struct DiskStatus {
     pub total_bytes: Option<u64>,
     /// The free space and the size of the WAL's file system, if that is another one.
     pub wal_space: Option<(u64, u64)>,
+    /// The age of the oldest unfinished disk operation in this process, or zero if there is none.
+    pub oldest_operation: Duration,
 }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_storage::layout::Layout;
-use tracing::warn;
+use tracing::error;
 
 use crate::mailbox::times::SharedTimes;
 use crate::storage::times;
@@ -17,7 +17,7 @@ pub(crate) fn run(layout: &Layout, shared: &SharedTimes) {
         let timeline = shared.lock().clone();
         let saved = times::store(layout, &timeline);
         if let (Err(error), None) = (&saved, retry) {
-            warn!(%error, "cannot save the times of history; retrying every minute");
+            error!(%error, "cannot save the times of history; retrying every minute");
         }
         retry = saved.is_err().then(|| Instant::now() + RETRY_INTERVAL);
     }

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use quorate_core::{Instant, Replica};
-use tracing::{info, warn};
+use tracing::{error, info};
 
 use crate::disk::{Disk, File, Mode, unless_missing};
 use crate::error::is_unreadable;
@@ -290,7 +290,7 @@ impl BackupLog {
         let next = files.list.get(at + 1).map(|it| it.after);
         let is_corrupt = found.map(|it| it.last) < next.or(files.end.map(|it| it.index));
         if is_corrupt {
-            warn!(
+            error!(
                 ?path,
                 "dropping corrupt log that was retained for a backup; check the disk"
             );
@@ -320,7 +320,7 @@ impl BackupLog {
                 {
                     files.warned_at = Some(self.disk.wall_clock());
                     let path = files.directory.display();
-                    warn!(%path, %error, "cannot retain the log for the continuous backup");
+                    error!(%path, %error, "cannot retain the log for the continuous backup");
                 }
             }
         }
@@ -512,7 +512,7 @@ impl Segments {
             .map(|it| self.directory.join(it))
         {
             if let Err(error) = self.disk.remove_file(&path) {
-                warn!(path = %path.display(), %error, "cannot delete a retained log file");
+                error!(path = %path.display(), %error, "cannot delete a retained log file");
             }
         }
         let _ = self.disk.sync_directory(&self.directory);

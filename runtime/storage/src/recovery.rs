@@ -11,7 +11,7 @@ use quorate_core::membership::Membership;
 use quorate_core::store::Store;
 use quorate_core::wal::{self, LogMismatch, Recovered, Tail, Wal, WalError, WalLimits};
 use quorate_core::{BootstrapRecord, LogId, NodeId, RecoveredState};
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
 use crate::disk::Disk;
 use crate::error::{Damage, RESTORE, StartError};
@@ -174,7 +174,7 @@ fn rebuild(
         return Err(damage.into());
     }
     let (path, what) = (damage.path, damage.what);
-    warn!(
+    error!(
         ?path,
         what, "tables are corrupt; rebuilding them from the complete WAL"
     );
@@ -206,7 +206,7 @@ fn reconcile_log(
         .beside(applied, is_alone)
         .map_err(|mismatch| mismatch_error(layout, mismatch, damage.as_ref()))?;
     if let Some(damage) = damage {
-        warn!(
+        error!(
             file = damage.file,
             offset = damage.offset,
             what = damage.what,

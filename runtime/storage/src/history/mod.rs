@@ -200,7 +200,7 @@ pub(crate) fn remove_others<'a>(
     kept: impl IntoIterator<Item = &'a Arc<SliceInfo>>,
 ) {
     if let Err(error) = try_remove_others(files, kept) {
-        warn!(%error, "cannot remove old history slices; will retry");
+        error!(%error, "cannot remove old history slices; will retry");
     }
 }
 

@@ -1,5 +1,6 @@
 //! The operating system's file system, with tables in fjall.
 
+mod operations;
 mod tables;
 
 use std::fs::{self, DirBuilder};
@@ -7,6 +8,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::SystemTime;
+
+pub use operations::{oldest_operation, timed};
 
 use crate::disk::{Disk, Entry, File, FileSystem, Limits, Metadata, Mode, Volume};
 use crate::error::StartError;
@@ -40,11 +43,11 @@ impl FileSystem for Os {
             .truncate(mode == Mode::Truncate)
             .create_new(mode == Mode::CreateNew)
             .mode(OWNER_ONLY);
-        Ok(Box::new(OsFile(options.open(path)?)))
+        Ok(Box::new(OsFile(timed(|| options.open(path))?)))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        let found = fs::metadata(path)?;
+        let found = timed(|| fs::metadata(path))?;
         Ok(Metadata {
             length: found.len(),
             allocated: found.blocks() * 512,
@@ -61,25 +64,25 @@ impl FileSystem for Os {
                 is_directory: kind.is_dir(),
             })
         };
-        fs::read_dir(path)?.map(|entry| describe(entry?)).collect()
+        timed(|| fs::read_dir(path)?.map(|entry| describe(entry?)).collect())
     }
 
     fn make_directory(&self, path: &Path) -> io::Result<()> {
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(OWNER_ONLY_DIRECTORY);
-        builder.create(path)
+        timed(|| builder.create(path))
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        fs::File::open(path)?.sync_all()
+        timed(|| fs::File::open(path)?.sync_all())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        timed(|| fs::rename(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path)
+        timed(|| fs::remove_file(path))
     }
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
@@ -103,7 +106,7 @@ impl FileSystem for Os {
     }
 
     fn volume(&self, path: &Path) -> Option<Volume> {
-        let stats = rustix::fs::statvfs(path).ok()?;
+        let stats = timed(|| rustix::fs::statvfs(path)).ok()?;
         let total = stats.f_blocks.saturating_mul(stats.f_frsize);
         let available = stats.f_bavail.saturating_mul(stats.f_frsize);
         (total > 0).then_some(Volume { available, total })
@@ -135,15 +138,15 @@ struct OsFile(fs::File);
 
 impl File for OsFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read_exact_at(buffer, offset)
+        timed(|| self.0.read_exact_at(buffer, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset)
+        timed(|| self.0.write_all_at(bytes, offset))
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all(bytes)
+        timed(|| self.0.write_all(bytes))
     }
 
     fn length(&self) -> io::Result<u64> {
@@ -151,14 +154,15 @@ impl File for OsFile {
     }
 
     fn set_length(&self, bytes: u64) -> io::Result<()> {
-        self.0.set_len(bytes)
+        timed(|| self.0.set_len(bytes))
     }
 
     #[cfg(target_os = "linux")]
     fn allocate(&self, bytes: u64) -> io::Result<()> {
+        use rustix::fs::{FallocateFlags, fallocate};
         use rustix::io::Errno;
 
-        match rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, bytes) {
+        match timed(|| fallocate(&self.0, FallocateFlags::empty(), 0, bytes)) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Err(io::ErrorKind::Unsupported.into()),
             result => Ok(result?),
         }
@@ -174,15 +178,15 @@ impl File for OsFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        timed(|| self.0.sync_data())
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.0.sync_all()
+        timed(|| self.0.sync_all())
     }
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {
-        let (own, found) = (self.0.metadata()?, fs::metadata(path)?);
+        let (own, found) = (self.0.metadata()?, timed(|| fs::metadata(path))?);
         Ok((own.dev(), own.ino()) == (found.dev(), found.ino()))
     }
 

@@ -17,7 +17,7 @@ use quorate_core::space::{
     Collection, CollectionPolicy, Eviction, MergePolicy, Reclaimer, Usage, ValueUsage,
 };
 use quorate_core::store::{Changes, SliceId, SliceInfo};
-use tracing::warn;
+use tracing::error;
 
 use super::Policies;
 use crate::collector::{Collected, SliceSize};
@@ -131,7 +131,7 @@ impl SpaceManager {
             let freed = eviction.slices.iter().map(|slice| slice.bytes).sum();
             self.shared.metrics().files.evicted_bytes.inc_by(freed);
             if self.may_warn() {
-                warn!(
+                error!(
                     available_bytes = usage.available_bytes,
                     through_index = %eviction.through,
                     "disk space is low: discarding the oldest watch history; enlarge the disk or \
@@ -224,7 +224,7 @@ impl SpaceManager {
             );
             if let Err(error) = history::evict(&self.shared.history.directory, slice.id) {
                 if self.may_warn() {
-                    warn!(slice = %slice.id, %error, "cannot evict history; will retry");
+                    error!(slice = %slice.id, %error, "cannot evict history; will retry");
                 }
                 return false;
             }

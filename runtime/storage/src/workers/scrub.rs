@@ -16,7 +16,7 @@ use std::time::Duration;
 use quorate_core::Instant;
 use quorate_core::store::{SliceId, SliceInfo};
 use quorate_core::wal::{WalError, slice};
-use tracing::warn;
+use tracing::{error, warn};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::{Disk, Mode};
@@ -204,7 +204,7 @@ impl Scrubber {
         if let Some(name) = self.corrupt_small_file.take() {
             match shared.layout.repair(&name) {
                 Ok(()) => self.verify_small_files(shared, false),
-                Err(error) => warn!(%error, "cannot repair a file; will retry"),
+                Err(error) => error!(%error, "cannot repair a file; will retry"),
             }
         }
     }

@@ -16,7 +16,7 @@ use quorate_core::space::FullDisk;
 use quorate_core::store::Store;
 use quorate_core::wal::{LogPurge, Scrub, Wal, WalError};
 use quorate_core::{Index, LogId, Write};
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
 use super::Checkpointer;
 use crate::files::Directory;
@@ -71,7 +71,7 @@ impl WalWriter {
     /// Allocates the disk space that is released when the disk is full. Call it before `step`.
     pub fn start(&mut self) {
         if let Err(error) = self.reserve.hold() {
-            warn!(%error, "cannot allocate the disk space reserve");
+            error!(%error, "cannot allocate the disk space reserve");
             self.enter_full_disk_mode();
         }
     }

@@ -31,7 +31,7 @@ pub(super) use replace::replace;
 pub(super) use verify::{files, verify};
 use writeback::Writeback;
 
-use super::Os;
+use super::{Os, timed};
 use crate::disk::{FileSystem as _, unless_missing};
 use crate::error::is_full;
 use crate::rows::{
@@ -103,7 +103,7 @@ impl Rows for Fjall {
         if self.runs() >= LEVEL0_LIMIT {
             return Err(io::Error::other("the tables can no longer be compacted").into());
         }
-        let mut ingestion = self.state.start_ingestion()?;
+        let mut ingestion = timed(|| self.state.start_ingestion())?;
         let mut writeback = Writeback::new(self.state.path());
         for change in changes {
             let (key, value) = change?;
@@ -113,13 +113,15 @@ impl Rows for Fjall {
                 return Err(io::Error::other(what).into());
             }
             let bytes = key.len() + value.as_ref().map_or(0, Vec::len);
-            match value {
-                Some(value) => ingestion.write(key, value)?,
-                None => ingestion.write_tombstone(key)?,
-            }
-            writeback.wrote(bytes)?;
+            timed(|| {
+                match value {
+                    Some(value) => ingestion.write(key, value)?,
+                    None => ingestion.write_tombstone(key)?,
+                }
+                writeback.wrote(bytes).map_err(TablesError::from)
+            })?;
         }
-        Ok(ingestion.finish()?)
+        Ok(timed(|| ingestion.finish())?)
     }
 
     fn view(&self) -> Box<dyn RowView> {

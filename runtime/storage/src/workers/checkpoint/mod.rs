@@ -18,7 +18,7 @@ use quorate_core::replica::Input;
 use quorate_core::store::{Changes, Store};
 use quorate_core::wal::WalError;
 use quorate_core::{Instant, LogId, NodeId};
-use tracing::{debug, error, info, warn};
+use tracing::{debug, error, info};
 
 use super::Policies;
 use super::reclaim::SpaceManager;
@@ -202,7 +202,7 @@ impl Checkpointer {
             && self.reclaimer.should_merge(tables.stats().unmerged)
             && let Err(error) = tables.start_merge(MergeKind::Full)
         {
-            warn!(what = error.what, "cannot start merging the tables");
+            error!(what = error.what, "cannot start merging the tables");
             self.reclaimer.merges.on_failure();
         }
     }
@@ -214,7 +214,7 @@ impl Checkpointer {
         // Background compaction deletes the replaced files itself, but not those of a failed merge.
         self.has_merged_files = self.compaction == Compaction::Paused || merged.is_err();
         if let Err(error) = merged {
-            warn!(what = error.what, "cannot merge the tables");
+            error!(what = error.what, "cannot merge the tables");
             self.on_tables_error(&error);
             self.reclaimer.merges.on_failure();
         }
@@ -254,7 +254,7 @@ impl Checkpointer {
         match self.tables().and_then(|tables| tables.compact()) {
             Ok(()) => info!("compacted the tables to free disk space"),
             Err(error) => {
-                warn!(what = error.what, "cannot compact the tables");
+                error!(what = error.what, "cannot compact the tables");
                 self.on_tables_error(&error);
             }
         }
@@ -354,7 +354,7 @@ impl Checkpointer {
         self.publish_table_metrics();
         if let Err(error) = self.shared.layout.disk().remove_directory(&superseded) {
             // The next start removes them.
-            warn!(path = %superseded.display(), %error, "cannot remove old tables; will retry");
+            error!(path = %superseded.display(), %error, "cannot remove old tables; will retry");
         }
     }
 
@@ -428,14 +428,14 @@ impl Checkpointer {
     /// Compacts the checkpoints that have accumulated in the tables, while further ones continue.
     fn catch_up(&mut self) {
         if self.tables.as_ref().is_some_and(Tables::is_poisoned) {
-            warn!("table compaction failed; reopening the tables");
+            error!("table compaction failed; reopening the tables");
             self.reopen();
         }
         if let Err(error) = self
             .tables()
             .and_then(|it| it.start_merge(MergeKind::CatchUp))
         {
-            warn!(what = error.what, "cannot start compacting the tables");
+            error!(what = error.what, "cannot start compacting the tables");
         }
     }
 

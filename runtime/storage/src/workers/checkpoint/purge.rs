@@ -15,7 +15,7 @@ use std::time::Duration;
 use quorate_core::replica::Input;
 use quorate_core::space::Collection;
 use quorate_core::{Index, Instant};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::Checkpointer;
 use crate::rows::MergeKind;
@@ -132,7 +132,7 @@ impl Checkpointer {
                 self.shared.notify(Input::Purged { index });
             }
             (Err(what), Goal::Erase(index)) => {
-                warn!(%index, what, "cannot finish the purge; will retry");
+                error!(%index, what, "cannot finish the purge; will retry");
                 self.shared.purge_error.store(Some(Arc::new(what)));
                 let until = now + self.shared.layout.disk().limits().retry_interval;
                 let stage = Stage::Waiting { until };

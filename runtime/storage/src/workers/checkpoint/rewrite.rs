@@ -10,7 +10,7 @@ use std::thread;
 use quorate_core::replica::Input;
 use quorate_core::store::Store;
 use quorate_core::{Index, Instant, LogId};
-use tracing::warn;
+use tracing::error;
 
 use super::Checkpointer;
 use super::values::{ABORT_POLLS_MAX, POLL_INTERVAL, REPAIR};
@@ -28,7 +28,7 @@ impl Checkpointer {
             return;
         }
         if let Err(what) = self.check_space_for_merge() {
-            warn!(what, "cannot repair the tables; will retry");
+            error!(what, "cannot repair the tables; will retry");
             self.next_rewrite = now + self.shared.layout.disk().limits().retry_interval;
         } else if self.pins.is_empty() {
             *self.shared.rewrite() = Rewrite::Requested;

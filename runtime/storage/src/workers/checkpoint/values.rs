@@ -12,7 +12,7 @@ use quorate_core::Instant;
 use quorate_core::replica::Input;
 use quorate_core::space::Collection;
 use quorate_core::store::Changes;
-use tracing::{debug, info, warn};
+use tracing::{debug, error, info};
 
 use super::Checkpointer;
 use crate::collector::{Collector, Plan};
@@ -119,7 +119,7 @@ impl Checkpointer {
             return;
         }
         if let Err(what) = self.try_maintain_values(now) {
-            warn!(what, "cannot rewrite the value files; will retry");
+            error!(what, "cannot rewrite the value files; will retry");
             let pause = self.shared.layout.disk().limits().retry_interval;
             self.maintenance.retry_at = Some(now + pause);
             self.reclaimer.collections.on_change();
