@@ -78,7 +78,7 @@ pub(super) struct Live {
     has_responded: AtomicBool,
     deadline: OnceLock<Instant>,
     /// The first limit that has refused or ended it, and the label of that limit's rule.
-    limit: OnceLock<Limit>,
+    pub(super) limit: OnceLock<Limit>,
     rule: OnceLock<Box<HeaderValue>>,
     /// Set once the request has passed its rates, to charge its response to them at the end.
     pub(super) metered: OnceLock<Box<Metered>>,

@@ -15,7 +15,7 @@ use quorate_runtime::{Node, V3Error};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
 
-use super::{Limit, Record, lock};
+use super::{Action, Limit, Record, lock};
 use crate::usage::RuleUse;
 
 /// The requests that wait for a rate hold at most an eighth of the client memory budget. That is
@@ -32,6 +32,10 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// How long a write that exceeds its quota waits for this member to catch up. After that, the
 /// member's own, possibly stale state decides.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A client that gives up after waiting this long for a rate counts as refused by it. Otherwise a
+/// rate could make every call time out without a trace. One that leaves sooner has just stopped.
+const GIVEN_UP_MIN: Duration = Duration::from_secs(1);
 
 /// How a wait for a rate ends: the request may start, or this rule refuses it.
 type Verdict = Result<(), Rule>;
@@ -73,6 +77,9 @@ struct Reserved(Arc<Rules>, Reservation);
 /// A place in the queue for a rate. Dropping this leaves the queue.
 struct Queued<'a>(&'a Rules, WaitId);
 
+/// Dropped if a request stops waiting for its rate, for which it has waited since this age.
+struct GivenUp<'a>(&'a Record, Duration);
+
 impl Rules {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
@@ -102,6 +109,7 @@ impl Rules {
         let demand = demand.sent_by(client, record.client().map_or(0, |it| it.port().into()));
         if let Some((_queued, verdict)) = self.enqueue(node, record, &demand)? {
             let (since, mut changes) = (record.age(), node.member_changes());
+            let given_up = GivenUp(record, since);
             // The channel closes when the member stops.
             let shutdown = async { while changes.changed().await.is_ok() {} };
             let verdict = tokio::select! {
@@ -111,6 +119,7 @@ impl Rules {
                 // Its request must not use up the rate that later requests wait for.
                 () = record.input_end().wait() => return Err(Stopped::Request(RequestError::Busy)),
             };
+            std::mem::forget(given_up);
             record.on_wait(since);
             record.facts(|facts| facts.is_paced = true);
             verdict.map_err(|rule| refuse_by_rate(record, rule))?;
@@ -306,6 +315,17 @@ impl Drop for Reserved {
     fn drop(&mut self) {
         let Self(rules, reservation) = self;
         lock(&rules.quotas).release(std::mem::take(reservation));
+    }
+}
+
+impl Drop for GivenUp<'_> {
+    fn drop(&mut self) {
+        let Self(record, since) = *self;
+        // No other limit may claim the request.
+        let _ = record.0.live.limit.set(Limit::Rate);
+        if record.age().saturating_sub(since) >= GIVEN_UP_MIN {
+            record.report(Limit::Rate, Action::Refused);
+        }
     }
 }
 
