@@ -1,5 +1,13 @@
 # Prometheus alerting rules; list this file under rule_files. See docs/operations.md.
 # Each runbook_url is relative to the repository.
+#
+# `quoratectl doctor` and the console are built with this file, and have a finding for each alert:
+# - The annotation `check` names the check that reports it.
+# - If there is also an `advice`, they evaluate the rule itself, for each member and without waiting
+#   for `for`. The summary is then the finding, and the description its fix.
+# - Such a rule must begin with `A > NUMBER` or `A / B > NUMBER`. A and B are selectors, either of
+#   gauges, or of counters inside `increase` or `rate`, for which the last ten minutes count.
+# - The finding is a warning, or for a critical rule about a gauge, a failure.
 groups:
   - name: quorate
     rules:
@@ -16,6 +24,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: endpoint
           runbook_url: docs/incidents.md#no-leader
           summary: "No member of {{ $labels.job }} responds"
           description: >-
@@ -30,6 +39,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: member
           runbook_url: docs/incidents.md#a-lost-member
           summary: "{{ $labels.instance }} does not respond"
           description: >-
@@ -42,6 +52,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: leader
           runbook_url: docs/incidents.md#no-leader
           summary: "{{ $labels.instance }} has no leader"
           description: >-
@@ -49,15 +60,18 @@ groups:
             members is running and connected.
 
       - alert: QuorateLeaderChanges
-        expr: increase(etcd_server_leader_changes_seen_total[15m]) > 4
+        expr: quorate_recent_elections > 5
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/incidents.md#no-leader
-          summary: "{{ $labels.instance }} sees frequent leader changes"
+          check: elections
+          advice: steadyLeadership
+          runbook_url: docs/incidents.md#frequent-elections
+          summary: >-
+            {{ $labels.instance }} has seen {{ $value | humanize }} elections in the last 10 minutes
           description: >-
-            Each change stalls clients for about one election timeout. Check for slow disks, network
-            latency and CPU starvation.
+            Each stalls clients for up to two election timeouts. Check for members that restart,
+            slow disks, network latency and CPU starvation.
 
       - alert: QuorateMemberUnreachable
         expr: etcd_network_active_peers == 0
@@ -65,10 +79,26 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: peers
           runbook_url: docs/troubleshooting.md#members-do-not-connect
           summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}"
           description: >-
             The peer is down, or the network blocks UDP on the peer port.
+
+      - alert: QuoratePeerFlaps
+        expr: increase(etcd_network_disconnected_peers_total[10m]) > 3
+        labels:
+          severity: warning
+        annotations:
+          check: links
+          advice: repairPeerLink
+          runbook_url: docs/incidents.md#frequent-elections
+          summary: >-
+            {{ $labels.instance }} has lost its connection to {{ $labels.peer }}
+            {{ $value | humanize }} times
+          description: >-
+            The peer keeps restarting or freezing, or the link between them is unreliable. Read the
+            logs of both.
 
       - alert: QuorateMemberLags
         expr: quorate_follower_lag_entries > 10000
@@ -76,6 +106,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: member
           runbook_url: docs/incidents.md#a-lost-member
           summary: "{{ $labels.peer }} is {{ $value }} log entries behind"
           description: >-
@@ -88,6 +119,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: member
           runbook_url: docs/operations.md#stepping-aside
           summary: "{{ $labels.instance }} sends its clients to other members"
           description: >-
@@ -98,11 +130,27 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: state
           runbook_url: docs/operations.md#compare-state-hashes
           summary: "{{ $labels.instance }} lists the alarm CORRUPT"
           description: >-
             The members hold different data. `etcdctl alarm list` and quorate_corrupt name the
             member that differs from the majority. Stop it, keep its data directory, and replace it.
+
+      - alert: QuorateDiskHangs
+        expr: quorate_disk_operation_seconds > 5
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          check: disk
+          advice: changeDisk
+          runbook_url: docs/incidents.md#a-hung-disk
+          summary: >-
+            The disk of {{ $labels.instance }} has not finished an operation for
+            {{ $value | humanize }} s
+          description: >-
+            Check that disk, and the kernel's log. If it does not recover, replace the member.
 
       - alert: QuorateDiskSlow
         expr: >-
@@ -112,6 +160,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: fsync
           runbook_url: docs/troubleshooting.md#warnings-of-a-running-member
           summary: "WAL fsync on {{ $labels.instance }} takes {{ $value }} s"
           description: >-
@@ -123,6 +172,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: quota
           runbook_url: docs/incidents.md#nospace
           summary: "The live data on {{ $labels.instance }} is above 90% of the quota"
           description: >-
@@ -135,8 +185,10 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: refusals
+          advice: freeQuota
           runbook_url: docs/incidents.md#nospace
-          summary: "{{ $labels.instance }} refuses writes because of the quota"
+          summary: "The quota of {{ $labels.instance }} has refused writes"
           description: >-
             Clients get "database space exceeded". Delete keys or raise --quota-backend-bytes.
 
@@ -145,6 +197,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: disk
           runbook_url: docs/incidents.md#a-full-disk
           summary: "The disk of {{ $labels.instance }} is full"
           description: >-
@@ -157,6 +210,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: disk
           runbook_url: docs/incidents.md#a-full-disk
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
           description: >-
@@ -167,22 +221,84 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: errors
+          advice: readLog
           runbook_url: docs/operations.md#disk-errors-and-corruption
-          summary: "Checkpoints are failing on {{ $labels.instance }}"
+          summary: "{{ $value | humanize }} checkpoints have failed on {{ $labels.instance }}"
           description: >-
             No data is lost, but the WAL grows until a checkpoint succeeds. See the member's log for
             the cause.
 
+      - alert: QuorateErrorsLogged
+        expr: increase(quorate_log_errors_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          check: errors
+          runbook_url: docs/troubleshooting.md#logged-errors
+          summary: "{{ $labels.instance }} has logged errors"
+          description: >-
+            `quoratectl doctor` prints them.
+
+      - alert: QuorateAuditLogStalls
+        expr: quorate_audit_stalled > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          check: audit
+          advice: repairAuditLog
+          runbook_url: docs/security.md#audit-log
+          summary: "{{ $labels.instance }} cannot write its --audit-log-file, so it refuses writes"
+          description: >-
+            Free space for the file, or move it away. The member's log has its path and the cause.
+
+      - alert: QuorateAuditRefusals
+        expr: increase(quorate_audit_refusals_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          check: refusals
+          advice: repairAuditLog
+          runbook_url: docs/security.md#audit-log
+          summary: >-
+            The audit log of {{ $labels.instance }} has refused {{ $value | humanize }} requests
+          description: >-
+            The disk of --audit-log-file was full or too slow.
+
+      # A member sends clients away while it catches up after any restart, and the other two limits
+      # meet only clients that are gone or do not speak HTTP.
+      - alert: QuorateClientsRefused
+        expr: >-
+          increase(quorate_client_limited_total{limit!="stepped-aside",
+          limit!~"keepalive-timeout|protocol"}[10m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          check: refusals
+          advice: relieveLimit
+          runbook_url: docs/troubleshooting.md#limits-on-clients
+          summary: >-
+            The limit {{ $labels.limit }} of {{ $labels.instance }} has {{ $labels.action }}
+            {{ $value | humanize }} requests or connections
+          description: >-
+            Raise the limit, or correct the client, which `quoratectl top` and the member's log
+            name.
+
       - alert: QuorateRequestsRefused
         expr: >-
-          sum by (instance) (rate(etcd_http_failed_total{code=~"5.."}[5m]))
+          sum by (instance) (rate(etcd_http_failed_total{code=~"5.*"}[5m]))
           / sum by (instance) (rate(etcd_http_received_total[5m])) > 0.05
         for: 5m
         labels:
           severity: warning
         annotations:
+          check: requests
+          advice: readLog
           runbook_url: docs/troubleshooting.md#a-request-fails
-          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of v2 requests"
+          summary: >-
+            {{ $labels.instance }} has failed {{ $value | humanizePercentage }} of v2 requests
           description: >-
             Check for a lost quorum, a full disk or overload.
 
@@ -197,8 +313,10 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: requests
+          advice: readLog
           runbook_url: docs/troubleshooting.md#a-request-fails
-          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of v3 calls"
+          summary: "{{ $labels.instance }} has failed {{ $value | humanizePercentage }} of v3 calls"
           description: >-
             Check for a lost quorum, a full disk, the quota or overload.
 
@@ -211,6 +329,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: bottleneck
           runbook_url: docs/troubleshooting.md#warnings-of-a-running-member
           summary: "v3 key requests on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: >-
@@ -225,6 +344,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: bottleneck
           runbook_url: docs/troubleshooting.md#warnings-of-a-running-member
           summary: "v2 key requests on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: >-
@@ -237,6 +357,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: certificate
           runbook_url: docs/incidents.md#an-expired-certificate
           summary: "--{{ $labels.flag }} of {{ $labels.instance }} expires within 14 days"
           description: >-
@@ -248,6 +369,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: certificate
           runbook_url: docs/incidents.md#an-expired-certificate
           summary: "--{{ $labels.flag }} of {{ $labels.instance }} has under 2 days left"
           description: >-
@@ -259,31 +381,39 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: refusals
+          advice: repairPeerLink
           runbook_url: docs/troubleshooting.md#members-do-not-connect
-          summary: "Peer TLS handshakes are failing on {{ $labels.instance }}"
+          summary: >-
+            Peer TLS handshakes have failed on {{ $labels.instance }} ({{ $labels.reason }})
           description: >-
-            Reason: {{ $labels.reason }}. Established connections keep working, so an outage may
-            follow only at the next restart. The log names the peer.
+            Established connections keep working, so an outage may follow only at the next restart.
+            The member's log names the peer and the cause.
 
+      # Removing a member causes the second of these reasons, and restarting one the third.
       - alert: QuoratePeersRefused
-        expr: increase(quorate_peer_refused_total{reason!~"tls.*"}[10m]) > 0
+        expr: increase(quorate_peer_refused_total{reason!~"tls.*|removed|hello_timeout"}[10m]) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
+          check: refusals
+          advice: repairPeerLink
           runbook_url: docs/troubleshooting.md#members-do-not-connect
-          summary: "Peer connections are being refused on {{ $labels.instance }}"
+          summary: "Peer connections of {{ $labels.instance }} were refused ({{ $labels.reason }})"
           description: >-
-            Reason: {{ $labels.reason }}. The peer has a wiped disk, belongs to another cluster or
-            is unknown. The log names it.
+            The peer has a wiped disk, belongs to another cluster or is unknown. The member's log
+            names it.
 
       - alert: QuorateLogLinesDropped
         expr: increase(quorate_log_lines_dropped_total[10m]) > 0
         labels:
           severity: warning
         annotations:
+          check: errors
+          advice: readLog
           runbook_url: docs/operations.md#logs
-          summary: "{{ $labels.instance }} drops log lines"
+          summary: "{{ $labels.instance }} has dropped {{ $value | humanize }} log lines"
           description: >-
             One of its --log-outputs is blocked or cannot be written. Requests are not affected.
 
@@ -293,8 +423,11 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: files
+          advice: relieveLimit
           runbook_url: docs/troubleshooting.md#limits-on-clients
-          summary: "{{ $labels.instance }} is running out of file descriptors"
+          summary: >-
+            {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors
           description: >-
             Each client connection uses one. Raise LimitNOFILE or lower --max-connections.
 
@@ -306,6 +439,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: "{{ $labels.check }}"
           runbook_url: docs/quoratectl.md#checking-a-cluster
           summary: "The check {{ $labels.check }} fails on {{ $labels.instance }}"
           description: >-
@@ -316,13 +450,15 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: data
           runbook_url: docs/incidents.md#from-the-backup
           summary: "{{ $labels.instance }} lacks writes that are in the backup"
           description: >-
             The members have started on empty or older disks. Stop the clients. `quoratectl doctor`
             names the timeline to restore.
 
-      # The remaining rules read the metrics of `quoratectl backup run`.
+      # The remaining rules read the metrics of `quoratectl backup run`. It reports those with an
+      # advice to the members by name.
       - alert: QuorateBackupDown
         expr: >-
           group by (job, namespace) (last_over_time(quorate_backup_lag_seconds[7d]))
@@ -331,6 +467,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: backup
           runbook_url: docs/backup.md#failures-and-gaps
           summary: "The continuous backup {{ $labels.job }} does not respond"
           description: >-
@@ -343,6 +480,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: backup
           runbook_url: docs/backup.md#failures-and-gaps
           summary: "The continuous backup {{ $labels.instance }} is not storing changes"
           description: >-
@@ -355,6 +493,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: backup
           runbook_url: docs/backup.md#monitor
           summary: "The continuous backup {{ $labels.instance }} cannot restore the latest state"
           description: >-
@@ -369,6 +508,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          check: data
           runbook_url: docs/backup.md#timelines
           summary: "The continuous backup {{ $labels.instance }} sees another cluster or a rollback"
           description: >-
@@ -381,6 +521,8 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: errors
+          advice: correctEndpoints
           runbook_url: docs/incidents.md#two-clusters
           summary: "An endpoint of the backup {{ $labels.instance }} serves another cluster"
           description: >-
@@ -393,6 +535,8 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: errors
+          advice: repairBackup
           runbook_url: docs/backup.md#failures-and-gaps
           summary: "The continuous backup {{ $labels.instance }} has a gap"
           description: >-
@@ -406,7 +550,10 @@ groups:
         labels:
           severity: warning
         annotations:
+          check: errors
+          advice: repairBackup
           runbook_url: docs/backup.md#failures-and-gaps
-          summary: "{{ $labels.instance }} cannot take a full backup or delete old objects"
+          summary: >-
+            The backup {{ $labels.instance }} cannot take a full backup or delete old objects
           description: >-
             Restores get slower and the destination grows. The backup's log has the cause.

@@ -1,6 +1,7 @@
 //! Reads the timelines of a continuous backup, for the health checks.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use http::Method;
 use quorate::admin::findings::Timeline;
@@ -17,6 +18,9 @@ use crate::survey::member_list;
 
 /// A member forgets the report when it restarts, and the operator may remove a timeline.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// How long an event is reported, as for the members' own.
+const ALERT_WINDOW: Duration = Duration::from_secs(600);
 
 pub(crate) fn describe(
     archive: &Archive,
@@ -43,14 +47,15 @@ pub(crate) fn describe(
     Ok(timelines)
 }
 
-/// Runs beside `backup run`, and reports the `doubts` and any setback to the members, which have
-/// lost the data that would show it. The returned function takes each status of the writer.
+/// Runs beside `backup run`, and reports to the members its `doubts`, its alerts, and any setback:
+/// they have lost the data that would show one. The returned function takes each status of the
+/// writer.
 pub(crate) fn spawn_reporter(
     archive: &Archive,
     client: &Client,
     doubts: &[String],
 ) -> impl Fn(&Status) + use<> {
-    let (sender, current) = watch::channel(None);
+    let (sender, current) = watch::channel(Status::default());
     tokio::spawn(report(
         archive.clone(),
         client.clone(),
@@ -58,9 +63,40 @@ pub(crate) fn spawn_reporter(
         current,
     ));
     move |status: &Status| {
-        // A timeline can be compared only once it has a full backup.
-        let timeline = status.last_full.and(status.timeline);
-        sender.send_if_modified(|known| std::mem::replace(known, timeline) != timeline);
+        sender.send_if_modified(|known| {
+            comparable(&std::mem::replace(known, *status)) != comparable(status)
+        });
+    }
+}
+
+/// A timeline can be compared only once it has a full backup.
+fn comparable(status: &Status) -> Option<archive::Timeline> {
+    status.last_full.and(status.timeline)
+}
+
+/// The alerts of `alerts.yaml` that the members cannot infer from the backup's age.
+#[derive(Default)]
+struct Alerts {
+    last: Status,
+    raised: BTreeMap<&'static str, Instant>,
+}
+
+impl Alerts {
+    fn update(&mut self, status: Status) -> String {
+        let last = std::mem::replace(&mut self.last, status);
+        for (name, is_raised) in [
+            ("QuorateBackupGap", status.last_gap != last.last_gap),
+            (
+                "QuorateFullBackupsFail",
+                status.full_failures > last.full_failures,
+            ),
+        ] {
+            self.raised
+                .extend(is_raised.then(|| (name, Instant::now())));
+        }
+        self.raised.retain(|_, at| at.elapsed() < ALERT_WINDOW);
+        let foreign = (status.foreign_endpoints > 0).then_some("QuorateBackupForeignEndpoint");
+        Vec::from_iter(self.raised.keys().copied().chain(foreign)).join("\n")
     }
 }
 
@@ -68,15 +104,16 @@ async fn report(
     archive: Archive,
     client: Client,
     doubts: String,
-    mut current: watch::Receiver<Option<archive::Timeline>>,
+    mut current: watch::Receiver<Status>,
 ) {
-    let mut comparison = Comparison::default();
+    let (mut comparison, mut alerts) = (Comparison::default(), Alerts::default());
     loop {
-        let timeline = *current.borrow_and_update();
-        if let Some(timeline) = timeline {
+        let status = *current.borrow_and_update();
+        if let Some(timeline) = comparable(&status) {
             match comparison.update(&archive, timeline).await {
                 Ok(()) => {
-                    notify_members(&client, timeline, comparison.lost.as_deref(), &doubts).await
+                    let (lost, alerts) = (comparison.lost.as_deref(), alerts.update(status));
+                    notify_members(&client, timeline, lost, &doubts, &alerts).await;
                 }
                 Err(error) => debug!(%error, "cannot compare the timelines"),
             }
@@ -121,6 +158,7 @@ async fn notify_members(
     current: archive::Timeline,
     lost: Option<&str>,
     doubts: &str,
+    alerts: &str,
 ) {
     let cluster_id = format!("{:x}", current.cluster_id);
     for url in &client.all_urls().await {
@@ -129,6 +167,7 @@ async fn notify_members(
             for (field, parameter, value) in [
                 ("lostTimeline", "lost-timeline", lost),
                 ("doubts", "doubts", Some(doubts)),
+                ("alerts", "alerts", Some(alerts)),
             ] {
                 // An older member lacks the field. Each `PUT` is audited, so only changes are sent.
                 let is_outdated = (known.get(field)).is_some_and(|it| it.as_str() != value);

@@ -119,6 +119,14 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
     {
         let doubts = String::from_iter(doubts.chars().take(DOUBTS_CHARS_MAX));
         *app.process.health.backup_doubts() = doubts.lines().map(str::to_owned).collect();
+    } else if head.method == Method::PUT
+        && let Some(alerts) = parameter("alerts")
+    {
+        let alerts = String::from_iter(alerts.chars().take(DOUBTS_CHARS_MAX));
+        let names = alerts
+            .lines()
+            .filter(|it| it.chars().all(char::is_alphanumeric));
+        *app.process.health.backup_alerts() = names.map(str::to_owned).collect();
     } else if head.method == Method::PUT {
         let retained = app.node.retain_backup_log().await;
         retained.map_err(|error| Failure::busy(format!("cannot retain the log: {error}")))?;
@@ -135,6 +143,7 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
         "restorableAgeSeconds": age,
         "lostTimeline": *app.process.health.lost_timeline(),
         "doubts": app.process.health.backup_doubts().join("\n"),
+        "alerts": app.process.health.backup_alerts().join("\n"),
     });
     Ok(reply::json(StatusCode::OK, format!("{document}\n")))
 }

@@ -214,7 +214,9 @@ impl ReadCheck {
         match self {
             Self::Run if has_leader => read(node).await.err(),
             Self::Run => Some("no leader".to_owned()),
-            Self::Skip => None,
+            Self::Skip => (node.impairment())
+                .filter(|it| *it == Impairment::Lagging)
+                .map(stepped_aside),
         }
     }
 }
@@ -292,15 +294,20 @@ async fn read(node: &Node) -> Result<(), String> {
         recursive: false,
         consistency: Consistency::Linearizable,
     };
-    match tokio::time::timeout(CHECK_TIMEOUT, node.read(query)).await {
+    let result = tokio::time::timeout(CHECK_TIMEOUT, node.read(query)).await;
+    match (result, node.impairment()) {
         // "Key not found" is also a linearizable result.
-        Ok(Ok(_) | Err(RequestError::Store { .. })) => Ok(()),
-        Ok(Err(error)) => Err(match node.impairment() {
-            Some(cause) => format!("this member has stepped aside because {cause}"),
-            None => error.to_string(),
-        }),
-        Err(_) => Err(format!("timed out after {CHECK_TIMEOUT:?}")),
+        (Ok(Ok(_) | Err(RequestError::Store { .. })), _) => Ok(()),
+        (Ok(Err(_)), Some(cause)) | (Err(_), Some(cause @ Impairment::Lagging)) => {
+            Err(stepped_aside(cause))
+        }
+        (Ok(Err(error)), None) => Err(error.to_string()),
+        (Err(_), _) => Err(format!("timed out after {CHECK_TIMEOUT:?}")),
     }
+}
+
+fn stepped_aside(cause: Impairment) -> String {
+    format!("this member has stepped aside because {cause}")
 }
 
 fn is_serializable(query: &str) -> bool {

@@ -1,13 +1,18 @@
 //! `/metrics` in the Prometheus text format, and `/admin/health`, whose checks read those metrics.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Response};
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use super::collect::{self, Reader};
+use super::findings::counters;
 use super::health::ReadCheck;
 use super::own_health::{Audience, OwnSurvey};
 use super::{cluster_health, reserve};
@@ -17,6 +22,9 @@ use crate::state::App;
 use crate::telemetry::scrape::Scraper;
 
 const RESPONSE_BYTES: usize = 128 << 10;
+
+/// A finding about a counter outlasts its ten minutes by up to this long.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(crate) async fn serve_charged(app: &App, head: &Parts, scraper: &Scraper) -> Reply {
     match scrape_charged(app, head, scraper).await {
@@ -51,6 +59,18 @@ pub(crate) async fn findings(app: &App, head: &Parts, serves_v2: bool) -> Result
     Ok(survey.reply(&String::from_utf8_lossy(metrics.body())))
 }
 
+/// Samples the counters that the health checks read, until the member stops.
+pub(crate) async fn sample(app: Arc<App>) {
+    let mut changes = app.node.member_changes();
+    let mut shutdown = pin!(async { while changes.changed().await.is_ok() {} });
+    while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
+        let node = app.node.clone();
+        if let Ok(text) = spawn_blocking(move || counters(&node.metrics().encode())).await {
+            app.process.health.counters.push(Instant::now(), text);
+        }
+    }
+}
+
 async fn scrape_charged(
     app: &App,
     head: &Parts,
@@ -69,7 +89,7 @@ pub(super) async fn scrape(app: &App, scraper: &Scraper) -> Response<Bytes> {
     };
     let (process, node) = (Arc::clone(&app.process), app.node.clone());
     let encode = move || {
-        process.look();
+        process.look_at_process();
         let mut text = node.metrics().encode();
         if let Ok(Ok(survey)) = survey.try_recv() {
             text += &survey.encode(&text);

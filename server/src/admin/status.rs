@@ -1,7 +1,7 @@
 //! `GET /admin/status`: a member's own view of the cluster, for `quoratectl status` and `doctor`.
 //! It needs no quorum, and is restricted to root when authentication is on.
 
-use std::time::Duration;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use http::request::Parts;
 use http::{Method, StatusCode};
@@ -16,6 +16,8 @@ use crate::admin::top;
 use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
+pub use crate::telemetry::recent::LoggedError;
+use crate::telemetry::recent::{self, WINDOW};
 use crate::usage::{Report, RuleUse};
 
 /// A slow disk must not delay the status, or the metrics that include it.
@@ -109,6 +111,24 @@ pub struct MemberStatus {
     pub doubts: Vec<String>,
     /// Those that the continuous backup has reported about its own.
     pub backup_doubts: Vec<String>,
+    /// The names of the alerts that the continuous backup has reported about itself.
+    pub backup_alerts: Vec<String>,
+    /// Its `--leader-priority`. This and the following options are `None` in 0.3.0 and earlier.
+    pub leader_priority: Option<u16>,
+    /// The elections of the last ten minutes, including transfers of leadership.
+    pub recent_elections: Option<usize>,
+    /// The age of its oldest unfinished disk operation, or zero if there is none.
+    pub oldest_disk_operation_seconds: Option<f64>,
+    /// The errors that it has logged in the last ten minutes.
+    pub recent_errors: Option<Vec<LoggedError>>,
+    /// The method and a fingerprint of its JWT key, or `none`.
+    pub token_key: Option<String>,
+    /// The Unix time by its clock.
+    pub clock_seconds: Option<u64>,
+    /// The counters that the health checks read, as `/metrics` had them then, without the zeros.
+    pub counters_ten_minutes_ago: Option<String>,
+    /// Likewise.
+    pub counters_one_minute_ago: String,
 }
 
 /// The state of the connection to one peer.
@@ -129,6 +149,11 @@ pub struct PeerLink {
 }
 
 impl MemberStatus {
+    /// The age of a disk operation that takes long enough to make this member fall behind.
+    pub(crate) fn disk_wait_seconds(&self) -> Option<f64> {
+        self.oldest_disk_operation_seconds.filter(|&it| it >= 1.0)
+    }
+
     /// Removes what only root may see: texts that may hold key names, paths or addresses, and who
     /// has access.
     pub(crate) fn redact(&mut self) {
@@ -140,6 +165,10 @@ impl MemberStatus {
             doubts.truncate(1);
             doubts.fill("a setting is doubtful; `quoratectl doctor` names it".to_owned());
         }
+        for error in self.recent_errors.iter_mut().flatten() {
+            error.text = "`quoratectl doctor` shows the text".to_owned();
+        }
+        self.token_key = None;
         if self.auth_enabled {
             self.limits.iter_mut().for_each(RuleUse::hide_name);
         }
@@ -201,7 +230,8 @@ pub(super) async fn describe(
         error: peer.error.as_ref().map(|error| error.message.clone()),
     });
     let hashes = diagnostics.recent_hashes.iter();
-    let format = diagnostics.membership.format();
+    let (format, now) = (diagnostics.membership.format(), Instant::now());
+    app.process.set_disk_free(disk.available_bytes);
     MemberStatus {
         id: raft.id.to_string(),
         name: app.name.clone(),
@@ -231,6 +261,15 @@ pub(super) async fn describe(
         lost_timeline: inputs.lost_timeline().clone(),
         doubts: inputs.doubts(),
         backup_doubts: inputs.backup_doubts().clone(),
+        backup_alerts: inputs.backup_alerts().clone(),
+        leader_priority: Some(diagnostics.leader_priority),
+        recent_elections: Some(diagnostics.recent_elections),
+        oldest_disk_operation_seconds: Some(disk.oldest_operation.as_secs_f64()),
+        recent_errors: Some(recent::errors()),
+        token_key: inputs.token_key.get().cloned(),
+        clock_seconds: UNIX_EPOCH.elapsed().ok().map(|it| it.as_secs()),
+        counters_ten_minutes_ago: Some(inputs.counters.before(now, WINDOW)),
+        counters_one_minute_ago: inputs.counters.before(now, Duration::from_secs(60)),
         client_certificates_required: Some(inputs.requires_certificates()),
         load: None,
         limits,

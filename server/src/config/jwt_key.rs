@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::{fmt, fs};
 
 use quorate_runtime::tls::{PemFile, provider};
-use ring::hmac;
+use ring::{digest, hmac};
 use rustls::SignatureScheme as Scheme;
 use rustls::pki_types::{SignatureVerificationAlgorithm, alg_id};
 use rustls::sign::{Signer, public_key_to_spki};
@@ -94,6 +94,20 @@ impl JwtKey {
 
     pub(crate) const fn method(&self) -> &'static str {
         self.method
+    }
+
+    /// The method, and three bytes of a hash of the key that verifies tokens. That tells two keys
+    /// apart, but reveals less about a secret than any token does.
+    pub(crate) fn fingerprint(&self, cluster_id: u64) -> String {
+        let hash = match &self.material.0 {
+            Material::Secret(key) => {
+                let tag = hmac::sign(key, &cluster_id.to_be_bytes());
+                digest::digest(&digest::SHA256, tag.as_ref())
+            }
+            Material::Pair(pair) => digest::digest(&digest::SHA256, &pair.public),
+        };
+        let digits = hash.as_ref()[..3].iter().map(|it| format!("{it:02x}"));
+        format!("{} {}", self.method, String::from_iter(digits))
     }
 
     /// `None` if there is only a public key.

@@ -14,7 +14,7 @@ use quorate_runtime::LogThrottle;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::connection::{Handler, Service, connection};
 use super::handle::Connection;
@@ -333,7 +333,7 @@ async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<
             Some(Err(error)) => {
                 // The connection was reset before it was accepted, or no file descriptor is left.
                 if throttle.allow("refused") {
-                    warn!(%error, "cannot accept connections");
+                    error!(%error, "cannot accept connections");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }

@@ -203,6 +203,7 @@ impl Router {
         self.budget.enable_backstop(Some(app.node.clone()));
         self.budget.count_in(Arc::clone(&app.process.activity));
         tokio::spawn(top::sample(Arc::clone(&app), self.budget()));
+        tokio::spawn(metrics::sample(Arc::clone(&app)));
         let v3 = Some(v3::start(Arc::clone(&app), options, log));
         self.set(Opened::Member { app, enabled, v3 });
     }

@@ -1,6 +1,6 @@
 //! Facts that a member reports to `quoratectl doctor` and that are not replicated state: whether
-//! its flags require client certificates, when it was last backed up, signs of lost data, and
-//! doubtful settings.
+//! its flags require client certificates, when it was last backed up, signs of lost data, doubtful
+//! settings, and earlier values of its counters.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -12,8 +12,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_core::replica::Impairment;
 use quorate_runtime::{BackupKind, Node, forced_from};
-use tracing::warn;
+use tracing::error;
 
+use super::recent::CounterHistory;
 use crate::config::{Listen, Options};
 
 /// The file in the data directory with the cluster ID and the Unix time of the last snapshot that a
@@ -29,6 +30,9 @@ pub(crate) struct HealthInputs {
     forced_from: OnceLock<(String, u64)>,
     doubts: OnceLock<Vec<String>>,
     backup_doubts: Mutex<Vec<String>>,
+    backup_alerts: Mutex<Vec<String>>,
+    pub(crate) token_key: OnceLock<String>,
+    pub(crate) counters: CounterHistory,
 }
 
 impl HealthInputs {
@@ -40,6 +44,9 @@ impl HealthInputs {
             forced_from: OnceLock::new(),
             doubts: OnceLock::new(),
             backup_doubts: Mutex::default(),
+            backup_alerts: Mutex::default(),
+            token_key: OnceLock::new(),
+            counters: CounterHistory::default(),
         }
     }
 
@@ -50,6 +57,9 @@ impl HealthInputs {
         (self.requires_certificates).store(is_required, Ordering::Relaxed);
         self.doubts
             .get_or_init(|| options.extended().doubts.clone());
+        let key = options.extended().v3.jwt_key.as_ref();
+        let key = key.map(|it| it.fingerprint(node.cluster_id()));
+        (self.token_key).get_or_init(|| key.unwrap_or_else(|| "none".to_owned()));
         if let Some(age) = self.recorded_snapshot_age(node.cluster_id()) {
             node.set_backup_age(BackupKind::Snapshot, Some(age));
         }
@@ -82,6 +92,11 @@ impl HealthInputs {
         (self.backup_doubts.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The names of its alerts, likewise.
+    pub(crate) fn backup_alerts(&self) -> MutexGuard<'_, Vec<String>> {
+        (self.backup_alerts.lock()).unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Records that a client has saved a snapshot whose state is `age` old, unless a newer snapshot
     /// is known. Blocks to write the file.
     pub(crate) fn record_snapshot(&self, node: &Node, age: Duration) {
@@ -97,7 +112,7 @@ impl HealthInputs {
         options.write(true).create(true).truncate(true).mode(0o600);
         let file = options.open(&self.snapshot_file);
         if let Err(error) = file.and_then(|mut file| file.write_all(record.as_bytes())) {
-            warn!(%error, "cannot record the snapshot's time; doctor forgets it at a restart");
+            error!(%error, "cannot record the snapshot's time; doctor forgets it at a restart");
         }
     }
 

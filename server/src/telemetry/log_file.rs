@@ -10,7 +10,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use time::format_description::{self, BorrowedFormatItem};
 use time::{Duration, OffsetDateTime, PrimitiveDateTime};
-use tracing::warn;
+use tracing::error;
 
 use crate::config::Rotation;
 
@@ -68,7 +68,7 @@ impl LogFile {
         let work = move || {
             if let Err(error) = clean_up(&path, rotation) {
                 let path = path.display();
-                warn!(%path, %error, "cannot remove or compress rotated log files");
+                error!(%path, %error, "cannot remove or compress rotated log files");
             }
         };
         let builder = thread::Builder::new().name("quorate-rotate".to_owned());

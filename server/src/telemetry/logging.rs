@@ -16,6 +16,7 @@ use tracing_subscriber::{Layer as _, fmt as lines, registry, reload};
 
 use super::log_file::LogFile;
 use super::log_queue::LogQueue;
+use super::recent::ErrorRecorder;
 use super::systemd::{self, is_journal, with_priority};
 use crate::config::{LogFormat, LogOptions, LogOutput, Options, Rotation};
 
@@ -170,7 +171,9 @@ fn start_outputs(
             layer.json().flatten_event(true).boxed()
         });
     }
-    registry().with(layers.with_filter(filter)).init();
+    let errors = ErrorRecorder.with_filter(LevelFilter::ERROR);
+    let subscriber = registry().with(layers.with_filter(filter));
+    subscriber.with(errors).init();
     for failure in failures {
         error!("{failure}");
     }

@@ -9,6 +9,7 @@ mod log_file;
 mod log_queue;
 pub mod logging;
 pub mod process;
+pub(crate) mod recent;
 pub(crate) mod scrape;
 pub(crate) mod security;
 pub mod systemd;
@@ -39,6 +40,8 @@ pub fn register(
             "Log lines dropped because an output was blocked or failed",
             log_queue::DROPPED.clone(),
         );
+        let errors = recent::ERROR_COUNT.clone();
+        registry.register("quorate_log_errors", "Errors logged", errors);
         let counts = Counters::registered(registry, extensive);
         (
             counts,

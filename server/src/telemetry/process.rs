@@ -78,6 +78,19 @@ impl ProcessMetrics {
     /// Reads the current values of the metrics from the operating system. Blocks, for longer with
     /// thousands of open files.
     pub fn look(&self) {
+        self.look_at_process();
+        let disk = statvfs(&self.data_dir).ok();
+        self.set_disk_free(disk.map(|it| it.f_bavail.saturating_mul(it.f_frsize)));
+    }
+
+    pub(crate) fn set_disk_free(&self, bytes: Option<u64>) {
+        if let Some(bytes) = bytes {
+            set(&self.values.disk_free, bytes);
+        }
+    }
+
+    /// Like [`Self::look`], but does not touch the disk, which may hang.
+    pub(crate) fn look_at_process(&self) {
         let cpu = cpu_time().as_secs_f64();
         // A counter has no setter, so store the float's bits in its atomic.
         let bits = self.values.cpu_seconds.inner();
@@ -103,10 +116,6 @@ impl ProcessMetrics {
             &self.values.files_max,
             getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         );
-        if let Ok(disk) = statvfs(&self.data_dir) {
-            let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-            set(&self.values.disk_free, free);
-        }
     }
 }
 

@@ -2,7 +2,7 @@
 //! *continuous* one, which reports its age to the members, or a *snapshot* that a client has saved.
 
 use super::finding::{Advice, Finding, Severity};
-use super::resources::samples;
+use super::series::samples;
 use super::survey::{Report, Survey};
 use super::text::duration;
 

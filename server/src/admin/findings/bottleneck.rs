@@ -1,7 +1,6 @@
-//! Names what has made a cluster slow in the last minute: a disk, a client, the CPU, a link or a
-//! rate.
+//! Names what has made a cluster slow in the last minute: a disk, a client, the CPU or a link.
 
-use super::finding::{Advice, Finding, Severity};
+use super::finding::{Advice, Finding};
 use super::survey::{Member, Survey};
 use super::text::counted;
 use crate::usage::{Report, Row, Summary};
@@ -18,9 +17,10 @@ const SYNC_MS_MAX: f64 = 64.0;
 /// A member is short of CPU if its busiest thread runs or waits to run for more than this share.
 const SATURATION_MAX: f64 = 0.7;
 
-/// A client is reported if it causes more than `CLIENT_SHARE_MAX` of a member's load, and either
-/// the member is short of CPU, or the client's load reaches `CLIENT_LOAD_MIN` a second or
-/// `CALL_LOAD_MIN` a call. Load is in bytes; see [`Row::load`].
+/// A client is reported if it causes more than `CLIENT_SHARE_MAX` of a member's load, and its load
+/// reaches `CLIENT_LOAD_MIN` a second. Unless a slow disk explains the symptom, `CALL_LOAD_MIN` is
+/// enough too: per call, or per second if the member is short of CPU. Load is in bytes; see
+/// [`Row::load`].
 const CLIENT_SHARE_MAX: f64 = 0.5;
 const CLIENT_LOAD_MIN: f64 = (4 << 20) as f64;
 const CALL_LOAD_MIN: f64 = (256 << 10) as f64;
@@ -36,11 +36,9 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     for (member, status) in survey.running() {
         for rule in status.limits.iter().filter(|rule| rule.waiting > 0) {
             let (name, calls) = (member.label(), counted(rule.waiting, "call"));
-            let cause = format!("the rate of {} delays {calls} on {name}", rule.name());
-            let fix = "raise it with `quoratectl limit set`, unless that is intended";
-            let fix = Advice::RelieveBottleneck.with(fix);
-            findings.retain(|it| it.severity != Severity::Ok);
-            findings.push(Finding::warning("bottleneck", cause, fix).about(member));
+            // That is what a rate is for. Its refusals are a signal.
+            let message = format!("the rate of {} delays {calls} on {name}", rule.name());
+            findings.push(Finding::ok("limits", message).about(member));
         }
     }
     findings
@@ -54,12 +52,13 @@ fn assess(loads: &[(&Member, &Report)]) -> Vec<Finding> {
         let (name, slow, served) = (member.label(), summary.slow, summary.served);
         format!("{slow} of {served} recent requests on {name} took over 128 ms")
     });
+    let has_slow_disk = (loads.iter()).any(|(_, load)| disk("", &load.summary).is_some());
     let mut causes = Vec::new();
     for &(member, load) in loads {
         let name = member.label();
         let mut found = vec![disk(name, &load.summary)];
         if symptom.is_some() {
-            found.extend([client(name, load), cpu(name, &load.summary)]);
+            found.extend([client(name, load, has_slow_disk), cpu(name, &load.summary)]);
         }
         causes.extend(found.into_iter().flatten().map(|it| (member, it)));
     }
@@ -99,12 +98,14 @@ fn disk(name: &str, summary: &Summary) -> Option<Cause> {
     ))
 }
 
-fn client(name: &str, load: &Report) -> Option<Cause> {
+fn client(name: &str, load: &Report, has_slow_disk: bool) -> Option<Cause> {
     let client = load.clients.first()?;
     let share = client.load / load.summary.total.load;
     // `calls` and `load` are per second. Ignore a client with less than one call in ten seconds.
     let has_large_calls = client.calls >= 0.1 && client.load / client.calls >= CALL_LOAD_MIN;
-    let is_heavy = client.load >= CLIENT_LOAD_MIN || has_large_calls || is_saturated(&load.summary);
+    let takes_cpu = is_saturated(&load.summary) && client.load >= CALL_LOAD_MIN;
+    let is_heavy =
+        client.load >= CLIENT_LOAD_MIN || !has_slow_disk && (has_large_calls || takes_cpu);
     let request = load
         .requests
         .first()
@@ -169,6 +170,9 @@ mod tests {
             (json!({"slow": 30, "total": heavy}),
                 "client app@::1 causes 90% of the load on a, mostly with Range /pods/"),
             (json!({"slow": 30, "total": {"load": 1e6}}), "client app@::1"),
+            (json!({"slow": 30, "total": {"load": 1e6}, "syncs": 10, "syncMs": 200}), "the disk"),
+            (json!({"slow": 30, "total": {"load": 5e3}, "saturation": busy, "cores": 0.5}),
+                "a is short of CPU"),
             (json!({"slow": 30, "total": {"load": 1e5}}), "no disk, link, CPU or client"),
         ];
         let name = "a".to_owned();

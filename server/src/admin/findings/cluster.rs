@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_runtime::PeerErrorKind;
 
 use super::finding::{Advice, Finding, Fix};
-use super::resources::samples;
+use super::series::samples;
 use super::survey::{Member, Report, State, Survey};
 use crate::admin::status::{MemberStatus, PeerLink};
 
@@ -144,11 +144,22 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
         State::Running {
             status, not_ready, ..
         } => match lagging.or_else(|| unready_member(survey, name, status, not_ready.as_deref())) {
-            Some(problem) => problem,
+            Some(problem) => blame_disk(problem, status),
             None => return Some(Finding::ok("member", format!("{name} is running"))),
         },
     };
     Some(problem.unhealthy())
+}
+
+/// A member that waits for its disk does not catch up by itself.
+fn blame_disk(mut problem: Finding, status: &MemberStatus) -> Finding {
+    if let Some(seconds) = status.disk_wait_seconds() {
+        problem.message += &format!("; it has waited {seconds:.0} s for its disk");
+        let mut fix = Advice::ChangeDisk.with("check that disk, and the kernel's log");
+        fix.runbook = "docs/incidents.md#a-hung-disk";
+        problem.fix = Some(fix);
+    }
+    problem
 }
 
 fn unready_member(
@@ -270,7 +281,19 @@ fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
 
 fn leader(survey: &Survey) -> Finding {
     if let Some(leader) = survey.leader() {
-        return Finding::ok("leader", format!("{} is the leader", leader.member.label()));
+        let (name, priorities) = (leader.member.label(), priorities(survey));
+        return Finding::ok("leader", format!("{name} is the leader{priorities}"));
+    }
+    // A member whose disk hangs cannot store a new term, and so cannot follow a new leader.
+    let is_partial = (survey.reports.iter()).any(|it| matches!(it.state, State::NotQueried));
+    if is_partial
+        && survey
+            .running()
+            .all(|(_, it)| it.disk_wait_seconds().is_some())
+    {
+        let cause = "this member waits for its disk, and cannot tell whether there is a leader";
+        let fix = Advice::ChangeDisk.with("run `quoratectl doctor`, which asks all members");
+        return Finding::unknown("leader", cause, fix);
     }
     let cause = if survey.running().any(|(_, status)| status.leader.is_some()) {
         "linearizable reads fail: the leader has just failed, or the members are overloaded"
@@ -279,6 +302,17 @@ fn leader(survey: &Survey) -> Finding {
     };
     let fix = Advice::RegainMajority.with("get a majority of the voters running and connected");
     Finding::failure("leader", cause, fix).unhealthy()
+}
+
+fn priorities(survey: &Survey) -> String {
+    let preferred = survey.running().filter_map(|(member, status)| {
+        let priority = status.leader_priority.filter(|&it| it > 0)?;
+        Some(format!(
+            "; {} has leader priority {priority}",
+            member.label()
+        ))
+    });
+    preferred.collect()
 }
 
 fn cluster_format(survey: &Survey, newest: &MemberStatus) -> Finding {

@@ -16,7 +16,7 @@ pub enum Severity {
 
 macro_rules! advice {
     ($($name:ident => $runbook:literal,)*) => {
-        /// The kinds of advice. A test in `tests/it/ctl/health` follows each one.
+        /// The kinds of advice of 0.3.0. [`Remedy`] adds the later ones.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
         #[serde(rename_all = "camelCase")]
         pub enum Advice {
@@ -66,10 +66,29 @@ advice! {
 impl Advice {
     /// The advice in the words of one finding.
     pub fn with(self, text: impl Into<String>) -> Fix {
+        Remedy::Released(self).with(text, self.runbook())
+    }
+}
+
+/// The kinds of advice. A test in `tests/it/ctl/health` follows each one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub enum Remedy {
+    CorrectSettings,
+    ReadLog,
+    RelieveLimit,
+    SteadyLeadership,
+    #[serde(untagged)]
+    Released(Advice),
+}
+
+impl Remedy {
+    pub(super) fn with(self, text: impl Into<String>, runbook: &'static str) -> Fix {
         Fix {
             fix: text.into(),
             advice: self,
-            runbook: self.runbook(),
+            runbook,
         }
     }
 }
@@ -77,7 +96,7 @@ impl Advice {
 #[derive(Clone, Debug, Serialize)]
 pub struct Fix {
     pub fix: String,
-    pub advice: Advice,
+    pub advice: Remedy,
     pub runbook: &'static str,
 }
 

@@ -4,6 +4,8 @@
 //! console (`/admin/health`) and the alerts (`quorate_health`). None of them has thresholds of its
 //! own. A check that lacks its input reports [`Severity::Unknown`], never [`Severity::Ok`].
 //!
+//! A check of one metric against a limit needs no code: add a rule to `dist/alerts.yaml`.
+//!
 //! This module is public only for `quoratectl`, and may change in any release.
 
 mod access;
@@ -14,14 +16,18 @@ mod finding;
 mod limits;
 mod recovery;
 mod resources;
+mod series;
 mod settings;
+mod signals;
 mod survey;
 mod text;
 
 use std::cmp::Reverse;
 
-pub use finding::{Advice, Finding, Fix, Severity};
+pub use finding::{Advice, Finding, Fix, Remedy, Severity};
 pub use recovery::{Archive, Lag, RestoreTest, Timeline};
+pub use series::samples;
+pub(crate) use signals::counters;
 pub use survey::{Member, Report, State, Survey};
 
 /// All findings, the most severe first.
@@ -37,6 +43,7 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
     findings.extend(access::check(survey));
     findings.extend(limits::check(survey));
     findings.extend(settings::check(survey));
+    findings.extend(signals::check(survey));
     findings.extend(bottleneck::check(survey));
     let (mut backup, recovery) = (backup::check(survey), recovery::check(survey));
     // The members only repeat what the backup process has told them, so a failed restore test

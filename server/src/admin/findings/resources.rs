@@ -1,6 +1,7 @@
-//! Checks of one member's resources: disk space, quota, audit log, fsync and certificates.
+//! Checks of one member's resources: disk space, quota, fsync and certificates.
 
 use super::finding::{Advice, Finding};
+use super::series::{increases, samples};
 use super::survey::{Report, State, Survey};
 use super::text::{bytes, counted};
 use crate::admin::status::MemberStatus;
@@ -8,6 +9,8 @@ use crate::admin::status::MemberStatus;
 /// A disk with less free space counts as full. The member itself notices only when it has used up
 /// its preallocated WAL segment.
 const FULL_BELOW_BYTES: u64 = 1 << 20;
+
+pub(super) const FSYNC_BUCKETS: &str = "etcd_disk_wal_fsync_duration_seconds_bucket";
 
 /// The limit for the 99th percentile of fsync latency. Beyond it, writes are noticeably delayed.
 const FSYNC_SECONDS_MAX: f64 = 0.064;
@@ -32,13 +35,13 @@ pub(super) fn check(survey: &Survey, report: &Report) -> Vec<Finding> {
     findings.extend(quota(name, status, report.metrics().unwrap_or_default()));
     match metrics {
         Ok(metrics) => {
-            findings.extend(audit_log(name, metrics));
-            findings.extend(fsync(name, metrics));
+            let earlier = status.counters_ten_minutes_ago.as_deref();
+            findings.extend(fsync(name, metrics, earlier.unwrap_or_default()));
             findings.extend(certificates(name, metrics, survey.now));
         }
         Err(error) => findings.push(Finding::unknown(
             "metrics",
-            format!("fsync, quota and certificates of {name} were not checked: {error}"),
+            format!("the metrics of {name} were not checked: {error}"),
             Advice::CorrectEndpoints.with("make /metrics reachable on its client URL"),
         )),
     }
@@ -113,18 +116,8 @@ fn quota(name: &str, status: &MemberStatus, metrics: &str) -> Option<Finding> {
     is_nearly_full.then(|| Finding::failure("quota", usage, Advice::FreeQuota.with(fix)))
 }
 
-fn audit_log(name: &str, metrics: &str) -> Option<Finding> {
-    if !samples(metrics, "quorate_audit_stalled").any(|(_, value)| value > 0) {
-        return None;
-    }
-    let cause = format!("{name} cannot write its --audit-log-file, so it refuses writes");
-    let fix =
-        "free space for the file, or move it away; the member's log has its path and the cause";
-    Some(Finding::failure("audit", cause, Advice::RepairAuditLog.with(fix)).unhealthy())
-}
-
-fn fsync(name: &str, metrics: &str) -> Option<Finding> {
-    let buckets = || samples(metrics, "etcd_disk_wal_fsync_duration_seconds_bucket");
+fn fsync(name: &str, metrics: &str, earlier: &str) -> Option<Finding> {
+    let buckets = || increases(metrics, earlier, FSYNC_BUCKETS);
     // The buckets are cumulative. The first that holds 99% of the total gives the percentile.
     let (_, total) = buckets().last().filter(|&(_, total)| total > 0)?;
     let (bound, _) = buckets().find(|&(_, count)| count >= total - total / 100)?;
@@ -179,20 +172,6 @@ fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
     unusable.chain(expiries).collect()
 }
 
-/// The integer samples of a Prometheus metric, each with the value of its first label.
-pub(super) fn samples<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
-    metrics.lines().filter_map(move |line| {
-        let rest = line
-            .strip_prefix(name)
-            .filter(|rest| rest.starts_with(['{', ' ']))?;
-        let (labels, value) = rest.rsplit_once(' ')?;
-        Some((
-            labels.split('"').nth(1).unwrap_or_default(),
-            value.parse().ok()?,
-        ))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
@@ -227,7 +206,7 @@ mod tests {
                 format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} {count}\n")
             });
             assert_eq!(
-                fsync("a", &metrics.concat()).map(|it| it.severity),
+                fsync("a", &metrics.concat(), "").map(|it| it.severity),
                 expected
             );
         }

@@ -1,17 +1,19 @@
 //! Reports the [doubtful settings](crate::config::doubts) of the members, the continuous backup and
-//! the quotas.
+//! the quotas, and what must be equal on all members but is not.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::finding::{Advice, Finding};
+use super::finding::{Finding, Remedy, Severity};
 use super::survey::Survey;
+use super::text::duration;
 use crate::config::doubts;
+
+/// Well above the time that a survey takes, and well below the default lifetime of a login token.
+const CLOCK_DIFFERENCE_SECONDS_MAX: u64 = 30;
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let warning = |cause: String, fix: &str| {
-        // `Advice` is released and can gain no variant, and this one is about configuration.
-        let mut fix = Advice::CorrectEndpoints.with(fix);
-        fix.runbook = "docs/configuration.md#doubtful-settings";
+        let fix = Remedy::CorrectSettings.with(fix, "docs/configuration.md#doubtful-settings");
         Finding::warning("settings", cause, fix)
     };
     let (mut findings, mut shared) = (Vec::new(), BTreeSet::new());
@@ -37,5 +39,45 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         }));
     }
     findings.extend(shared.into_iter().map(|(cause, fix)| warning(cause, fix)));
+    findings.extend(token_keys(survey).into_iter().chain(clocks(survey)));
     findings
+}
+
+fn token_keys(survey: &Survey) -> Option<Finding> {
+    let mut by_key = BTreeMap::<_, Vec<_>>::new();
+    for (member, status) in survey.running() {
+        if let Some(key) = &status.token_key {
+            by_key.entry(key).or_default().push(member.label());
+        }
+    }
+    let groups = by_key
+        .iter()
+        .map(|(key, names)| format!("{key} on {}", names.join(", ")));
+    let cause = format!(
+        "the members have different JWT keys, so some refuse the others' tokens: {}",
+        Vec::from_iter(groups).join("; ")
+    );
+    let fix = "give all members the same key in --auth-token, and restart them";
+    let fix = Remedy::CorrectSettings.with(fix, "docs/security.md#json-web-tokens");
+    let severity = if survey.running().any(|(_, status)| status.auth_enabled) {
+        Severity::Failure
+    } else {
+        Severity::Warning
+    };
+    (by_key.len() > 1).then(|| Finding::problem(severity, "settings", cause, fix))
+}
+
+fn clocks(survey: &Survey) -> Option<Finding> {
+    let times = || (survey.running()).filter_map(|it| Some((it.1.clock_seconds?, it.0.label())));
+    let ((earliest, behind), (latest, ahead)) = times().min().zip(times().max())?;
+    (latest - earliest > CLOCK_DIFFERENCE_SECONDS_MAX).then(|| {
+        let cause = format!(
+            "the clock of {ahead} is {} ahead of that of {behind}, so they disagree on when tokens \
+             and certificates expire",
+            duration(latest - earliest)
+        );
+        let runbook = "docs/production.md#machines-and-network";
+        let fix = Remedy::CorrectSettings.with("synchronize the clocks", runbook);
+        Finding::warning("settings", cause, fix)
+    })
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_core::replica::Impairment;
 use serde::{Deserialize, Serialize};
 
 use super::recovery::Archive;
@@ -85,14 +86,15 @@ impl Survey {
 
     /// The leader of the highest term in which a member has completed a linearizable read. A
     /// member's status is not enough, because it names a dead leader until its election timeout.
+    /// If no read has succeeded, the status of a member that is unable to read has to do.
     #[must_use]
     pub fn leader(&self) -> Option<&Report> {
-        let confirmed = self.reports.iter().filter(|report| report.has_read());
-        let known = confirmed.filter_map(|report| {
-            let status = report.status()?;
-            Some((status.term, status.leader.as_ref()?))
-        });
-        let (_, id) = known.max()?;
+        let named_by = |is_witness: fn(&Report) -> bool| {
+            let witnesses = self.reports.iter().filter(|report| is_witness(report));
+            let statuses = witnesses.filter_map(Report::status);
+            (statuses.filter_map(|it| Some((it.term, it.leader.as_ref()?)))).max()
+        };
+        let (_, id) = named_by(Report::has_read).or_else(|| named_by(Report::is_held_back))?;
         self.reports.iter().find(|report| report.member.id == *id)
     }
 
@@ -190,6 +192,13 @@ impl Report {
             return None;
         };
         metrics.as_deref().ok()
+    }
+
+    /// Whether the member's own disk or lag fails its reads, whatever the state of the leader.
+    pub(super) fn is_held_back(&self) -> bool {
+        matches!(&self.state, State::Running { status, not_ready, .. }
+        if status.disk_wait_seconds().is_some()
+            || not_ready.as_ref().is_some_and(|it| it.contains(&Impairment::Lagging.to_string())))
     }
 
     /// Whether the member runs, and neither the check `read` (a linearizable read) nor the check
