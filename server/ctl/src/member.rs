@@ -1,5 +1,6 @@
 //! `member` and `move-leader` through the HTTP API: change the membership, and transfer leadership.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -11,6 +12,7 @@ use crate::client::{Client, Member, Request, Response};
 use crate::error::{Error, Result, required};
 use crate::options::Options;
 use crate::output::{self, double_quoted, errln, outln, printable};
+use crate::survey::priorities;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -179,6 +181,11 @@ impl<'a> Cluster<'a> {
     async fn list(&self) -> Result<()> {
         let leader = self.leader().await.map(|leader| leader.id);
         let leader_id = leader.as_ref().ok();
+        let priorities = if self.client.is_quorate() {
+            priorities(self.options, &self.members).await
+        } else {
+            BTreeMap::new()
+        };
         let line = |member: &Member| {
             let Member { id, name, .. } = member;
             let (peers, clients) = (member.peer_urls.join(","), member.client_urls.join(","));
@@ -188,17 +195,24 @@ impl<'a> Cluster<'a> {
             } else {
                 ""
             };
+            let priority = priorities.get(id).map(|it| format!(" leaderPriority={it}"));
+            let priority = priority.unwrap_or_default();
             printable(&if name.is_empty() {
                 format!("{id}[unstarted]: peerURLs={peers}{learner}")
             } else {
                 format!(
                     "{id}: name={name} peerURLs={peers} clientURLs={clients} \
-                     isLeader={is_leader}{learner}"
+                     isLeader={is_leader}{learner}{priority}"
                 )
             })
         };
         let lines: Vec<_> = self.members.iter().map(line).collect();
-        let document = json!({ "leader": leader_id, "members": self.members });
+        let mut document = json!({ "leader": leader_id, "members": self.members });
+        for (index, member) in self.members.iter().enumerate() {
+            if let Some(&priority) = priorities.get(&member.id) {
+                document["members"][index]["leaderPriority"] = priority.into();
+            }
+        }
         self.options.print(&lines.join("\n"), &document);
         leader
             .map(drop)
@@ -361,7 +375,24 @@ impl MoveLeader {
                 to.label()
             );
         }
+        warn_of_priority(options, &cluster.members, &to.id).await;
         Ok(())
+    }
+}
+
+/// Warns if a member with a higher priority will take the leadership from `leader_id`.
+pub(crate) async fn warn_of_priority(options: &Options, members: &[Member], leader_id: &str) {
+    let priorities = priorities(options, members).await;
+    let of = |id: &str| priorities.get(id).copied().unwrap_or(0);
+    let preferred = members.iter().max_by_key(|it| of(&it.id));
+    if let Some(member) = preferred.filter(|it| of(&it.id) > of(leader_id)) {
+        errln!(
+            "Warning: leadership will move to {} once that has been healthy for ten election \
+             timeouts or more, because its --leader-priority is {} and the new leader's is {}",
+            printable(member.label()),
+            of(&member.id),
+            of(leader_id)
+        );
     }
 }
 

@@ -10,7 +10,7 @@ use crate::options::Options;
 use crate::output::{self, outln, printable};
 use crate::survey::{self, Report, State, Survey};
 
-const HEADINGS: [&str; 11] = [
+const HEADINGS: [&str; 12] = [
     "NAME",
     "ID",
     "ROLE",
@@ -22,6 +22,7 @@ const HEADINGS: [&str; 11] = [
     "DISK FREE",
     "FORMAT",
     "VERSION",
+    "PRIORITY",
 ];
 
 pub(crate) async fn run(options: &Options) -> Result<()> {
@@ -38,7 +39,10 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         output::json(&json!({ "leader": leader, "members": reports, "findings": findings }));
     } else {
         let rows: Vec<_> = reports.iter().map(|report| row(&survey, report)).collect();
-        output::table(&HEADINGS, &rows);
+        // The last column is left out unless a member has a leader priority.
+        let has_priority = survey.running().any(|(_, it)| it.leader_priority > Some(0));
+        let columns = HEADINGS.len() - usize::from(!has_priority);
+        output::table(&HEADINGS[..columns], &rows);
         outln!("");
         let is_hidden = |it: &&Finding| !matches!(it.check, "member" | "peers" | "leader");
         findings.iter().filter(is_hidden).for_each(doctor::print);
@@ -100,6 +104,7 @@ fn row(survey: &Survey, report: &Report) -> Vec<String> {
             },
             format!("{}/{}", status.format, status.format_max),
             status.version.clone(),
+            (status.leader_priority).map_or_else(unknown, |it| it.to_string()),
         ]);
     }
     row

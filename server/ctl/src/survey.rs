@@ -1,15 +1,20 @@
-//! Queries all members at once, for `status`, `doctor` and `purge`.
+//! Queries all members at once, for `status`, `doctor`, `purge` and the leader priorities.
 
-use std::collections::BTreeSet;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::{join, join_all};
 use http::StatusCode;
+use quorate::admin::findings::samples;
 pub(crate) use quorate::admin::findings::{Report, State, Survey};
 use quorate::admin::status::MemberStatus;
 
 use crate::client::{Client, Member, MemberList, Request, Response};
 use crate::error::{Error, Result, exit};
+use crate::options::Options;
+
+/// The priorities are an extra, for which a member that is down must not delay a command for long.
+const PRIORITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Survey> {
     let advertised = members.iter().flat_map(|member| &member.client_urls);
@@ -18,10 +23,12 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
     let lists = join_all(urls.iter().map(|url| member_list(client, url)));
     let (survey, lists) = join(query_members(client, members, Depth::Health), lists).await;
     let mut survey = survey?;
+    // The default endpoints are two guesses at one member's port.
+    let are_guessed = client.options().uses_default_endpoints();
     for (&url, list) in urls.iter().zip(&lists) {
         match list {
             Some((id, _)) => (survey.clusters.entry(id.clone()).or_default()).push(url.clone()),
-            None if advertised.contains(url) => {}
+            None if are_guessed || advertised.contains(url) => {}
             None => survey.silent_endpoints.push(url.clone()),
         }
     }
@@ -58,6 +65,28 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
 
 pub(crate) async fn statuses(client: &Client, members: Vec<Member>) -> Result<Survey> {
     query_members(client, members, Depth::Status).await
+}
+
+/// The leader priorities above zero, by member ID, of the voters that respond. They come from the
+/// metrics, because the status would need the root role.
+pub(crate) async fn priorities(options: &Options, members: &[Member]) -> BTreeMap<String, u64> {
+    let Ok(client) = &Client::new(&options.anonymous()).await else {
+        return BTreeMap::new();
+    };
+    let advertised = members.iter().flat_map(|member| &member.client_urls);
+    let urls = advertised
+        .filter(|_| !options.no_sync)
+        .chain(client.seeds());
+    let found = BTreeSet::from_iter(urls).into_iter().map(|url| async move {
+        let request = Request::get("/metrics").timeout(PRIORITY_TIMEOUT);
+        let response = client.send_to(url, request).await.ok()?;
+        let text = String::from_utf8_lossy(&response.body);
+        let (id, _) = samples(&text, "etcd_server_id").next()?;
+        let (_, priority) = samples(&text, "quorate_leader_priority").next()?;
+        let is_voter = members.iter().any(|it| it.id == id && !it.is_learner);
+        (is_voter && priority > 0).then(|| (id.to_owned(), priority))
+    });
+    join_all(found).await.into_iter().flatten().collect()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

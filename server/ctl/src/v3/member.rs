@@ -1,5 +1,7 @@
 //! `member` and `move-leader` through the v3 API, with etcdctl's arguments and output.
 
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
 use quorate_client::dial::uses_tls;
 use quorate_client::v3::Client;
@@ -9,17 +11,21 @@ use super::context::Context;
 use super::input::number_error;
 use super::kv::is_serializable;
 use super::print::{Format, Printer, Response, Text};
+use crate::client::Member;
 use crate::error::{Error, Result};
-use crate::member::{check_name, find, peer_urls};
+use crate::member::{check_name, find, peer_urls, warn_of_priority};
+use crate::options::Options;
 use crate::output::{self, double_quoted, errln, outln};
+use crate::survey::priorities;
 
-const HEADINGS: [&str; 6] = [
+const HEADINGS: [&str; 7] = [
     "ID",
     "STATUS",
     "NAME",
     "PEER ADDRS",
     "CLIENT ADDRS",
     "IS LEARNER",
+    "PRIORITY",
 ];
 
 #[derive(Subcommand)]
@@ -75,9 +81,9 @@ impl Command {
         let client = context.connect().await?;
         match self {
             Self::List { consistency } if is_serializable(&consistency)? => {
-                print_list(printer, &known_members(&client).await?);
+                print_list(context, &known_members(&client).await?).await;
             }
-            Self::List { .. } => return list(&client, printer).await,
+            Self::List { .. } => return list(&client, context).await,
             Self::Add {
                 name,
                 urls,
@@ -120,17 +126,27 @@ pub(super) async fn known_members(client: &Client) -> Result<pb::MemberListRespo
     Ok(client.call(request).await?)
 }
 
+/// Each member knows only its own priority, so the endpoints are not enough.
+fn synced(context: &Context) -> Options {
+    let mut options = context.options.clone();
+    options.no_sync = false;
+    options
+}
+
+fn converted(list: &pb::MemberListResponse) -> Vec<Member> {
+    Vec::from_iter(list.members.iter().map(|member| Member {
+        id: format!("{:x}", member.id),
+        name: member.name.clone(),
+        peer_urls: member.peer_ur_ls.clone(),
+        client_urls: member.client_ur_ls.clone(),
+        is_learner: member.is_learner,
+    }))
+}
+
 /// The ID that an argument names. An unknown ID is left for the server to refuse.
 async fn resolve(client: &Client, name_or_id: &str) -> Result<u64> {
     let request = pb::MemberListRequest { linearizable: true };
-    let members = client.call(request).await?.members.into_iter();
-    let members: Vec<_> = members
-        .map(|member| crate::client::Member {
-            id: format!("{:x}", member.id),
-            name: member.name,
-            ..Default::default()
-        })
-        .collect();
+    let members = converted(&client.call(request).await?);
     let id = find(&members, name_or_id)?.map_or(name_or_id, |member| &member.id);
     u64::from_str_radix(id, 16).map_err(|error| {
         let error = number_error("ParseUint", id, &error);
@@ -179,11 +195,11 @@ fn print_added(printer: Printer, name: &str, response: &pb::MemberAddResponse) {
 }
 
 /// Prints the list even without a quorum, which is when operators need it most.
-async fn list(client: &Client, printer: Printer) -> Result<()> {
+async fn list(client: &Client, context: &Context) -> Result<()> {
     let request = pb::MemberListRequest { linearizable: true };
     let error = match client.call(request).await {
         Ok(response) => {
-            print_list(printer, &response);
+            print_list(context, &response).await;
             return Ok(());
         }
         Err(status) => Error::from(status),
@@ -192,26 +208,38 @@ async fn list(client: &Client, printer: Printer) -> Result<()> {
         && let Ok(response) = known_members(&client.clone().without_retries()).await
     {
         errln!("Warning: no quorum has confirmed this list");
-        print_list(printer, &response);
+        print_list(context, &response).await;
     }
     Err(error)
 }
 
-fn print_list(printer: Printer, response: &pb::MemberListResponse) {
+async fn print_list(context: &Context, response: &pb::MemberListResponse) {
+    let printer = context.printer;
+    // Scripts parse the other formats, so only the table gains a column.
+    let priorities = if printer.format == Format::Table {
+        priorities(&synced(context), &converted(response)).await
+    } else {
+        BTreeMap::new()
+    };
+    let headings = &HEADINGS[..HEADINGS.len() - usize::from(priorities.is_empty())];
     let row = |member: &pb::Member| {
         let status = if member.name.is_empty() {
             "unstarted"
         } else {
             "started"
         };
-        vec![
-            format!("{:x}", member.id),
+        let id = format!("{:x}", member.id);
+        let priority = priorities.get(&id).map(ToString::to_string);
+        let cells = [
+            id,
             status.to_owned(),
             member.name.clone(),
             member.peer_ur_ls.join(","),
             member.client_ur_ls.join(","),
             member.is_learner.to_string(),
-        ]
+            priority.unwrap_or_default(),
+        ];
+        cells[..headings.len()].to_vec()
     };
     let fields = |text: &mut Text| {
         for member in &response.members {
@@ -229,7 +257,7 @@ fn print_list(printer: Printer, response: &pb::MemberListResponse) {
     };
     match printer.format {
         Format::Simple | Format::Table => {
-            printer.rows(&HEADINGS, &Vec::from_iter(response.members.iter().map(row)));
+            printer.rows(headings, &Vec::from_iter(response.members.iter().map(row)));
         }
         Format::Json if printer.hex && printer.is_3_7() => {
             let header = response.header.unwrap_or_default();
@@ -280,12 +308,12 @@ impl MoveLeader {
         let client = context.connect().await?;
         let target_id = resolve(&client, &self.member).await?;
         let status = client.call(pb::StatusRequest {}).await?;
-        let members = known_members(&client).await?.members.into_iter();
-        let leader = members.filter(|member| member.id == status.leader);
-        let advertised: Vec<_> = leader.flat_map(|member| member.client_ur_ls).collect();
+        let members = known_members(&client).await?;
+        let leader = members.members.iter().filter(|it| it.id == status.leader);
+        let advertised = leader.flat_map(|member| &member.client_ur_ls);
         // Credentials that were meant for TLS must not travel without it.
         let allows_http = client.urls().iter().any(|url| !uses_tls(url));
-        let advertised = advertised.iter().filter(|url| allows_http || uses_tls(url));
+        let advertised = advertised.filter(|url| allows_http || uses_tls(url));
         for url in client.urls().iter().chain(advertised) {
             let member = client.at(url).without_retries();
             let Ok(status) = member.call(pb::StatusRequest {}).await else {
@@ -296,6 +324,8 @@ impl MoveLeader {
                 let response = member.call(pb::MoveLeaderRequest { target_id }).await?;
                 let line = format!("Leadership transferred from {id:x} to {target_id:x}");
                 context.printer.confirmation(&response, line);
+                let target = format!("{target_id:x}");
+                warn_of_priority(&synced(context), &converted(&members), &target).await;
                 return Ok(());
             }
         }
