@@ -134,7 +134,9 @@ async fn alerts_and_dashboard_use_only_existing_metrics() {
         format!("--peer-{name}-file={}", cluster.path(name).display())
     });
     for member in 0..3 {
-        cluster.set_flags(member, flags.to_vec());
+        let audit = cluster.path(&format!("audit{member}"));
+        let audit = format!("--audit-log-file={}", audit.display());
+        cluster.set_flags(member, [&flags[..], &[audit]].concat());
         cluster.run(member);
     }
     cluster.leader().await;

@@ -88,10 +88,10 @@ tests:
 
   - name: frequent elections
     input_series:
-      - series: 'etcd_server_leader_changes_seen_total{instance="bad"}'
-        values: 0+1x30
-      - series: 'etcd_server_leader_changes_seen_total{instance="good"}'
-        values: 1x14 2x15
+      - series: 'quorate_recent_elections{instance="bad"}'
+        values: 8x30
+      - series: 'quorate_recent_elections{instance="good"}'
+        values: 5x30
     promql_expr_test:
       - expr: *firing
         eval_time: 20m
@@ -508,4 +508,82 @@ tests:
           - labels: '{alertname="QuorateCheckFails", instance="bad"}'
             value: 1
           - labels: '{alertname="QuorateDataLost", instance="empty"}'
+            value: 1
+
+  - name: a connection to a peer keeps breaking
+    input_series:
+      - series: 'etcd_network_disconnected_peers_total{instance="bad"}'
+        values: 0+1x30
+      - series: 'etcd_network_disconnected_peers_total{instance="good"}'
+        values: 0x14 1x15
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuoratePeerFlaps", instance="bad"}'
+            value: 1
+
+  - name: a disk hangs
+    input_series:
+      - series: 'quorate_disk_operation_seconds{instance="bad"}'
+        values: 0+60x30
+      - series: 'quorate_disk_operation_seconds{instance="good"}'
+        values: 0x19 9 0x9
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateDiskHangs", instance="bad"}'
+            value: 1
+
+  - name: errors are logged
+    input_series:
+      - series: 'quorate_log_errors_total{instance="bad"}'
+        values: 0x14 1x15
+      - series: 'quorate_log_errors_total{instance="good"}'
+        values: 3x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateErrorsLogged", instance="bad"}'
+            value: 1
+
+  - name: the audit log stalls
+    input_series:
+      - series: 'quorate_audit_stalled{instance="bad"}'
+        values: 1x30
+      - series: 'quorate_audit_stalled{instance="good"}'
+        values: 0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateAuditLogStalls", instance="bad"}'
+            value: 1
+
+  - name: the audit log has refused requests
+    input_series:
+      - series: 'quorate_audit_refusals_total{instance="bad"}'
+        values: 0x14 1x15
+      - series: 'quorate_audit_refusals_total{instance="good"}'
+        values: 3x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateAuditRefusals", instance="bad"}'
+            value: 1
+
+  - name: a limit refuses clients
+    input_series:
+      - series: 'quorate_client_limited_total{instance="bad", limit="rate"}'
+        values: 0+1x30
+      - series: 'quorate_client_limited_total{instance="good", limit="stepped-aside"}'
+        values: 0+1x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateClientsRefused", instance="bad"}'
             value: 1

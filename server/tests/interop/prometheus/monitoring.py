@@ -57,6 +57,7 @@ MAY_BE_ZERO = {
 MAY_BE_PENDING = {
     "QuorateCheckFails",
     "QuorateDiskFills",
+    "QuorateDiskHangs",
     "QuorateDiskSlow",
     "QuorateV2RequestsSlow",
     "QuorateV3RequestsSlow",

@@ -122,6 +122,17 @@ async fn blocked_udp_is_suspected_when_a_new_cluster_cannot_form() {
 }
 
 #[tokio::test]
+#[ignore = "needs the default port"]
+async fn the_second_default_endpoint_is_no_problem() {
+    let mut cluster = Cluster::new(1, &[]);
+    let url = "http://127.0.0.1:2379";
+    let flags = ["listen", "advertise"].map(|it| format!("--{it}-client-urls={url}"));
+    cluster.run_with(0, &[&flags[0], &flags[1]]);
+    // Empty endpoints select the default.
+    wait_for_diagnosis(&Ctl(String::new()), DOCTOR, 0, "all serve cluster", "").await;
+}
+
+#[tokio::test]
 async fn a_disk_below_the_threshold_is_named() {
     let (_cluster, ctl) = with_cluster(1, &[]).await;
     let command = "doctor --min-free-disk=1000000000GiB";

@@ -1,6 +1,8 @@
 /* For LD_PRELOAD: adds the seconds in the file $CLOCK_OFFSET to the wall clock, and delays
-   each sync of a file in $SLOW_DIRECTORY. */
+   each sync of a file in $SLOW_DIRECTORY. While the file $HUNG_DISK exists, no sync returns. While
+   the file $FAILING_TABLES exists, those of the tables fail. */
 #define _GNU_SOURCE
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -22,11 +24,26 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     return result;
 }
 
-int fdatasync(int file) {
-    const char *slow = getenv("SLOW_DIRECTORY");
+static int exists(const char *variable) {
+    const char *path = getenv(variable);
+    return path && access(path, F_OK) == 0;
+}
+
+static int sync_file(long call, int file) {
+    const char *slow = call == SYS_fdatasync ? getenv("SLOW_DIRECTORY") : NULL;
     char link[32], path[4096] = {0};
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
-    if (slow && readlink(link, path, sizeof path - 1) > 0 && !strncmp(path, slow, strlen(slow)))
+    if (readlink(link, path, sizeof path - 1) > 0 && slow && !strncmp(path, slow, strlen(slow)))
         usleep(100000);
-    return syscall(SYS_fdatasync, file);
+    while (exists("HUNG_DISK"))
+        usleep(20000);
+    if (exists("FAILING_TABLES") && strstr(path, "/keyspaces/1/tables/")) {
+        errno = EIO;
+        return -1;
+    }
+    return syscall(call, file);
 }
+
+int fdatasync(int file) { return sync_file(SYS_fdatasync, file); }
+
+int fsync(int file) { return sync_file(SYS_fsync, file); }

@@ -3,21 +3,24 @@
 //! [`table`] lists the states of a cluster, and [`scenarios`] lead real clusters through them. In
 //! each state, [`Lab::expect`] compares `doctor`, `status`, `/admin/health` and the metric
 //! `quorate_health` with the table, and the table with the results of real writes, reads and
-//! restores. [`errors`] follows the advice in error messages. The `health` gate runs the ignored
-//! tests.
+//! restores. [`errors`] follows the advice in error messages, and [`signals`] matches the alerts
+//! with findings. The `health` gate runs the ignored tests.
 
 mod errors;
 mod incidents;
+mod recent;
 mod scenarios;
+mod signals;
 mod survivors;
 mod table;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate::admin::findings::{Advice, Severity};
+use quorate::admin::findings::{Advice, Remedy, Severity};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -30,13 +33,17 @@ use table::{Backup, STATES, Service, State};
 /// The value of the key `/data`, which every recovery must keep.
 const DATA: &str = "precious";
 
+/// The checks that report a problem for ten minutes after it has ended. Which of them another
+/// problem sets off depends on timing.
+const LINGERING: [&str; 4] = ["errors", "links", "refusals", "requests"];
+
 /// One check's result in a JSON health report. `advice` is the kind of remedy, and `fix` its text.
 #[derive(Clone, Debug, Deserialize)]
 struct Finding {
     check: String,
     severity: Severity,
     message: String,
-    advice: Option<Advice>,
+    advice: Option<Remedy>,
     #[serde(default)]
     fix: String,
     member: Option<String>,
@@ -52,6 +59,10 @@ impl Findings {
 
     /// The finding that gives this advice.
     fn with(&self, advice: Advice) -> &Finding {
+        self.with_remedy(Remedy::Released(advice))
+    }
+
+    fn with_remedy(&self, advice: Remedy) -> &Finding {
         let found = self.0.iter().find(|it| it.advice == Some(advice));
         found.unwrap_or_else(|| panic!("no {advice:?} in {:?}", self.0))
     }
@@ -82,6 +93,8 @@ struct Lab {
     doctor_flags: String,
     /// The checks whose problems this scenario does not solve.
     ignored: &'static [&'static str],
+    /// Whether a state so far had a problem. Until then, [`LINGERING`] must report none.
+    has_had_problem: Cell<bool>,
     runner: Option<Runner>,
 }
 
@@ -95,6 +108,7 @@ impl Lab {
             credentials: String::new(),
             doctor_flags: String::new(),
             ignored,
+            has_had_problem: Cell::new(false),
             runner: None,
         }
     }
@@ -206,6 +220,9 @@ impl Lab {
     async fn expect(&self, name: &str) -> Findings {
         let state = STATES.iter().find(|state| state.name == name);
         let state = state.expect("a state of the table");
+        if state.expected().next().is_some() {
+            self.has_had_problem.set(true);
+        }
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let mismatch = match self.compare_reports(state).await {
@@ -236,13 +253,16 @@ impl Lab {
         let document = serde_json::from_str(&doctor.stdout);
         let findings = Findings::of(&document.map_err(|_| format!("{doctor:?}"))?);
         // The speed of the test machine is not part of any state.
-        let is_slow = state.problems.iter().any(|&(check, ..)| check == "fsync");
         let is_ignored = |check: &str| {
-            check == "bottleneck" || check == "fsync" && !is_slow || self.ignored.contains(&check)
+            let is_optional = matches!(check, "fsync" | "elections")
+                || LINGERING.contains(&check) && self.has_had_problem.get();
+            check == "bottleneck"
+                || is_optional && state.expected().all(|it| it.0 != check)
+                || self.ignored.contains(&check)
         };
         let problems = findings.0.iter().filter(|it| !is_ignored(&it.check));
         let problems = problems.filter_map(|it| Some((&*it.check, it.severity, it.advice?)));
-        let expected = BTreeSet::from_iter(state.problems.iter().copied());
+        let expected = BTreeSet::from_iter(state.expected());
         let has_failure = expected
             .iter()
             .any(|&(_, severity, _)| severity == Severity::Failure);

@@ -20,12 +20,12 @@ use crate::support::cluster::Cluster;
 use crate::support::exit;
 use crate::support::programs::server_program;
 
-const JOIN: &str = "--initial-cluster-state=existing";
+pub(super) const JOIN: &str = "--initial-cluster-state=existing";
 
 /// The checks to ignore in a scenario that has neither access control nor a backup.
-const UNPROTECTED: &[&str] = &["access", "backup"];
+pub(super) const UNPROTECTED: &[&str] = &["access", "backup"];
 /// The checks to ignore in a scenario that has a backup but no access control.
-const OPEN: &[&str] = &["access"];
+pub(super) const OPEN: &[&str] = &["access"];
 
 /// Corrupts every full backup by flipping one bit. A second call repairs them.
 fn flip_bits_in_full_backups(lab: &Lab) {

@@ -1,6 +1,7 @@
 //! The states of a cluster: what works in each, and what the reports must say.
 
 use quorate::admin::findings::Advice::{self, *};
+use quorate::admin::findings::Remedy::{self, *};
 use quorate::admin::findings::Severity::{self, Failure, Unknown, Warning};
 
 /// What clients experience.
@@ -34,7 +35,9 @@ pub(super) struct State {
     pub(super) backup: Option<Backup>,
     /// Every finding of `doctor` other than `ok`: the name of its check, its severity and its
     /// advice.
-    pub(super) problems: &'static [(&'static str, Severity, Advice)],
+    problems: &'static [(&'static str, Severity, Advice)],
+    /// One more, whose advice is newer than [`Advice`].
+    signal: Option<(&'static str, Severity, Remedy)>,
     /// The checks that fail in the running members' own `/admin/health` and metrics, sorted. `None`
     /// if the members do not serve those routes in this state.
     pub(super) seen_by_members: Option<&'static [&'static str]>,
@@ -50,11 +53,23 @@ const fn state(
         service,
         backup: None,
         problems,
+        signal: None,
         seen_by_members: Some(&[]),
     }
 }
 
 impl State {
+    pub(super) fn expected(&self) -> impl Iterator<Item = (&'static str, Severity, Remedy)> {
+        let problems = self.problems.iter();
+        let problems = problems.map(|&(check, severity, it)| (check, severity, Released(it)));
+        problems.chain(self.signal)
+    }
+
+    const fn warns(mut self, check: &'static str, advice: Remedy) -> Self {
+        self.signal = Some((check, Warning, advice));
+        self
+    }
+
     const fn backup(mut self, backup: Backup) -> Self {
         self.backup = Some(backup);
         self
@@ -139,6 +154,15 @@ pub(super) const STATES: &[State] = &[
     state("the quota is nearly used", Service::Full, &[QUOTA]).seen(&["quota"]),
     state("the quota is exceeded", Service::None, &[QUOTA]).seen(&["quota"]),
 
+    state("a disk hangs", Service::Partial,
+        &[("disk", Failure, ChangeDisk), ("member", Failure, ChangeDisk)]).seen(&["member"]),
+    state("checkpoints fail", Service::Full, &[]).warns("errors", ReadLog),
+    state("leaders come and go", Service::Full, &[]).warns("elections", SteadyLeadership),
+    state("a limit has refused clients", Service::Full, &[]).warns("refusals", RelieveLimit),
+    state("the JWT keys differ", Service::Full, &[]).warns("settings", CorrectSettings),
+    state("an endpoint of the backup serves another cluster", Service::Full,
+        &[("errors", Warning, CorrectEndpoints)]),
+
     state("there is no backup", Service::Full, &[NO_BACKUP]).backup(Backup::Useless),
     state("a snapshot has failed", Service::Full, &[NO_BACKUP]).backup(Backup::Useless),
     state("a snapshot exists", Service::Full, &[]).backup(Backup::Snapshot),
@@ -174,7 +198,7 @@ pub(super) const STATES: &[State] = &[
 
 #[test]
 fn every_state_is_reached_and_every_advice_is_followed() {
-    let scenarios = include_str!("scenarios.rs");
+    let scenarios = concat!(include_str!("scenarios.rs"), include_str!("recent.rs"));
     for state in STATES {
         let step = format!("expect({:?})", state.name);
         assert!(scenarios.contains(&step), "no scenario has {step}");
