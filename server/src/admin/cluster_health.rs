@@ -133,8 +133,9 @@ async fn assess_all(node: Node, root: Option<Reader>) -> String {
 
 fn unknown(Report { member, .. }: &Report, error: &str) -> Finding {
     let cause = format!("{} was not checked, because {error}", member.label());
-    let fix = Advice::RepairPeerLink.with("run `quoratectl doctor`, which asks it directly");
-    let mut finding = Finding::failure("member", cause, fix);
+    let fix =
+        "if it is down, restart it; otherwise run `quoratectl doctor`, which asks it directly";
+    let mut finding = Finding::failure("member", cause, Advice::RestartOrReplace.with(fix));
     (finding.severity, finding.member) = (Severity::Unknown, Some(member.id.clone()));
     finding
 }
